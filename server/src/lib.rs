@@ -1,58 +1,46 @@
-//! The Kvorum server, `kvd`: startup, listeners, request routing and peer transport.
+//! The Kvorum server, `kvd`: startup, listeners, the path of a request, and the transport between nodes.
 //!
 //! ```text
-//!   main ──▶ config ──▶ run ──▶ startup · server ─┬─ datadir · peer ──▶ consensus::Node
-//!                                                 ├─ tls            certificates, handshakes
-//!                                                 ├─ access         users, grants, quotas, audit log
-//!                                                 ├─ grpc           client and admin services
-//!                                                 ├─ http · resp    HTTP/JSON, the Redis protocol
-//!                                                 ├─ flight         Arrow Flight
-//!                                                 ├─ frontend       admission, routing, dispatch
-//!                                                 ├─ watch · query  change streams, aggregates, mirrors
-//!                                                 ├─ readiness      whether the node should get requests
-//!                                                 ├─ observability  /metrics /healthz /readyz
-//!                                                 ├─ events         recent changes and failures
-//!                                                 └─ gossip · hints what nodes tell each other, and its use
+//!   run        startup, listeners, reload                       builds everything below
+//!   adapters   grpc │ http │ resp │ flight │ probes             parse and format; none imports another
+//!   rpc        middleware and metadata of gRPC calls
+//!   services   scan · watch · query · txn · backup · admin …    what takes more than one get or write
+//!   frontend   gate ─▶ resolve ─▶ local replica, or forward     the one path of every request
+//!   node       access · peer · gossip · tls · datadir …         what a node has, whatever it serves
+//!   base       error · limits · os …
 //! ```
 //!
-//! Start reading at `run`.
+//! A module imports only from below (`tools/tidy/tests/layers.rs`). Start reading at `run`, then at `frontend`.
 //!
 //! **Invariant.** Every error returned to a client states whether the write may have been applied.
 //!
-//! This crate only wires, converts and serves; the semantics of writes and read levels are in `consensus` and
-//! `storage`.
+//! This crate decides who may do what, where a request goes and when it is repeated. What a write or a read level means
+//! is decided in `consensus` and `storage`.
 
 mod acceptor;
 pub mod access;
-mod cgroup;
 pub mod cluster_key;
 pub mod config;
 pub mod connection;
-mod cpu_idle;
 pub mod datadir;
 mod descriptors;
-pub mod events;
+pub mod error;
 mod flight;
 pub mod frontend;
 pub mod gossip;
-pub mod grpc;
-mod hints;
+mod grpc;
 mod http;
-mod listen;
+mod limits;
 pub mod observability;
-pub mod open_files;
+pub mod os;
 pub mod peer;
-mod process_cpu;
-pub mod query;
-pub mod readiness;
-pub mod reload;
+mod probes;
 mod resp;
-mod row_cache;
+mod rpc;
 pub mod run;
-mod server;
-pub mod startup;
+pub mod services;
+mod text;
 pub mod tls;
-pub mod watch;
 
 /// The build name reported in status and handshakes.
 pub const BUILD: &str = concat!("kvd ", env!("CARGO_PKG_VERSION"));

@@ -4,7 +4,17 @@
 //! failure is reported as one line on stderr.
 
 use clap::{CommandFactory as _, Parser};
-use kvorum_server::{access::token::admin_token, cluster_key::{self, ClusterKey, KeyError}, config::{self, Config, ConfigError}, observability::{logging::Logger, metrics}, os::open_files, run::{reload, self, startup::{self, Fatal, Options}}};
+use kvorum_server::{
+    access::token::admin_token,
+    cluster_key::{self, ClusterKey, KeyError},
+    config::{self, Config, ConfigError},
+    observability::{logging::Logger, metrics},
+    os::open_files,
+    run::{
+        self, reload,
+        startup::{self, Fatal, Options},
+    },
+};
 use kvorum_storage::planted;
 use std::{
     io::{self, Write as _},

@@ -1,4 +1,4 @@
-//! Admin HTTP endpoints for monitoring and health checks.
+//! The adapter of the admin port: HTTP endpoints for monitoring and health checks.
 //!
 //! ```text
 //!   /metrics   Prometheus metrics
@@ -6,60 +6,35 @@
 //!   /readyz    200 ready │ 503 with one reason per line; takes `mode=ap` and `replicated=true`
 //! ```
 
-use super::{help::with_help, keyspaces, metrics};
-use crate::services::admin::node_status::AdminContext;
+use crate::services::{ServerContext, scrape};
 use axum::{
     Router,
     extract::State,
     http::{StatusCode, Uri},
     routing::get,
 };
-use kvorum_api::{Mode, ShardId};
-use metrics_exporter_prometheus::PrometheusHandle;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use kvorum_api::Mode;
+use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 /// A disk that hangs costs a scrape only the sizes of the keyspaces.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// State shared by the HTTP handlers.
-#[derive(Clone)]
-pub struct HttpState {
-    pub context: Arc<AdminContext>,
-    pub recorder: PrometheusHandle,
-}
-
 /// Builds the HTTP router.
-pub fn routes(admin: HttpState) -> Router {
+pub fn routes(context: Arc<ServerContext>) -> Router {
     Router::new()
         .route("/metrics", get(render_metrics))
         .route("/healthz", get(|| async { "alive\n" }))
         .route("/readyz", get(ready))
-        .with_state(admin)
+        .with_state(context)
 }
 
-async fn render_metrics(State(admin): State<HttpState>) -> String {
-    let sizes = timeout(SIZES_TIMEOUT, admin.context.frontend.node.metadata().local_shard_sizes()).await;
-    page_with(&admin.context, &admin.recorder, &sizes.unwrap_or_default())
+async fn render_metrics(State(context): State<Arc<ServerContext>>) -> String {
+    let sizes = timeout(SIZES_TIMEOUT, context.frontend.node.metadata().local_shard_sizes()).await;
+    scrape::page(&context, &sizes.unwrap_or_default())
 }
 
-/// The metrics in the Prometheus text format, without the sizes of keyspaces, which may have to wait for the disk.
-#[must_use]
-pub fn metrics_page(context: &AdminContext, recorder: &PrometheusHandle) -> String {
-    page_with(context, recorder, &BTreeMap::new())
-}
-
-fn page_with(context: &AdminContext, recorder: &PrometheusHandle, sizes: &BTreeMap<ShardId, u64>) -> String {
-    let engine = context.engine.as_ref();
-    metrics::collect(context, engine);
-    crate::services::row_cache::record_metrics(engine);
-    context.watches.record_metrics();
-    let keyspaces =
-        keyspaces::render(&context.frontend.router.table(), engine, sizes, context.frontend.access.now_ms());
-    metrics::with_aliases(with_help(&[recorder.render(), keyspaces].concat()))
-}
-
-async fn ready(State(admin): State<HttpState>, uri: Uri) -> (StatusCode, String) {
+async fn ready(State(context): State<Arc<ServerContext>>, uri: Uri) -> (StatusCode, String) {
     let mut mode = Mode::Cp;
     let mut must_be_replicated = false;
     for parameter in uri.query().unwrap_or_default().split('&') {
@@ -74,8 +49,8 @@ async fn ready(State(admin): State<HttpState>, uri: Uri) -> (StatusCode, String)
             _ => {}
         }
     }
-    let readiness = &admin.context.readiness;
-    let mut reasons = readiness.check(&admin.context.frontend.node.status()).of(mode).to_vec();
+    let readiness = &context.readiness;
+    let mut reasons = readiness.check(&context.frontend.node.status()).of(mode).to_vec();
     if must_be_replicated {
         reasons.extend(readiness.unfinished_replacement());
     }

@@ -23,7 +23,10 @@ use kvorum_client::{
     Client, Options, Security,
     auth::{Action, grant},
 };
-use kvorum_server::{cluster_key::{self, ClusterKey, ClusterKeys}, run::startup::random_number};
+use kvorum_server::{
+    cluster_key::{self, ClusterKey, ClusterKeys},
+    run::startup::random_number,
+};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde::Serialize;

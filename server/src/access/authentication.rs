@@ -1,14 +1,16 @@
 //! Authentication: the credential of one call or stream, checked again for as long as that lasts.
 
 use super::{
-    Access, Denial, Need, Session, Share,
+    Access, Authorizer, Denial, Need,
     audit::Event,
-    detail::quoted,
     policy::{Policy, Principal},
     rows::digest_id,
     token,
 };
-use crate::tls::{ClientCertificate, ClientConnection, TlsIdentity};
+use crate::{
+    text::quoted,
+    tls::{ClientCertificate, ClientConnection, TlsIdentity},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::proto::Grant;
 use parking_lot::Mutex;
@@ -49,8 +51,8 @@ pub struct Caller {
     remote: Option<SocketAddr>,
     /// The name of the call, such as `Kv/Put`.
     pub call: &'static str,
-    /// What its open stream relies on.
-    pub(super) held: Mutex<(Vec<Grant>, Option<Share>)>,
+    /// The grants that its open stream relies on.
+    pub(super) held: Mutex<Vec<Grant>>,
 }
 
 fn unauthenticated(why: &str) -> Denial {
@@ -119,7 +121,7 @@ impl Caller {
     ///
     /// # Errors
     /// It is not valid, or the policy may be out of date.
-    pub fn session(&self) -> Result<Session<'_>, Denial> {
+    pub fn authorizer(&self) -> Result<Authorizer<'_>, Denial> {
         let current = self.access.current();
         let needs_policy = !matches!(self.credential, Credential::Node(_) | Credential::ClusterKey(_));
         if needs_policy && self.access.is_too_old(&current) {
@@ -127,7 +129,7 @@ impl Caller {
         }
         match self.principal(&current.policy) {
             Ok((principal, expires_ms)) if expires_ms.is_none_or(|expires_ms| self.access.now_ms() < expires_ms) => {
-                Ok(Session { caller: self, current, principal, expires_ms })
+                Ok(Authorizer { caller: self, current, principal, expires_ms })
             }
             Ok(_) => Err(self.deny(Denial::Unauthenticated(format!("the {} has expired: get a new one", self.kind())))),
             Err(denial) => Err(self.deny(denial)),
@@ -138,11 +140,11 @@ impl Caller {
     fn principal(&self, policy: &Policy) -> Result<(Arc<Principal>, Option<u64>), Denial> {
         let rules = &policy.rules;
         match &self.credential {
-            Credential::Anonymous if rules.enabled => Err(unauthenticated(
+            Credential::Anonymous if rules.enabled => Err(Denial::NoCredentials(
                 "this cluster requires credentials: pass a token (--token), a client certificate (--cert and \
                  --key-file) or a password (--user)",
             )),
-            Credential::Anonymous if self.access.requires_credentials => Err(unauthenticated(
+            Credential::Anonymous if self.access.requires_credentials => Err(Denial::NoCredentials(
                 "this node serves the network, so it requires credentials: pass a client certificate (--cert and \
                  --key-file) or a token from `kvd --admin-token`, or set auth.allow_anonymous = true",
             )),
@@ -190,13 +192,15 @@ impl Caller {
         let mut maps = self.access.maps.clone();
         loop {
             maps.mark_unchanged();
-            let is_timed = match self.session() {
-                Ok(session) => {
-                    let held = self.held.lock().0.clone();
-                    if let Err(denial) = held.iter().try_for_each(|grant| session.check_grants(Need::of(grant))) {
-                        return denial;
+            let is_timed = match self.authorizer() {
+                Ok(authorizer) => {
+                    let held = self.held.lock().clone();
+                    for grant in &held {
+                        if let Err(denial) = authorizer.require_grant(Need::of(grant)) {
+                            return denial;
+                        }
                     }
-                    session.principal.name.is_some()
+                    authorizer.principal.name.is_some()
                 }
                 Err(denial) => return denial,
             };

@@ -1,15 +1,22 @@
 //! Authorization: what an authenticated caller may do under one policy.
 //!
+//! | method | what it writes to the audit log |
+//! |---|---|
+//! | `allows`, `sees`, `lists`, `writes_in` | nothing |
+//! | `require`, `require_visible` | a denial |
+//! | `require_data`, `require_write` | a denial, and with `audit.data_access` the access |
+//! | `require_change` | a denial, or the change |
+//!
 //! **Invariant.** A request is judged by the keyspace name and keys that it states, before anything is looked up.
 
 use super::{
     Caller, Credential, Current, Denial, Need, Resource, Share,
-    detail::quoted,
     grant::{is_monitor, reveals_value},
     policy::Principal,
 };
+use crate::text::quoted;
 use kvorum_api::{Permission, frame::Operation, proto::Grant};
-use kvorum_consensus::metadata::{AccessChange, KeyspaceRow};
+use kvorum_consensus::metadata::AccessChange;
 use sha2::{Digest as _, Sha256};
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +24,7 @@ use std::{sync::Arc, time::Duration};
 const QUOTA_RETRY: Duration = Duration::from_secs(5);
 
 /// A caller with the policy that its credential was checked against. Lives for one request or frame.
-pub struct Session<'a> {
+pub struct Authorizer<'a> {
     pub caller: &'a Caller,
     pub(super) current: Arc<Current>,
     pub(super) principal: Arc<Principal>,
@@ -34,7 +41,7 @@ fn need_for_rego<'a>(need: Need<'a>, grants: &[Grant]) -> Need<'a> {
     if need == Need::MONITOR && !grants.iter().any(is_monitor) { Need::cluster(Permission::Read) } else { need }
 }
 
-impl Session<'_> {
+impl Authorizer<'_> {
     /// The user's name; `None` for an anonymous caller and for a node.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
@@ -83,7 +90,7 @@ impl Session<'_> {
     ///
     /// # Errors
     /// `Forbidden`, whether or not the keyspace exists.
-    pub fn check_sees(&self, keyspace: &str) -> Result<(), Denial> {
+    pub fn require_visible(&self, keyspace: &str) -> Result<(), Denial> {
         if self.sees(keyspace) {
             return Ok(());
         }
@@ -119,7 +126,7 @@ impl Session<'_> {
             && rego.denies(self.user().unwrap_or_default(), self.caller.call, need_for_rego(need, self.grants()))
     }
 
-    /// [`Session::allows`] for another user; `None` if there is no such user.
+    /// [`Authorizer::allows`] for another user; `None` if there is no such user.
     #[must_use]
     pub fn allows_user(&self, user: &str, need: Need<'_>) -> Option<bool> {
         let grants = &self.current.policy.users.get(user)?.grants;
@@ -132,16 +139,16 @@ impl Session<'_> {
     ///
     /// # Errors
     /// `Forbidden`, naming the missing grant.
-    pub fn check(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.check_grants(need)?;
+    pub fn require(&self, need: Need<'_>) -> Result<(), Denial> {
+        self.require_grant(need)?;
         if self.is_denied_by_rego(need) {
             return Err(self.forbid(&format!("is refused {need} by auth.policy_file")));
         }
         Ok(())
     }
 
-    /// [`Session::check`] without the Rego policy, which does not change while the node runs.
-    pub(super) fn check_grants(&self, need: Need<'_>) -> Result<(), Denial> {
+    /// [`Authorizer::require`] without the Rego policy, which does not change while the node runs.
+    pub(super) fn require_grant(&self, need: Need<'_>) -> Result<(), Denial> {
         if need.met_by(self.grants()).is_some() {
             return Ok(());
         }
@@ -158,7 +165,10 @@ impl Session<'_> {
     /// `Quota`.
     pub fn admit_change(&self) -> Result<(), Denial> {
         let is_limited = Need::cluster(Permission::Admin).met_by(self.grants()).is_none();
-        self.principal.usage.as_ref().filter(|_| is_limited).map_or(Ok(()), |usage| usage.count_change())
+        match &self.principal.usage {
+            Some(usage) if is_limited => usage.count_change(),
+            _ => Ok(()),
+        }
     }
 
     /// Records and returns the denial of this user, who `what`.
@@ -177,9 +187,9 @@ impl Session<'_> {
     /// Authorizes an administrative change, and records it before it is made.
     ///
     /// # Errors
-    /// As [`Session::check`].
-    pub async fn change(&self, need: Need<'_>, detail: String) -> Result<(), Denial> {
-        self.check(need)?;
+    /// As [`Authorizer::require`].
+    pub async fn require_change(&self, need: Need<'_>, detail: String) -> Result<(), Denial> {
+        self.require(need)?;
         self.admit_change()?;
         self.record_change(detail, false).await;
         Ok(())
@@ -195,89 +205,79 @@ impl Session<'_> {
     /// Authorizes access to data.
     ///
     /// # Errors
-    /// As [`Session::check`].
-    pub fn authorize(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.check(need)?;
+    /// As [`Authorizer::require`].
+    pub fn require_data(&self, need: Need<'_>) -> Result<(), Denial> {
+        self.require(need)?;
         if self.caller.access.audits_data && !matches!(self.caller.credential, Credential::Node(_)) {
             self.caller.access.audit.record(self.caller.event("data", &need));
         }
         Ok(())
     }
 
-    /// Authorizes and admits a read that is the caller's whole stream, which ends if the grant is revoked.
-    ///
-    /// # Errors
-    /// As [`Session::authorize`] and [`Session::admit`].
-    pub fn open_stream(&self, need: Need<'_>, amount: (Resource, u64)) -> Result<(), Denial> {
-        self.authorize(need)?;
-        *self.caller.held.lock() = (vec![need.to_grant()], self.admit(&[amount])?);
-        Ok(())
+    /// Makes `need` the one thing that the caller's stream relies on: [`Caller::revoked`] completes once it is lost.
+    pub fn hold_for_stream(&self, need: Need<'_>) {
+        *self.caller.held.lock() = vec![need.to_grant()];
     }
 
-    /// Authorizes and admits one of many subscriptions on a stream, which ends if the grant that allows it is revoked.
-    ///
-    /// # Errors
-    /// As [`Session::authorize`] and [`Session::admit`].
-    pub fn subscribe(&self, need: Need<'_>) -> Result<Option<Share>, Denial> {
-        self.authorize(need)?;
-        let (held, _) = &mut *self.caller.held.lock();
-        held.extend(need.met_by(self.grants()).filter(|grant| !held.contains(grant)).cloned());
-        self.admit(&[(Resource::Watches, 1)])
+    /// Adds the grant that allows `need` to those that the caller's stream relies on.
+    pub fn hold_for_subscription(&self, need: Need<'_>) {
+        let mut held = self.caller.held.lock();
+        if let Some(grant) = need.met_by(self.grants())
+            && !held.contains(grant)
+        {
+            held.push(grant.clone());
+        }
     }
 
     /// Authorizes the operations of a write.
     ///
     /// # Errors
-    /// As [`Session::check`].
-    pub fn authorize_write(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
+    /// As [`Authorizer::require`].
+    pub fn require_write(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
         if operations.is_empty() {
-            return self.check_sees(keyspace);
+            return self.require_visible(keyspace);
         }
-        operations.iter().try_for_each(|operation| {
+        for operation in operations {
             if reveals_value(operation) {
-                self.check(Need::read(keyspace, operation.key()))?;
+                self.require(Need::read(keyspace, operation.key()))?;
             }
-            self.authorize(Need { action: Permission::Write, keyspace, prefix: operation.key() })
-        })
+            self.require_data(Need { action: Permission::Write, keyspace, prefix: operation.key() })?;
+        }
+        Ok(())
     }
 
     /// Refuses a write that adds data to a keyspace over its quota.
     ///
     /// # Errors
     /// `Quota`.
-    pub fn check_room(&self, keyspace: &KeyspaceRow, operations: &[Operation]) -> Result<(), Denial> {
-        let Some(&max) = self.current.policy.rules.quotas.get(&keyspace.name) else { return Ok(()) };
-        let bytes = self.caller.access.keyspace_bytes(keyspace.id);
+    pub fn check_room(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
+        let Some(&max) = self.current.policy.rules.quotas.get(keyspace) else { return Ok(()) };
+        let Some(row) = self.current.map.keyspace(keyspace) else { return Ok(()) };
+        let bytes = self.caller.access.keyspace_bytes(row.id);
         let frees = |operation: &Operation| matches!(operation, Operation::Delete { .. } | Operation::Remove { .. });
         if bytes < max || operations.iter().all(frees) {
             return Ok(());
         }
         let why = format!(
-            "keyspace {} holds {bytes} bytes, and its quota is {max}: delete keys, or raise it with `kvctl quota set`",
-            keyspace.name
+            "keyspace {keyspace} holds {bytes} bytes, and its quota is {max}: delete keys, or raise it with `kvctl \
+             quota set`"
         );
         Err(Denial::Quota { why, limit: "bytes_max", max, retry_after: QUOTA_RETRY })
     }
 
-    /// Counts a request against the user's rate, and reserves part of its share of the node.
+    /// Counts `requests` against the user's rate, and reserves part of its share of the node.
     ///
     /// # Errors
     /// `Quota` or `Share`.
-    pub fn admit(&self, amounts: &[(Resource, u64)]) -> Result<Option<Share>, Denial> {
+    #[inline]
+    pub fn take_share(&self, requests: u64, amounts: &[(Resource, u64)]) -> Result<Option<Share>, Denial> {
         let Some(usage) = &self.principal.usage else { return Ok(None) };
         if self.principal.requests_per_second > 0 {
-            usage.count_request(self.principal.requests_per_second)?;
+            for _ in 0..requests {
+                usage.count_request(self.principal.requests_per_second)?;
+            }
         }
         self.caller.access.shares.take(usage, amounts).map(Some)
-    }
-
-    /// [`Session::admit`] for a get or write of `bytes` bytes.
-    ///
-    /// # Errors
-    /// As that.
-    pub fn admit_request(&self, bytes: usize) -> Result<Option<Share>, Denial> {
-        let bytes = bytes as u64 + crate::frontend::admission::REQUEST_BYTES_MIN;
-        self.admit(&[(Resource::Requests, 1), (Resource::RequestBytes, bytes)])
     }
 
     /// The client id under which a shard deduplicates this principal's write. No other principal can reach its stored
@@ -287,7 +287,7 @@ impl Session<'_> {
         self.bind_client_of(client, self.principal.name.is_some() && operations.iter().any(reveals_value))
     }
 
-    /// [`Session::bind_client`] for a request that does or does not reveal a value.
+    /// [`Authorizer::bind_client`] for a request that does or does not reveal a value.
     #[must_use]
     pub fn bind_client_of(&self, client: u128, reveals_value: bool) -> u128 {
         if self.principal.name.is_none() {

@@ -1,17 +1,13 @@
 //! The text that describes a change in the audit log. Strings in it are quoted as in JSON.
 
 use super::{Need, token::hex};
+use crate::text::quoted;
 use kvorum_api::{
     limits::ACCESS_LIST_MAX,
     proto::{Grant, change_auth_request::Change},
 };
 use prost_reflect::{DynamicMessage, Value};
 use std::collections::BTreeSet;
-
-#[must_use]
-pub fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
-}
 
 /// As many as a role or user can have; the rest are counted.
 pub fn listed(elements: impl ExactSizeIterator<Item = String>) -> String {

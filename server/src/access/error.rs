@@ -2,13 +2,17 @@
 //!
 //! **Invariant.** A refusal repeats only what the caller sent, so it reveals nothing about keys or keyspaces.
 
+use crate::error::{Error, RETRY_SOON, Reason};
+use kvorum_api::Retry;
 use std::time::Duration;
-use thiserror::Error;
 
 /// A request that was refused before it had any effect.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Denial {
-    /// The credential is missing or not valid.
+    /// The caller is anonymous, and must not be.
+    #[error("{0}")]
+    NoCredentials(&'static str),
+    /// The credential is not valid.
     #[error("{0}")]
     Unauthenticated(String),
     /// The principal lacks a grant.
@@ -27,4 +31,21 @@ pub enum Denial {
     /// Ends a stream that carries many requests.
     #[error("the caller's rights have changed: open a new stream")]
     Changed,
+}
+
+impl From<Denial> for Error {
+    fn from(denial: Denial) -> Error {
+        let new = |reason, retry| Error::new(reason, &denial, retry);
+        match denial {
+            Denial::NoCredentials(message) => Error::no_credentials(message),
+            Denial::Unauthenticated(_) => new(Reason::Unauthenticated, Retry::Never),
+            Denial::Forbidden(_) => new(Reason::Denied, Retry::Never),
+            Denial::Quota { limit, max, retry_after, .. } => {
+                new(Reason::QuotaExceeded, Retry::Later(retry_after)).with_limit(limit, max)
+            }
+            Denial::Share { limit, max } => new(Reason::Overloaded, RETRY_SOON).with_limit(limit, max),
+            Denial::Stale => new(Reason::AccessStale, Retry::Elsewhere),
+            Denial::Changed => new(Reason::AccessChanged, Retry::Elsewhere),
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A need is met by one grant alone, for every key that the request could touch.
 
-use super::detail::quoted;
+use crate::text::quoted;
 use kvorum_api::{
     Permission,
     frame::{Condition, Operation},

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   cluster map ─▶ Rules ─▶ Policy ─┐
-//!   connection, header ─▶ Caller ───┴─▶ Session ─▶ authorize ─▶ admit
+//!   connection, header ─▶ Caller ───┴─▶ Authorizer ─▶ the frontend's gate
 //! ```
 //!
 //! **Invariant.** Every request is judged by the newest map that this node has. Whatever no grant allows is denied.
 
 mod audit;
-mod caller;
+mod authentication;
+mod authorizer;
 pub mod change;
 pub mod detail;
 mod error;
@@ -19,15 +20,14 @@ mod quota;
 mod rego;
 mod restore;
 pub mod rows;
-mod session;
 pub mod token;
 
-pub use caller::{Caller, Credential};
+pub use authentication::{Caller, Credential};
+pub use authorizer::Authorizer;
 pub use error::Denial;
 pub use grant::{Need, reveals_value};
 pub use policy::Policy;
 pub use quota::{Resource, Share};
-pub use session::Session;
 
 use crate::{cluster_key::ClusterKey, config::Config};
 use arc_swap::ArcSwap;
@@ -113,7 +113,8 @@ impl Access {
     /// The audit log or the Rego policy cannot be used.
     pub fn new(
         config: &Config,
-        (node, id): (&Node, NodeId),
+        node: &Node,
+        id: NodeId,
         clock: Clock,
         cluster_keys: KeysFn,
     ) -> Result<Arc<Self>, AccessError> {

@@ -21,7 +21,7 @@ pub use drift::differences;
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
 pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySource, Tls};
 
-use crate::services::query::QueryConfig;
+use crate::limits::REQUEST_BYTES_MAX;
 use kvorum_api::{
     ClusterId, NodeId,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
@@ -99,6 +99,25 @@ pub struct Node {
     /// The address for peers, if it differs from the listen address.
     pub advertise_peer: Option<String>,
     pub zone: String,
+}
+
+/// The `[query]` section of the configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct QueryConfig {
+    /// Threads of the query pool; at least 1.
+    pub threads: usize,
+    /// Queries that this node coordinates at once.
+    pub concurrent_max: usize,
+    /// Bytes that all running queries may hold on this node.
+    pub memory_max: u64,
+    /// Groups of one result.
+    pub groups_max: usize,
+    /// Bytes of all mirrors on this node.
+    pub mirror_bytes_max: u64,
+    /// How long a query looks for a replica of a shard.
+    pub replica_timeout: Duration,
+    /// Whether to look for a GPU.
+    pub gpu: bool,
 }
 
 /// `[limits]`
@@ -472,8 +491,8 @@ impl Config {
             return invalid("limits.request_timeout_default", "must be above 0".into());
         }
         // The largest request must fit, or it could never be admitted.
-        if self.limits.request_bytes_in_flight_max < crate::grpc::REQUEST_BYTES_MAX as u64 {
-            let problem = format!("must be at least {}MiB, the largest request", crate::grpc::REQUEST_BYTES_MAX >> 20);
+        if self.limits.request_bytes_in_flight_max < REQUEST_BYTES_MAX as u64 {
+            let problem = format!("must be at least {}MiB, the largest request", REQUEST_BYTES_MAX >> 20);
             return invalid("limits.request_bytes_in_flight_max", problem);
         }
         Ok(())

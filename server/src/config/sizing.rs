@@ -15,7 +15,7 @@ const BUDGETS: [(&str, &str, u64, u64, u64); 6] = [
     ("storage", "engine_memory", 4, 0, u64::MAX),
     ("query", "memory_max", 8, 0, u64::MAX),
     ("query", "mirror_bytes_max", 8, 0, u64::MAX),
-    ("limits", "request_bytes_in_flight_max", 16, (crate::grpc::REQUEST_BYTES_MAX as u64).div_ceil(MIB), 128),
+    ("limits", "request_bytes_in_flight_max", 16, (crate::limits::REQUEST_BYTES_MAX as u64).div_ceil(MIB), 128),
     ("limits", "watch_buffer", 32, 0, 64),
     ("storage", "journal_cache", 64, 0, 16),
 ];

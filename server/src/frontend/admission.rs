@@ -3,6 +3,7 @@
 //! **Invariant.** A permit is acquired before work starts and released on drop. Requests over a limit are rejected,
 //! never queued, so that the client sees the overload and can try another node.
 
+use crate::config::Config;
 use kvorum_api::Refused;
 use std::sync::{
     Arc,
@@ -33,6 +34,10 @@ impl BoundedCounter {
         }
     }
 
+    fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
+
     fn release(&self, amount: u64) {
         let before = self.used.fetch_sub(amount, Ordering::AcqRel);
         assert!(before >= amount, "{}: released more than was acquired", self.name);
@@ -45,15 +50,32 @@ pub struct Admission {
     bytes: BoundedCounter,
     requests: BoundedCounter,
     scans: BoundedCounter,
+    subscriptions: BoundedCounter,
+    queries: BoundedCounter,
 }
 
-/// Current usage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InFlight {
+/// An amount of each thing that is limited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capacity {
     pub bytes: u64,
     pub requests: u64,
     /// Scans also count as requests.
     pub scans: u64,
+    pub subscriptions: u64,
+    /// Those that this node coordinates.
+    pub queries: u64,
+}
+
+impl Capacity {
+    pub fn of(config: &Config) -> Self {
+        Capacity {
+            bytes: config.limits.request_bytes_in_flight_max,
+            requests: config.limits.requests_in_flight_max,
+            scans: config.limits.scans_max,
+            subscriptions: config.limits.watches_max,
+            queries: config.query.concurrent_max as u64,
+        }
+    }
 }
 
 /// Capacity reserved for one request, released on drop.
@@ -61,75 +83,98 @@ pub struct InFlight {
 pub struct Permit {
     admission: Arc<Admission>,
     bytes: u64,
-    is_scan: bool,
+    kind: Kind,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Request,
+    Scan,
+    Subscription,
+    Query,
 }
 
 impl Admission {
     #[must_use]
-    pub fn new(bytes_max: u64, requests_max: u64, scans_max: u64) -> Arc<Self> {
+    pub fn new(max: Capacity) -> Arc<Self> {
         Arc::new(Admission {
-            bytes: BoundedCounter::new("request_bytes_in_flight_max", bytes_max),
-            requests: BoundedCounter::new("requests_in_flight_max", requests_max),
-            scans: BoundedCounter::new("scans_max", scans_max),
+            bytes: BoundedCounter::new("request_bytes_in_flight_max", max.bytes),
+            requests: BoundedCounter::new("requests_in_flight_max", max.requests),
+            scans: BoundedCounter::new("scans_max", max.scans),
+            subscriptions: BoundedCounter::new("watches_max", max.subscriptions),
+            queries: BoundedCounter::new("query.concurrent_max", max.queries),
         })
     }
 
     /// Admits a request with a payload of `bytes`.
-    ///
-    /// # Errors
-    /// `Overloaded`, naming the limit.
-    pub fn request(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
-        self.acquire(bytes + REQUEST_BYTES_MIN, false)
+    pub(super) fn request(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
+        let bytes = bytes + REQUEST_BYTES_MIN;
+        self.requests.acquire(1)?;
+        if let Err(refused) = self.bytes.acquire(bytes) {
+            self.requests.release(1);
+            return Err(refused);
+        }
+        Ok(Permit { admission: self.clone(), bytes, kind: Kind::Request })
     }
 
     /// Admits a scan that buffers at most `bytes` at a time.
-    ///
-    /// # Errors
-    /// `Overloaded`, naming the limit.
-    pub fn scan(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
-        self.acquire(bytes + REQUEST_BYTES_MIN, true)
+    pub(super) fn scan(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
+        let mut permit = self.request(bytes)?;
+        self.scans.acquire(1)?;
+        permit.kind = Kind::Scan;
+        Ok(permit)
     }
 
-    fn acquire(self: &Arc<Self>, bytes: u64, is_scan: bool) -> Result<Permit, Refused> {
-        self.requests.acquire(1)?;
-        let rest = self.bytes.acquire(bytes).and_then(|()| {
-            let scans = if is_scan { self.scans.acquire(1) } else { Ok(()) };
-            scans.inspect_err(|_| self.bytes.release(bytes))
-        });
-        rest.inspect_err(|_| self.requests.release(1))?;
-        Ok(Permit { admission: self.clone(), bytes, is_scan })
+    pub(super) fn subscription(self: &Arc<Self>) -> Result<Permit, Refused> {
+        self.subscriptions.acquire(1)?;
+        Ok(Permit { admission: self.clone(), bytes: 0, kind: Kind::Subscription })
     }
 
-    /// How much of the limit that is closest to being reached is in use.
+    pub(super) fn query(self: &Arc<Self>) -> Result<Permit, Refused> {
+        self.queries.acquire(1)?;
+        Ok(Permit { admission: self.clone(), bytes: 0, kind: Kind::Query })
+    }
+
+    /// How much is in use of the limit on requests, bytes or scans that is closest to being reached.
     #[must_use]
     pub fn used_percent(&self) -> u32 {
-        let percent = |counter: &BoundedCounter| counter.used.load(Ordering::Relaxed) * 100 / counter.max.max(1);
+        let percent = |counter: &BoundedCounter| counter.used() * 100 / counter.max.max(1);
         percent(&self.bytes).max(percent(&self.requests)).max(percent(&self.scans)) as u32
     }
 
     #[must_use]
-    pub fn in_flight(&self) -> InFlight {
-        InFlight {
-            bytes: self.bytes.used.load(Ordering::Relaxed),
-            requests: self.requests.used.load(Ordering::Relaxed),
-            scans: self.scans.used.load(Ordering::Relaxed),
+    pub fn in_flight(&self) -> Capacity {
+        Capacity {
+            bytes: self.bytes.used(),
+            requests: self.requests.used(),
+            scans: self.scans.used(),
+            subscriptions: self.subscriptions.used(),
+            queries: self.queries.used(),
         }
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        if self.is_scan {
-            self.admission.scans.release(1);
+        let admission = &*self.admission;
+        match self.kind {
+            Kind::Subscription => return admission.subscriptions.release(1),
+            Kind::Query => return admission.queries.release(1),
+            Kind::Scan => admission.scans.release(1),
+            Kind::Request => {}
         }
-        self.admission.bytes.release(self.bytes);
-        self.admission.requests.release(1);
+        admission.bytes.release(self.bytes);
+        admission.requests.release(1);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn admission(bytes: u64, requests: u64, scans: u64) -> Arc<Admission> {
+        Admission::new(Capacity { bytes, requests, scans, ..Capacity::default() })
+    }
 
     fn limit_of(refused: Result<Permit, Refused>) -> &'static str {
         match refused {
@@ -140,7 +185,7 @@ mod tests {
 
     #[test]
     fn rejection_names_the_limit_and_reserves_nothing() {
-        let admission = Admission::new(10 << 10, 3, 1);
+        let admission = admission(10 << 10, 3, 1);
         let first = admission.request(8 << 10).unwrap();
         assert_eq!(limit_of(admission.request(1 << 10)), "request_bytes_in_flight_max");
         let scan = admission.scan(0).unwrap();
@@ -150,24 +195,24 @@ mod tests {
         let _third = admission.request(0).unwrap();
         assert_eq!(limit_of(admission.request(0)), "requests_in_flight_max");
         drop(scan);
-        assert_eq!(admission.in_flight(), InFlight { bytes: 2 << 10, requests: 2, scans: 0 });
+        assert_eq!(admission.in_flight(), Capacity { bytes: 2 << 10, requests: 2, ..Capacity::default() });
     }
 
     #[test]
     fn permit_is_released_on_panic() {
-        let admission = Admission::new(1 << 20, 10, 10);
+        let admission = admission(1 << 20, 10, 10);
         let permit = admission.request(100).unwrap();
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
             let _held = permit;
             panic!("work failed");
         }));
         assert!(panicked.is_err());
-        assert_eq!(admission.in_flight(), InFlight { bytes: 0, requests: 0, scans: 0 });
+        assert_eq!(admission.in_flight(), Capacity::default());
     }
 
     #[test]
     fn huge_size_is_rejected_without_overflow() {
-        let admission = Admission::new(1 << 20, 10, 10);
+        let admission = admission(1 << 20, 10, 10);
         let _held = admission.request(100).unwrap();
         assert!(admission.request(u64::MAX - 2_000).is_err());
     }

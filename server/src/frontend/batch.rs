@@ -1,41 +1,52 @@
-//! The calls in flight on a stream. The writes and the gets of a frame are batched per shard, except for gets that may
-//! have to wait for a transaction.
+//! The calls of one frame of a stream. Its writes and gets are batched per shard, except for gets that may have to wait
+//! for a transaction. They are never forwarded: a client that sends frames routes by itself.
 //!
-//! **Invariant.** Every call gets one response: it is rejected immediately, completes, or times out. Its admission
-//! permit is released at that point.
+//! **Invariant.** Every call gets one response: it is refused immediately, completes, or times out. Its admission is
+//! released at that point.
 
-use crate::{access::{Caller, Denial, Need, Session, Share}, frontend::{CallOptions, Frontend, RequestHeader, ResolvedRequest, admission::Permit, convert::{from_proto::FullRequestId, response}, dispatch::{Deadline, Get, Mutations, WriteRequest, write_timeout_error}, router::ShardRoute, deadline, telemetry::{Served, Telemetry, within}}, grpc::error, observability::metrics::Op};
+use super::{
+    Cost, Deadline, Frontend, Intent, Pass, RequestHeader, ResolvedRequest,
+    convert::{from_proto, response, routing},
+    dispatch::{Get, Mutations, WriteCall, write_timeout_error},
+    request,
+    router::ShardRoute,
+    telemetry::{RequestGroup, within},
+};
+use crate::{
+    access::{Authorizer, Caller},
+    error::Error,
+    observability::metrics::{Op, code_of},
+};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, ReadError, ReadLevel, ShardId, Stamp, WriteAck, WriteError,
-    frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
+    MergeRule, ReadError, ReadLevel, ShardId, Stamp, WriteAck,
+    frame::{Body, Call, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
-use kvorum_storage::{Entry, WriteCommand};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use kvorum_storage::{Entry, RequestId, WriteCommand};
+use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum gets per batch, which bounds the values held in memory at once.
-pub(super) const GETS_MAX: usize = 32;
+pub const GETS_MAX: usize = 32;
 
-/// A call that holds an admission permit.
+/// A call that has passed the gate.
 pub struct AdmittedCall {
     /// The id chosen by the client.
-    id: u64,
-    pub op: Op,
+    pub id: u64,
+    op: Op,
     /// Its encoded size in the frame.
     pub bytes: usize,
     /// When its frame was read.
-    pub started: Instant,
+    started: Instant,
     deadline: Deadline,
-    _permit: Permit,
-    _share: Option<Share>,
+    _pass: Pass,
 }
 
 /// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
 enum Outcomes {
-    Each(Box<dyn ExactSizeIterator<Item = Outcome> + Send>),
+    Each(Box<dyn ExactSizeIterator<Item = Result<Outcome, Error>> + Send>),
     /// Plain values that share one receipt, apart from their versions.
     Values(Vec<Option<Entry>>, Box<WireReceipt>),
 }
@@ -81,13 +92,7 @@ pub struct PendingBatch {
 
 /// The result of starting a call or a batch.
 pub enum StartResult {
-    Refused {
-        op: Op,
-        /// When its frame was read.
-        started: Instant,
-        /// The error response.
-        response: Box<Response>,
-    },
+    Refused { id: u64, error: Error },
     Work(Work),
 }
 
@@ -109,7 +114,7 @@ struct ShardBatches {
 /// The state shared by all calls of a frame.
 struct Frame<'a> {
     frontend: &'a Frontend,
-    session: Session<'a>,
+    authorizer: Authorizer<'a>,
     resolved: Arc<ResolvedRequest>,
     client: u128,
     lowest_unanswered: u64,
@@ -125,26 +130,30 @@ struct Frame<'a> {
 pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut emit: impl FnMut(StartResult)) {
     let started = Instant::now();
     let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
-    let header = RequestHeader {
-        keyspace: request.keyspace,
-        stamp: request.stamp,
-        trace: request.traceparent,
-        session_token: request.session_token,
+    let refuse = |id: u64, op: Op, error: Error| {
+        frontend.metrics.record(op, started.elapsed(), error.code());
+        StartResult::Refused { id, error }
     };
-    let refused = |id: u64, op: Op, failure: Failure| StartResult::Refused {
-        op,
-        started,
-        response: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
+    let open = || -> Result<_, Error> {
+        let authorizer = caller.authorizer()?;
+        // Otherwise the lookup would tell which keyspaces exist.
+        authorizer.require_visible(&request.keyspace)?;
+        let header = RequestHeader {
+            keyspace: request.keyspace,
+            stamp: request.stamp,
+            trace: request.traceparent,
+            session: from_proto::session(&request.session_token)?,
+            ..RequestHeader::default()
+        };
+        Ok((authorizer, frontend.resolve(&header)?))
     };
-    let open = || -> Result<_, Failure> {
-        let session = caller.session()?;
-        session.check_sees(&header.keyspace)?;
-        Ok((session, frontend.resolve(header).map_err(|why| frontend.refusal(&why))?))
-    };
-    let (session, mut resolved) = match open() {
+    let (authorizer, mut resolved) = match open() {
         Ok(opened) => opened,
-        Err(failure) => {
-            return request.calls.iter().for_each(|call| emit(refused(call.id, op_of(&call.body), failure.clone())));
+        Err(error) => {
+            for call in &request.calls {
+                emit(refuse(call.id, op_of(&call.body), error.clone()));
+            }
+            return;
         }
     };
     let stamps_valid = frontend.observe(newest).is_ok();
@@ -153,7 +162,7 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
     }
     let frame = Frame {
         frontend,
-        session,
+        authorizer,
         resolved: Arc::new(resolved),
         client: request.client,
         lowest_unanswered: request.lowest_unanswered,
@@ -168,13 +177,13 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
         match frame.prepare(call, &mut batches) {
             Ok(Some(get)) => emit(StartResult::Work(get)),
             Ok(None) => {}
-            Err(failure) => {
+            Err(error) => {
                 let keyspace = &*frame.resolved.keyspace;
                 let trace = &*frame.resolved.trace;
                 let elapsed = started.elapsed();
-                let served = Served { caller, op, keyspace, shard: None, trace, elapsed, count: 1 };
-                frontend.telemetry.record(served, &mut Span::default(), Some(&failure));
-                emit(refused(id, op, failure));
+                let group = RequestGroup { caller, op, keyspace, shard: None, trace, elapsed, count: 1 };
+                frontend.telemetry.record(group, &mut Span::default(), Some(&error));
+                emit(refuse(id, op, error));
             }
         }
     }
@@ -199,34 +208,24 @@ fn first_sent(call: &Call) -> Stamp {
 fn op_of(body: &Body) -> Op {
     match body {
         Body::Get { .. } => Op::Get,
-        Body::Single { operation: Operation::Put { .. }, .. } => Op::Put,
-        Body::Single { operation: Operation::Delete { .. }, .. } => Op::Delete,
-        Body::Single { operation: Operation::Increment { .. }, .. } => Op::Increment,
-        Body::Single { operation: Operation::Add { .. } | Operation::Remove { .. }, .. } | Body::Batch { .. } => {
-            Op::Batch
-        }
+        Body::Single { operation, .. } => request::op_of(operation),
+        Body::Batch { .. } => Op::Batch,
     }
 }
 
 impl Frame<'_> {
     /// Admits and routes a call. Returns work for a get that runs alone or a full batch of gets; otherwise adds the
     /// call to its shard's batch.
-    fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
-        if !self.stamps_valid {
-            self.frontend.observe(first_sent(&call)).map_err(|refused| self.frontend.refusal(&refused))?;
-        }
-        let keyspace = &self.resolved.keyspace.row;
-        match &call.body {
-            Body::Get { key, .. } => self.session.authorize(Need::read(&keyspace.name, key))?,
-            Body::Single { operation, .. } => self.authorize_write(std::slice::from_ref(operation))?,
-            Body::Batch { operations, .. } => self.authorize_write(operations)?,
-        }
+    fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
         let admitted = self.admit(&call)?;
-        let table = Some(self.resolved.table.as_ref());
+        if !self.stamps_valid {
+            self.frontend.observe(first_sent(&call))?;
+        }
+        let table = &*self.resolved.table;
         let (parts, mutations) = match call.body {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
-                let routed = routed.map_err(|error| error::read_failure(&error, table))?;
+                let routed = routed.map_err(|error| routing::read_error(error, table))?;
                 if !routed.replicator.has_locks() {
                     let batch_key = (routed.route.row.shard, call.epoch, routed.level);
                     let gets = batches.gets.entry(batch_key).or_insert_with(|| {
@@ -244,10 +243,10 @@ impl Frame<'_> {
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
         let id = parts.map(|parts| self.request_id(parts, mutations.as_slice()));
-        let options = CallOptions { epoch: call.epoch, ack: call.ack };
-        let write_request = WriteRequest { id, mutations, author: self.session.author(), options };
-        let write = self.frontend.prepare_write(&self.resolved, write_request);
-        let write = write.map_err(|error| error::write_failure(&error, table))?;
+        let author = self.authorizer.author();
+        let write_call = WriteCall { id, mutations, author, epoch: call.epoch, ack: call.ack };
+        let write = self.frontend.prepare_write(&self.resolved, write_call);
+        let write = write.map_err(|error| routing::write_error(error, table))?;
         let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
         writes
             .or_insert_with(|| ShardBatch::new(write.replicator, write.route, self.calls.min(GETS_MAX)))
@@ -255,33 +254,40 @@ impl Frame<'_> {
         Ok(None)
     }
 
-    fn authorize_write(&self, operations: &[Operation]) -> Result<(), Denial> {
-        self.session.authorize_write(&self.resolved.keyspace.row.name, operations)?;
-        self.session.check_room(&self.resolved.keyspace.row, operations)
-    }
-
-    fn admit(&self, call: &Call) -> Result<AdmittedCall, Failure> {
-        let timeouts = deadline::call(call.deadline_ms, &self.frontend.limits);
+    fn admit(&self, call: &Call) -> Result<AdmittedCall, Error> {
+        let keyspace = &self.resolved.keyspace.row.name;
+        let intent = match &call.body {
+            Body::Get { key, .. } => Intent::Read { keyspace, keys: slice::from_ref(key) },
+            Body::Single { operation, .. } => Intent::Write { keyspace, operations: slice::from_ref(operation) },
+            Body::Batch { operations, .. } => Intent::Write { keyspace, operations },
+        };
         let bytes = call.size();
+        let timeout = match call.deadline_ms {
+            0 => None,
+            ms => Some(Duration::from_millis(ms.into())),
+        };
         Ok(AdmittedCall {
             id: call.id,
             op: op_of(&call.body),
             bytes,
             started: self.started,
-            deadline: Deadline { shard_timeout: timeouts.shard, expires_at: self.started + timeouts.frontend },
-            _share: self.session.admit_request(bytes)?,
-            _permit: self.frontend.admit(bytes).map_err(|refused| error::refusal(&refused))?,
+            deadline: Deadline::new(self.started, timeout, bytes, &self.frontend.limits),
+            _pass: self.frontend.admit(&self.authorizer, [intent], Cost::request(bytes))?,
         })
     }
 
-    fn request_id(&self, parts: RequestIdSuffix, operations: &[Operation]) -> FullRequestId {
-        let client = self.session.bind_client(self.client, operations);
-        FullRequestId { client, ack_watermark: self.lowest_unanswered, parts }
+    fn request_id(&self, suffix: RequestIdSuffix, operations: &[Operation]) -> RequestId {
+        RequestId {
+            client: self.authorizer.bind_client(self.client, operations),
+            sequence: suffix.sequence,
+            first_sent: suffix.first_sent,
+            lowest_unanswered: self.lowest_unanswered,
+        }
     }
 
     /// Starts the span of a unit of work, if it is traced.
     fn origin(&self, op: Op, route: &ShardRoute) -> Origin {
-        let (resolved, span) = match self.frontend.telemetry.sample(self.session.caller, op, &self.resolved) {
+        let (resolved, span) = match self.frontend.telemetry.sample(self.authorizer.caller, op, &self.resolved) {
             None => (self.resolved.clone(), Span::default()),
             Some((span, trace)) => {
                 (Arc::new(ResolvedRequest { trace, ..ResolvedRequest::clone(&self.resolved) }), span)
@@ -299,7 +305,7 @@ impl Frame<'_> {
             let results = replicator.write_many(requests, context).await.into_iter();
             let outcomes = results.map(move |written| {
                 let written = written.and_then(|written| response::written(written, resolved.keyspace_id()));
-                written.unwrap_or_else(|error| write_failed(&error, &resolved))
+                written.map_err(|error| routing::write_error(error, &resolved.table))
             });
             Outcomes::Each(Box::new(outcomes))
         };
@@ -322,8 +328,8 @@ impl Frame<'_> {
                 read => read.into_per_key(),
             };
             let outcomes = read.into_iter().enumerate().map(move |(index, read)| match read {
-                Ok(found) => response::found(found, keys.get(index).map_or(&[], |key| key), &resolved.keyspace.row),
-                Err(error) => read_failed(&error, &resolved),
+                Ok(found) => Ok(response::found(found, keys.get(index).map_or(&[], |key| key), &resolved.keyspace.row)),
+                Err(error) => Err(routing::read_error(error, &resolved.table)),
             });
             Outcomes::Each(Box::new(outcomes))
         };
@@ -395,7 +401,7 @@ impl PendingGet {
     async fn run(self) -> Completion {
         let PendingGet { origin, call, get } = self;
         let read = get.run(&origin.resolved, call.deadline).await;
-        let outcome = std::iter::once(read.unwrap_or_else(|error| read_failed(&error, &origin.resolved)));
+        let outcome = std::iter::once(read.map_err(|error| routing::read_error(error, &origin.resolved.table)));
         Completion { origin, calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
     }
 }
@@ -430,18 +436,19 @@ impl PendingBatch {
             if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
                 let shard = origin.shard;
                 let deadline = call.deadline.shard_timeout;
-                let outcome = if call.op == Op::Get {
-                    read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &origin.resolved)
+                let error = if call.op == Op::Get {
+                    ReadError::DeadlineExceeded { shard, deadline }.into()
                 } else {
-                    write_failed(&write_timeout_error(shard, call.deadline), &origin.resolved)
+                    write_timeout_error(shard, call.deadline).into()
                 };
                 calls.push(Some(call));
-                outcomes.push(outcome);
+                outcomes.push(Err(error));
             }
         }
         let is_finished = self.calls.iter().all(Option::is_none);
         let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
-        Completion { origin, calls, outcomes, pending: (!is_finished).then_some(Work::PendingBatch(self)) }
+        let pending = if is_finished { None } else { Some(Work::PendingBatch(self)) };
+        Completion { origin, calls, outcomes, pending }
     }
 }
 
@@ -449,15 +456,21 @@ impl Completion {
     /// Records the calls, passes each its response, and returns the work that is still pending.
     pub fn respond(
         self,
-        (telemetry, caller): (&Telemetry, &Caller),
-        now: Instant,
-        mut respond: impl FnMut(&AdmittedCall, &Response),
+        frontend: &Frontend,
+        caller: &Caller,
+        mut respond: impl FnMut(&AdmittedCall, Result<&Response, Error>),
     ) -> Option<Work> {
+        let Frontend { telemetry, metrics, .. } = frontend;
+        let now = Instant::now();
+        let mut respond = |call: &AdmittedCall, response: Result<&Response, Error>| {
+            metrics.record(call.op, now.duration_since(call.started), code_of(&response));
+            respond(call, response);
+        };
         let Origin { resolved, shard, mut span } = self.origin;
         let keyspace = &*resolved.keyspace;
         let shard = Some(shard);
         let trace = &*resolved.trace;
-        let served = |call: &AdmittedCall, count| Served {
+        let group = |call: &AdmittedCall, count| RequestGroup {
             caller,
             op: call.op,
             keyspace,
@@ -471,12 +484,15 @@ impl Completion {
         match self.outcomes {
             Outcomes::Each(outcomes) => {
                 for (call, outcome) in unanswered(&self.calls, outcomes) {
-                    if let Outcome::Failed(failure) = &outcome {
-                        succeeded -= 1;
-                        // The first failure ends the span.
-                        telemetry.record(served(call, 1), &mut std::mem::take(&mut span), Some(failure));
+                    match outcome {
+                        Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
+                        Err(error) => {
+                            succeeded -= 1;
+                            // The first failure ends the span.
+                            telemetry.record(group(call, 1), &mut std::mem::take(&mut span), Some(&error));
+                            respond(call, Err(error));
+                        }
                     }
-                    respond(call, &Response { id: call.id, outcome });
                 }
             }
             // Reuse one response struct, which is as large as most values.
@@ -489,12 +505,14 @@ impl Completion {
                         *entry = stored.filter(|stored| !stored.is_deleted()).map(response::entry);
                     }
                     response.id = call.id;
-                    respond(call, &response);
+                    respond(call, Ok(&response));
                 }
             }
         }
-        if let Some(call) = self.calls.iter().flatten().next().filter(|_| succeeded > 0) {
-            telemetry.record(served(call, succeeded), &mut span, None);
+        if succeeded > 0
+            && let Some(call) = self.calls.iter().flatten().next()
+        {
+            telemetry.record(group(call, succeeded), &mut span, None);
         }
         self.pending
     }
@@ -507,12 +525,4 @@ fn unanswered<T>(
 ) -> impl Iterator<Item = (&AdmittedCall, T)> {
     assert_eq!(results.len(), calls.len(), "a shard returns one result per request");
     calls.iter().zip(results).filter_map(|(call, results)| Some((call.as_ref()?, results)))
-}
-
-fn write_failed(error: &WriteError, resolved: &ResolvedRequest) -> Outcome {
-    Outcome::Failed(error::write_failure(error, Some(&resolved.table)))
-}
-
-fn read_failed(error: &ReadError, resolved: &ResolvedRequest) -> Outcome {
-    Outcome::Failed(error::read_failure(error, Some(&resolved.table)))
 }

@@ -3,11 +3,11 @@
 //! **Invariant.** A call rejected here has had no effect, and the error names another node to try if there is one.
 
 use super::{
-    CallOptions, Frontend, ResolvedRequest,
-    convert::{from_proto::FullRequestId, response, validate},
+    Deadline, Frontend, ResolvedRequest,
+    convert::{response, validate},
     router::{NotLocal, ShardRoute},
+    telemetry::within,
 };
-use crate::frontend::telemetry::within;
 use bytes::Bytes;
 use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
@@ -15,9 +15,9 @@ use kvorum_api::{
     frame::{Operation, Outcome},
 };
 use kvorum_consensus::{Replicator, RequestContext};
-use kvorum_storage::WriteCommand;
-use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout_at};
+use kvorum_storage::{RequestId, WriteCommand};
+use std::sync::Arc;
+use tokio::time::timeout_at;
 
 /// Why a shard that the map places on this node is not served yet.
 pub const REPLICA_NOT_READY: &str = "its replica on this node is still being created";
@@ -55,23 +55,15 @@ pub struct Write {
 }
 
 /// A write before validation and routing.
-pub struct WriteRequest {
+pub struct WriteCall {
     /// The request id, which makes retries idempotent.
-    pub id: Option<FullRequestId>,
+    pub id: Option<RequestId>,
     pub mutations: Mutations,
     /// The user that change records name.
     pub author: Option<Arc<str>>,
-    /// The client's epoch and requested acknowledgement level.
-    pub options: CallOptions,
-}
-
-/// The timeouts of a call.
-#[derive(Clone, Copy, Debug)]
-pub struct Deadline {
-    /// The timeout passed to the shard.
-    pub shard_timeout: Duration,
-    /// When the frontend stops waiting for the shard.
-    pub expires_at: Instant,
+    /// The client's epoch of the shard; 0 if unknown.
+    pub epoch: u64,
+    pub ack: Option<WriteAck>,
 }
 
 /// Why a call cannot run on this node.
@@ -124,9 +116,9 @@ impl Frontend {
     ///
     /// # Errors
     /// The write is invalid or cannot be served on this node.
-    pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteRequest) -> Result<Write, WriteError> {
+    pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteCall) -> Result<Write, WriteError> {
         let row = &resolved.keyspace.row;
-        let WriteRequest { id, mutations, author, options: CallOptions { epoch, ack } } = request;
+        let WriteCall { id, mutations, author, epoch, ack } = request;
         let ack = validate::write_ack(ack, row)?;
         let mut command = match mutations {
             Mutations::Single(operation) => validate::single(id, operation, row)?,

@@ -6,24 +6,37 @@
 //! attempt of the second hop.
 
 use super::{
-    ResolvedRequest,
-    admission::{Admission, Permit},
-    dispatch::{self, Deadline},
-    router::RoutingTable,
+    Deadline, ResolvedRequest, ScanRequest,
+    admission::{Admission, Capacity, Permit},
+    convert::to_proto,
+    dispatch,
+    router::{RoutingTable, ShardRoute},
 };
-use crate::{config::Limits, grpc::error, observability::metrics::Op};
+use crate::{config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
-use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Failure, proto};
+use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Operation, proto};
 use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
     forward::{ForwardedRows, Header, Reply},
 };
 use kvorum_consensus::span::{Kind, Span};
+use kvorum_storage::RequestId;
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use tokio::time::Instant;
+
+/// A write that another node must serve.
+pub struct ForwardedWrite {
+    pub op: Op,
+    pub bytes: usize,
+    /// Already bound to the caller.
+    pub id: Option<RequestId>,
+    pub ack: Option<WriteAck>,
+    /// The user that change records name.
+    pub author: Option<Arc<str>>,
+    pub operations: Vec<Operation>,
+}
 
 /// Reaches shards on other nodes, with the client library's routing and retries.
 #[derive(Debug)]
@@ -59,8 +72,9 @@ pub fn can_forward_read(error: &ReadError) -> bool {
 impl Forwarder {
     /// For this node. Opens no connection.
     #[must_use]
-    pub fn new(node: NodeId, limits: &Limits) -> Self {
-        let admission = Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, 0);
+    pub fn new(node: NodeId, config: &Config) -> Self {
+        let limits = &config.limits;
+        let admission = Admission::new(Capacity::of(config));
         let options = Options {
             in_flight_operations_max: limits.requests_in_flight_max as usize,
             in_flight_bytes_max: limits.request_bytes_in_flight_max as usize,
@@ -97,83 +111,82 @@ impl Forwarder {
         self.admission.in_flight().requests
     }
 
-    /// Forwards a write of `bytes` bytes.
+    /// Forwards a write.
     ///
     /// # Errors
     /// No node acknowledged it in time, or one refused it.
     pub async fn write(
         &self,
-        entered: &ResolvedRequest,
-        (op, bytes): (Op, usize),
-        (id, ack, principal): (Option<proto::RequestId>, Option<WriteAck>, Option<Arc<str>>),
-        operations: Vec<proto::Operation>,
-        wait_timeout: Deadline,
-    ) -> Result<Reply<proto::WriteReply>, Failure> {
-        let (client, _permit) = self.admit(entered, op, bytes)?;
-        let (header, _span) = header(entered, None);
-        let header = Header { principal, ..header };
-        let reply = client.forward_write(&header, (id, ack), operations, time_left(wait_timeout)).await;
-        reply.map_err(|failure| error::forwarded(&failure))
+        resolved: &ResolvedRequest,
+        write: ForwardedWrite,
+        deadline: Deadline,
+    ) -> Result<Reply<proto::WriteReply>, Error> {
+        let (client, _permit) = self.admit(resolved, write.op, write.bytes)?;
+        let (header, _span) = header(resolved, None);
+        let header = Header { principal: write.author, ..header };
+        let id = write.id.map(to_proto::request_id);
+        let operations = write.operations.into_iter().map(to_proto::operation).collect();
+        let reply = client.forward_write(&header, (id, write.ack), operations, deadline.time_left()).await;
+        reply.map_err(|failure| Error::forwarded(&failure))
     }
 
-    /// Forwards a get from `shard`.
+    /// Forwards a get.
     ///
     /// # Errors
     /// No node answered in time, or one refused it.
     pub async fn get(
         &self,
-        entered: &ResolvedRequest,
-        (shard, key): (ShardId, Bytes),
+        resolved: &ResolvedRequest,
+        key: Bytes,
         level: ReadLevel,
-        wait_timeout: Deadline,
-    ) -> Result<Reply<proto::GetReply>, Failure> {
-        let (client, _permit) = self.admit(entered, Op::Get, key.len())?;
-        let (header, _span) = header(entered, Some(shard));
-        let reply = client.forward_get(&header, key, level, time_left(wait_timeout)).await;
-        reply.map_err(|failure| error::forwarded(&failure))
+        deadline: Deadline,
+    ) -> Result<Reply<proto::GetReply>, Error> {
+        let (client, _permit) = self.admit(resolved, Op::Get, key.len())?;
+        let (header, _span) = header(resolved, Some(resolved.keyspace.shard_of_key(&key)));
+        let reply = client.forward_get(&header, key, level, deadline.time_left()).await;
+        reply.map_err(|failure| Error::forwarded(&failure))
     }
 
-    /// Forwards the scan of the shard that `request` names, which starts at `placement`.
+    /// Forwards one shard's part of a scan. Returns its first message and the remaining ones.
     ///
     /// # Errors
     /// No node opened it in time, or one refused it.
     pub async fn scan(
         &self,
-        entered: &ResolvedRequest,
-        (placement, level): (Bytes, ReadLevel),
-        (request, skips_leased): (proto::ScanRequest, bool),
+        resolved: &ResolvedRequest,
+        route: &ShardRoute,
+        request: &ScanRequest,
+        level: ReadLevel,
         within: Duration,
-    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let (client, _permit) = self.admit(entered, Op::Scan, 0)?;
-        let (header, _span) = header(entered, Some(ShardId(request.shard)));
-        let opened = client.forward_scan(&header, (placement, level), (request, skips_leased), within).await;
-        opened.map_err(|failure| error::forwarded(&failure))
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Error> {
+        let (client, _permit) = self.admit(resolved, Op::Scan, 0)?;
+        let (header, _span) = header(resolved, Some(route.row.shard));
+        let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
+        let start = route.row.range.start.clone();
+        let opened = client.forward_scan(&header, (start, level), (message, request.skips_leased), within).await;
+        opened.map_err(|failure| Error::forwarded(&failure))
     }
 
-    fn admit(&self, entered: &ResolvedRequest, op: Op, bytes: usize) -> Result<(&Client, Permit), Failure> {
-        let permit = self.admission.request(bytes as u64).map_err(|refused| error::refusal(&refused))?;
-        let client = self.client(&entered.table).map_err(|error| error::not_forwarded(&error))?;
+    fn admit(&self, resolved: &ResolvedRequest, op: Op, bytes: usize) -> Result<(&Client, Permit), Error> {
+        let permit = self.admission.request(bytes as u64)?;
+        let client = self.client(&resolved.table).map_err(|error| Error::not_forwarded(&error))?;
         metrics::counter!("kv_server_forwarded_total", "op" => op.as_str()).increment(1);
         Ok((client, permit))
     }
 }
 
 /// The header and the span of the second hop. `read_from` is the shard whose part of the session token a read needs.
-fn header(entered: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
-    let mut trace = Bytes::from(entered.trace.clone());
+fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
+    let mut trace = Bytes::from(resolved.trace.clone());
     let span = Span::enter("forward", Kind::Client, &mut trace);
-    let token = entered.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
+    let token = resolved.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
     let header = Header {
-        keyspace: entered.keyspace.row.name.as_str().into(),
-        keyspace_id: entered.keyspace_id(),
-        stamp: entered.stamp,
+        keyspace: resolved.keyspace.row.name.as_str().into(),
+        keyspace_id: resolved.keyspace_id(),
+        stamp: resolved.stamp,
         traceparent: String::from_utf8_lossy(&trace).into_owned(),
         session_token: token.unwrap_or_default(),
         principal: None,
     };
     (header, span)
-}
-
-fn time_left(wait_timeout: Deadline) -> Duration {
-    wait_timeout.shard_timeout.min(wait_timeout.expires_at.saturating_duration_since(Instant::now()))
 }

@@ -2,30 +2,28 @@
 //! are not a snapshot.
 
 use super::{
-    Frontend, RequestHeader, ResolvedRequest,
+    Cost, Deadline, Frontend, Intent, MultiGetRequest, OpenRequest, ResolvedRequest,
     convert::{from_proto, response, validate},
-    dispatch::Deadline,
     forward::can_forward_read,
 };
 use crate::{
-    access::{Caller, Need},
-    grpc::error,
-    observability::metrics::Op,
+    access::Caller,
+    error::Error,
+    observability::metrics::{Op, code_of},
 };
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
     ReadError, ReadLevel, Receipt, SessionToken,
-    frame::{Entry, Failure, Outcome},
+    frame::{Entry, Outcome},
     proto,
 };
 use kvorum_client::forward::Reply;
 use kvorum_consensus::replicator::MultiGetResult;
-use std::sync::Arc;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 /// The entry of each key, and what the reads add to the caller's session.
-pub struct Found {
+pub struct MultiGetReply {
     pub entries: Vec<Option<Entry>>,
     /// Empty unless the keyspace's default level is `session`.
     pub seen: Vec<SessionToken>,
@@ -38,51 +36,51 @@ struct MultiGet<'a> {
     keys: &'a [Bytes],
     level: ReadLevel,
     deadline: Deadline,
-    found: Found,
+    reply: MultiGetReply,
     /// The indexes of the keys that another node must serve.
     remote: Vec<usize>,
 }
 
 impl Frontend {
-    /// Reads keys here or on other nodes. A `session` of another keyspace counts as a new one.
+    /// Reads keys here or on other nodes.
     ///
     /// # Errors
     /// That of the first key that was refused or could not be read.
-    pub async fn get_many(
-        &self,
-        caller: &Caller,
-        (keyspace, keys): (&str, &[Bytes]),
-        level: Option<ReadLevel>,
-        token: Option<Arc<SessionToken>>,
-    ) -> Result<Found, Failure> {
-        let session = caller.session()?;
-        let mut shares = Vec::new();
-        for key in keys {
-            session.authorize(Need::read(keyspace, key))?;
-            shares.extend(session.admit_request(key.len())?);
+    pub async fn get_many(&self, caller: &Caller, request: MultiGetRequest<'_>) -> Result<MultiGetReply, Error> {
+        let started = Instant::now();
+        let count = request.keys.len();
+        let reply = self.serve_gets(caller, request).await;
+        let elapsed = started.elapsed();
+        for _ in 0..count {
+            self.metrics.record(Op::Get, elapsed, code_of(&reply));
         }
-        let refused = |error| error::refusal(&error);
-        let bytes = keys.iter().map(Bytes::len).sum();
-        let header = RequestHeader { keyspace: keyspace.to_owned(), ..RequestHeader::default() };
-        let mut deadline = self.deadline(None, bytes);
-        let mut resolved =
-            self.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
-        resolved.session = token.filter(|token| token.keyspace == resolved.keyspace.row.id);
-        let level = validate::read_level(level, &resolved.keyspace.row).map_err(refused)?;
-        let mut observed = self.telemetry.observe(caller, Op::Get, &mut resolved);
-        observed.count = keys.len() as u64;
-        let found = Found { entries: vec![None; keys.len()], seen: Vec::new() };
-        let mut get =
-            MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, found, remote: Vec::new() };
+        reply
+    }
+
+    async fn serve_gets(&self, caller: &Caller, request: MultiGetRequest<'_>) -> Result<MultiGetReply, Error> {
+        let MultiGetRequest { mut header, keys, level } = request;
+        let session = header.session.take();
+        let authorizer = caller.authorizer()?;
+        let intent = Intent::Read { keyspace: &header.keyspace, keys };
+        let count = keys.len() as u64;
+        let cost = Cost::Requests { count, bytes: keys.iter().map(Bytes::len).sum() };
+        let OpenRequest { pass, mut resolved, deadline, mut observation } =
+            self.open(&authorizer, Op::Get, &header, intent, cost).await?;
+        observation.count = count;
+        resolved.session = session.filter(|token| token.keyspace == resolved.keyspace.row.id);
         let read = async {
-            let permit = self.admit(bytes).map_err(refused)?;
-            get.read_local().await.map_err(|error| error::read_failure(&error, None))?;
-            drop(permit);
-            if get.remote.is_empty() { Ok(()) } else { Box::pin(get.forward()).await }
+            let level = validate::read_level(level, &resolved.keyspace.row)?;
+            let reply = MultiGetReply { entries: vec![None; keys.len()], seen: Vec::new() };
+            let mut get =
+                MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, reply, remote: Vec::new() };
+            get.read_local().await?;
+            let _share = pass.into_share();
+            if !get.remote.is_empty() {
+                Box::pin(get.forward()).await?;
+            }
+            Ok(get.reply)
         };
-        let read = read.await;
-        observed.end(read)?;
-        Ok(get.found)
+        observation.end(read.await)
     }
 }
 
@@ -114,7 +112,9 @@ impl MultiGet<'_> {
             match result.map_err(|_| ReadError::DeadlineExceeded { shard, deadline: shard_timeout })? {
                 MultiGetResult::SharedReceipt { entries, receipt } => {
                     self.observe(&receipt);
-                    gets.iter().zip(entries).for_each(|((index, _), entry)| self.store(*index, entry));
+                    for ((index, _), entry) in gets.iter().zip(entries) {
+                        self.store(*index, entry);
+                    }
                 }
                 MultiGetResult::PerKey(results) => {
                     for ((index, _), result) in gets.iter().zip(results) {
@@ -132,26 +132,28 @@ impl MultiGet<'_> {
         Ok(())
     }
 
-    async fn forward(&mut self) -> Result<(), Failure> {
-        let keyspace = &self.resolved.keyspace;
+    async fn forward(&mut self) -> Result<(), Error> {
         let mut reads = Vec::new();
         for index in &self.remote {
             let key = self.keys[*index].clone();
-            let shard = keyspace.shard_of_key(&key);
-            reads.push(self.frontend.forwarder.get(self.resolved, (shard, key), self.level, self.deadline));
+            reads.push(self.frontend.forwarder.get(self.resolved, key, self.level, self.deadline));
         }
         let replies = join_all(reads).await;
         for (index, reply) in std::mem::take(&mut self.remote).into_iter().zip(replies) {
-            self.found.entries[index] = match reply? {
+            self.reply.entries[index] = match reply? {
                 Reply::Framed(Outcome::Found { delivered, entry, .. }) => {
                     self.observe(&delivered.receipt);
                     entry
                 }
                 Reply::Framed(_) => unreachable!("a read has a read outcome"),
                 Reply::Unary(proto::GetReply { receipt, entry, .. }) => {
-                    let receipt = receipt.filter(|_| self.has_sessions());
-                    self.found.seen.extend(receipt.and_then(|it| SessionToken::decode(&it.session_token).ok()));
-                    entry.map(entry_from_proto)
+                    if self.has_sessions()
+                        && let Some(receipt) = receipt
+                        && let Ok(token) = SessionToken::decode(&receipt.session_token)
+                    {
+                        self.reply.seen.push(token);
+                    }
+                    entry.map(from_proto::entry)
                 }
             };
         }
@@ -164,21 +166,20 @@ impl MultiGet<'_> {
 
     fn observe(&mut self, receipt: &Receipt) {
         if self.has_sessions() {
-            self.found.seen.push(SessionToken::of(self.resolved.keyspace_id(), receipt));
+            self.reply.seen.push(SessionToken::of(self.resolved.keyspace_id(), receipt));
         }
     }
 
     fn store(&mut self, index: usize, entry: Option<kvorum_storage::Entry>) {
-        self.found.entries[index] = entry.filter(|entry| !entry.is_deleted()).map(response::entry);
+        self.reply.entries[index] = entry.filter(|entry| !entry.is_deleted()).map(response::entry);
     }
 
     /// Leaves a key to another node, if that can help.
     fn defer(&mut self, index: usize, error: ReadError) -> Result<(), ReadError> {
-        can_forward_read(&error).then(|| self.remote.push(index)).ok_or(error)
+        if !can_forward_read(&error) {
+            return Err(error);
+        }
+        self.remote.push(index);
+        Ok(())
     }
-}
-
-#[must_use]
-pub fn entry_from_proto(proto::Entry { value, values, version, expires_ms, .. }: proto::Entry) -> Entry {
-    Entry { value, values, version: from_proto::version(&version.unwrap_or_default()), expires_ms }
 }

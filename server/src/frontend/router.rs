@@ -11,7 +11,7 @@
 //!
 //! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
 
-use crate::observability::keyspaces::KeyspaceStats;
+use super::keyspace_stats::KeyspaceStats;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_api::{NodeId, Refused, ShardId};

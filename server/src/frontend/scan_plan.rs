@@ -1,8 +1,11 @@
 //! Scan planning: splits a scan into per-shard ranges and derives its row filter. Pure.
 
-use super::router::{Keyspace, ShardRoute};
+use super::{
+    ScanRequest,
+    router::{Keyspace, ShardRoute},
+};
 use bytes::{BufMut as _, Bytes, BytesMut};
-use kvorum_api::{PlacementRange, Refused, ShardId, Sharding, proto};
+use kvorum_api::{PlacementRange, Refused, ShardId, Sharding};
 use kvorum_consensus::metadata::KeyspaceRow;
 use kvorum_storage::{cp_shard::ScanRange, txn::Footprint};
 use std::sync::Arc;
@@ -28,9 +31,10 @@ impl ScanSpec {
     ///
     /// # Errors
     /// A bound is too long, `end` is below `start`, or a hash-sharded keyspace has bounds without `full_scan`.
-    pub fn from_request(request: &proto::ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
+    pub fn from_request(request: &ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
         let key_bytes_max = keyspace.limits.key_bytes_max;
-        for (field, bound) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
+        for (field, bound) in [("start", &request.range.start), ("end", &request.range.end), ("after", &request.after)]
+        {
             // Allow one extra byte, for the successor of the longest key.
             if bound.len() > key_bytes_max + 1 {
                 return Err(Refused::OverLimit {
@@ -43,11 +47,11 @@ impl ScanSpec {
             }
         }
         let malformed = |field, problem: &str| Err(Refused::Malformed { field, problem: problem.to_owned() });
-        if !request.end.is_empty() && request.start > request.end {
+        if !request.range.end.is_empty() && request.range.start > request.range.end {
             return malformed("end", "is below start: swap them, and set reverse for a descending scan");
         }
-        let start = request.start.clone();
-        let end = (!request.end.is_empty()).then(|| request.end.clone());
+        let start = request.range.start.clone();
+        let end = request.range.upper_bound();
         let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
         let has_bounds = !start.is_empty() || end.is_some();
         let mut spec = match keyspace.sharding {
@@ -59,7 +63,8 @@ impl ScanSpec {
                      or set full_scan",
                 );
             }
-            Sharding::Hash => ScanSpec { range: whole, filter: has_bounds.then_some((start, end)) },
+            Sharding::Hash if !has_bounds => ScanSpec { range: whole, filter: None },
+            Sharding::Hash => ScanSpec { range: whole, filter: Some((start, end)) },
         };
         if !request.after.is_empty() {
             spec.resume_after(keyspace.sharding.placement_key(&request.after));
@@ -103,17 +108,17 @@ impl ScanSpec {
 ///
 /// # Errors
 /// `only` is not a shard of the keyspace.
-pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<ShardScan>, Refused> {
+pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: Option<ShardId>) -> Result<Vec<ShardScan>, Refused> {
     let range = &spec.range;
     let mut parts = Vec::new();
     for (index, route) in keyspace.shards().iter().enumerate() {
-        if only != ShardId(0) && route.row.shard != only {
+        if only.is_some_and(|only| only != route.row.shard) {
             continue;
         }
         let shard_range = &route.row.range;
         let ends_before = range.end.as_ref().is_some_and(|end| *end <= shard_range.start) && index > 0;
         let starts_after = shard_range.end.as_ref().is_some_and(|end| *end <= range.start);
-        if only == ShardId(0) && (ends_before || starts_after) {
+        if only.is_none() && (ends_before || starts_after) {
             continue;
         }
         let start = range.start.clone().max(shard_range.start.clone());
@@ -131,7 +136,8 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<S
         return Err(Refused::Malformed {
             field: "shard",
             problem: format!(
-                "{only} is not a shard of keyspace {}: a handshake lists its shards, and 0 means all",
+                "{} is not a shard of keyspace {}: a handshake lists its shards, and 0 means all",
+                only.unwrap_or(ShardId(0)),
                 keyspace.row.name
             ),
         });
@@ -145,18 +151,21 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::router::tests::{hashed, keyspace};
+    use crate::frontend::{
+        KeyRange,
+        router::tests::{hashed, keyspace},
+    };
 
-    fn request(start: &'static str, end: &'static str) -> proto::ScanRequest {
+    fn request(start: &'static str, end: &'static str) -> ScanRequest {
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
-        proto::ScanRequest { start: bytes(start), end: bytes(end), ..proto::ScanRequest::default() }
+        ScanRequest { range: KeyRange { start: bytes(start), end: bytes(end) }, ..ScanRequest::default() }
     }
 
-    fn parts(request: &proto::ScanRequest) -> Vec<(u64, String, Option<String>)> {
+    fn parts(request: &ScanRequest) -> Vec<(u64, String, Option<String>)> {
         let keyspace = keyspace();
         let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let spec = ScanSpec::from_request(request, &keyspace.row).unwrap();
-        let parts = plan(&keyspace, &spec, ShardId(request.shard)).unwrap();
+        let parts = plan(&keyspace, &spec, request.shard).unwrap();
         let describe = |part: ShardScan| (part.route.row.shard.0, text(part.range.start), part.range.end.map(text));
         parts.into_iter().map(describe).collect()
     }
@@ -170,27 +179,27 @@ mod tests {
         assert_eq!(parts(&request("", "")), [part(1, "", Some("g")), part(2, "g", Some("p")), part(3, "p", None)]);
         assert_eq!(parts(&request("h", "i")), [part(2, "h", Some("i"))]);
         assert_eq!(parts(&request("a", "g")), [part(1, "a", Some("g"))]);
-        let reverse = proto::ScanRequest { reverse: true, ..request("h", "") };
+        let reverse = ScanRequest { reverse: true, ..request("h", "") };
         assert_eq!(parts(&reverse), [part(3, "p", None), part(2, "h", Some("p"))]);
     }
 
     #[test]
     fn named_shard_is_scanned_alone_and_unknown_one_is_rejected() {
-        let second = proto::ScanRequest { shard: 2, ..request("h", "z") };
+        let second = ScanRequest { shard: Some(ShardId(2)), ..request("h", "z") };
         assert_eq!(parts(&second), [part(2, "h", Some("p"))]);
-        let outside = proto::ScanRequest { shard: 1, ..request("h", "z") };
+        let outside = ScanRequest { shard: Some(ShardId(1)), ..request("h", "z") };
         assert_eq!(parts(&outside), [part(1, "", Some(""))], "an empty range within the shard");
         let keyspace = keyspace();
         let spec = ScanSpec::from_request(&request("", ""), &keyspace.row).unwrap();
-        let refused = plan(&keyspace, &spec, ShardId(99)).err().unwrap();
+        let refused = plan(&keyspace, &spec, Some(ShardId(99))).err().unwrap();
         assert!(matches!(refused, Refused::Malformed { field: "shard", .. }));
     }
 
     #[test]
     fn scan_resumes_after_last_key_in_either_direction() {
-        let onwards = proto::ScanRequest { after: "h".into(), ..request("", "") };
+        let onwards = ScanRequest { after: "h".into(), ..request("", "") };
         assert_eq!(parts(&onwards), [part(2, "h\0", Some("p")), part(3, "p", None)]);
-        let back = proto::ScanRequest { after: "h".into(), reverse: true, ..request("", "") };
+        let back = ScanRequest { after: "h".into(), reverse: true, ..request("", "") };
         assert_eq!(parts(&back), [part(2, "g", Some("h")), part(1, "", Some("g"))]);
     }
 
@@ -200,11 +209,11 @@ mod tests {
         let refused = ScanSpec::from_request(&request("a", "b"), &row).unwrap_err();
         assert!(matches!(refused, Refused::Malformed { field: "full_scan", .. }), "{refused}");
         assert!(ScanSpec::from_request(&request("", ""), &row).is_ok());
-        let full = proto::ScanRequest { full_scan: true, ..request("a", "b") };
+        let full = ScanRequest { full_scan: true, ..request("a", "b") };
         let spec = ScanSpec::from_request(&full, &row).unwrap();
         let matches = |key: &'static str| spec.matches(&Bytes::from_static(key.as_bytes()));
         assert!(matches("a") && matches("az") && !matches("b") && !matches("A"));
-        assert_eq!(plan(&hashed(4), &spec, ShardId(0)).unwrap().len(), 4);
+        assert_eq!(plan(&hashed(4), &spec, None).unwrap().len(), 4);
     }
 
     #[test]
@@ -213,7 +222,10 @@ mod tests {
         assert_eq!(ScanSpec::from_request(&request("a", ""), &row).unwrap().range.end, None);
         let refused = ScanSpec::from_request(&request("b", "a"), &row).unwrap_err();
         assert!(matches!(refused, Refused::Malformed { field: "end", .. }));
-        let bound = |bytes: usize| proto::ScanRequest { start: vec![b'k'; bytes].into(), ..request("", "") };
+        let bound = |bytes: usize| ScanRequest {
+            range: KeyRange { start: vec![b'k'; bytes].into(), end: Bytes::new() },
+            ..request("", "")
+        };
         let longest = row.limits.key_bytes_max;
         assert!(ScanSpec::from_request(&bound(longest + 1), &row).is_ok(), "the bound after the longest key");
         assert!(ScanSpec::from_request(&bound(longest + 2), &row).is_err());

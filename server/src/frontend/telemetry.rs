@@ -3,18 +3,18 @@
 //! **Invariant.** None of them holds a key, a value or an error's message, which may quote a key. Spans and log lines
 //! are rate-limited, whatever clients send.
 
-use super::{
-    keyspaces::Outcome,
-    metrics::{self, Op},
-    otlp::random_id,
-};
+use super::{ResolvedRequest, keyspace_stats::Outcome, router::Keyspace};
 use crate::{
     access::{Caller, Credential},
     config::Config,
-    frontend::{ResolvedRequest, router::Keyspace},
+    error::{Code, Error, Reason},
+    observability::{
+        metrics::{self, Op},
+        otlp::random_id,
+    },
 };
 use futures::future::BoxFuture;
-use kvorum_api::{ShardId, frame::Failure};
+use kvorum_api::ShardId;
 use kvorum_consensus::{
     net::peers::TRACE,
     span::{Kind, Span, TraceContext},
@@ -28,7 +28,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use tonic::{Code, metadata::MetadataMap};
 
 const SLOW_LINES_PER_SECOND_MAX: u64 = 10;
 
@@ -90,7 +89,7 @@ impl RateLimit {
 
 /// Requests of one caller that ended together.
 #[derive(Clone, Copy)]
-pub struct Served<'a> {
+pub struct RequestGroup<'a> {
     pub caller: &'a Caller,
     pub op: Op,
     pub keyspace: &'a Keyspace,
@@ -133,49 +132,48 @@ impl Telemetry {
     }
 
     /// Records the end of requests: their success, or their failure.
-    pub fn record(&self, served: Served<'_>, span: &mut Span, failure: Option<&Failure>) {
-        match failure {
-            None => self.record_as(served, span, Code::Ok, ""),
-            Some(failure) => self.record_as(served, span, Code::from_i32(failure.code.into()), &failure.reason),
-        }
+    pub fn record(&self, group: RequestGroup<'_>, span: &mut Span, error: Option<&Error>) {
+        self.record_as(group, span, error.map_or(Code::Ok, Error::code), error.map(Error::reason));
     }
 
-    fn record_as(&self, served: Served<'_>, span: &mut Span, code: Code, reason: &str) {
-        let outcome = classify(code, reason, served.elapsed);
+    fn record_as(&self, group: RequestGroup<'_>, span: &mut Span, code: Code, reason: Option<&Reason>) {
+        let outcome = classify(code, reason, group.elapsed);
         // The node that forwarded it counts it.
-        if !is_node(served.caller) {
-            served.keyspace.stats.record(served.op, outcome, served.elapsed, served.count);
+        if !is_node(group.caller) {
+            group.keyspace.stats.record(group.op, outcome, group.elapsed, group.count);
         }
         if span.context().is_some() {
-            served.shard.into_iter().for_each(|shard| span.number("kvorum.shard", shard.0));
-            span.number("kvorum.requests", served.count);
+            if let Some(shard) = group.shard {
+                span.number("kvorum.shard", shard.0);
+            }
+            span.number("kvorum.requests", group.count);
             if outcome != Outcome::Ok {
-                span.text("kvorum.reason", reason);
+                span.text("kvorum.reason", reason.map_or("CANCELLED", Reason::as_str));
             }
             if outcome == Outcome::Error {
                 span.fail(metrics::outcome(code));
             }
         }
-        if served.elapsed >= self.slow_after {
-            self.log_slow(served, code);
+        if group.elapsed >= self.slow_after {
+            self.log_slow(group, code);
         }
     }
 
     #[cold]
-    fn log_slow(&self, served: Served<'_>, code: Code) {
-        ::metrics::counter!("kv_server_slow_requests_total").increment(served.count);
+    fn log_slow(&self, group: RequestGroup<'_>, code: Code) {
+        ::metrics::counter!("kv_server_slow_requests_total").increment(group.count);
         let Some(suppressed) = self.slow_lines.admit() else { return };
-        let (caller, from) = served.caller.describe();
-        let trace_id = TraceContext::parse(served.trace.as_bytes()).map(|context| format!("{:032x}", context.trace_id));
+        let (caller, from) = group.caller.describe();
+        let trace_id = TraceContext::parse(group.trace.as_bytes()).map(|context| format!("{:032x}", context.trace_id));
         tracing::warn!(
-            op = served.op.as_str(),
-            keyspace = served.keyspace.row.name,
-            shard = served.shard.map(|shard| shard.0),
+            op = group.op.as_str(),
+            keyspace = group.keyspace.row.name,
+            shard = group.shard.map(|shard| shard.0),
             caller,
             from = from.map(tracing::field::display),
-            duration_ms = served.elapsed.as_millis() as u64,
+            duration_ms = group.elapsed.as_millis() as u64,
             outcome = metrics::outcome(code),
-            requests = served.count,
+            requests = group.count,
             trace_id,
             suppressed,
             "slow request"
@@ -211,11 +209,13 @@ fn is_node(caller: &Caller) -> bool {
     matches!(caller.credential, Credential::Node(_))
 }
 
-fn classify(code: Code, reason: &str, elapsed: Duration) -> Outcome {
+fn classify(code: Code, reason: Option<&Reason>, elapsed: Duration) -> Outcome {
     match code {
         Code::Ok => Outcome::Ok,
         Code::Cancelled if elapsed >= CANCELLED_AS_TIMEOUT => Outcome::Error,
-        _ if ["QUOTA_EXCEEDED", "TXN_CONFLICT", "ACCESS_CHANGED"].contains(&reason) => Outcome::Refused,
+        _ if matches!(reason, Some(Reason::QuotaExceeded | Reason::TxnConflict | Reason::AccessChanged)) => {
+            Outcome::Refused
+        }
         Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted => Outcome::Error,
         Code::Internal | Code::DataLoss | Code::Unknown => Outcome::Error,
         _ => Outcome::Refused,
@@ -241,29 +241,29 @@ impl Observation<'_> {
     ///
     /// # Errors
     /// That of `result`.
-    pub fn end<T>(mut self, result: Result<T, Failure>) -> Result<T, Failure> {
+    pub fn end<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         match &result {
-            Ok(_) => self.record(Code::Ok, ""),
-            Err(failure) => self.record(Code::from_i32(failure.code.into()), &failure.reason),
+            Ok(_) => self.record(Code::Ok, None),
+            Err(error) => self.record(error.code(), Some(error.reason())),
         }
         result
     }
 
-    fn record(&mut self, code: Code, reason: &str) {
+    fn record(&mut self, code: Code, reason: Option<&Reason>) {
         let caller = self.caller;
         let op = self.op;
         let shard = self.shard;
         let count = std::mem::take(&mut self.count);
         let elapsed = self.started.elapsed();
-        let served = Served { caller, op, keyspace: &self.keyspace, shard, trace: &self.trace, elapsed, count };
-        self.telemetry.record_as(served, &mut self.span, code, reason);
+        let group = RequestGroup { caller, op, keyspace: &self.keyspace, shard, trace: &self.trace, elapsed, count };
+        self.telemetry.record_as(group, &mut self.span, code, reason);
     }
 }
 
 impl Drop for Observation<'_> {
     fn drop(&mut self) {
         if self.count > 0 {
-            self.record(Code::Cancelled, "CANCELLED");
+            self.record(Code::Cancelled, None);
         }
     }
 }
@@ -272,13 +272,6 @@ impl Drop for Observation<'_> {
 #[must_use]
 pub fn within<'a, T: 'a>(trace: &str, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
     if trace.is_empty() { work } else { Box::pin(TRACE.scope(trace.to_owned().into(), work)) }
-}
-
-/// The trace context in a gRPC call's metadata, where OpenTelemetry's instrumentation puts it; empty if none is valid.
-#[must_use]
-pub fn traceparent(metadata: &MetadataMap) -> String {
-    let context = metadata.get("traceparent").and_then(|value| TraceContext::parse(value.as_bytes()));
-    context.map(|context| context.to_string()).unwrap_or_default()
 }
 
 #[cfg(test)]

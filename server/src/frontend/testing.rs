@@ -1,11 +1,11 @@
 //! Test fixture: a frontend over in-memory fake shards.
 
 use super::{
-    Frontend,
-    admission::Admission,
+    Frontend, FrontendParts,
+    forward::Forwarder,
     router::{Router, tests::LOCAL_NODE},
 };
-use crate::config::Config;
+use crate::{access::Access, config::Config};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
@@ -27,15 +27,14 @@ use kvorum_storage::{
 };
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
-use tokio::sync::{Semaphore, watch};
-use tokio_util::task::TaskTracker;
+use tokio::sync::Semaphore;
 
 /// The fixed wall clock time.
 pub const NOW_MS: u64 = 1_700_000_000_000;
@@ -47,6 +46,8 @@ pub struct FakeShard {
     pub entries: Mutex<BTreeMap<Bytes, Bytes>>,
     /// The number of commands and the context of each `write_many` call.
     pub write_calls: Mutex<Vec<(usize, RequestContext)>>,
+    /// The next writes fail with these.
+    pub errors: Mutex<VecDeque<WriteError>>,
     /// Each `write_many` call consumes one permit.
     pub gate: Semaphore,
     index: AtomicU64,
@@ -59,6 +60,7 @@ impl FakeShard {
             mode,
             entries: Mutex::default(),
             write_calls: Mutex::default(),
+            errors: Mutex::default(),
             gate: Semaphore::new(Semaphore::MAX_PERMITS),
             index: AtomicU64::new(0),
         })
@@ -113,7 +115,11 @@ impl Replicator for FakeShard {
         self.write_calls.lock().push((commands.len(), context));
         Box::pin(async move {
             self.gate.acquire().await.expect("the gate is never closed").forget();
-            commands.into_iter().map(|command| Ok(self.apply(command, ack))).collect()
+            let run = |command| match self.errors.lock().pop_front() {
+                Some(error) => Err(error),
+                None => Ok(self.apply(command, ack)),
+            };
+            commands.into_iter().map(run).collect()
         })
     }
 
@@ -176,30 +182,11 @@ impl Fixture {
             Arc::new(move |shard| known.get(&shard).map(|shard| shard.clone() as Arc<dyn Replicator>)),
         );
         router.update(&Arc::new(map.clone()));
-        let limits = config.limits;
         let node = node(map);
-        let access =
-            crate::access::Access::new(&config, (&node, LOCAL_NODE), Clock::new(|| NOW_MS), Box::new(Vec::new));
-        let frontend = Frontend {
-            node,
-            access: access.unwrap(),
-            router,
-            admission: Admission::new(
-                limits.request_bytes_in_flight_max,
-                limits.requests_in_flight_max,
-                limits.scans_max,
-            ),
-            forwarder: crate::frontend::forward::Forwarder::new(LOCAL_NODE, &limits),
-            gossip: crate::gossip::GossipState::default(),
-            cluster: ClusterId::default(),
-            id: LOCAL_NODE,
-            telemetry: crate::frontend::telemetry::Telemetry::new(&config),
-            limits,
-            clock_offset_max: Duration::from_millis(500),
-            tasks: TaskTracker::new(),
-            draining: watch::Sender::new(false),
-        };
-        Fixture { frontend: Arc::new(frontend), shards }
+        let access = Access::new(&config, &node, LOCAL_NODE, Clock::new(|| NOW_MS), Box::new(Vec::new)).unwrap();
+        let forwarder = Forwarder::new(LOCAL_NODE, &config);
+        let parts = FrontendParts { node, access, router, forwarder, cluster: ClusterId::default(), id: LOCAL_NODE };
+        Fixture { frontend: Frontend::new(&config, parts), shards }
     }
 
     pub fn shard(&self, shard: u64) -> &FakeShard {

@@ -23,7 +23,7 @@ mod view;
 pub use transport::EncryptedTransport;
 pub use view::{Condition, GossipPeer, GossipView, Rank, Summary};
 
-use crate::{cluster_key::ClusterKeys, run::listen::ListenError};
+use crate::cluster_key::ClusterKeys;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ProtocolVersion,
 };
@@ -300,17 +300,6 @@ pub async fn resolve(address: &str, local: SocketAddr) -> Option<SocketAddr> {
         Ok(address) => Some(address),
         Err(_) => lookup_host(address).await.ok()?.min_by_key(|found| found.is_ipv4() != local.is_ipv4()),
     }
-}
-
-/// Binds the port gossip uses.
-///
-/// # Errors
-/// A message that names the address.
-pub async fn bind(address: SocketAddr) -> Result<UdpSocket, ListenError> {
-    UdpSocket::bind(address).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AddrInUse => ListenError::GossipPortInUse(address),
-        _ => ListenError::GossipBind { address, error },
-    })
 }
 
 #[cfg(test)]

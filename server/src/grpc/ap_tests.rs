@@ -49,7 +49,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (String, String) {
 #[tokio::test]
 async fn write_uses_requested_ack_or_keyspace_default() {
     let fixture = fixture();
-    let kv = KvService::new(fixture.frontend.clone());
+    let kv = KvService(fixture.frontend.clone());
     for (requested, expected) in [("", "quorum"), ("one", "one"), ("local_quorum", "local_quorum"), ("all", "all")] {
         let reply = kv.put(put("ap", requested, proto::Put::default())).await.unwrap().into_inner();
         let receipt = reply.receipt.unwrap();
@@ -70,7 +70,7 @@ async fn write_uses_requested_ack_or_keyspace_default() {
 #[tokio::test]
 async fn read_levels_depend_on_the_mode() {
     let fixture = fixture();
-    let kv = KvService::new(fixture.frontend.clone());
+    let kv = KvService(fixture.frontend.clone());
     for kind in [Kind::Default, Kind::Session, Kind::One, Kind::Quorum, Kind::All] {
         let receipt = kv.get(get("ap", "", kind)).await.unwrap().into_inner().receipt.unwrap();
         let expected = if kind == Kind::Default { "session".to_owned() } else { format!("{kind:?}").to_lowercase() };
@@ -92,7 +92,7 @@ async fn read_levels_depend_on_the_mode() {
 #[tokio::test]
 async fn node_without_replica_redirects_to_one() {
     let fixture = fixture();
-    let kv = KvService::new(fixture.frontend.clone());
+    let kv = KvService(fixture.frontend.clone());
     let mut routed = put("far", "", proto::Put::default());
     routed.get_mut().header.as_mut().unwrap().epoch = 2;
     let status = kv.put(routed).await.unwrap_err();

@@ -1,35 +1,62 @@
-//! The gRPC services of the client and peer listeners.
-//!
-//! ```text
-//!   clients ──▶ decode error, access layers ─▶ kv · stream · admin · auth · health ──▶ frontend ─▶ shard
-//!   nodes   ──▶ decode error layer ─▶ peer ──▶ lane ──▶ Node::handle
-//! ```
-//!
-//! Unary and streamed calls share the same validation, dispatch and error mapping.
+//! The gRPC adapter: the `kv.v1` services of the client port. Each method converts its request, calls the frontend or
+//! a service, and converts the result.
 //!
 //! **Invariant.** Malformed input gets an error response and never stops the node.
 
-pub mod access_layer;
-pub mod admin;
+mod admin;
 #[cfg(test)]
 mod ap_tests;
-pub mod auth;
-pub mod backup;
-pub mod deadline;
-pub mod decode_error_layer;
-pub mod error;
-pub mod kv;
-pub mod query;
-pub mod scan;
-pub mod stream;
-pub mod txn;
-pub mod watch;
+#[cfg(test)]
+mod error_tests;
+mod kv;
+mod query;
+mod stream;
+mod txn;
+mod watch;
 
-use kvorum_api::limits;
+use crate::{
+    error::Error, frontend::Frontend, limits::REQUEST_BYTES_MAX, observability::metrics::Op, services::ServerContext,
+};
+use futures::stream::BoxStream;
+use kvorum_api::proto::{
+    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer,
+    diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
+    keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer,
+    monitor_server::MonitorServer, query_server::QueryServer, recoveries_server::RecoveriesServer,
+    shard_watch_server::ShardWatchServer, txn_server::TxnServer, watch_server::WatchServer,
+};
+use std::{sync::Arc, time::Duration};
+use tonic::{Response, Status, service::Routes};
 
-/// Maximum size of a decoded client request: a value and a condition value of the largest size, or a whole batch, plus
-/// framing. A value slightly over its limit is still decoded, so that the error can name the limit.
-pub const REQUEST_BYTES_MAX: usize = 2 * limits::VALUE_BYTES_CEILING + (1 << 20);
+type Reply<T> = Result<Response<T>, Status>;
+type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Maximum size of an envelope between nodes.
-pub const ENVELOPE_BYTES_MAX: usize = 64 << 20;
+/// All services. They expect the access layer in front of them.
+pub fn routes(context: &Arc<ServerContext>) -> Routes {
+    let frontend = &context.frontend;
+    let txn = txn::TxnService(frontend.clone());
+    let watch = watch::WatchService(context.clone());
+    let admin = admin::AdminService(context.clone());
+    Routes::new(KvServer::new(kv::KvService(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(stream::StreamService::new(frontend.clone()))
+        .add_service(TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(LocksServer::new(txn.clone()))
+        .add_service(LeasesServer::new(txn))
+        .add_service(WatchServer::new(watch.clone()))
+        .add_service(ShardWatchServer::new(watch))
+        .add_service(QueryServer::new(query::QueryService(context.queries.clone())))
+        .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(AuthServer::new(admin.clone()))
+        .add_service(KeyspacesServer::new(admin.clone()))
+        .add_service(DropsServer::new(admin.clone()))
+        .add_service(RecoveriesServer::new(admin.clone()))
+        .add_service(MonitorServer::new(admin.clone()))
+        .add_service(DiagnosticsServer::new(admin.clone()))
+        .add_service(GossipServer::new(admin.clone()))
+        .add_service(AdminServer::new(admin))
+}
+
+/// Counts a request that is too malformed to reach the frontend, which counts all others.
+fn parsed<T>(frontend: &Frontend, op: Op, request: Result<T, Error>) -> Result<T, Error> {
+    request.inspect_err(|error| frontend.metrics.record(op, Duration::ZERO, error.code()))
+}

@@ -1,96 +1,95 @@
-//! The `Txn`, `Leases` and `Locks` gRPC services.
+//! The `kv.v1.Txn`, `kv.v1.Leases` and `kv.v1.Locks` services.
 
-use super::{access_layer::caller, deadline, error};
-use crate::{frontend::{Frontend, txn::TxnCall, telemetry::traceparent}, observability::metrics::{Op, RequestMetrics}};
-use kvorum_api::{frame::Failure, proto};
+use super::{Reply, parsed};
+use crate::{
+    error::Error,
+    frontend::{Frontend, convert::from_proto},
+    observability::metrics::Op,
+    rpc,
+    services::txn::{TxnCall, TxnOperation, TxnRequest},
+};
+use kvorum_api::{Refused, Stamp, proto};
 use std::sync::Arc;
-use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
-type Reply<T> = Result<Response<T>, Status>;
-
-/// Serves `kv.v1.Txn`, `kv.v1.Leases` and `kv.v1.Locks`.
 #[derive(Clone)]
-pub struct TxnService {
-    frontend: Arc<Frontend>,
-    metrics: Arc<RequestMetrics>,
-}
+pub struct TxnService(pub Arc<Frontend>);
 
-impl TxnService {
-    #[must_use]
-    pub fn new(frontend: Arc<Frontend>) -> Self {
-        TxnService { frontend, metrics: Arc::new(RequestMetrics::new()) }
-    }
-}
-
-/// Admits a request as `$call`, runs `$body` with its message, and records it as operation `$op`.
+/// Evaluates `$body` with `$request` as the message, and `$call` as the caller's `TxnCall`.
 macro_rules! serve {
-    ($service:ident, $op:ident, $request:ident, |$call:ident| $body:expr) => {{
-        let started = Instant::now();
-        let frontend = &*$service.frontend;
+    ($service:ident, $request:ident, |$call:ident| $body:expr) => {{
         let (metadata, extensions, $request) = $request.into_parts();
-        let run = async {
-            let caller = caller(&frontend.access, &extensions);
-            let bytes = prost::Message::encoded_len(&$request);
-            let session = caller.session()?;
-            let timeout = deadline::unary(&metadata, &frontend.limits, bytes).map_err(|it| error::refusal(&it))?;
-            let $call = TxnCall::admit(frontend, &session, bytes, timeout.shard)?.with_trace(traceparent(&metadata));
-            Result::<_, Failure>::Ok($body)
-        };
-        let result = run.await.map_err(error::to_status);
-        $service.metrics.record_unary(Op::$op, started, &result);
-        result.map(Response::new)
+        let caller = rpc::caller(&$service.0.access, &extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let $call = TxnCall { frontend: &$service.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
+        Ok(Response::new($body))
     }};
+}
+
+fn operations<T: TryInto<TxnOperation, Error = Refused>>(messages: Vec<T>) -> Result<Vec<TxnOperation>, Error> {
+    Ok(messages.into_iter().map(T::try_into).collect::<Result<_, _>>()?)
+}
+
+fn transaction(request: proto::TransactRequest) -> Result<TxnRequest, Error> {
+    Ok(TxnRequest {
+        operations: operations(request.operations)?,
+        id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,
+        reservation: request.reservation.map(|reservation| reservation.token),
+        stamp: Stamp(request.stamp),
+    })
 }
 
 #[tonic::async_trait]
 impl proto::txn_server::Txn for TxnService {
     async fn transact(&self, request: Request<proto::TransactRequest>) -> Reply<proto::TransactReply> {
-        serve!(self, Txn, request, |call| call.transact(request).await?)
+        serve!(self, request, |call| call.transact(parsed(&self.0, Op::Txn, transaction(request))?).await?)
     }
 
     async fn reserve(&self, request: Request<proto::ReserveRequest>) -> Reply<proto::Reservation> {
-        serve!(self, Reserve, request, |call| call.reserve(request).await?)
+        serve!(self, request, |call| {
+            let keys = parsed(&self.0, Op::Reserve, operations(request.keys))?;
+            proto::Reservation { token: call.reserve(keys).await? }
+        })
     }
 
     async fn renew(&self, request: Request<proto::Reservation>) -> Reply<proto::ReservationReply> {
-        serve!(self, Reserve, request, |call| call.keep(request, true).await.map(|()| proto::ReservationReply {})?)
+        serve!(self, request, |call| call.renew(request.token).await.map(|()| proto::ReservationReply {})?)
     }
 
     async fn release(&self, request: Request<proto::Reservation>) -> Reply<proto::ReservationReply> {
-        serve!(self, Reserve, request, |call| call.keep(request, false).await.map(|()| proto::ReservationReply {})?)
+        serve!(self, request, |call| call.release(request.token).await.map(|()| proto::ReservationReply {})?)
     }
 
     async fn list_transactions(
         &self,
         request: Request<proto::ListTransactionsRequest>,
     ) -> Reply<proto::ListTransactionsReply> {
-        serve!(self, Txn, request, |call| call.list_transactions(&request.keyspace).await?)
+        serve!(self, request, |call| call.list_transactions(&request.keyspace).await?)
     }
 }
 
 #[tonic::async_trait]
 impl proto::leases_server::Leases for TxnService {
     async fn grant_lease(&self, request: Request<proto::GrantLeaseRequest>) -> Reply<proto::Lease> {
-        serve!(self, Lease, request, |call| call.grant_lease(request).await?)
+        serve!(self, request, |call| call.grant_lease(&request.keyspace, request.ttl_ms).await?)
     }
 
     async fn keep_lease_alive(&self, request: Request<proto::LeaseRequest>) -> Reply<proto::Lease> {
-        serve!(self, Lease, request, |call| call.keep_lease(request, true).await?)
+        serve!(self, request, |call| call.keep_lease_alive(&request.keyspace, request.id).await?)
     }
 
     async fn revoke_lease(&self, request: Request<proto::LeaseRequest>) -> Reply<proto::Lease> {
-        serve!(self, Lease, request, |call| call.keep_lease(request, false).await?)
+        serve!(self, request, |call| call.revoke_lease(&request.keyspace, request.id).await?)
     }
 
     async fn list_leases(&self, request: Request<proto::ListLeasesRequest>) -> Reply<proto::ListLeasesReply> {
-        serve!(self, Lease, request, |call| call.list_leases(&request.keyspace).await?)
+        serve!(self, request, |call| proto::ListLeasesReply { leases: call.list_leases(&request.keyspace).await? })
     }
 }
 
 #[tonic::async_trait]
 impl proto::locks_server::Locks for TxnService {
     async fn claim_lock(&self, request: Request<proto::ClaimLockRequest>) -> Reply<proto::ClaimLockReply> {
-        serve!(self, Lease, request, |call| call.claim_lock(request).await?)
+        serve!(self, request, |call| call.claim_lock(&request.keyspace, &request.name, request.lease).await?)
     }
 }

@@ -1,9 +1,6 @@
-//! Logs, metrics, traces and the HTTP endpoints for health checks.
+//! Logs, metrics and the export of traces.
 
 pub mod help;
-pub mod http;
-pub mod keyspaces;
 pub mod logging;
 pub mod metrics;
 pub mod otlp;
-pub mod requests;

@@ -57,7 +57,7 @@ impl Recorder for Queue {
 }
 
 /// Not 0, which is no valid id.
-pub(super) fn random_id() -> u64 {
+pub(crate) fn random_id() -> u64 {
     thread_local!(static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
     RNG.with_borrow_mut(|rng| rng.random_range(1..=u64::MAX))
 }

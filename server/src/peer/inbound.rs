@@ -11,11 +11,7 @@
 //!
 //! There are no deadlines here: the caller times out on its own, and a started call runs to completion.
 
-use crate::{
-    grpc::{ENVELOPE_BYTES_MAX, error},
-    observability::metrics,
-    tls::PeerIdentity,
-};
+use crate::{error::wire, limits::ENVELOPE_BYTES_MAX, observability::metrics, tls::PeerIdentity};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
@@ -175,7 +171,7 @@ fn undecodable(error: &Status) -> Status {
     if matches!(error.code(), Code::Internal | Code::OutOfRange) {
         metrics::undecodable();
     }
-    error::undecodable(error)
+    wire::undecodable(error)
 }
 
 /// Responses not yet sent.

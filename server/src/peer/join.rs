@@ -1,12 +1,63 @@
-//! Join handler: authenticates a new node and assigns its id.
+//! Join requests, and their handler, which authenticates a new node and assigns its id.
 //!
 //! **Invariant.** A request without a valid proof of the cluster key learns nothing and changes nothing.
 
-use crate::{cluster_key::ClusterKeys, config, grpc::error, run::startup::join::JoinRequest, tls::PeerInfo};
+use crate::{
+    cluster_key::{ClusterKey, ClusterKeys},
+    config,
+    error::Error,
+    tls::PeerInfo,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
 use tonic::{Request, Response, Status};
+
+/// HMAC label of join requests, including a version.
+const PURPOSE: &str = "kvorum join 1";
+
+/// The details a joining node sends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinRequest {
+    /// The data directory's number.
+    pub directory: u128,
+    /// Advertised client address.
+    pub client: String,
+    /// Advertised peer address.
+    pub peer: String,
+    pub zone: String,
+}
+
+impl JoinRequest {
+    /// Encodes the request with its HMAC proof.
+    #[must_use]
+    pub fn to_proto(&self, key: &ClusterKey) -> proto::JoinRequest {
+        proto::JoinRequest {
+            directory: Bytes::copy_from_slice(&self.directory.to_be_bytes()),
+            client: self.client.clone(),
+            peer: self.peer.clone(),
+            zone: self.zone.clone(),
+            proof: key.prove(PURPOSE, &self.parts(&self.directory.to_be_bytes())).into(),
+        }
+    }
+
+    /// Decodes a request; `None` if it is malformed or its proof is invalid.
+    #[must_use]
+    pub fn verified(request: proto::JoinRequest, key: &ClusterKey) -> Option<Self> {
+        let directory: [u8; 16] = request.directory.as_ref().try_into().ok()?;
+        let joiner = JoinRequest {
+            directory: u128::from_be_bytes(directory),
+            client: request.client,
+            peer: request.peer,
+            zone: request.zone,
+        };
+        key.verify(PURPOSE, &joiner.parts(&directory), &request.proof).then_some(joiner)
+    }
+
+    fn parts<'a>(&'a self, directory: &'a [u8; 16]) -> [&'a [u8]; 4] {
+        [directory, self.client.as_bytes(), self.peer.as_bytes(), self.zone.as_bytes()]
+    }
+}
 
 /// Assigns a node id through the metadata service; returns it with an encoded map that includes the node.
 pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
@@ -33,10 +84,10 @@ impl JoinHandler {
         let verified = |key| JoinRequest::verified(request.get_ref().clone(), &key);
         let Some(joiner) = self.keys.accepted().into_iter().find_map(verified) else {
             tracing::warn!(?from, "rejected a join request with the wrong cluster key");
-            return Err(error::admin_error(&AdminError::WrongKey));
+            return Err(Error::from(AdminError::WrongKey).into());
         };
-        check(&joiner).map_err(|refused| error::refused(&refused))?;
-        let (node, map) = (self.add_node)(joiner).await.map_err(|error| error::admin_error(&error))?;
+        check(&joiner).map_err(Error::from)?;
+        let (node, map) = (self.add_node)(joiner).await.map_err(Error::from)?;
         tracing::info!(%node, ?from, "node joined");
         Ok(Response::new(proto::JoinReply { cluster: Bytes::copy_from_slice(&self.cluster.0), node: node.0, map }))
     }
@@ -58,7 +109,6 @@ fn check(joiner: &JoinRequest) -> Result<(), Refused> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_key::ClusterKey;
     use tonic::Code;
     use tonic_types::StatusExt as _;
 
@@ -96,6 +146,25 @@ mod tests {
         for joiner in [joiner("here", ""), joiner("a:0", ""), joiner("a:1", &"z".repeat(65))] {
             let status = handler().join(Request::new(joiner.to_proto(&key))).await.unwrap_err();
             assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn request_verifies_only_with_right_key_and_unchanged_fields() {
+        let key = ClusterKey::new([1; 32]);
+        assert_eq!(JoinRequest::verified(joiner("a:1", "z").to_proto(&key), &key), Some(joiner("a:1", "z")));
+        assert_eq!(JoinRequest::verified(joiner("a:1", "z").to_proto(&ClusterKey::new([2; 32])), &key), None);
+        let changed: [fn(&mut proto::JoinRequest); 5] = [
+            |request| request.directory = Bytes::from_static(&[0; 16]),
+            |request| request.client = "b:1".into(),
+            |request| request.peer = "b:2".into(),
+            |request| request.zone.clear(),
+            |request| request.proof = Bytes::new(),
+        ];
+        for change in changed {
+            let mut request = joiner("a:1", "z").to_proto(&key);
+            change(&mut request);
+            assert_eq!(JoinRequest::verified(request, &key), None);
         }
     }
 }

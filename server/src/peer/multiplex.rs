@@ -13,7 +13,7 @@
 //! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are rejected.
 
 use super::inbound::{ENVELOPES_BYTES_PER_FRAME, fits_frame};
-use crate::{grpc::ENVELOPE_BYTES_MAX, observability::metrics};
+use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics};
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::proto::{LaneCall, LaneFrame};

@@ -12,6 +12,7 @@
 //! if the peer stops reading. No frame is sent before the handshake completes.
 
 use super::inbound::FRAME_BYTES_MAX;
+use crate::tls::Protocol;
 use bytes::BytesMut;
 use futures::{Stream, StreamExt as _, stream};
 use kvorum_api::proto::LaneFrame;
@@ -22,9 +23,6 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
-
-/// The handshake that both ends send first. HTTP/2 starts with `P`.
-pub(crate) const PREAMBLE: [u8; 8] = *b"kvlane1\n";
 
 /// Idle time after which a keepalive frame is sent.
 const KEEPALIVE: Duration = Duration::from_secs(4);
@@ -43,10 +41,10 @@ const READ_BYTES: usize = 32 << 10;
 
 /// Exchanges preambles and returns whether they match. A gRPC-only peer sends something else or closes the connection.
 pub async fn handshake(connection: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
-    let mut received = [0; PREAMBLE.len()];
-    write(connection, &PREAMBLE).await.is_ok()
+    let mut received = [0; Protocol::LANE_PREAMBLE.len()];
+    write(connection, &Protocol::LANE_PREAMBLE).await.is_ok()
         && connection.read_exact(&mut received).await.is_ok()
-        && received == PREAMBLE
+        && received == Protocol::LANE_PREAMBLE
 }
 
 /// Sends frames until the stream ends.

@@ -2,9 +2,9 @@
 //!
 //! **Invariant.** A method that neither [`METHODS`] nor [`FLIGHT_METHODS`] lists needs the admin grant on the cluster.
 
-use super::error;
 use crate::{
     access::{Access, Caller, Denial, Need},
+    error::Error,
     tls::ClientConnection,
 };
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use std::{
     task::{Context, Poll},
 };
 use tonic::{
-    Extensions, Status,
+    Status,
     body::Body,
     codegen::http::{self, HeaderMap, header::AUTHORIZATION},
     metadata::MetadataMap,
@@ -32,7 +32,7 @@ const PUBLIC: [&str; 2] = ["/grpc.health.v1.", "/grpc.reflection."];
 
 /// Who judges a call once its caller is authenticated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Gate {
+enum Judge {
     /// Its handler, by the request.
     Handler,
     /// Its handler; the response is a stream, which ends with the denial after a revocation.
@@ -44,96 +44,90 @@ enum Gate {
 }
 
 /// The methods of `kv.v1`, the most frequent first.
-const METHODS: &[(&str, Gate)] = &[
-    ("Kv/Get", Gate::Handler),
-    ("Kv/Put", Gate::Handler),
-    ("Kv/Delete", Gate::Handler),
-    ("Kv/Increment", Gate::Handler),
-    ("Kv/Batch", Gate::Handler),
-    ("Kv/Scan", Gate::Stream),
-    ("Kv/Handshake", Gate::Handler),
-    ("KvStream/Exchange", Gate::Handler),
-    ("Txn/Transact", Gate::Handler),
-    ("Txn/Reserve", Gate::Handler),
-    ("Txn/Renew", Gate::Handler),
-    ("Txn/Release", Gate::Handler),
-    ("Txn/ListTransactions", Gate::Handler),
-    ("Leases/GrantLease", Gate::Handler),
-    ("Leases/KeepLeaseAlive", Gate::Handler),
-    ("Leases/RevokeLease", Gate::Handler),
-    ("Leases/ListLeases", Gate::Handler),
-    ("Locks/ClaimLock", Gate::Handler),
-    ("Watch/Watch", Gate::Stream),
-    ("ShardWatch/Follow", Gate::Subscriptions),
-    ("Query/Aggregate", Gate::Stream),
-    ("Query/Filter", Gate::Stream),
-    ("Query/Mirrors", Gate::Handler),
-    ("Query/RunShard", Gate::Cluster(Permission::Admin)),
-    ("Auth/WhoAmI", Gate::Handler),
-    ("Auth/CanI", Gate::Handler),
-    ("Auth/CreateToken", Gate::Handler),
-    ("Auth/Change", Gate::Handler),
-    ("Auth/Describe", Gate::Cluster(Permission::Admin)),
-    ("Keyspaces/Create", Gate::Handler),
-    ("Keyspaces/Alter", Gate::Handler),
-    ("Keyspaces/ListOptions", Gate::Handler),
-    ("Keyspaces/RowCacheStats", Gate::Cluster(Permission::Monitor)),
-    ("Drops/DropWith", Gate::Handler),
-    ("Drops/Undrop", Gate::Handler),
-    ("Drops/Purge", Gate::Handler),
-    ("Drops/Protect", Gate::Handler),
-    ("Drops/ListDrops", Gate::Handler),
-    ("Backup/Catalog", Gate::Cluster(Permission::Admin)),
-    ("Backup/Read", Gate::Stream),
-    ("Backup/Record", Gate::Cluster(Permission::Admin)),
-    ("Backup/Last", Gate::Cluster(Permission::Monitor)),
-    ("Backup/BeginRestore", Gate::Cluster(Permission::Admin)),
-    ("Backup/Load", Gate::Cluster(Permission::Admin)),
-    ("Backup/FinishRestore", Gate::Cluster(Permission::Admin)),
-    ("Backup/RestoreAccess", Gate::Cluster(Permission::Admin)),
-    ("Admin/ListKeyspaces", Gate::Handler),
-    ("Admin/ListNodes", Gate::Handler),
-    ("Admin/Capabilities", Gate::Handler),
-    ("Admin/CreateKeyspace", Gate::Handler),
-    ("Admin/AlterKeyspace", Gate::Handler),
-    ("Admin/DropKeyspace", Gate::Handler),
-    ("Admin/NodeStatus", Gate::Cluster(Permission::Monitor)),
-    ("Monitor/Sample", Gate::Cluster(Permission::Monitor)),
-    ("Diagnostics/Check", Gate::Cluster(Permission::Monitor)),
-    ("Diagnostics/InspectNode", Gate::Cluster(Permission::Monitor)),
-    ("Diagnostics/BackupStatus", Gate::Cluster(Permission::Monitor)),
-    ("Diagnostics/ListEvents", Gate::Cluster(Permission::Monitor)),
-    ("Diagnostics/ListEventRecords", Gate::Cluster(Permission::Monitor)),
-    ("Gossip/View", Gate::Cluster(Permission::Monitor)),
-    ("Admin/ListOperators", Gate::Cluster(Permission::Monitor)),
-    ("Admin/UpgradeStatus", Gate::Cluster(Permission::Monitor)),
-    ("Admin/ListRecoveries", Gate::Cluster(Permission::Monitor)),
-    ("Admin/MoveReplica", Gate::Cluster(Permission::Admin)),
-    ("Admin/TransferLeader", Gate::Cluster(Permission::Admin)),
-    ("Admin/CancelOperator", Gate::Cluster(Permission::Admin)),
-    ("Admin/ChangeNode", Gate::Cluster(Permission::Admin)),
-    ("Admin/FinalizeUpgrade", Gate::Cluster(Permission::Admin)),
-    ("Admin/StartRepair", Gate::Cluster(Permission::Admin)),
-    ("Admin/ForeseeRecovery", Gate::Cluster(Permission::Admin)),
-    ("Admin/Recover", Gate::Cluster(Permission::Admin)),
-    ("Recoveries/ListTorn", Gate::Cluster(Permission::Admin)),
+const METHODS: &[(&str, Judge)] = &[
+    ("Kv/Get", Judge::Handler),
+    ("Kv/Put", Judge::Handler),
+    ("Kv/Delete", Judge::Handler),
+    ("Kv/Increment", Judge::Handler),
+    ("Kv/Batch", Judge::Handler),
+    ("Kv/Scan", Judge::Stream),
+    ("Kv/Handshake", Judge::Handler),
+    ("KvStream/Exchange", Judge::Handler),
+    ("Txn/Transact", Judge::Handler),
+    ("Txn/Reserve", Judge::Handler),
+    ("Txn/Renew", Judge::Handler),
+    ("Txn/Release", Judge::Handler),
+    ("Txn/ListTransactions", Judge::Handler),
+    ("Leases/GrantLease", Judge::Handler),
+    ("Leases/KeepLeaseAlive", Judge::Handler),
+    ("Leases/RevokeLease", Judge::Handler),
+    ("Leases/ListLeases", Judge::Handler),
+    ("Locks/ClaimLock", Judge::Handler),
+    ("Watch/Watch", Judge::Stream),
+    ("ShardWatch/Follow", Judge::Subscriptions),
+    ("Query/Aggregate", Judge::Stream),
+    ("Query/Filter", Judge::Stream),
+    ("Query/Mirrors", Judge::Handler),
+    ("Query/RunShard", Judge::Cluster(Permission::Admin)),
+    ("Auth/WhoAmI", Judge::Handler),
+    ("Auth/CanI", Judge::Handler),
+    ("Auth/CreateToken", Judge::Handler),
+    ("Auth/Change", Judge::Handler),
+    ("Auth/Describe", Judge::Cluster(Permission::Admin)),
+    ("Keyspaces/Create", Judge::Handler),
+    ("Keyspaces/Alter", Judge::Handler),
+    ("Keyspaces/ListOptions", Judge::Handler),
+    ("Keyspaces/RowCacheStats", Judge::Cluster(Permission::Monitor)),
+    ("Drops/DropWith", Judge::Handler),
+    ("Drops/Undrop", Judge::Handler),
+    ("Drops/Purge", Judge::Handler),
+    ("Drops/Protect", Judge::Handler),
+    ("Drops/ListDrops", Judge::Handler),
+    ("Backup/Catalog", Judge::Cluster(Permission::Admin)),
+    ("Backup/Read", Judge::Stream),
+    ("Backup/Record", Judge::Cluster(Permission::Admin)),
+    ("Backup/Last", Judge::Cluster(Permission::Monitor)),
+    ("Backup/BeginRestore", Judge::Cluster(Permission::Admin)),
+    ("Backup/Load", Judge::Cluster(Permission::Admin)),
+    ("Backup/FinishRestore", Judge::Cluster(Permission::Admin)),
+    ("Backup/RestoreAccess", Judge::Cluster(Permission::Admin)),
+    ("Admin/ListKeyspaces", Judge::Handler),
+    ("Admin/ListNodes", Judge::Handler),
+    ("Admin/Capabilities", Judge::Handler),
+    ("Admin/CreateKeyspace", Judge::Handler),
+    ("Admin/AlterKeyspace", Judge::Handler),
+    ("Admin/DropKeyspace", Judge::Handler),
+    ("Admin/NodeStatus", Judge::Cluster(Permission::Monitor)),
+    ("Monitor/Sample", Judge::Cluster(Permission::Monitor)),
+    ("Diagnostics/Check", Judge::Cluster(Permission::Monitor)),
+    ("Diagnostics/InspectNode", Judge::Cluster(Permission::Monitor)),
+    ("Diagnostics/BackupStatus", Judge::Cluster(Permission::Monitor)),
+    ("Diagnostics/ListEvents", Judge::Cluster(Permission::Monitor)),
+    ("Diagnostics/ListEventRecords", Judge::Cluster(Permission::Monitor)),
+    ("Gossip/View", Judge::Cluster(Permission::Monitor)),
+    ("Admin/ListOperators", Judge::Cluster(Permission::Monitor)),
+    ("Admin/UpgradeStatus", Judge::Cluster(Permission::Monitor)),
+    ("Admin/ListRecoveries", Judge::Cluster(Permission::Monitor)),
+    ("Admin/MoveReplica", Judge::Cluster(Permission::Admin)),
+    ("Admin/TransferLeader", Judge::Cluster(Permission::Admin)),
+    ("Admin/CancelOperator", Judge::Cluster(Permission::Admin)),
+    ("Admin/ChangeNode", Judge::Cluster(Permission::Admin)),
+    ("Admin/FinalizeUpgrade", Judge::Cluster(Permission::Admin)),
+    ("Admin/StartRepair", Judge::Cluster(Permission::Admin)),
+    ("Admin/ForeseeRecovery", Judge::Cluster(Permission::Admin)),
+    ("Admin/Recover", Judge::Cluster(Permission::Admin)),
+    ("Recoveries/ListTorn", Judge::Cluster(Permission::Admin)),
 ];
 
 /// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.
-const FLIGHT_METHODS: &[(&str, Gate)] = &[
-    ("Flight/DoGet", Gate::Stream),
-    ("Flight/GetFlightInfo", Gate::Stream),
-    ("Flight/GetSchema", Gate::Stream),
-    ("Flight/DoPut", Gate::Handler),
-    ("Flight/ListFlights", Gate::Handler),
-    ("Flight/Handshake", Gate::Handler),
+const FLIGHT_METHODS: &[(&str, Judge)] = &[
+    ("Flight/DoGet", Judge::Stream),
+    ("Flight/GetFlightInfo", Judge::Stream),
+    ("Flight/GetSchema", Judge::Stream),
+    ("Flight/DoPut", Judge::Handler),
+    ("Flight/ListFlights", Judge::Handler),
+    ("Flight/Handshake", Judge::Handler),
 ];
-
-/// The caller that the layer found; anonymous for a request that did not pass it.
-#[must_use]
-pub fn caller(access: &Arc<Access>, extensions: &Extensions) -> Arc<Caller> {
-    extensions.get::<Arc<Caller>>().cloned().unwrap_or_else(|| Arc::new(Caller::anonymous(access.clone(), "")))
-}
 
 /// Wraps a service in [`AccessService`].
 #[derive(Clone)]
@@ -178,28 +172,29 @@ where
             if PUBLIC.iter().any(|prefix| head.uri.path().starts_with(prefix)) {
                 return inner.call(http::Request::from_parts(head, body)).await;
             }
-            let (caller, gate) = match admit(access, &mut head).await {
-                Ok(admitted) => admitted,
-                Err(denial) => return Ok(Status::from(denial).into_http()),
+            let (caller, judge) = match authenticate(access, &mut head).await {
+                Ok(found) => found,
+                Err(denial) => return Ok(Status::from(Error::from(denial)).into_http()),
             };
             head.extensions.insert(caller.clone());
             let response = inner.call(http::Request::from_parts(head, body)).await?;
-            if !matches!(gate, Gate::Stream | Gate::Subscriptions) || response.headers().contains_key("grpc-status") {
+            if !matches!(judge, Judge::Stream | Judge::Subscriptions) || response.headers().contains_key("grpc-status")
+            {
                 return Ok(response);
             }
-            let revoked = caller.revoked().map(move |why| if gate == Gate::Stream { why } else { Denial::Changed });
+            let revoked = caller.revoked().map(move |why| if judge == Judge::Stream { why } else { Denial::Changed });
             Ok(response.map(|body| Body::new(RevocableBody(Some((body, revoked.boxed()))))))
         })
     }
 }
 
-async fn admit(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(Arc<Caller>, Gate), Denial> {
+async fn authenticate(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(Arc<Caller>, Judge), Denial> {
     let method = head.uri.path().strip_prefix("/kv.v1.");
     let listed = METHODS.iter().find(|(name, _)| Some(*name) == method).or_else(|| {
-        let method = head.uri.path().strip_prefix(crate::flight::PATH)?;
+        let method = head.uri.path().strip_prefix(super::FLIGHT_PATH)?;
         FLIGHT_METHODS.iter().find(|(name, _)| name.strip_prefix("Flight/") == Some(method))
     });
-    let (name, gate) = listed.copied().unwrap_or(("unknown", Gate::Cluster(Permission::Admin)));
+    let (name, judge) = listed.copied().unwrap_or(("unknown", Judge::Cluster(Permission::Admin)));
     let mut caller = Caller::anonymous(access, name);
     if let Some(connection) = head.extensions.get::<ClientConnection>() {
         caller = caller.on(connection, || forwarded_for(&head.headers));
@@ -207,12 +202,12 @@ async fn admit(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(
     if let Some(header) = head.headers.remove(AUTHORIZATION) {
         caller.sign_in(header.as_bytes()).await?;
     }
-    let session = caller.session()?;
-    session.record_sign_in();
-    if let Gate::Cluster(action) = gate {
-        session.check(Need::cluster(action))?;
+    let authorizer = caller.authorizer()?;
+    authorizer.record_sign_in();
+    if let Judge::Cluster(action) = judge {
+        authorizer.require(Need::cluster(action))?;
     }
-    Ok((Arc::new(caller), gate))
+    Ok((Arc::new(caller), judge))
 }
 
 fn forwarded_for(headers: &HeaderMap) -> Option<Arc<str>> {
@@ -234,7 +229,7 @@ impl http_body::Body for RevocableBody {
         let Poll::Ready(denial) = revoked.poll_unpin(context) else { return Pin::new(body).poll_frame(context) };
         self.0 = None;
         let mut trailers = HeaderMap::new();
-        let status = error::to_status(denial.into());
+        let status = Status::from(Error::from(denial));
         Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 }

@@ -5,8 +5,7 @@
 //!
 //! **Invariant.** Only a status without details is rewritten, so handler errors pass through unchanged.
 
-use super::error;
-use crate::observability::metrics;
+use crate::{error::wire, observability::metrics};
 use std::{
     future::Future,
     pin::Pin,
@@ -60,12 +59,12 @@ fn rewrite_response(response: http::Response<Body>) -> http::Response<Body> {
 }
 
 /// Converts a tonic decode error to the standard format; returns any other status unchanged.
-pub(crate) fn rewrite_status(status: Status) -> Status {
+pub fn rewrite_status(status: Status) -> Status {
     if !is_decode_error(&status) {
         return status;
     }
     metrics::undecodable();
-    error::undecodable(&status)
+    wire::undecodable(&status)
 }
 
 fn is_decode_error(status: &Status) -> bool {
@@ -98,7 +97,7 @@ mod tests {
 
     #[test]
     fn handler_status_is_unchanged() {
-        let original = error::refused(&Refused::Draining);
+        let original = Status::from(crate::error::Error::from(Refused::Draining));
         assert_eq!(through(original.clone()).message(), original.message());
         assert_eq!(through(Status::unimplemented("x")).code(), Code::Unimplemented);
     }

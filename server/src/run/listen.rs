@@ -3,14 +3,32 @@
 //! **Invariant.** All ports are bound before the data directory records a start, so a port conflict does not
 //! advance the start count.
 
-use crate::{acceptor::{Acceptor, HTTP2_PREFACE_BYTES}, config::{Config, Limits}, grpc::{REQUEST_BYTES_MAX, kv::KvService, query::QueryService, stream::StreamService, watch::WatchService}, rpc::{access_layer::{AccessLayer, AccessService}, decode_error_layer::DecodeErrorLayer}, services::{admin::{AdminService, diagnostics::DiagnosticsService, drops::DropsService, gossip::GossipService, keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext, recovery::RecoveriesService}, auth::AuthService, backup::BackupService}, probes::{self, HttpState}, os::open_files::OpenFiles, peer::{inbound::FRAME_BYTES_MAX, service::PeerService, transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES}}, tls::{self, NodeTls, PeerTls}};
-use futures::{StreamExt as _, future::OptionFuture};
-use kvorum_api::proto::{
-    self, admin_server::AdminServer, backup_server::BackupServer, kv_server::KvServer, peer_server::PeerServer,
+use super::startup::discovery::DiscoveryService;
+use crate::{
+    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
+    config::Config,
+    flight::FlightService,
+    grpc, http,
+    os::open_files::OpenFiles,
+    peer::{
+        inbound::FRAME_BYTES_MAX,
+        join::JoinHandler,
+        service::PeerService,
+        transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    },
+    probes, resp,
+    rpc::{AccessLayer, DecodeErrorLayer, LocalGrpc},
+    services::ServerContext,
+    tls::{self, NodeTls},
 };
+use futures::{StreamExt as _, future::OptionFuture};
+use kvorum_api::proto::{self, peer_server::PeerServer};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{net::TcpListener, sync::watch};
-use tonic::{service::Routes, transport::Server};
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    sync::watch,
+};
+use tonic::transport::Server;
 use tonic_health::server::HealthReporter;
 use tower::Layer as _;
 
@@ -76,6 +94,13 @@ async fn bind_optional(field: &'static str, address: Option<SocketAddr>) -> Resu
     OptionFuture::from(address.map(|address| bind(field, address))).await.transpose()
 }
 
+pub async fn bind_gossip(address: SocketAddr) -> Result<UdpSocket, ListenError> {
+    UdpSocket::bind(address).await.map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => ListenError::GossipPortInUse(address),
+        _ => ListenError::GossipBind { address, error },
+    })
+}
+
 fn server(streams_max: u32) -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -92,31 +117,12 @@ async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// The `kv.v1` services behind the access layer, for calls within the process. A request names its
-/// [`tls::ClientConnection`] in its extensions, and its credentials in the `authorization` header.
-pub type Services = AccessService<Routes>;
-
-fn routes(context: &Arc<AdminContext>) -> Routes {
-    let frontend = &context.frontend;
-    let txn = crate::grpc::txn::TxnService::new(frontend.clone());
-    let watch = WatchService { frontend: frontend.clone(), watches: context.watches.clone() };
-    Routes::new(KvServer::new(KvService::new(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(BackupServer::new(BackupService(context.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(proto::locks_server::LocksServer::new(txn.clone()))
-        .add_service(proto::leases_server::LeasesServer::new(txn))
-        .add_service(proto::auth_server::AuthServer::new(AuthService(frontend.clone())))
-        .add_service(StreamService::new(frontend.clone()))
-        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
-        .add_service(proto::drops_server::DropsServer::new(DropsService(context.clone())))
-        .add_service(proto::recoveries_server::RecoveriesServer::new(RecoveriesService(frontend.clone())))
-        .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
-        .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
-        .add_service(proto::diagnostics_server::DiagnosticsServer::new(DiagnosticsService(context.clone())))
-        .add_service(proto::gossip_server::GossipServer::new(GossipService(frontend.clone())))
-        .add_service(AdminServer::new(AdminService::new(context.clone())))
-        .add_service(proto::watch_server::WatchServer::new(watch.clone()))
-        .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
+/// What every listener is served with.
+#[derive(Clone)]
+pub struct ListenerContext {
+    pub context: Arc<ServerContext>,
+    pub tls: NodeTls,
+    pub stop: watch::Receiver<bool>,
 }
 
 /// Serves the client port until `stop` is set, then finishes the requests in flight.
@@ -124,12 +130,11 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
 /// # Errors
 /// The listener failed.
 pub async fn serve_clients(
-    (listener, tls): (TcpListener, NodeTls),
-    context: Arc<AdminContext>,
+    listener: TcpListener,
+    with: ListenerContext,
     health: HealthReporter,
-    limits: Limits,
-    stop: watch::Receiver<bool>,
 ) -> Result<(), ListenError> {
+    let ListenerContext { context, tls, stop } = with;
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
     );
@@ -140,11 +145,11 @@ pub async fn serve_clients(
     };
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
-    server(limits.streams_per_connection_max)
+    server(context.config.limits.streams_per_connection_max)
         .layer(DecodeErrorLayer)
         .layer(AccessLayer(context.frontend.access.clone()))
-        .add_routes(routes(&context))
-        .add_service(crate::flight::FlightService(context))
+        .add_routes(grpc::routes(&context))
+        .add_service(FlightService(context))
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
@@ -154,32 +159,25 @@ pub async fn serve_clients(
 }
 
 /// Serves the HTTP port until `stop` is set.
-pub async fn serve_http(
-    (listener, tls): (TcpListener, NodeTls),
-    context: Arc<AdminContext>,
-    config: Config,
-    stop: watch::Receiver<bool>,
-) {
+pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
+    let ListenerContext { context, tls, stop } = with;
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
     let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 1);
     let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
-    let services = AccessLayer(context.frontend.access.clone()).layer(routes(&context).prepare());
-    crate::http::serve(incoming, context, services, &config, stop).await;
+    let services = AccessLayer(context.frontend.access.clone()).layer(grpc::routes(&context).prepare());
+    http::serve(incoming, context.clone(), LocalGrpc::new(services), &context.config, stop).await;
 }
 
 /// Serves the Redis port until `stop` is set.
-pub async fn serve_redis(
-    (listener, tls): (TcpListener, NodeTls),
-    context: Arc<AdminContext>,
-    databases: Vec<String>,
-    stop: watch::Receiver<bool>,
-) {
+pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
+    let ListenerContext { context, tls, stop } = with;
     const TLS_REQUIRED: &str = "-ERR this node requires TLS: connect with its CA certificate\r\n";
     // Connection pools open connections that stay silent until they are needed.
     let acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().adapters, 0);
     let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
-    crate::resp::serve(incoming, context, databases, stop).await;
+    let databases = context.config.redis_databases.clone();
+    resp::serve(incoming, context, databases, stop).await;
 }
 
 /// Serves the peer port until `stop` is set.
@@ -188,21 +186,20 @@ pub async fn serve_redis(
 /// The listener failed.
 pub async fn serve_peers(
     listener: TcpListener,
-    tls: PeerTls,
-    discovery: crate::run::startup::discovery::DiscoveryService,
-    context: Arc<AdminContext>,
-    stop: watch::Receiver<bool>,
+    with: ListenerContext,
+    discovery: DiscoveryService,
+    join_handler: Arc<JoinHandler>,
 ) -> Result<(), ListenError> {
-    let peer =
-        PeerServer::new(PeerService::new(context.frontend.node.clone(), context.join_handler.clone(), stop.clone()))
-            .max_decoding_message_size(FRAME_BYTES_MAX)
-            .max_encoding_message_size(FRAME_BYTES_MAX);
+    let ListenerContext { context, tls, stop } = with;
+    let peer = PeerServer::new(PeerService::new(context.frontend.node.clone(), join_handler, stop.clone()))
+        .max_decoding_message_size(FRAME_BYTES_MAX)
+        .max_encoding_message_size(FRAME_BYTES_MAX);
     let handle = move |envelope| {
         let node = context.frontend.node.clone();
         async move { node.handle(envelope).await }
     };
     let acceptor = Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES);
-    let incoming = acceptor.handshakes(move |socket| tls.clone().accept(socket));
+    let incoming = acceptor.handshakes(move |socket| tls.peer.clone().accept(socket));
     server(PEER_STREAMS_MAX)
         .layer(DecodeErrorLayer)
         .add_service(peer)
@@ -219,12 +216,9 @@ pub async fn serve_peers(
 ///
 /// # Errors
 /// The listener failed.
-pub async fn serve_admin(
-    listener: TcpListener,
-    admin: HttpState,
-    stop: watch::Receiver<bool>,
-) -> Result<(), ListenError> {
-    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), http::routes(admin))
+pub async fn serve_admin(listener: TcpListener, with: ListenerContext) -> Result<(), ListenError> {
+    let ListenerContext { context, stop, .. } = with;
+    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), probes::routes(context))
         .with_graceful_shutdown(wait_for_stop(stop))
         .await
         .map_err(|error| ListenError::Serve { port: "admin", error: error.into() })

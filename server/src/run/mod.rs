@@ -10,10 +10,29 @@
 //! **Invariant.** Nothing is served before the start count is durable; nothing is acknowledged after the journal
 //! stopped.
 
-use crate::{cluster_key::KeyFile, config::Config, datadir::{disk_monitor::DiskMonitor, identity::{DataDirectory, Identity}}, gossip, run::{listen::{self, ListenError, Listeners}, reload, server::Server, startup::{self, Fatal, Options, discovery::{self, DiscoveryService}}}, probes::HttpState, observability::otlp};
+mod listen;
+pub mod reload;
+mod server;
+pub mod startup;
+
+use crate::{
+    cluster_key::KeyFile,
+    config::Config,
+    datadir::{
+        disk_monitor::DiskMonitor,
+        identity::{DataDirectory, Identity},
+    },
+    observability::otlp,
+};
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
+use listen::{ListenError, ListenerContext, Listeners};
 use metrics_exporter_prometheus::PrometheusHandle;
+use server::{Host, Server};
+use startup::{
+    Fatal, Options,
+    discovery::{self, DiscoveryService},
+};
 use std::{
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
@@ -35,7 +54,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
     let directory = DataDirectory::open(&config.node.data).map_err(Fatal::of)?;
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
-    let gossip_port = gossip::bind(config.node.listen_peer).await.map_err(Fatal::of)?;
+    let gossip_port = listen::bind_gossip(config.node.listen_peer).await.map_err(Fatal::of)?;
     let clock = wall_clock(config.fault.clock_offset_ms);
     let disk = disk_monitor(&config, &directory);
     // Not fatal: the first disk check reports unknown free space.
@@ -43,7 +62,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         tracing::warn!(%error, "disk check for the ballast file failed");
     }
     let starting = async {
-        let (config, options) = discovery::complete((config, options), &directory, &listeners.peer, &clock).await?;
+        let (config, options) = discovery::complete(config, options, &directory, &listeners.peer, &clock).await?;
         startup::resolve(&config, &options, &directory, &clock).await.map(|startup| (config, options, startup))
     };
     let (config, options, startup) = tokio::select! {
@@ -58,33 +77,22 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let tls = startup.tls.clone();
     let hangups = signal(SignalKind::hangup()).map_err(Fatal::of)?;
 
-    let server =
-        Server::build((config.clone(), recorder.clone()), &directory, disk, startup, gossip_port, clock).await?;
+    let host = Host { directory: &directory, disk, gossip_port, clock, recorder: recorder.clone() };
+    let server = Server::build(config.clone(), startup, host).await?;
     let health = unready_health().await;
     let (stop, stopped) = watch::channel(false);
     let mut listener_tasks = JoinSet::new();
-    let admin = HttpState { context: server.context(), recorder: recorder.clone() };
-    let limits = server.limits();
-    listener_tasks.spawn(listen::serve_clients(
-        (listeners.client, tls.clone()),
-        server.context(),
-        health.clone(),
-        limits,
-        stopped.clone(),
-    ));
-    let probes = DiscoveryService::of_member(&config, &identity, server.context().frontend.node.clone());
-    let peers = listen::serve_peers(listeners.peer, tls.peer.clone(), probes, server.context(), stopped.clone());
-    listener_tasks.spawn(peers);
+    let with = ListenerContext { context: server.context(), tls: tls.clone(), stop: stopped };
+    listener_tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
+    let discovery = DiscoveryService::of_member(&config, &identity, with.context.frontend.node.clone());
+    listener_tasks.spawn(listen::serve_peers(listeners.peer, with.clone(), discovery, server.join_handler.clone()));
     if let Some(listener) = listeners.redis {
-        let databases = config.redis_databases.clone();
-        let serving = listen::serve_redis((listener, tls.clone()), server.context(), databases, stopped.clone());
-        listener_tasks.spawn(serving.map(Ok));
+        listener_tasks.spawn(listen::serve_redis(listener, with.clone()).map(Ok));
     }
     if let Some(listener) = listeners.http {
-        let serving = listen::serve_http((listener, tls.clone()), server.context(), config, stopped.clone());
-        listener_tasks.spawn(serving.map(Ok));
+        listener_tasks.spawn(listen::serve_http(listener, with.clone()).map(Ok));
     }
-    listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
+    listener_tasks.spawn(listen::serve_admin(listeners.admin, with));
 
     // Signals take priority: a requested stop is graceful even if the node has also failed.
     let failure = tokio::select! {
@@ -97,7 +105,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     if let Some(why) = failure {
         tracing::error!(%why, "the node cannot continue");
         // Stop without transferring leadership, and leave the data in place for inspection.
-        let _ = timeout(limits.drain_timeout, server.stop_immediately()).await;
+        let _ = timeout(config.limits.drain_timeout, server.stop_immediately()).await;
         return Err(Fatal::of(why));
     }
     tokio::select! {

@@ -9,7 +9,32 @@
 //!
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
-use crate::{access::Access, config::{self, Config}, datadir::{disk_monitor::DiskMonitor, identity::DataDirectory, map_file::{self, MapFile}, storage::Storage}, services::{events::{self, NodeObserver}, admin::{monitor::SampleSources, node_status::AdminContext}, hints, query::Queries, readiness::{Readiness, Reasons}}, frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router, telemetry::Telemetry}, gossip::{self, Gossip, GossipConfig, GossipState}, peer::{join::{AddNodeFn, JoinHandler}, transport::TcpTransport}, run::startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number}, tls::PeerTls};
+use crate::{
+    access::Access,
+    config::{self, Config},
+    datadir::{
+        disk_monitor::DiskMonitor,
+        identity::DataDirectory,
+        map_file::{self, MapFile},
+        storage::Storage,
+    },
+    frontend::{Frontend, FrontendParts, forward::Forwarder, router::Router},
+    gossip::{self, Gossip, GossipConfig},
+    peer::{
+        join::{AddNodeFn, JoinHandler, JoinRequest},
+        transport::TcpTransport,
+    },
+    run::startup::{Fatal, StartupInfo, node_config::node_config, random_number},
+    services::{
+        ServerContext,
+        events::{self, NodeObserver},
+        hints,
+        query::Queries,
+        readiness::{Readiness, Reasons},
+        watch::Watches,
+    },
+    tls::PeerTls,
+};
 use kvorum_api::{AdminError, Effect, Mode};
 use kvorum_consensus::{
     Clock, Env, Node,
@@ -24,7 +49,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tokio_util::task::TaskTracker;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// Maximum jobs queued for the blocking pool.
@@ -41,11 +65,20 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A running server.
 pub struct Server {
-    config: Config,
-    context: Arc<AdminContext>,
+    context: Arc<ServerContext>,
+    pub join_handler: Arc<JoinHandler>,
     // Held so that their tasks stop on drop.
     _gossip: Gossip,
     _tasks: JoinSet<()>,
+}
+
+/// What the process has set up before the node's identity is known.
+pub struct Host<'a> {
+    pub directory: &'a DataDirectory,
+    pub disk: Arc<DiskMonitor>,
+    pub gossip_port: UdpSocket,
+    pub clock: Clock,
+    pub recorder: PrometheusHandle,
 }
 
 impl Server {
@@ -53,14 +86,8 @@ impl Server {
     ///
     /// # Errors
     /// A message that states what to correct.
-    pub async fn build(
-        (config, recorder): (Config, PrometheusHandle),
-        directory: &DataDirectory,
-        disk: Arc<DiskMonitor>,
-        startup: StartupInfo,
-        gossip_port: UdpSocket,
-        clock: Clock,
-    ) -> Result<Server, Fatal> {
+    pub async fn build(config: Config, startup: StartupInfo, host: Host<'_>) -> Result<Server, Fatal> {
+        let Host { directory, disk, gossip_port, clock, recorder } = host;
         let identity = &startup.identity;
         if let Some(why) = startup.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
@@ -85,39 +112,33 @@ impl Server {
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
         router.update(&node.map());
         let keys = cluster_keys.clone();
-        let access = Access::new(&config, (&node, identity.node), env.clock.clone(), Box::new(move || keys.accepted()));
-        let frontend = Arc::new(Frontend {
+        let access = Access::new(&config, &node, identity.node, env.clock.clone(), Box::new(move || keys.accepted()));
+        let parts = FrontendParts {
             access: access.map_err(Fatal::of)?,
             router,
             node,
-            admission: admission(&config.limits),
-            forwarder: Forwarder::new(identity.node, &config.limits).with_connector(peer_tls.connector()),
-            gossip: GossipState::default(),
+            forwarder: Forwarder::new(identity.node, &config).with_connector(peer_tls.connector()),
             cluster: identity.cluster,
             id: identity.node,
-            telemetry: Telemetry::new(&config),
-            limits: config.limits,
-            clock_offset_max: config.raft.clock_offset_max,
-            tasks: TaskTracker::new(),
-            draining: watch::Sender::new(false),
-        });
+        };
+        let frontend = Frontend::new(&config, parts);
         let gossip = gossip(&config, &startup, &frontend, gossip_port).await;
         let mut tasks = JoinSet::new();
         hints::spawn_all(&frontend, &mut tasks);
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
-        let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
-        tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
+        let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
+        tasks.spawn(queries.clone().maintain_mirrors());
         let join_handler = JoinHandler::new(cluster_keys.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
         let readiness = Readiness::new(frontend.clone(), env.journal.clone(), startup.tls.client.clone());
         tasks.spawn(readiness.clone().follow_catch_up());
-        let context = Arc::new(AdminContext {
+        let context = Arc::new(ServerContext {
             readiness,
             queries,
-            join_handler: Arc::new(join_handler),
-            sample_sources: SampleSources { config: config.clone(), recorder },
-            watches: crate::services::watch::Watches::new(frontend.clone()),
+            config,
+            recorder,
+            watches: Watches::new(frontend.clone()),
             events: events::spawn_all(&frontend, peer_tls.connector(), &mut tasks),
             frontend,
             journal: env.journal.clone(),
@@ -129,7 +150,7 @@ impl Server {
         // Check the disk before serving, so that a node started on a full disk accepts no new data.
         disk.check(&env, &context.frontend.node).await;
         tasks.spawn(disk.run(env, context.frontend.node.clone()));
-        Ok(Server { config, context, _gossip: gossip, _tasks: tasks })
+        Ok(Server { context, join_handler: Arc::new(join_handler), _gossip: gossip, _tasks: tasks })
     }
 
     /// Keeps the gRPC health status current. Returns the reason when the node must stop: its peers rejected it, or its
@@ -160,7 +181,7 @@ impl Server {
             return;
         }
         *drift_checked = true;
-        for why in config::differences(&self.config, &map) {
+        for why in config::differences(&self.context.config, &map) {
             tracing::warn!(%why, "[[keyspaces]] differs from the cluster map and is ignored");
         }
     }
@@ -170,9 +191,9 @@ impl Server {
         &self,
         health: &HealthReporter,
         stop: &watch::Sender<bool>,
-        mut listeners: JoinSet<Result<(), crate::run::listen::ListenError>>,
+        mut listeners: JoinSet<Result<(), super::listen::ListenError>>,
     ) {
-        let drain_timeout = self.config.limits.drain_timeout;
+        let drain_timeout = self.context.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;
         tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
         self.context.frontend.drain();
@@ -183,7 +204,8 @@ impl Server {
         self.finish_requests(Instant::now() + drain_timeout / 4).await;
         if self.context.frontend.router.table().map.nodes.len() > 1 {
             // An up-to-date follower takes over within one election; if there is none, waiting longer does not help.
-            let transfer_timeout = (2 * self.config.raft.election_max).min(deadline.duration_since(Instant::now()));
+            let transfer_timeout =
+                (2 * self.context.config.raft.election_max).min(deadline.duration_since(Instant::now()));
             self.context.frontend.node.drain(transfer_timeout).await;
         }
         self.finish_requests(deadline).await;
@@ -203,13 +225,8 @@ impl Server {
 
     /// The state shared with the listeners.
     #[must_use]
-    pub fn context(&self) -> Arc<AdminContext> {
+    pub fn context(&self) -> Arc<ServerContext> {
         self.context.clone()
-    }
-
-    #[must_use]
-    pub fn limits(&self) -> config::Limits {
-        self.config.limits
     }
 
     async fn finish_requests(&self, deadline: Instant) {
@@ -227,10 +244,6 @@ fn too_old(map: &ClusterMap) -> Option<String> {
     build_too_old(map, ClusterVersion(FEATURE_VERSION))
 }
 
-fn admission(limits: &config::Limits) -> Arc<Admission> {
-    Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, limits.scans_max)
-}
-
 async fn set_serving_status(health: &HealthReporter, reasons: &Reasons) {
     for (service, mode) in [("", Mode::Cp), ("kv.v1.Kv", Mode::Cp), ("ap", Mode::Ap)] {
         let status = if reasons.of(mode).is_empty() { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -245,7 +258,11 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
     tasks.spawn(update_peer_tls(peer_tls.clone(), node.watch_map()));
-    tasks.spawn(crate::services::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), node.watch_map()));
+    tasks.spawn(crate::services::row_cache::follow_policies(
+        env.engine.clone(),
+        env.blocking.clone(),
+        node.watch_map(),
+    ));
 }
 
 /// Rebuilds the routing table whenever the cluster map changes.

@@ -13,22 +13,20 @@
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
 //! the stream ends with an error.
 
-use super::error;
 use crate::{
-    access::{Caller, Need, Resource},
+    access::{Caller, Need},
+    error::Error,
     frontend::{
-        Frontend, RequestHeader, ResolvedRequest,
-        admission::Permit,
-        convert::{from_proto, response, to_proto, validate},
+        Cost, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
+        convert::{response, routing, to_proto, validate},
         forward::can_forward_read,
         scan_plan::{self, ScanSpec, ShardScan},
     },
     observability::metrics::{self, Op},
 };
-use kvorum_api::{Mode, ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
+use kvorum_api::{Mode, ReadError, ReadLevel, ShardId, limits, proto};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
-use prost::Message as _;
 use std::{
     collections::VecDeque,
     pin::Pin,
@@ -41,7 +39,6 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use tokio_stream::Stream;
-use tonic::Status;
 
 const FIRST_PAGE_BYTES: usize = 16 << 10;
 
@@ -57,7 +54,7 @@ const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// What the producer sends to the stream.
 enum ScanMessage {
     Message(Box<proto::ScanReply>),
-    Failed(Status),
+    Failed(Error),
     End,
 }
 
@@ -79,10 +76,7 @@ enum Source {
 struct ScanProducer {
     frontend: Arc<Frontend>,
     resolved: ResolvedRequest,
-    /// Without its header.
-    request: proto::ScanRequest,
-    /// The client's epoch; 0 allows forwarding.
-    epoch: u64,
+    request: ScanRequest,
     parts: VecDeque<ShardScan>,
     spec: ScanSpec,
     level: ReadLevel,
@@ -92,109 +86,90 @@ struct ScanProducer {
     /// `None` = no limit.
     rows_left: Option<u64>,
     page_bytes: usize,
-    /// Whether keys that are attached to a lease are left out.
-    skips_leased: bool,
 }
 
 /// Admits a scan, opens its first shard, and spawns the producer task.
 ///
 /// # Errors
 /// The request is rejected, or the first shard cannot be read at the requested level.
-pub async fn open(
-    frontend: &Arc<Frontend>,
-    caller: &Caller,
-    request: proto::ScanRequest,
-    timeout: Option<Duration>,
-    skips_leased: bool,
-) -> Result<ScanStream, Status> {
-    caller.session()?.open_stream(need_of(&request), (Resource::Scans, 1))?;
-    let (mut producer, time_limit) =
-        plan(frontend, request, timeout).await.map_err(|refused| error::to_status(frontend.refusal(&refused)))?;
-    // In an AP keyspace an entry's number is no lease.
-    producer.skips_leased = skips_leased && producer.resolved.keyspace.row.mode == Mode::Cp;
-    if producer.epoch > 0 {
-        // The caller is redirected before it gets any row.
-        for part in &producer.parts {
-            let opened = frontend.open_for_scan(&producer.resolved, &part.route, producer.level, producer.epoch);
-            opened.map_err(|error| error::to_status(producer.failure(&error)))?;
-        }
-    }
-    // One message on the wire, one waiting.
-    let permit = frontend.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
-    let permit = permit.map_err(|refused| error::refused(&refused))?;
-    let first = producer.parts.pop_front().expect("every range lies in at least one shard");
-    let mut observed = frontend.telemetry.observe(caller, Op::Scan, &mut producer.resolved);
-    observed.shard = Some(first.route.row.shard);
-    let source = observed.end(producer.open_part(&first).await).map_err(error::to_status)?;
-    let (sender, receiver) = mpsc::channel(1);
-    frontend.tasks.spawn(producer.run(source, sender, permit));
-    Ok(ScanStream { receiver, shard: first.route.row.shard, time_limit, is_finished: false })
+pub async fn open(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
+    let started = Instant::now();
+    let stream = start(frontend, caller, request).await;
+    frontend.metrics.record_result(Op::Scan, started, &stream);
+    stream
 }
 
-/// The grant that covers every key within a scan's bounds.
-pub(crate) fn need_of(request: &proto::ScanRequest) -> Need<'_> {
-    Need::read_range(request.header.as_ref().map_or("", |header| &header.keyspace), &request.start, &request.end)
-}
-
-/// Validates a request. Also returns how long the scan may take.
-async fn plan(
-    frontend: &Arc<Frontend>,
-    mut request: proto::ScanRequest,
-    timeout: Option<Duration>,
-) -> Result<(ScanProducer, Duration), Refused> {
-    let bytes = request.encoded_len();
-    let (header, options) = RequestHeader::from_proto(request.header.take())?;
-    let epoch = options.read_epoch()?;
-    let mut time_limit = timeout.unwrap_or(Duration::MAX).min(frontend.limits.scan_timeout_max);
-    let resolved = frontend.resolve_or_refresh(header, bytes, &mut time_limit).await?;
-    let row = &resolved.keyspace.row;
-    let level = validate::read_level(from_proto::read_level(request.level)?, row)?;
-    let spec = ScanSpec::from_request(&request, row)?;
-    let producer = ScanProducer {
-        frontend: frontend.clone(),
-        parts: scan_plan::plan(&resolved.keyspace, &spec, ShardId(request.shard))?.into(),
-        spec,
-        level,
-        timeout: time_limit.min(frontend.limits.request_timeout_max),
-        deadline: Instant::now() + time_limit,
-        rows_left: (request.limit > 0).then_some(request.limit),
-        page_bytes: FIRST_PAGE_BYTES,
-        skips_leased: false,
-        resolved,
-        request,
-        epoch,
+async fn start(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
+    let ScanRequest { header, range, .. } = &request;
+    let intent = Intent::Stream(Need::read_range(&header.keyspace, &range.start, &range.end));
+    let OpenRequest { pass, resolved, deadline, mut observation } =
+        frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
+    let time_limit = deadline.shard_timeout;
+    let opening = async {
+        let mut producer = ScanProducer::new(frontend.clone(), resolved, request, time_limit)?;
+        let first = producer.parts.pop_front().expect("every range lies in at least one shard");
+        let shard = *observation.shard.insert(first.route.row.shard);
+        let source = producer.open_part(&first).await?;
+        let (sender, receiver) = mpsc::channel(1);
+        frontend.tasks.spawn(producer.run(source, sender, pass));
+        Ok(ScanStream { receiver, shard, time_limit, is_finished: false })
     };
-    Ok((producer, time_limit))
+    let stream = opening.await;
+    observation.end(stream)
 }
 
 impl ScanProducer {
-    fn failure(&self, error: &ReadError) -> Failure {
-        error::read_failure(error, Some(&self.resolved.table))
+    /// Validates a request, and splits it by shard.
+    fn new(
+        frontend: Arc<Frontend>,
+        resolved: ResolvedRequest,
+        mut request: ScanRequest,
+        time_limit: Duration,
+    ) -> Result<Self, Error> {
+        let row = &resolved.keyspace.row;
+        let level = validate::read_level(request.level, row)?;
+        let spec = ScanSpec::from_request(&request, row)?;
+        let parts = scan_plan::plan(&resolved.keyspace, &spec, request.shard)?;
+        if request.header.epoch > 0 {
+            // The caller is redirected before it gets any row.
+            for part in &parts {
+                let opened = frontend.open_for_scan(&resolved, &part.route, level, request.header.epoch);
+                opened.map_err(|error| routing::read_error(error, &resolved.table))?;
+            }
+        }
+        // In an AP keyspace an entry's number is no lease.
+        request.skips_leased &= row.mode == Mode::Cp;
+        Ok(ScanProducer {
+            parts: parts.into(),
+            spec,
+            level,
+            timeout: time_limit.min(frontend.limits.request_timeout_max),
+            deadline: Instant::now() + time_limit,
+            rows_left: if request.limit == 0 { None } else { Some(request.limit) },
+            page_bytes: FIRST_PAGE_BYTES,
+            frontend,
+            resolved,
+            request,
+        })
     }
 
-    async fn open_part(&self, part: &ShardScan) -> Result<Source, Failure> {
+    async fn open_part(&self, part: &ShardScan) -> Result<Source, Error> {
         match self.open_local(part).await {
             Ok(rows) => Ok(Source::Local(rows)),
-            Err(error) if self.epoch == 0 && can_forward_read(&error) => {
-                let row = &part.route.row;
-                let request = proto::ScanRequest {
-                    shard: row.shard.0,
-                    limit: self.rows_left.unwrap_or(0),
-                    ..self.request.clone()
-                };
+            Err(error) if self.request.header.epoch == 0 && can_forward_read(&error) => {
+                let request = ScanRequest { limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
                 let left = self.deadline.saturating_duration_since(Instant::now());
                 let within = left.min(self.frontend.limits.request_timeout_default);
-                let forwarder = &self.frontend.forwarder;
-                let request = (request, self.skips_leased);
-                let opening = forwarder.scan(&self.resolved, (row.range.start.clone(), self.level), request, within);
+                let opening = self.frontend.forwarder.scan(&self.resolved, &part.route, &request, self.level, within);
                 Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
             }
-            Err(error) => Err(self.failure(&error)),
+            Err(error) => Err(routing::read_error(error, &self.resolved.table)),
         }
     }
 
     async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
-        let replicator = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.epoch)?;
+        let replicator =
+            self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.request.header.epoch)?;
         let mut context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
         context.keys = self.spec.filtered_keys();
         let opening = replicator.scan(part.range.clone(), self.level, context);
@@ -204,32 +179,32 @@ impl ScanProducer {
         }
     }
 
-    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _permit: Permit) {
+    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _pass: Pass) {
         let last = match self.send_all_shards(first, &sender).await {
             Ok(true) => ScanMessage::End,
             // The client is gone or the deadline has passed; the stream detects the missing `End`.
             Ok(false) => return,
-            Err(failure) => ScanMessage::Failed(error::to_status(failure)),
+            Err(error) => ScanMessage::Failed(error),
         };
         self.send(&sender, last).await.unwrap_or(());
     }
 
     /// Sends the rows of all shards. Returns false if the client is gone or too slow.
-    async fn send_all_shards(
-        &mut self,
-        mut source: Source,
-        sender: &mpsc::Sender<ScanMessage>,
-    ) -> Result<bool, Failure> {
+    async fn send_all_shards(&mut self, mut source: Source, sender: &mpsc::Sender<ScanMessage>) -> Result<bool, Error> {
         loop {
             let is_complete = match source {
-                Source::Local(rows) => {
-                    self.send_local_rows(rows, sender).await.map_err(|error| self.failure(&error))?
-                }
+                Source::Local(rows) => self
+                    .send_local_rows(rows, sender)
+                    .await
+                    .map_err(|error| routing::read_error(error, &self.resolved.table))?,
                 Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await?,
             };
-            match self.parts.pop_front().filter(|_| is_complete && self.rows_left != Some(0)) {
+            if !is_complete || self.rows_left == Some(0) {
+                return Ok(is_complete);
+            }
+            match self.parts.pop_front() {
                 Some(part) => source = self.open_part(&part).await?,
-                None => return Ok(is_complete),
+                None => return Ok(true),
             }
         }
     }
@@ -240,13 +215,13 @@ impl ScanProducer {
         mut next: Option<proto::ScanReply>,
         mut rest: ForwardedRows,
         sender: &mpsc::Sender<ScanMessage>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, Error> {
         while let Some(message) = next {
             self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
             if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
                 return Ok(false);
             }
-            next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| error::forwarded(&failure))?;
+            next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| Error::forwarded(&failure))?;
         }
         Ok(true)
     }
@@ -275,7 +250,7 @@ impl ScanProducer {
             };
             self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
             let is_end = page.is_empty();
-            let kept = page.into_iter().filter(|row| !self.skips_leased || row.entry.number == 0);
+            let kept = page.into_iter().filter(|row| !self.request.skips_leased || row.entry.number == 0);
             let mut entries: Vec<_> = kept.map(|row| to_proto::row(row, sharding)).collect();
             entries.retain(|entry| self.spec.matches(&entry.key));
             if let Some(left) = &mut self.rows_left {
@@ -307,7 +282,7 @@ impl ScanProducer {
 }
 
 impl Stream for ScanStream {
-    type Item = Result<proto::ScanReply, Status>;
+    type Item = Result<proto::ScanReply, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.is_finished {
@@ -321,7 +296,7 @@ impl Stream for ScanStream {
                 return Poll::Ready(None);
             }
             Some(ScanMessage::Failed(failed)) => failed,
-            None => error::read_error(&ReadError::DeadlineExceeded { shard: self.shard, deadline: self.time_limit }),
+            None => ReadError::DeadlineExceeded { shard: self.shard, deadline: self.time_limit }.into(),
         };
         self.is_finished = true;
         Poll::Ready(Some(Err(failed)))
@@ -332,6 +307,7 @@ impl Stream for ScanStream {
 mod tests {
     use super::*;
     use crate::frontend::{
+        KeyRange, RequestHeader,
         router::tests::{add, map},
         testing::Fixture,
     };
@@ -394,23 +370,11 @@ mod tests {
         let hashed = PlacementRange::of_hashes(1).into_iter().map(|range| (range, vec![1]));
         add(&mut map, "hashed", Sharding::Hash, hashed.collect());
         let fixture = Fixture::new(map, "");
-        let resolved =
-            fixture.frontend.resolve(RequestHeader { keyspace: "hashed".into(), ..RequestHeader::default() }).unwrap();
-        let request = proto::ScanRequest { start: "x".into(), full_scan: true, ..proto::ScanRequest::default() };
-        let mut producer = ScanProducer {
-            frontend: fixture.frontend.clone(),
-            epoch: 0,
-            parts: VecDeque::new(),
-            spec: ScanSpec::from_request(&request, &resolved.keyspace.row).unwrap(),
-            request,
-            level: ReadLevel::Local,
-            timeout: Duration::from_secs(5),
-            deadline: Instant::now() + Duration::from_secs(60),
-            rows_left: Some(1),
-            page_bytes: FIRST_PAGE_BYTES,
-            skips_leased: false,
-            resolved,
-        };
+        let resolved = fixture.frontend.resolve(&RequestHeader::of("hashed")).unwrap();
+        let range = KeyRange { start: "x".into(), end: Bytes::new() };
+        let request = ScanRequest { range, limit: 1, full_scan: true, ..ScanRequest::default() };
+        let time_limit = Duration::from_secs(60);
+        let mut producer = ScanProducer::new(fixture.frontend.clone(), resolved, request, time_limit).unwrap();
         let (sender, mut receiver) = mpsc::channel(1);
         let scanning = fixture.frontend.tasks.spawn(async move {
             let rows = Box::new(SlowRows { receipt: receipt(), pages_left: 10 });
@@ -437,6 +401,6 @@ mod tests {
         drop(sender);
         let seen: Vec<_> = stream.collect().await;
         assert_eq!(seen.len(), 2);
-        assert_eq!(seen[1].as_ref().unwrap_err().code(), tonic::Code::DeadlineExceeded);
+        assert_eq!(seen[1].as_ref().unwrap_err().reason(), &crate::error::Reason::DeadlineExceeded);
     }
 }

@@ -1,7 +1,7 @@
 //! Certificate expiry: exports it as metrics, and warns in the log once a day while it is near.
 
 use super::ClientCertificate;
-use crate::access::detail::quoted;
+use crate::text::quoted;
 use kvorum_client::certificates::{DAY_S, WARNING_S, expiry_text};
 use metrics::gauge;
 use std::{collections::BTreeMap, sync::Arc};

@@ -1,7 +1,7 @@
 //! Certificate files: reads and checks PEM chains, private keys and CA bundles, and reads the fields of a certificate.
 
 use super::Expiry;
-use crate::{access::detail::quoted, config::CertificateFiles};
+use crate::{config::CertificateFiles, text::quoted};
 use kvorum_client::certificates::{key_problem, problem};
 use rustls::{
     RootCertStore,

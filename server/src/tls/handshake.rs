@@ -1,7 +1,8 @@
 //! The steps of accepting a connection that the client and peer ports share.
 
-use crate::grpc::error;
+use crate::error::{Error, Reason};
 use futures::{future::ready, stream};
+use kvorum_api::Retry;
 use kvorum_client::certificates::{problem, rejection};
 use rustls::ServerConfig;
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
@@ -11,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, server::TlsStream};
-use tonic::{body::Body, transport::Server};
+use tonic::{Status, body::Body, transport::Server};
 
 /// The content type of the record with which every TLS connection starts.
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
@@ -86,8 +87,8 @@ pub(super) fn refusal(why: impl ToString) -> io::Error {
 /// Answers every gRPC call of a plaintext connection with `TLS_REQUIRED`, for a few seconds.
 pub(super) async fn refuse_plaintext(mut socket: TcpStream, message: &'static str) -> io::Error {
     let refuse = move |_| {
-        let failure = error::tls_required(message);
-        ready(Ok::<_, Infallible>(error::to_status(failure).into_http::<Body>()))
+        let status = Status::from(Error::new(Reason::TlsRequired, message, Retry::Never));
+        ready(Ok::<_, Infallible>(status.into_http::<Body>()))
     };
     // Tonic serves in a task of its own. The pipe ends that task when this future is dropped.
     let (mut near, far) = tokio::io::duplex(READ_BYTES);

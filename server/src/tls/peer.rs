@@ -17,7 +17,6 @@ use crate::{
     cluster_key::ClusterKeys,
     config::PeerCertificates,
     connection::{Connection, Revocation},
-    peer::tcp,
 };
 use kvorum_api::{AdminError, NodeId};
 use kvorum_client::{Connector, Io};
@@ -45,6 +44,9 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    /// What both ends of a lane send first. HTTP/2 starts with `P`.
+    pub(crate) const LANE_PREAMBLE: [u8; 8] = *b"kvlane1\n";
+
     /// Not `h2`, so that the client port can distinguish nodes from clients before it chooses a certificate.
     pub(super) fn alpn(self) -> &'static [u8] {
         match self {
@@ -193,7 +195,7 @@ impl PeerTls {
         if first == TLS_FIRST_BYTE {
             return self.accept_tls(handshake::start(socket).await?).await;
         }
-        let protocol = if first == tcp::PREAMBLE[0] { Protocol::Lane } else { Protocol::Grpc };
+        let protocol = if first == Protocol::LANE_PREAMBLE[0] { Protocol::Lane } else { Protocol::Grpc };
         let Some(revocation) = self.admit_plaintext(remote) else {
             return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await);
         };

@@ -2,7 +2,7 @@
 
 use crate::cluster::{self, Cluster, calls, small_config, wait_until};
 use kvorum_api::proto;
-use kvorum_server::{datadir::identity::DataDirectory, run::startup::join::{self, JoinRequest}};
+use kvorum_server::{datadir::identity::DataDirectory, peer::join::JoinRequest, run::startup::join};
 use std::{fs, time::Duration};
 
 /// The node ids in one node's cluster map.

@@ -14,7 +14,15 @@ use kvorum_analytics::{
 };
 use kvorum_api::{NodeId, ReadLevel, ShardId};
 use kvorum_consensus::Clock;
-use kvorum_server::services::query::{Budget, Pool, QueryConfig, QueryFailure, coordinator::{self, Shards}, mirror::{Mirror, MirrorEnv, MirrorSpec}, shard::{Job, LocalShard, ShardOutput, ShardRunner, Task}};
+use kvorum_server::{
+    config::QueryConfig,
+    services::query::{
+        Budget, Pool, QueryFailure,
+        coordinator::{self, Shards},
+        mirror::{Mirror, MirrorEnv, MirrorSpec},
+        shard::{Job, LocalShard, ShardOutput, ShardRunner, Task},
+    },
+};
 use kvorum_storage::{Blocking, cp_shard::ScanRange};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

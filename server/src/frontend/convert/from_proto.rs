@@ -1,38 +1,93 @@
-//! Converts protobuf requests into frame types. Only structure is checked here; limits are checked later.
+//! Converts protobuf messages to typed requests. Only structure is checked here; limits are checked later.
 
 use super::malformed;
+use crate::frontend::{KeyRange, RequestHeader, ScanRequest};
+use bytes::Bytes;
 use kvorum_api::{
-    Actor, NodeId, ReadLevel, Refused, Stamp, StartCount, Version, WriteAck,
-    frame::{Condition, Operation, RequestIdSuffix},
+    Actor, NodeId, ReadLevel, Refused, SessionToken, ShardId, Stamp, StartCount, Version, WriteAck,
+    frame::{Condition, Entry, Operation},
     limits,
     proto::{self, condition, operation, read_level::Kind},
 };
-use std::time::Duration;
+use kvorum_storage::RequestId;
+use std::{sync::Arc, time::Duration};
 
-/// A complete request id: the per-frame fields plus the per-call suffix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FullRequestId {
-    /// The client's id.
-    pub client: u128,
-    /// The client no longer waits for sequence numbers below this.
-    pub ack_watermark: u64,
-    /// The per-call part.
-    pub parts: RequestIdSuffix,
+/// Converts the header of a write, and returns it with its acknowledgement level.
+///
+/// # Errors
+/// It is missing, or its level or session token is invalid.
+pub fn write_header(header: Option<proto::RequestHeader>) -> Result<(RequestHeader, Option<WriteAck>), Refused> {
+    let header = header.ok_or_else(|| malformed("header", "is missing: it names the keyspace"))?;
+    let ack = write_ack(&header.write_ack)?;
+    let header = RequestHeader {
+        keyspace: header.keyspace,
+        stamp: Stamp(header.stamp),
+        trace: header.traceparent,
+        session: session(&header.session_token)?,
+        epoch: header.epoch,
+        timeout: None,
+    };
+    Ok((header, ack))
+}
+
+/// Converts the header of a read.
+///
+/// # Errors
+/// As [`write_header`], or it has an acknowledgement level.
+pub fn read_header(header: Option<proto::RequestHeader>) -> Result<RequestHeader, Refused> {
+    match write_header(header)? {
+        (header, None) => Ok(header),
+        (_, Some(ack)) => {
+            Err(malformed("header.write_ack", format!("is {ack}, and this is a read: leave it out, and name a level")))
+        }
+    }
+}
+
+/// Decodes a session token; an empty one is none.
+///
+/// # Errors
+/// It is damaged.
+pub fn session(token: &Bytes) -> Result<Option<Arc<SessionToken>>, Refused> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let token = SessionToken::decode(token).map_err(|error| malformed("session_token", error.0))?;
+    Ok(Some(Arc::new(token)))
+}
+
+/// Converts a scan.
+///
+/// # Errors
+/// Its header or level is invalid.
+pub fn scan(request: proto::ScanRequest) -> Result<ScanRequest, Refused> {
+    Ok(ScanRequest {
+        header: read_header(request.header)?,
+        range: KeyRange { start: request.start, end: request.end },
+        after: request.after,
+        limit: request.limit,
+        level: read_level(request.level)?,
+        keys_only: request.keys_only,
+        reverse: request.reverse,
+        full_scan: request.full_scan,
+        shard: if request.shard == 0 { None } else { Some(ShardId(request.shard)) },
+        skips_leased: false,
+    })
 }
 
 /// Converts a request id.
 ///
 /// # Errors
 /// The client id has the wrong length.
-pub fn request_id(id: &proto::RequestId) -> Result<FullRequestId, Refused> {
+pub fn request_id(id: &proto::RequestId) -> Result<RequestId, Refused> {
     let client: [u8; limits::REQUEST_CLIENT_BYTES] = id.client.as_ref().try_into().map_err(|_| {
         let problem = format!("has {} bytes: write exactly {}", id.client.len(), limits::REQUEST_CLIENT_BYTES);
         malformed("request_id.client", problem)
     })?;
-    Ok(FullRequestId {
+    Ok(RequestId {
         client: u128::from_be_bytes(client),
-        ack_watermark: id.lowest_unanswered,
-        parts: RequestIdSuffix { sequence: id.sequence, first_sent: Stamp(id.first_sent) },
+        sequence: id.sequence,
+        first_sent: Stamp(id.first_sent),
+        lowest_unanswered: id.lowest_unanswered,
     })
 }
 
@@ -67,7 +122,7 @@ pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
     }
 }
 
-pub(super) fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> {
+pub(crate) fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> {
     let Some(condition) = condition else { return Ok(Condition::None) };
     match condition.kind {
         None => {
@@ -86,6 +141,11 @@ pub(super) fn condition(condition: Option<proto::Condition>) -> Result<Condition
 pub fn version(version: &proto::Version) -> Version {
     let actor = Actor { node: NodeId(version.node), start: StartCount(version.start) };
     Version { stamp: Stamp(version.stamp), actor }
+}
+
+#[must_use]
+pub fn entry(proto::Entry { value, values, version: sent, expires_ms, .. }: proto::Entry) -> Entry {
+    Entry { value, values, version: version(&sent.unwrap_or_default()), expires_ms }
 }
 
 /// Parses an acknowledgement level; `None` means the keyspace's default.

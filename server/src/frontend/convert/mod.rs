@@ -16,14 +16,14 @@ pub mod causal_context;
 pub mod crdt;
 pub mod from_proto;
 pub mod response;
+pub mod routing;
 #[cfg(test)]
 mod tests;
 pub mod to_proto;
-pub mod txn;
 pub mod validate;
 
 use kvorum_api::Refused;
 
-pub(super) fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
+pub fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
     Refused::Malformed { field, problem: problem.into() }
 }

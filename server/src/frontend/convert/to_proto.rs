@@ -1,13 +1,14 @@
-//! Converts frame types to protobuf, for unary calls and scans.
+//! Converts to protobuf: replies, and requests that go on to another node.
 
 use super::response;
+use crate::frontend::{RequestHeader, ScanRequest};
 use bytes::Bytes;
 use kvorum_api::{
-    LogPosition, Mode, Sharding, Version,
-    frame::{Entry, OperationResult, OperationStatus, Previous, WireReceipt},
-    proto,
+    LogPosition, Mode, ReadLevel, Sharding, Version,
+    frame::{Condition, Entry, Operation, OperationResult, OperationStatus, Previous, WireReceipt},
+    proto::{self, condition, operation, read_level},
 };
-use kvorum_storage::cp_shard::Row;
+use kvorum_storage::{RequestId, cp_shard::Row};
 
 #[must_use]
 pub fn version(version: Version) -> proto::Version {
@@ -82,5 +83,92 @@ pub fn result(key: Bytes, result: OperationResult) -> proto::OperationResult {
         number: result.number,
         version: result.version.map(version),
         previous_forgotten,
+    }
+}
+
+#[must_use]
+pub fn request_id(id: RequestId) -> proto::RequestId {
+    proto::RequestId {
+        client: Bytes::copy_from_slice(&id.client.to_be_bytes()),
+        sequence: id.sequence,
+        first_sent: id.first_sent.0,
+        lowest_unanswered: id.lowest_unanswered,
+    }
+}
+
+#[must_use]
+pub fn operation(operation: Operation) -> proto::Operation {
+    use operation::Kind;
+    let kind = match operation {
+        Operation::Put { key, value, ttl_ms, condition: expected, return_previous } => {
+            Kind::Put(proto::Put { key, value, ttl_ms, condition: condition(expected), return_previous })
+        }
+        Operation::Delete { key, condition: expected, return_previous } => {
+            Kind::Delete(proto::Delete { key, condition: condition(expected), return_previous })
+        }
+        Operation::Increment { key, delta, return_previous } => {
+            Kind::Increment(proto::Increment { key, delta, return_previous })
+        }
+        Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
+        Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
+    };
+    proto::Operation { kind: Some(kind) }
+}
+
+#[must_use]
+pub fn condition(condition: Condition) -> Option<proto::Condition> {
+    use condition::Kind;
+    let kind = match condition {
+        Condition::None => return None,
+        Condition::Absent => Kind::Absent(condition::Absent {}),
+        Condition::Present => Kind::Present(condition::Present {}),
+        Condition::Version(expected) => Kind::Version(version(expected)),
+        Condition::Value(expected) => Kind::Value(expected),
+        Condition::Seen(context) => Kind::Context(context),
+    };
+    Some(proto::Condition { kind: Some(kind) })
+}
+
+#[must_use]
+pub fn read_header(header: &RequestHeader) -> proto::RequestHeader {
+    proto::RequestHeader {
+        keyspace: header.keyspace.clone(),
+        stamp: header.stamp.0,
+        traceparent: header.trace.clone(),
+        epoch: header.epoch,
+        session_token: header.session.as_ref().map(|token| token.encode()).unwrap_or_default(),
+        write_ack: String::new(),
+    }
+}
+
+#[must_use]
+pub fn read_level(level: ReadLevel) -> proto::ReadLevel {
+    use read_level::Kind;
+    let (kind, staleness_ms_max) = match level {
+        ReadLevel::Linearizable => (Kind::Linearizable, 0),
+        ReadLevel::Session => (Kind::Session, 0),
+        ReadLevel::Bounded(bound) => (Kind::Bounded, u32::try_from(bound.as_millis()).unwrap_or(u32::MAX)),
+        ReadLevel::Local => (Kind::Local, 0),
+        ReadLevel::One => (Kind::One, 0),
+        ReadLevel::Quorum => (Kind::Quorum, 0),
+        ReadLevel::All => (Kind::All, 0),
+    };
+    proto::ReadLevel { kind: kind.into(), staleness_ms_max }
+}
+
+/// All of a scan but its timeout and `skips_leased`, which travel as metadata.
+#[must_use]
+pub fn scan(request: &ScanRequest) -> proto::ScanRequest {
+    proto::ScanRequest {
+        header: Some(read_header(&request.header)),
+        start: request.range.start.clone(),
+        end: request.range.end.clone(),
+        after: request.after.clone(),
+        limit: request.limit,
+        level: request.level.map(read_level),
+        keys_only: request.keys_only,
+        reverse: request.reverse,
+        full_scan: request.full_scan,
+        shard: request.shard.map_or(0, |shard| shard.0),
     }
 }

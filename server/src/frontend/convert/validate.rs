@@ -1,6 +1,6 @@
 //! Request validation: checks operations against the keyspace's limits and mode, and converts keys to placement keys.
 
-use super::{crdt, from_proto::FullRequestId, malformed};
+use super::{crdt, malformed};
 use bytes::Bytes;
 use kvorum_api::{Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits};
 use kvorum_consensus::metadata::KeyspaceRow;
@@ -51,7 +51,7 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     }
 }
 
-pub(super) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {
+pub(crate) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {
     Ok(match condition {
         frame::Condition::None => Condition::Always,
         frame::Condition::Absent => Condition::Absent,
@@ -70,7 +70,7 @@ fn operation(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Oper
 }
 
 /// Validates an operation of a transaction, which keeps the user's key.
-pub(super) fn unplaced(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Operation, Refused> {
+pub(crate) fn unplaced(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Operation, Refused> {
     placed(operation, keyspace, Sharding::Range)
 }
 
@@ -103,7 +103,7 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
     })
 }
 
-pub(super) fn operation_bytes(operation: &Operation) -> usize {
+pub(crate) fn operation_bytes(operation: &Operation) -> usize {
     let condition_bytes = |condition: &Condition| match condition {
         Condition::Value(value) => value.len(),
         Condition::Always | Condition::Absent | Condition::Present | Condition::Version(_) => 0,
@@ -129,7 +129,7 @@ fn returns_previous(operation: &Operation) -> bool {
 /// # Errors
 /// A field is malformed or over its limit.
 pub fn single(
-    id: Option<FullRequestId>,
+    id: Option<RequestId>,
     requested: frame::Operation,
     keyspace: &KeyspaceRow,
 ) -> Result<WriteCommand, Refused> {
@@ -142,7 +142,7 @@ pub fn single(
 /// # Errors
 /// There are none or too many, or a field is malformed or over its limit.
 pub fn batch(
-    id: Option<FullRequestId>,
+    id: Option<RequestId>,
     requested: Vec<frame::Operation>,
     keyspace: &KeyspaceRow,
 ) -> Result<WriteCommand, Refused> {
@@ -187,24 +187,19 @@ pub fn batch(
     Ok(WriteCommand { request, principal: None, operations })
 }
 
-pub(crate) fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {
-    if id.parts.sequence == 0 {
+pub(crate) fn request_id(id: RequestId) -> Result<RequestId, Refused> {
+    if id.sequence == 0 {
         return Err(malformed("request_id.sequence", "is 0: the first request of a client is number 1"));
     }
-    if id.ack_watermark > id.parts.sequence {
+    if id.lowest_unanswered > id.sequence {
         let problem = "is above request_id.sequence: this request itself is unanswered";
         return Err(malformed("request_id.lowest_unanswered", problem));
     }
-    if id.parts.first_sent.0 == 0 {
+    if id.first_sent.0 == 0 {
         let problem = "is missing: write the client's stamp at the first attempt, which the handshake starts";
         return Err(malformed("request_id.first_sent", problem));
     }
-    Ok(RequestId {
-        client: id.client,
-        sequence: id.parts.sequence,
-        first_sent: id.parts.first_sent,
-        lowest_unanswered: id.ack_watermark,
-    })
+    Ok(id)
 }
 
 /// Returns the acknowledgement level of a write: the requested one, else the keyspace's default.

@@ -3,20 +3,25 @@
 //! **Invariant.** Calls and bytes in flight are bounded. At the bound no frame is read, so the client's flow-control
 //! window fills. The bound is exceeded by at most one frame of requests and one batch of responses.
 
-use super::inflight::{Completion, StartResult, Work};
-use crate::{access::{Caller, Denial}, frontend::Frontend, rpc::decode_error_layer, grpc::error, observability::metrics};
+use crate::{
+    access::{Caller, Denial},
+    error::{Error, Reason},
+    frontend::{
+        Frontend,
+        batch::{self, Completion, StartResult, Work},
+    },
+    observability::metrics,
+    rpc,
+};
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{
-    Refused,
-    frame::{BYTES_MAX, CALLS_MAX, ReplyFormat, ReplyWriter, Request, Response},
+    Refused, Retry,
+    frame::{BYTES_MAX, CALLS_MAX, Outcome, ReplyFormat, ReplyWriter, Request, Response},
     proto::StreamFrame,
 };
 use std::{collections::VecDeque, sync::Arc, time::Duration};
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, sleep},
-};
+use tokio::{sync::mpsc, time::sleep};
 use tonic::Status;
 
 /// Maximum unanswered calls per stream.
@@ -54,7 +59,6 @@ pub struct Exchange {
     last_bytes: usize,
     calls_in_flight: usize,
     bytes_in_flight: usize,
-    request_metrics: metrics::RequestMetrics,
 }
 
 enum Event {
@@ -90,7 +94,6 @@ impl Exchange {
             last_bytes: 0,
             calls_in_flight: 0,
             bytes_in_flight: 0,
-            request_metrics: metrics::RequestMetrics::new(),
         }
     }
 
@@ -113,7 +116,7 @@ impl Exchange {
     /// Serves the stream until the client closes its side, sends a malformed frame or disconnects, or the node drains.
     pub(super) async fn run(mut self, frames: impl Stream<Item = Result<StreamFrame, Status>> + Send) {
         let mut frames = std::pin::pin!(frames);
-        let mut draining = self.frontend.draining.subscribe();
+        let mut draining = std::pin::pin!(self.frontend.wait_for_drain());
         let mut revoked = Box::pin(self.caller.clone().revoked());
         let mut running = FuturesUnordered::new();
         // Once `Some`, no more frames are read, and the stream ends with this status (`None` for OK).
@@ -128,7 +131,7 @@ impl Exchange {
                     Err(_) => Event::Disconnected,
                 },
                 Some(done) = running.next(), if !running.is_empty() && self.can_buffer_responses() => Event::Done(done),
-                () = wait_for_drain(&mut draining), if end_status.is_none() => Event::Draining,
+                () = &mut draining, if end_status.is_none() => Event::Draining,
                 frame = frames.next(), if reads => Event::Frame(frame),
                 _ = &mut revoked, if end_status.is_none() => Event::Revoked,
                 () = self.sender.closed() => Event::Disconnected,
@@ -145,17 +148,18 @@ impl Exchange {
                     self.send();
                 }
                 Event::Done(done) => running.extend(self.complete(done).map(Work::run)),
-                Event::Draining => end_status = Some(Some(error::refused(&Refused::Draining))),
-                Event::Revoked => end_status = Some(Some(Denial::Changed.into())),
+                Event::Draining => end_status = Some(Some(Error::from(Refused::Draining).into())),
+                Event::Revoked => end_status = Some(Some(Error::from(Denial::Changed).into())),
                 Event::Frame(None) => end_status = Some(None),
                 Event::Disconnected => return,
                 // A malformed or oversized message, or a broken connection.
-                Event::Frame(Some(Err(why))) => end_status = Some(Some(decode_error_layer::rewrite_status(why))),
+                Event::Frame(Some(Err(why))) => end_status = Some(Some(rpc::rewrite_status(why))),
                 Event::Frame(Some(Ok(frame))) => match Request::decode(frame.body) {
                     Ok(request) => running.extend(self.start_calls(request).into_iter().map(Work::run)),
                     Err(error) => {
                         metrics::undecodable();
-                        end_status = Some(Some(error::unreadable_frame(&error)));
+                        let error = Error::new(Reason::Malformed, error, Retry::Never).with_detail("field", "frame");
+                        end_status = Some(Some(error.into()));
                     }
                 },
             }
@@ -173,18 +177,16 @@ impl Exchange {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
         let mut waiting = Vec::new();
-        super::inflight::start_calls(&frontend, &caller, request, |start| match start {
-            StartResult::Refused { op, started, response } => {
-                self.request_metrics.record_stream_call(op, started.elapsed(), &response.outcome);
-                self.push(&response);
-            }
+        batch::start_calls(&frontend, &caller, request, |start| match start {
+            StartResult::Refused { id, error } => self.push_error(id, error),
             StartResult::Work(work) => {
                 self.calls_in_flight += work.calls();
                 self.bytes_in_flight += work.bytes();
-                waiting.extend(match self.can_buffer_responses() {
-                    true => work.try_complete_now().map_or_else(Some, |done| self.complete(done)),
-                    false => Some(work),
-                });
+                let completion = if self.can_buffer_responses() { work.try_complete_now() } else { Err(work) };
+                match completion {
+                    Ok(done) => waiting.extend(self.complete(done)),
+                    Err(work) => waiting.push(work),
+                }
             }
         });
         waiting
@@ -192,15 +194,21 @@ impl Exchange {
 
     /// Buffers the responses of completed calls and returns the work that is still pending.
     fn complete(&mut self, done: Completion) -> Option<Work> {
-        let now = Instant::now();
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
-        done.respond((&frontend.telemetry, &caller), now, |call, response| {
+        done.respond(&frontend, &caller, |call, response| {
             self.calls_in_flight -= 1;
             self.bytes_in_flight -= call.bytes;
-            self.request_metrics.record_stream_call(call.op, now.duration_since(call.started), &response.outcome);
-            self.push(response);
+            match response {
+                Ok(response) => self.push(response),
+                Err(error) => self.push_error(call.id, error),
+            }
         })
+    }
+
+    #[cold]
+    fn push_error(&mut self, id: u64, error: Error) {
+        self.push(&Response { id, outcome: Outcome::Failed(error.into()) });
     }
 
     fn push(&mut self, response: &Response) {
@@ -235,11 +243,6 @@ impl Exchange {
         // Capacity was just reserved and this is the only sender. A disconnect is detected in the next iteration.
         let _ = self.sender.try_send(Ok(StreamFrame { body }));
     }
-}
-
-async fn wait_for_drain(draining: &mut watch::Receiver<bool>) {
-    // The sender is in the frontend, which this stream keeps alive.
-    let _ = draining.wait_for(|is_draining| *is_draining).await;
 }
 
 #[cfg(test)]

@@ -19,11 +19,12 @@
 //! Calls in flight are unordered, except that the writes of one frame to one shard are submitted in order.
 
 mod exchange;
-mod inflight;
 mod replies;
 
-use super::{REQUEST_BYTES_MAX, access_layer::caller};
-use crate::frontend::Frontend;
+use crate::{
+    frontend::Frontend,
+    rpc::{REQUEST_BYTES_MAX, caller},
+};
 use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;

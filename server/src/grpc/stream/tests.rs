@@ -37,7 +37,7 @@ fn fixture(limits: &str) -> Fixture {
 pub(crate) fn open(fixture: &Fixture) -> Client {
     let (frames, received) = mpsc::channel(64);
     let (sender, replies) = mpsc::channel(1);
-    let caller = crate::rpc::access_layer::caller(&fixture.frontend.access, &tonic::Extensions::new());
+    let caller = rpc::caller(&fixture.frontend.access, &tonic::Extensions::new());
     let exchange = Exchange::new(fixture.frontend.clone(), caller, sender, ReplyFormat::Brief);
     let server = fixture.frontend.tasks.spawn(exchange.run(ReceiverStream::new(received)));
     Client { frames: Some(frames), replies, server }
@@ -308,7 +308,7 @@ async fn slow_reader_is_bounded_in_bytes_and_time() {
     }
     let waiting = fixture.frontend.admission.in_flight().requests;
     // The buffered responses, one frame already queued, and the last batch of gets.
-    let answered_max = (((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) + super::super::inflight::GETS_MAX) as u64;
+    let answered_max = (((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) + batch::GETS_MAX) as u64;
     assert!(100 - waiting <= answered_max, "{} answers of 1 MiB wait for a client that takes none", 100 - waiting);
     let started = tokio::time::Instant::now();
     client.server.await.unwrap();

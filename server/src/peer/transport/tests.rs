@@ -192,7 +192,7 @@ async fn silent_connection_does_not_block_others() {
 async fn oversized_envelope_is_rejected_before_sending() {
     let remote = RemotePeer::echo().await;
     let transport = transport_to(remote.address);
-    assert!(is_unreachable(&send_call(&transport, vec![0; crate::grpc::ENVELOPE_BYTES_MAX + 1]).await));
+    assert!(is_unreachable(&send_call(&transport, vec![0; crate::limits::ENVELOPE_BYTES_MAX + 1]).await));
     assert_eq!(send_call(&transport, "small").await.unwrap(), "small");
 }
 

@@ -10,12 +10,12 @@
 //! cluster key is never sent.
 
 use crate::{
-    cluster_key::ClusterKey,
     config,
+    peer::join::JoinRequest,
     tls::{ConnectError, PeerTls, Protocol},
 };
 use bytes::Bytes;
-use kvorum_api::{ClusterId, NodeId, backoff::Backoff, proto, proto::peer_client::PeerClient};
+use kvorum_api::{ClusterId, NodeId, backoff::Backoff, proto::peer_client::PeerClient};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::{
@@ -27,9 +27,6 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// HMAC label of join requests, including a version.
-const PURPOSE: &str = "kvorum join 1";
-
 /// Timeout of one attempt, long enough to find the metadata leader and commit a change.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,18 +35,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from
 
 /// Maximum size of the cluster map in a response.
 const MAP_BYTES_MAX: usize = 64 << 20;
-
-/// The details a joining node sends.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinRequest {
-    /// The data directory's number.
-    pub directory: u128,
-    /// Advertised client address.
-    pub client: String,
-    /// Advertised peer address.
-    pub peer: String,
-    pub zone: String,
-}
 
 /// The response to a successful join.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,37 +59,6 @@ pub enum JoinError {
         /// The last failure of each address.
         failures: Vec<String>,
     },
-}
-
-impl JoinRequest {
-    /// Encodes the request with its HMAC proof.
-    #[must_use]
-    pub fn to_proto(&self, key: &ClusterKey) -> proto::JoinRequest {
-        proto::JoinRequest {
-            directory: Bytes::copy_from_slice(&self.directory.to_be_bytes()),
-            client: self.client.clone(),
-            peer: self.peer.clone(),
-            zone: self.zone.clone(),
-            proof: key.prove(PURPOSE, &self.parts(&self.directory.to_be_bytes())).into(),
-        }
-    }
-
-    /// Decodes a request; `None` if it is malformed or its proof is invalid.
-    #[must_use]
-    pub fn verified(request: proto::JoinRequest, key: &ClusterKey) -> Option<Self> {
-        let directory: [u8; 16] = request.directory.as_ref().try_into().ok()?;
-        let joiner = JoinRequest {
-            directory: u128::from_be_bytes(directory),
-            client: request.client,
-            peer: request.peer,
-            zone: request.zone,
-        };
-        key.verify(PURPOSE, &joiner.parts(&directory), &request.proof).then_some(joiner)
-    }
-
-    fn parts<'a>(&'a self, directory: &'a [u8; 16]) -> [&'a [u8]; 4] {
-        [directory, self.client.as_bytes(), self.peer.as_bytes(), self.zone.as_bytes()]
-    }
 }
 
 /// Tries each address in turn, with backoff between rounds, until the join succeeds or the time limit expires.
@@ -200,6 +154,7 @@ fn classify(status: &Status) -> AttemptError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_key::ClusterKey;
 
     fn joiner() -> JoinRequest {
         JoinRequest { directory: 7, client: "a:1".into(), peer: "a:2".into(), zone: "z".into() }
@@ -207,25 +162,6 @@ mod tests {
 
     fn tls() -> PeerTls {
         PeerTls::new(None, ClusterKey::new([1; 32]).into(), None, false).unwrap()
-    }
-
-    #[test]
-    fn request_verifies_only_with_right_key_and_unchanged_fields() {
-        let key = ClusterKey::new([1; 32]);
-        assert_eq!(JoinRequest::verified(joiner().to_proto(&key), &key), Some(joiner()));
-        assert_eq!(JoinRequest::verified(joiner().to_proto(&ClusterKey::new([2; 32])), &key), None);
-        let changed: [fn(&mut proto::JoinRequest); 5] = [
-            |request| request.directory = Bytes::from_static(&[0; 16]),
-            |request| request.client = "b:1".into(),
-            |request| request.peer = "b:2".into(),
-            |request| request.zone.clear(),
-            |request| request.proof = Bytes::new(),
-        ];
-        for change in changed {
-            let mut request = joiner().to_proto(&key);
-            change(&mut request);
-            assert_eq!(JoinRequest::verified(request, &key), None);
-        }
     }
 
     #[tokio::test]

@@ -24,9 +24,10 @@ use crate::{
         identity::{DataDirectory, DirectoryState, Identity, IdentityClaim, StartupRole},
         map_file::MapFile,
     },
+    peer::join::JoinRequest,
     tls::{ClientTls, NodeTls, PeerTls},
 };
-use join::{JoinGrant, JoinRequest};
+use join::JoinGrant;
 use kvorum_api::{ClusterId, NodeId};
 use kvorum_consensus::{Clock, metadata::ClusterMap};
 use rand::{TryRngCore as _, rngs::OsRng};

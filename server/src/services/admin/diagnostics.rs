@@ -1,83 +1,80 @@
-//! The `Diagnostics` gRPC service: the findings of `kvctl doctor`, one node's details, backups and events.
+//! Diagnostics: the findings of `kvctl doctor`, one node's details, backups and events.
 //!
 //! **Invariant.** No call needs a majority, and no reply holds a key, value, secret or user name.
 
-use super::{describe, monitor, node_status::AdminContext, upgrade};
-use crate::{services::events, frontend::router::RoutingTable, grpc::error};
+use super::{AdminCall, monitor, upgrade};
+use crate::{
+    error::Error,
+    frontend::router::RoutingTable,
+    services::{describe, events},
+};
 use kvorum_api::{AdminError, proto};
 use kvorum_client::doctor::{self, Facts, Thresholds};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tonic::{Request, Response, Status};
+use std::{collections::BTreeMap, time::Duration};
 
 const EVENTS_DEFAULT: usize = 100;
 
-type Reply<T> = Result<Response<T>, Status>;
-
-/// Serves `kv.v1.Diagnostics`.
-pub struct DiagnosticsService(pub Arc<AdminContext>);
-
-#[tonic::async_trait]
-impl proto::diagnostics_server::Diagnostics for DiagnosticsService {
-    async fn check(&self, _: Request<proto::CheckRequest>) -> Reply<proto::CheckReply> {
-        let frontend = &self.0.frontend;
-        let sample = Box::pin(monitor::cluster_sample(&self.0, true)).await;
-        let table = frontend.router.table();
-        let mut backup_ages = BTreeMap::new();
-        for backup in backup_status(&table, frontend.access.now_ms()).keyspaces {
-            if let Some(age_ms) = backup.age_ms {
-                backup_ages.insert(backup.keyspace, Duration::from_millis(age_ms));
-            }
+pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::CheckReply, Error> {
+    let frontend = call.frontend();
+    let sample = Box::pin(monitor::cluster_sample(&call.context, true)).await;
+    let table = frontend.router.table();
+    let mut backup_ages = BTreeMap::new();
+    for backup in backups(&table, frontend.access.now_ms()).keyspaces {
+        if let Some(age_ms) = backup.age_ms {
+            backup_ages.insert(backup.keyspace, Duration::from_millis(age_ms));
         }
-        let facts = Facts {
-            sample: proto::ClusterSample { node: frontend.id.0, ..sample },
-            upgrade: Ok(upgrade::reply(frontend, &table, self.0.start)),
-            has_access_control: Ok(frontend.access.policy().1.rules.enabled),
-            backup_ages: Ok(backup_ages),
-        };
-        Ok(Response::new(proto::CheckReply { findings: doctor::check(&facts, Thresholds::DEFAULT) }))
     }
-
-    async fn inspect_node(&self, request: Request<proto::InspectNodeRequest>) -> Reply<proto::NodeSample> {
-        let frontend = &self.0.frontend;
-        let id = request.get_ref().node;
-        let table = frontend.router.table();
-        let descriptions = describe::node_descriptions(&table, &frontend.node, (frontend.id, self.0.start.count()));
-        let Some(description) = descriptions.into_iter().find(|node| node.id == id) else {
-            return Err(error::admin_error(&AdminError::NotFound { what: format!("node {id}") }));
-        };
-        let sample = Box::pin(monitor::node_sample(&self.0, &table, description, true)).await;
-        Ok(Response::new(proto::NodeSample { metrics: String::new(), ..sample }))
-    }
-
-    async fn backup_status(&self, _: Request<proto::BackupStatusRequest>) -> Reply<proto::BackupStatusReply> {
-        let frontend = &self.0.frontend;
-        Ok(Response::new(backup_status(&frontend.router.table(), frontend.access.now_ms())))
-    }
-
-    async fn list_events(&self, request: Request<proto::ListEventsRequest>) -> Reply<proto::ListEventsReply> {
-        let frontend = &self.0.frontend;
-        let filter = request.into_inner();
-        if !filter.category.is_empty() && !events::CATEGORIES.contains(&filter.category.as_str()) {
-            let problem = format!("use one of {}", events::CATEGORIES.join(", "));
-            return Err(error::admin_error(&AdminError::Invalid { field: "category", problem }));
-        }
-        let table = frontend.router.table();
-        let client = frontend.forwarder.client(&table).map_err(|why| error::to_status(error::not_forwarded(&why)))?;
-        let mut collected = events::collect(client, &table.map, frontend.id, &filter).await;
-        collected.records.extend(self.0.events.matching(&filter));
-        let mut listed = events::fold(&events::merge(collected.records));
-        let limit = if filter.limit == 0 { EVENTS_DEFAULT } else { filter.limit as usize };
-        let omitted = listed.len().saturating_sub(limit) as u64;
-        listed.truncate(limit);
-        Ok(Response::new(proto::ListEventsReply { events: listed, omitted, unanswered: collected.unanswered }))
-    }
-
-    async fn list_event_records(&self, request: Request<proto::ListEventsRequest>) -> Reply<proto::EventRecords> {
-        Ok(Response::new(proto::EventRecords { records: self.0.events.matching(request.get_ref()) }))
-    }
+    let input = Facts {
+        sample: proto::ClusterSample { node: frontend.id.0, ..sample },
+        upgrade: Ok(upgrade::reply(&call.context, &table)),
+        has_access_control: Ok(frontend.access.policy().1.rules.enabled),
+        backup_ages: Ok(backup_ages),
+    };
+    Ok(proto::CheckReply { findings: doctor::check(&input, Thresholds::DEFAULT) })
 }
 
-fn backup_status(table: &RoutingTable, now_ms: u64) -> proto::BackupStatusReply {
+pub async fn inspect_node(call: &AdminCall, request: proto::InspectNodeRequest) -> Result<proto::NodeSample, Error> {
+    let frontend = call.frontend();
+    let id = request.node;
+    let table = frontend.router.table();
+    let descriptions = describe::node_descriptions(&call.context, &table);
+    let Some(description) = descriptions.into_iter().find(|node| node.id == id) else {
+        return Err(AdminError::NotFound { what: format!("node {id}") }.into());
+    };
+    let sample = Box::pin(monitor::node_sample(&call.context, &table, description, true)).await;
+    Ok(proto::NodeSample { metrics: String::new(), ..sample })
+}
+
+pub async fn backup_status(call: &AdminCall, _: proto::BackupStatusRequest) -> Result<proto::BackupStatusReply, Error> {
+    let frontend = call.frontend();
+    Ok(backups(&frontend.router.table(), frontend.access.now_ms()))
+}
+
+pub async fn list_events(call: &AdminCall, filter: proto::ListEventsRequest) -> Result<proto::ListEventsReply, Error> {
+    let frontend = call.frontend();
+    if !filter.category.is_empty() && !events::CATEGORIES.contains(&filter.category.as_str()) {
+        let problem = format!("use one of {}", events::CATEGORIES.join(", "));
+        return Err(AdminError::Invalid { field: "category", problem }.into());
+    }
+    let table = frontend.router.table();
+    let client = frontend.forwarder.client(&table).map_err(|why| Error::not_forwarded(&why))?;
+    let mut collected = events::collect(client, &table.map, frontend.id, &filter).await;
+    collected.records.extend(call.context.events.matching(&filter));
+    let mut listed = events::fold(&events::merge(collected.records));
+    let limit = if filter.limit == 0 { EVENTS_DEFAULT } else { filter.limit as usize };
+    let omitted = listed.len().saturating_sub(limit) as u64;
+    listed.truncate(limit);
+    Ok(proto::ListEventsReply { events: listed, omitted, unanswered: collected.unanswered })
+}
+
+pub async fn list_event_records(
+    call: &AdminCall,
+    request: proto::ListEventsRequest,
+) -> Result<proto::EventRecords, Error> {
+    Ok(proto::EventRecords { records: call.context.events.matching(&request) })
+}
+
+fn backups(table: &RoutingTable, now_ms: u64) -> proto::BackupStatusReply {
     let thresholds = Thresholds::DEFAULT;
     let age_ms_max = thresholds.backup_age_max.as_millis() as u64;
     let mut reply = proto::BackupStatusReply { age_ms_max, ..Default::default() };

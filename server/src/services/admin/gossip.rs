@@ -1,25 +1,18 @@
-//! The `Gossip` gRPC service: this node's gossip view, for `kvctl cluster status`.
+//! This node's gossip view, for `kvctl cluster status`.
 
-use crate::{frontend::Frontend, gossip::GossipPeer};
+use super::AdminCall;
+use crate::{error::Error, gossip::GossipPeer};
 use kvorum_api::{NodeId, proto};
-use std::sync::Arc;
-use tonic::{Request, Response, Status};
 
-/// Serves `kv.v1.Gossip`.
-pub struct GossipService(pub Arc<Frontend>);
-
-#[tonic::async_trait]
-impl proto::gossip_server::Gossip for GossipService {
-    async fn view(&self, _: Request<proto::GossipViewRequest>) -> Result<Response<proto::GossipViewReply>, Status> {
-        let frontend = &self.0;
-        let map = frontend.node.map();
-        let mut nodes = Vec::new();
-        for (node, peer) in &frontend.gossip.view().peers {
-            let address = map.nodes.get(node).map(|row| row.client.clone()).unwrap_or_default();
-            nodes.push(describe(*node, address, peer));
-        }
-        Ok(Response::new(proto::GossipViewReply { node: frontend.id.0, nodes }))
+pub async fn view(call: &AdminCall, _: proto::GossipViewRequest) -> Result<proto::GossipViewReply, Error> {
+    let frontend = call.frontend();
+    let map = frontend.node.map();
+    let mut nodes = Vec::new();
+    for (node, peer) in &frontend.gossip.view().peers {
+        let address = map.nodes.get(node).map(|row| row.client.clone()).unwrap_or_default();
+        nodes.push(describe(*node, address, peer));
     }
+    Ok(proto::GossipViewReply { node: frontend.id.0, nodes })
 }
 
 fn describe(node: NodeId, address: String, peer: &GossipPeer) -> proto::GossipNode {

@@ -2,6 +2,7 @@
 //!
 //! Whether the spec is feasible is checked against the cluster map by the metadata service.
 
+use crate::services::names::images_name;
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
 use kvorum_consensus::metadata::{KeyspaceSpec, OptionsSpec};
 use kvorum_storage::command::ChangeImages;
@@ -54,7 +55,7 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
 
 fn images(name: &str) -> Option<ChangeImages> {
     let all = [ChangeImages::Keys, ChangeImages::New, ChangeImages::NewAndOld];
-    all.into_iter().find(|images| super::describe::images_name(*images) == name)
+    all.into_iter().find(|images| images_name(*images) == name)
 }
 
 fn read_level(text: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, AdminError> {

@@ -1,53 +1,22 @@
 //! Node status for the admin API.
 
-use super::{
-    describe::{self, images_name},
-    operator,
-};
+use super::operator;
 use crate::{
-    frontend::{Frontend, router::RoutingTable},
-    peer::join::JoinHandler,
+    frontend::router::RoutingTable,
+    services::{
+        context::ServerContext,
+        describe::{self, role_name},
+        names::images_name,
+    },
 };
-use kvorum_api::{NodeId, StartCount, proto};
+use kvorum_api::proto;
 use kvorum_consensus::{
-    Node,
-    node::{NodeStatus, PeerStatus},
-    replicas::NodeLiveness,
+    node::PeerStatus,
     replicator::{PeerRepairStatus, RepairStatus, ReplicaStatus, Role},
 };
-use kvorum_storage::Journal;
-use std::sync::Arc;
-use tokio::time::Instant;
-
-/// The components shared by the admin and monitoring handlers.
-pub struct AdminContext {
-    pub frontend: Arc<Frontend>,
-    pub journal: Arc<dyn Journal>,
-    pub engine: Arc<dyn kvorum_storage::Engine>,
-    /// The pool for blocking disk I/O.
-    pub blocking: kvorum_storage::Blocking,
-    pub watches: Arc<crate::services::watch::Watches>,
-    pub events: Arc<crate::services::events::EventLog>,
-    /// Queries and columnar mirrors.
-    pub queries: Arc<crate::services::query::Queries>,
-    /// The start count of this boot.
-    pub start: StartCount,
-    pub readiness: Arc<crate::services::readiness::Readiness>,
-    pub started: Instant,
-    pub join_handler: Arc<JoinHandler>,
-    pub sample_sources: super::monitor::SampleSources,
-}
-
-impl AdminContext {
-    /// Returns the reasons why the node is not ready; empty if it is.
-    #[must_use]
-    pub fn unready_reasons(&self, status: &NodeStatus) -> Vec<String> {
-        self.readiness.check(status).cp
-    }
-}
 
 /// Builds the full status of this node.
-pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
+pub async fn node_status(context: &ServerContext) -> proto::NodeStatusReply {
     let bytes = context.frontend.node.metadata().local_shard_sizes().await;
     let status = context.frontend.node.status();
     let journal = context.journal.status();
@@ -105,7 +74,7 @@ pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
 }
 
 /// What the shard's operator is waiting for. Reported only by a CP leader or an AP replica.
-fn waits_for(context: &AdminContext, replica: &ReplicaStatus) -> String {
+fn waits_for(context: &ServerContext, replica: &ReplicaStatus) -> String {
     let is_authoritative = matches!(replica.role, Role::Leader | Role::Replica);
     context.frontend.node.operator_blocked_reason(replica.shard).filter(|_| is_authoritative).unwrap_or_default()
 }
@@ -158,20 +127,6 @@ fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
     }
 }
 
-/// The API name of a replica role.
-#[must_use]
-pub fn role_name(role_name: Role) -> &'static str {
-    match role_name {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Learner => "learner",
-        Role::Closed => "closed",
-        Role::Replica => "replica",
-        Role::Stopped => "stopped",
-    }
-}
-
 fn peer(peer: &PeerStatus, table: &RoutingTable) -> proto::PeerStatus {
     proto::PeerStatus {
         node: peer.node.0,
@@ -179,15 +134,5 @@ fn peer(peer: &PeerStatus, table: &RoutingTable) -> proto::PeerStatus {
         heard_ms_ago: peer.heard_ago.map(|ago| ago.as_millis() as u64),
         clock_offset_ms: peer.clock_offset_ms,
         refused: peer.refused.clone().unwrap_or_default(),
-    }
-}
-
-/// Returns the liveness of `other` as seen from `node`.
-#[must_use]
-pub fn liveness(node: &Node, other: NodeId) -> &'static str {
-    match node.liveness().of(other) {
-        NodeLiveness::Alive { .. } => "alive",
-        NodeLiveness::Lost => "lost",
-        NodeLiveness::Unknown => "unknown",
     }
 }

@@ -3,7 +3,10 @@
 //!
 //! An operator's state comes from the cluster map; what it is waiting for is known only on its shard's leader.
 
-use crate::frontend::{Frontend, router::RoutingTable};
+use crate::{
+    frontend::{Frontend, router::RoutingTable},
+    services::names::METADATA_NAME,
+};
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId, proto};
 use kvorum_consensus::metadata::{
     DryRun, METADATA_SHARD, MetadataCommand, NodeState, OperatorRow, OperatorSpec, OperatorState, Origin, PlannedMove,
@@ -13,9 +16,6 @@ use std::collections::BTreeMap;
 
 /// The recorded cause of an operator requested by a user.
 const USER_CAUSE: &str = "asked for";
-
-/// The keyspace name shown for the metadata shard; not a valid name for a real keyspace.
-pub const METADATA_NAME: &str = "(metadata)";
 
 /// Operator state names accepted in requests.
 const STATES: [&str; 5] = ["running", "cancelling", "done", "cancelled", "failed"];

@@ -2,34 +2,21 @@
 //!
 //! **Invariant.** Recovery runs only if the request explicitly accepts data loss.
 
-use super::{operator::keyspace_of, to_response};
-use crate::frontend::{Frontend, router::RoutingTable, deadline};
+use super::{AdminCall, operator::keyspace_of};
+use crate::{error::Error, frontend::router::RoutingTable};
 use kvorum_api::{AdminError, Effect, NodeId, proto};
 use kvorum_consensus::{
     metadata::{RecoveredShard, RecoveryRow, TornTransaction},
     recovery::{ShardAssessment, ShardRecoverability},
 };
 use std::{collections::BTreeSet, sync::Arc};
-use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Response, Status, metadata::MetadataMap};
+use tokio::time::timeout_at;
 
-/// Serves `kv.v1.Recoveries`.
-pub struct RecoveriesService(pub Arc<Frontend>);
-
-#[tonic::async_trait]
-impl proto::recoveries_server::Recoveries for RecoveriesService {
-    async fn list_torn(
-        &self,
-        request: Request<proto::ListTornRequest>,
-    ) -> Result<Response<proto::ListTornReply>, Status> {
-        to_response(list_torn(&self.0, request.get_ref()).await)
-    }
-}
-
-async fn list_torn(frontend: &Frontend, request: &proto::ListTornRequest) -> Result<proto::ListTornReply, AdminError> {
+pub async fn list_torn(call: &AdminCall, request: proto::ListTornRequest) -> Result<proto::ListTornReply, Error> {
+    let frontend = call.frontend();
     if request.recovery.is_empty() == request.lost.is_empty() {
         let problem = "give either the id of a past recovery, or the lost nodes of a planned one".to_owned();
-        return Err(AdminError::Invalid { field: "recovery", problem });
+        return Err(AdminError::Invalid { field: "recovery", problem }.into());
     }
     let torn = if request.lost.is_empty() {
         let find =
@@ -67,8 +54,9 @@ fn torn_transaction(table: &RoutingTable, torn: TornTransaction) -> proto::TornT
 ///
 /// # Errors
 /// A node is unknown.
-pub async fn plan(frontend: &Frontend, lost: &[u64]) -> Result<proto::RecoveryForecast, AdminError> {
-    let recovery_plan = frontend.node.plan_recovery(&nodes(lost)).await?;
+pub async fn plan(call: &AdminCall, request: proto::ForeseeRecoveryRequest) -> Result<proto::RecoveryForecast, Error> {
+    let frontend = call.frontend();
+    let recovery_plan = frontend.node.plan_recovery(&nodes(&request.lost)).await?;
     let table = frontend.router.table();
     Ok(proto::RecoveryForecast {
         survivors: recovery_plan.survivors.iter().map(|node| node.0).collect(),
@@ -82,37 +70,34 @@ pub async fn plan(frontend: &Frontend, lost: &[u64]) -> Result<proto::RecoveryFo
 ///
 /// # Errors
 /// The request does not accept data loss, recovery is blocked, or the metadata service timed out.
-pub async fn recover(
-    frontend: &Frontend,
-    metadata: &MetadataMap,
-    request: &proto::RecoverRequest,
-) -> Result<proto::RecoveryDescription, AdminError> {
+pub async fn recover(call: &AdminCall, request: proto::RecoverRequest) -> Result<proto::RecoveryDescription, Error> {
+    call.authorize(&request, "").await?;
+    let frontend = call.frontend();
     if !request.accept_data_loss {
         let problem =
             "writes stored only on the lost nodes will be missing permanently, and they cannot be identified: review \
              kvctl recover plan, then pass --i-accept-data-loss"
                 .to_owned();
-        return Err(AdminError::Invalid { field: "accept_data_loss", problem });
+        return Err(AdminError::Invalid { field: "accept_data_loss", problem }.into());
     }
-    let timeouts = deadline::unary(metadata, &frontend.limits, 0)?;
-    let expires_at = Instant::now() + timeouts.frontend;
-    let id = frontend.node.recover(&nodes(&request.lost), request.begin_empty, timeouts.shard).await?;
+    let deadline = call.deadline();
+    let id = frontend.node.recover(&nodes(&request.lost), request.begin_empty, deadline.shard_timeout).await?;
     let mut maps = frontend.node.watch_map();
-    let updated = timeout_at(expires_at, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
+    let updated = timeout_at(deadline.expires_at, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
     let Ok(Ok(map)) = updated.map(|updated| updated.map(|map| Arc::clone(&map))) else {
         let why =
             "the recovery was committed, but this node's map does not have it yet: see kvctl recover report".to_owned();
-        return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
+        return Err(AdminError::Unavailable { why, effect: Effect::Unknown }.into());
     };
     frontend.router.update(&map);
     Ok(description(&frontend.router.table(), &map.recoveries[&id]))
 }
 
 /// Lists all past recoveries, oldest first.
-#[must_use]
-pub fn list(table: &RoutingTable) -> proto::ListRecoveriesReply {
-    let recoveries = table.map.recoveries.values().map(|row| description(table, row)).collect();
-    proto::ListRecoveriesReply { recoveries, map_revision: table.map.revision }
+pub async fn list(call: &AdminCall, _: proto::ListRecoveriesRequest) -> Result<proto::ListRecoveriesReply, Error> {
+    let table = call.frontend().router.table();
+    let recoveries = table.map.recoveries.values().map(|row| description(&table, row)).collect();
+    Ok(proto::ListRecoveriesReply { recoveries, map_revision: table.map.revision })
 }
 
 fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {

@@ -3,7 +3,8 @@
 //! The repair itself is implemented in `consensus`. Only this node's replicas start one; the caller sends the request
 //! to every node.
 
-use crate::frontend::Frontend;
+use super::AdminCall;
+use crate::error::Error;
 use kvorum_api::{AdminError, Effect, Mode, ShardId, proto};
 use std::collections::BTreeSet;
 
@@ -11,10 +12,9 @@ use std::collections::BTreeSet;
 ///
 /// # Errors
 /// The keyspace is unknown or not AP, or a shard does not belong to it.
-pub async fn start(
-    frontend: &Frontend,
-    request: &proto::StartRepairRequest,
-) -> Result<proto::StartRepairReply, AdminError> {
+pub async fn start(call: &AdminCall, request: proto::StartRepairRequest) -> Result<proto::StartRepairReply, Error> {
+    call.authorize(&request, "").await?;
+    let frontend = call.frontend();
     let table = frontend.router.table();
     let name = &request.keyspace;
     let unknown = |_| AdminError::NotFound { what: format!("keyspace {name:?}") };
@@ -24,13 +24,13 @@ pub async fn start(
             "{name} is a cp keyspace, whose replicas apply the same log: there is nothing to repair. `kvctl cluster \
              status` reports replicas that differ"
         );
-        return Err(AdminError::Invalid { field: "keyspace", problem });
+        return Err(AdminError::Invalid { field: "keyspace", problem }.into());
     }
     let all: BTreeSet<ShardId> = keyspace.shards().iter().map(|route| route.row.shard).collect();
     let requested: BTreeSet<ShardId> = request.shards.iter().copied().map(ShardId).collect();
     if let Some(other) = requested.difference(&all).next() {
         let problem = format!("{other} is not a shard of {name}: see `kvctl shard list`");
-        return Err(AdminError::Invalid { field: "shards", problem });
+        return Err(AdminError::Invalid { field: "shards", problem }.into());
     }
     let started = frontend.node.repair(if requested.is_empty() { &all } else { &requested }).await;
     let started =

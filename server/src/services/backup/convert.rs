@@ -17,11 +17,11 @@ struct Cursor {
     #[prost(uint32, tag = 1)]
     incarnation: u32,
     #[prost(message, required, tag = 2)]
-    covered: Covered,
+    covered: CursorCoverage,
     #[prost(bytes = "bytes", tag = 3)]
     scan_after: Bytes,
     #[prost(message, optional, tag = 4)]
-    scan_covers: Option<Covered>,
+    scan_covers: Option<CursorCoverage>,
     #[prost(uint64, optional, tag = 5)]
     next_seq: Option<u64>,
     #[prost(uint64, tag = 6)]
@@ -38,7 +38,7 @@ pub struct Origin {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Covered {
+struct CursorCoverage {
     #[prost(fixed64, tag = 1)]
     stamp: u64,
     #[prost(bytes = "vec", tag = 2)]
@@ -49,7 +49,7 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
     let covered = |coverage: &Coverage| {
         let mut vector = Vec::new();
         coverage.vector.encode_into(&mut vector);
-        Covered { stamp: coverage.stamp.0, vector }
+        CursorCoverage { stamp: coverage.stamp.0, vector }
     };
     let (scan_after, scan_covers) = position.scan.as_ref().map(|(after, it)| (after.clone(), covered(it))).unzip();
     let scan_after = scan_after.unwrap_or_default();
@@ -60,7 +60,7 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
 
 /// The position of a cursor; the start if it is empty or of another incarnation.
 pub fn position(cursor: Bytes, origin: Origin) -> Result<Position, Refused> {
-    let coverage = |Covered { stamp, vector }| {
+    let coverage = |CursorCoverage { stamp, vector }| {
         Some(Coverage { stamp: Stamp(stamp), vector: VersionVector::decode_from(&mut &vector[..])? })
     };
     let decode = || {
@@ -115,7 +115,8 @@ fn row(record: Record, sharding: Sharding) -> proto::BackupRow {
 /// Checks a row of a `Load` request.
 pub fn restored_row(
     row: proto::BackupRow,
-    (keyspace, route): (&Keyspace, &ShardRoute),
+    keyspace: &Keyspace,
+    route: &ShardRoute,
     now_ms: u64,
 ) -> Result<RestoredRow, Refused> {
     let malformed = |problem: &str| Refused::Malformed { field: "rows", problem: format!("has a row {problem}") };

@@ -56,7 +56,7 @@ impl Skipped {
 
 /// The result of an aggregate.
 #[derive(Debug)]
-pub struct Aggregated {
+pub struct AggregateResult {
     /// The rows.
     pub answer: ResultSet,
     /// The aggregates that come from sketches although exact ones were requested.
@@ -106,7 +106,7 @@ pub async fn aggregate(
     runner: &Arc<ShardRunner>,
     shards: &impl Shards,
     mut task: Task,
-) -> Result<Aggregated, QueryFailure> {
+) -> Result<AggregateResult, QueryFailure> {
     let plan = task.plan.clone();
     let mut outputs = BTreeMap::new();
     let mut pending: Vec<usize> = (0..shards.count()).collect();
@@ -148,7 +148,7 @@ fn merge(
     outputs: BTreeMap<usize, ShardOutput>,
     profile: &Profile,
     kinds: Vec<ValueType>,
-) -> Result<Aggregated, QueryFailure> {
+) -> Result<AggregateResult, QueryFailure> {
     let bound = plan.bind(&kinds)?;
     let limits = runner.limits(&bound);
     let mut merger = Merger::default();
@@ -172,7 +172,14 @@ fn merge(
     let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
     let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
     let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
-    Ok(Aggregated { answer, estimates, shards, skipped: Skipped::new(plan, profile, &kinds), kinds, _memory: memory })
+    Ok(AggregateResult {
+        answer,
+        estimates,
+        shards,
+        skipped: Skipped::new(plan, profile, &kinds),
+        kinds,
+        _memory: memory,
+    })
 }
 
 /// A filtered scan, read page by page and shard by shard.

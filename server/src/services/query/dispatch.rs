@@ -8,7 +8,16 @@ use super::{
     shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule, mirror_view},
     wire,
 };
-use crate::{frontend::{RequestHeader, ResolvedRequest, convert::{from_proto, validate}, router::ShardRoute, scan_plan::{self, ScanSpec}}, gossip::Rank, services::admin::node_status::AdminContext};
+use crate::{
+    error::Reason,
+    frontend::{
+        ResolvedRequest, ScanRequest,
+        convert::{from_proto, to_proto, validate},
+        router::ShardRoute,
+        scan_plan::{self, ScanSpec},
+    },
+    gossip::Rank,
+};
 use kvorum_analytics::{
     keyspace::{Plan, View, parse_schema},
     query::{Clauses, KeyRange, Statement, Table},
@@ -19,47 +28,39 @@ use kvorum_api::{
 };
 use kvorum_client::Failure;
 use kvorum_storage::txn::Footprint;
-use prost::Message as _;
 use std::sync::Arc;
 
 /// A request that was checked against its keyspace and parsed.
-pub struct Prepared {
-    facts: Arc<AdminContext>,
-    pub entered: ResolvedRequest,
-    /// With the level and the schema that are in force.
+pub struct PreparedQuery {
+    queries: Arc<Queries>,
+    pub resolved: ResolvedRequest,
+    /// With the schema that is in force, and without its scan.
     request: proto::ShardQueryRequest,
+    /// With the level that is in force.
+    scan: ScanRequest,
     pub task: Task,
 }
 
-impl Prepared {
+impl PreparedQuery {
     /// All three query methods are expressed as a shard request; for a coordinator its shard is 0.
     pub async fn new(
-        facts: Arc<AdminContext>,
+        queries: Arc<Queries>,
         mut request: proto::ShardQueryRequest,
-    ) -> Result<Prepared, QueryFailure> {
-        let frontend = &facts.frontend;
-        let bytes = request.encoded_len();
+    ) -> Result<PreparedQuery, QueryFailure> {
+        let frontend = &queries.frontend;
         let job = shard_query_request::Job::try_from(request.job).map_err(|_| wire::unknown("job", request.job))?;
         let executor = wire::choice(request.executor)?;
         let rows = request.rows.get_or_insert_default();
-        let scan = rows.scan.get_or_insert_default();
-        let (header, terms) = RequestHeader::from_proto(scan.header.clone())?;
-        terms.read_epoch()?;
-        let entered =
-            frontend.resolve_or_refresh(header, bytes, &mut frontend.limits.request_timeout_default.clone()).await?;
-        let keyspace = &entered.keyspace.row;
+        let mut scan = from_proto::scan(rows.scan.take().unwrap_or_default())?;
+        let mut timeout = frontend.limits.request_timeout_default;
+        let resolved = frontend.resolve_or_refresh(&scan.header, &mut timeout).await?;
+        let keyspace = &resolved.keyspace.row;
         check_merge_rule(keyspace.merge)?;
-        let level = match from_proto::read_level(scan.level)? {
-            // Without a token, `session` would not show what was acknowledged a moment ago.
-            None if keyspace.mode == Mode::Ap
-                && keyspace.read_level == ReadLevel::Session
-                && entered.session.is_none() =>
-            {
-                scan.level.insert(proto::ReadLevel::default()).set_kind(proto::read_level::Kind::Quorum);
-                ReadLevel::Quorum
-            }
-            asked => validate::read_level(asked, keyspace)?,
-        };
+        // Without a token, `session` would not show what was acknowledged a moment ago.
+        if keyspace.mode == Mode::Ap && keyspace.read_level == ReadLevel::Session && resolved.session.is_none() {
+            scan.level.get_or_insert(ReadLevel::Quorum);
+        }
+        let level = validate::read_level(scan.level, keyspace)?;
         let job = match job {
             shard_query_request::Job::Aggregate => Job::Aggregate,
             shard_query_request::Job::Profile => Job::Profile,
@@ -68,55 +69,47 @@ impl Prepared {
                 Job::Filter { limit, after: scan.after.clone(), keys_only: scan.keys_only }
             }
         };
-        if rows.schema.is_empty() && scan.shard == 0 {
+        if rows.schema.is_empty() && scan.shard.is_none() {
             rows.schema.clone_from(&keyspace.options.schema);
         }
         // The parser takes tens of kilobytes of stack for each level of nesting, so even short text needs the pool's.
         let text = request.clone();
         let name = keyspace.name.clone();
-        let plan = Arc::new(facts.queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
+        let plan = Arc::new(queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
-        Ok(Prepared { facts, entered, request, task })
-    }
-
-    fn queries(&self) -> &Queries {
-        &self.facts.queries
-    }
-
-    fn scan(&self) -> &proto::ScanRequest {
-        self.request.rows.as_ref().and_then(|rows| rows.scan.as_ref()).expect("inserted when it was prepared")
+        Ok(PreparedQuery { queries, resolved, request, scan, task })
     }
 
     /// The rows that `task` reads of one shard.
-    fn scan_of(&self, shard: ShardId, task: &Task) -> proto::ScanRequest {
-        let scan = proto::ScanRequest { shard: shard.0, keys_only: false, ..self.scan().clone() };
+    fn scan_of(&self, shard: ShardId, task: &Task) -> ScanRequest {
+        let scan = ScanRequest { shard: Some(shard), keys_only: false, ..self.scan.clone() };
         match task.job.clone() {
-            Job::Filter { limit, after, keys_only } => proto::ScanRequest { limit, after, keys_only, ..scan },
+            Job::Filter { limit, after, keys_only } => ScanRequest { limit, after, keys_only, ..scan },
             // Types are resolved over all rows within the bounds, so that a resumed scan uses the same ones.
-            Job::Aggregate | Job::Profile => proto::ScanRequest { after: bytes::Bytes::new(), ..scan },
+            Job::Aggregate | Job::Profile => ScanRequest { after: bytes::Bytes::new(), ..scan },
         }
     }
 
     /// Runs the request on the local replica of the shard that it names.
     pub async fn run_named_shard(&self) -> Result<ShardOutput, QueryFailure> {
-        let epoch = self.scan().header.as_ref().map_or(0, |header| header.epoch);
-        self.run_local(ShardId(self.scan().shard), epoch, self.task.clone()).await
+        let Some(shard) = self.scan.shard else {
+            return Err(Refused::Malformed { field: "rows.scan.shard", problem: "is missing".to_owned() }.into());
+        };
+        self.run_local(shard, self.scan.header.epoch, self.task.clone()).await
     }
 
     async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
         let mut shard = self.local_shard(id, epoch, &task)?;
         shard.context.keys = Some(Arc::new(self.keys_of(&task.plan)));
-        self.queries().runner.run(shard, task).await
+        self.queries.runner.run(shard, task).await
     }
 
     /// The keys that can be in the result: within the scan's bounds, and not excluded by the filter.
     fn keys_of(&self, plan: &Plan) -> Footprint {
-        let scan = self.scan();
-        let bounds =
-            PlacementRange { start: scan.start.clone(), end: Some(scan.end.clone()).filter(|end| !end.is_empty()) };
+        let bounds = PlacementRange { start: self.scan.range.start.clone(), end: self.scan.range.upper_bound() };
         let ranges = plan.key_ranges().unwrap_or_else(|| vec![KeyRange::default()]).into_iter();
         let ranges = ranges.map(|range| PlacementRange { start: range.start.into(), end: range.end.map(Into::into) });
-        Footprint::of_key_ranges(self.entered.keyspace.row.sharding, ranges.map(|range| range.intersection(&bounds)))
+        Footprint::of_key_ranges(self.resolved.keyspace.row.sharding, ranges.map(|range| range.intersection(&bounds)))
     }
 
     /// The rows of a shard as the columns of `plan`; `None` unless a mirror on this node can answer.
@@ -125,22 +118,22 @@ impl Prepared {
     }
 
     fn local_shard(&self, id: ShardId, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
-        let keyspace = &self.entered.keyspace;
+        let keyspace = &self.resolved.keyspace;
         let scan = self.scan_of(id, task);
-        let runner = &self.queries().runner;
+        let runner = &self.queries.runner;
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
-        let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
+        let part = scan_plan::plan(keyspace, &wanted, Some(id))?.swap_remove(0);
         // Any replica can prove any level with a read barrier, so this does not need the leader.
-        let replicator = self.facts.frontend.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
+        let replicator = self.queries.frontend.open_for_scan(&self.resolved, &part.route, ReadLevel::Local, epoch)?;
         Ok(LocalShard {
             id,
             replicator,
-            mirror: self.queries().mirrors.get(id).filter(|_| scan.start.is_empty() && scan.end.is_empty()),
+            mirror: self.queries.mirrors.get(id).filter(|_| scan.range.start.is_empty() && scan.range.end.is_empty()),
             mode: keyspace.row.mode,
             sharding: keyspace.row.sharding,
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
-            context: self.entered.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
+            context: self.resolved.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
         })
     }
 
@@ -150,21 +143,21 @@ impl Prepared {
         node: Option<NodeId>,
         task: &Task,
     ) -> Result<ShardOutput, QueryFailure> {
-        let table = &self.entered.table;
+        let table = &self.resolved.table;
         let shard = route.row.shard;
-        let runner = &self.queries().runner;
+        let runner = &self.queries.runner;
         let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
         let mut request = self.request.clone();
-        request.rows.get_or_insert_default().scan = Some(self.scan_of(shard, task));
+        request.rows.get_or_insert_default().scan = Some(to_proto::scan(&self.scan_of(shard, task)));
         request.types = task.kinds.iter().map(|kind| kind.map_or("", |kind| kind.word()).to_owned()).collect();
         request.set_job(match task.job {
             Job::Aggregate => shard_query_request::Job::Aggregate,
             Job::Profile => shard_query_request::Job::Profile,
             Job::Filter { .. } => shard_query_request::Job::Filter,
         });
-        let client = self.facts.frontend.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
+        let client = self.queries.frontend.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
         let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
-        let keyspace = &self.entered.keyspace.row.name;
+        let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let replies =
             client.run_shard_query(keyspace, start, request, preferred, runner.config().replica_timeout).await;
@@ -172,7 +165,9 @@ impl Prepared {
             Failure { retry: Retry::Never, limit: Some(limit), message, .. } => {
                 QueryFailure::Limit { message, limit: limit.into(), max: None }
             }
-            Failure { reason, message, .. } if reason == wire::QUERY_INVALID => QueryFailure::Invalid(message),
+            Failure { reason, message, .. } if Reason::parse(&reason) == Reason::QueryInvalid => {
+                QueryFailure::Invalid(message)
+            }
             failure => unavailable(failure.to_string()),
         })?;
         wire::read_output(replies, shard, task, runner)
@@ -180,29 +175,29 @@ impl Prepared {
 
     /// One shard, with this node's replica to try first.
     pub fn shard(&self, id: ShardId) -> Option<RoutedShards<'_>> {
-        let route = self.entered.keyspace.shards().iter().find(|route| route.row.shard == id)?;
-        let node = route.is_local().then_some(self.facts.frontend.id);
+        let route = self.resolved.keyspace.shards().iter().find(|route| route.row.shard == id)?;
+        let node = if route.is_local() { Some(self.queries.frontend.id) } else { None };
         Some(RoutedShards { prepared: self, shards: vec![(route.clone(), node)] })
     }
 
     /// The shards within the bounds, each with the replica to try first.
     pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
-        let keyspace = &self.entered.keyspace;
-        let frontend = &self.facts.frontend;
-        let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };
-        let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, ShardId(0))?;
+        let keyspace = &self.resolved.keyspace;
+        let frontend = &self.queries.frontend;
+        let unresumed = ScanRequest { after: bytes::Bytes::new(), ..self.scan.clone() };
+        let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, None)?;
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
             let ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
             let nodes = best_ranked(distribution, frontend.id, &ranked);
-            let status = self.queries().mirrors.get(route.row.shard).map(|mirror| mirror.status());
+            let status = self.queries.mirrors.get(route.row.shard).map(|mirror| mirror.status());
             Candidates {
                 nodes,
                 local_mirror_rows: status.filter(|it| it.state == MirrorState::Ready).map(|it| it.rows),
             }
         };
         let candidates: Vec<Candidates> = parts.iter().map(|part| candidates(&part.route)).collect();
-        let nodes = self.queries().balancer.assign(distribution, frontend.id, &candidates);
+        let nodes = self.queries.balancer.assign(distribution, frontend.id, &candidates);
         Ok(RoutedShards { prepared: self, shards: parts.into_iter().map(|part| part.route).zip(nodes).collect() })
     }
 }
@@ -234,7 +229,7 @@ fn parse(request: &proto::ShardQueryRequest, keyspace: &str) -> Result<Plan, Que
 
 /// The shards of a query in a real cluster.
 pub struct RoutedShards<'a> {
-    prepared: &'a Prepared,
+    prepared: &'a PreparedQuery,
     shards: Vec<(Arc<ShardRoute>, Option<NodeId>)>,
 }
 
@@ -252,8 +247,8 @@ impl Shards for RoutedShards<'_> {
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
         let prepared = self.prepared;
         let (route, mut node) = self.shards[index].clone();
-        let _in_flight = node.map(|node| prepared.queries().balancer.begin(node));
-        if node.take_if(|node| *node == prepared.facts.frontend.id).is_some() {
+        let _in_flight = node.map(|node| prepared.queries.balancer.begin(node));
+        if node.take_if(|node| *node == prepared.queries.frontend.id).is_some() {
             match prepared.run_local(route.row.shard, 0, task.clone()).await {
                 Err(failure) if failure.is_transient() => {
                     tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");

@@ -1,14 +1,14 @@
 //! Why a query has no answer.
 
+use crate::error::{Error, RETRY_LATER, Reason};
 use kvorum_analytics::query::QueryError;
-use kvorum_api::{ReadError, Refused, ShardId};
+use kvorum_api::{ReadError, Refused, Retry, ShardId};
 use std::time::Duration;
-use thiserror::Error;
 
 const MEMORY_LIMIT: &str = "query.memory_max";
 
 /// Why a query, or one shard's part of it, has no answer.
-#[derive(Clone, Debug, Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum QueryFailure {
     /// The request was refused, or this replica cannot serve it.
     #[error(transparent)]
@@ -57,7 +57,7 @@ impl QueryFailure {
     /// Whether another replica might answer.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, QueryFailure::Read(error) if error.retry() != kvorum_api::Retry::Never)
+        matches!(self, QueryFailure::Read(error) if error.retry() != Retry::Never)
     }
 }
 
@@ -84,6 +84,24 @@ impl From<QueryError> for QueryFailure {
                 max: Some(limit_value as u64),
             },
             error => QueryFailure::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<QueryFailure> for Error {
+    fn from(failure: QueryFailure) -> Self {
+        let new = |reason, retry| Error::new(reason, &failure, retry);
+        match &failure {
+            QueryFailure::Read(error) => error.clone().into(),
+            QueryFailure::Invalid(_) => new(Reason::QueryInvalid, Retry::Never),
+            QueryFailure::Limit { limit, max: Some(max), .. } => {
+                new(Reason::QueryLimit, Retry::Never).with_limit(limit, *max)
+            }
+            QueryFailure::Limit { limit, .. } => new(Reason::QueryLimit, Retry::Never).with_detail("limit", limit),
+            QueryFailure::ShardUnavailable { shard, .. } => {
+                new(Reason::ShardUnavailable, RETRY_LATER).with_detail("shard", shard)
+            }
+            QueryFailure::Deadline(_) => new(Reason::DeadlineExceeded, RETRY_LATER),
         }
     }
 }

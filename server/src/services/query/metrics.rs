@@ -16,6 +16,15 @@ pub fn query_ended(op: &'static str, elapsed: Duration, result: Option<&Result<(
         Some(Err(QueryFailure::ShardUnavailable { .. })) => "unavailable",
         Some(Err(QueryFailure::Deadline(_))) => "deadline_exceeded",
     };
+    record_query(op, outcome, elapsed);
+}
+
+/// The node, or the user's share of it, had no room for a query.
+pub fn query_refused(op: &'static str) {
+    record_query(op, "refused", Duration::ZERO);
+}
+
+fn record_query(op: &'static str, outcome: &'static str, elapsed: Duration) {
     counter!("kv_query_requests_total", "op" => op, "outcome" => outcome).increment(1);
     histogram!("kv_query_request_seconds", "op" => op).record(elapsed.as_secs_f64());
 }
@@ -48,8 +57,6 @@ pub fn mirror(shard: ShardId, status: &MirrorStatus) {
 /// Takes the readings that are not events.
 pub fn take_readings(queries: &super::Queries) {
     gauge!("kv_query_memory_bytes").set(queries.runner.memory().used() as f64);
-    let running = queries.runner.config().concurrent_max - queries.running.available_permits();
-    gauge!("kv_query_in_flight_requests").set(running as f64);
     if let Some(device) = queries.runner.executor().stats().device {
         gauge!("kv_query_gpu_resident_bytes").set(device.resident_bytes as f64);
         gauge!("kv_query_gpu_lost_state").set(f64::from(device.lost.is_some()));

@@ -1,7 +1,7 @@
 //! # Queries: aggregates and filtered scans over a keyspace
 //!
 //! ```text
-//!   grpc::query ─▶ coordinator ─▶ dispatch ─┬─ local replica ─────────────▶ shard ─┬─ mirror ─┬─▶ kernels on the pool
+//!   calls ───────▶ coordinator ─▶ dispatch ─┬─ local replica ─────────────▶ shard ─┬─ mirror ─┬─▶ kernels on the pool
 //!                  (types, merge)           └─ cluster client ─▶ RunShard ─┘       └─ scan ───┘
 //! ```
 //!
@@ -11,6 +11,7 @@
 //! **Invariant.** An aggregate is the fold of every shard's rows at the position in that shard's receipt, or an error.
 
 mod budget;
+mod calls;
 pub mod coordinator;
 pub(crate) mod dispatch;
 mod distribution;
@@ -24,10 +25,11 @@ mod sink;
 pub(crate) mod wire;
 
 pub use budget::Budget;
+pub use calls::{NO_AGGREGATES, QueryCall, Replies, SqlRequest, need_of, send};
 pub use error::QueryFailure;
 pub use pool::Pool;
 
-use crate::frontend::Frontend;
+use crate::{config::QueryConfig, frontend::Frontend};
 use coordinator::TypeCache;
 use distribution::Balancer;
 use kvorum_analytics::{
@@ -38,36 +40,15 @@ use kvorum_consensus::Env;
 use mirror::MirrorEnv;
 use mirrors::Mirrors;
 use shard::ShardRunner;
-use std::{sync::Arc, time::Duration};
-use tokio::sync::Semaphore;
-
-/// The `[query]` section of the configuration.
-#[derive(Clone, Copy, Debug)]
-pub struct QueryConfig {
-    /// Threads of the query pool; at least 1.
-    pub threads: usize,
-    /// Queries that this node coordinates at once.
-    pub concurrent_max: usize,
-    /// Bytes that all running queries may hold on this node.
-    pub memory_max: u64,
-    /// Groups of one result.
-    pub groups_max: usize,
-    /// Bytes of all mirrors on this node.
-    pub mirror_bytes_max: u64,
-    /// How long a query looks for a replica of a shard.
-    pub replica_timeout: Duration,
-    /// Whether to look for a GPU.
-    pub gpu: bool,
-}
+use std::sync::Arc;
 
 /// The query state of one node.
 pub struct Queries {
-    pub(crate) runner: Arc<ShardRunner>,
+    pub frontend: Arc<Frontend>,
+    pub runner: Arc<ShardRunner>,
     pub(crate) mirrors: Mirrors,
     pub(crate) types: TypeCache,
     pub(crate) balancer: Balancer,
-    /// Admission of the queries that this node coordinates.
-    pub(crate) running: Arc<Semaphore>,
 }
 
 impl Queries {
@@ -75,7 +56,7 @@ impl Queries {
     ///
     /// # Errors
     /// The thread pool cannot be created.
-    pub fn new(config: QueryConfig, env: &Env) -> std::io::Result<Queries> {
+    pub fn new(config: QueryConfig, env: &Env, frontend: Arc<Frontend>) -> std::io::Result<Queries> {
         // The pool supplies the parallelism, one shard a thread.
         let open = move || if config.gpu { open_device() } else { Err("query.gpu is false".to_owned()) };
         let executor = Executor::on_demand(Cpu::new(1), open);
@@ -85,12 +66,12 @@ impl Queries {
             mirrors: Mirrors::new(MirrorEnv::new(env.blocking.background(), env.clock.clone(), budget, env.seed)),
             types: TypeCache::default(),
             balancer: Balancer::default(),
-            running: Arc::new(Semaphore::new(config.concurrent_max)),
+            frontend,
         })
     }
 
     /// Runs a mirror for each local replica of a columnar keyspace, until the future is dropped.
-    pub async fn maintain_mirrors(self: Arc<Self>, frontend: Arc<Frontend>) {
-        self.mirrors.maintain(&frontend).await;
+    pub async fn maintain_mirrors(self: Arc<Self>) {
+        self.mirrors.maintain(&self.frontend).await;
     }
 }

@@ -4,12 +4,13 @@
 //! receipt; read repair may have added later ones.
 
 use super::{
-    Pool, QueryConfig, QueryFailure,
+    Pool, QueryFailure,
     budget::{Budget, Reservation},
     metrics,
     mirror::Mirror,
     sink::{Fold, LARGE_PARTIAL_BYTES, Page, Sink},
 };
+use crate::config::QueryConfig;
 use bytes::Bytes;
 use kvorum_analytics::{
     ValueType,

@@ -2,7 +2,7 @@
 
 use super::{
     QueryFailure,
-    coordinator::{Aggregated, Skipped},
+    coordinator::{AggregateResult, Skipped},
     mirror::{MirrorState, MirrorStatus},
     shard::{Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
 };
@@ -20,8 +20,6 @@ use kvorum_api::{
 };
 use prost::Message as _;
 use std::time::Duration;
-
-pub const QUERY_INVALID: &str = "QUERY_INVALID";
 
 /// Bytes after which a message ends; well below the 4 MiB that gRPC clients accept by default.
 const MESSAGE_BYTES: usize = 512 << 10;
@@ -86,7 +84,10 @@ fn row(values: &[Value]) -> proto::QueryRow {
 }
 
 /// The messages of a result, made one at a time.
-pub fn aggregate_replies(result: &Aggregated, keyspace: KeyspaceId) -> impl Iterator<Item = proto::AggregateReply> {
+pub fn aggregate_replies(
+    result: &AggregateResult,
+    keyspace: KeyspaceId,
+) -> impl Iterator<Item = proto::AggregateReply> {
     let mut columns = result.answer.names().to_vec();
     let mut rows = result.answer.rows().iter();
     let shards = result.shards.iter().cloned().map(|(it, stats, rows)| report(receipt(it, keyspace), stats, rows));

@@ -1,309 +1,343 @@
-//! The frontend's part of transactions and leases: authorization, admission and validation.
+//! Transactions, reservations and leases: admission and validation around the coordinator in `consensus`.
 //!
 //! **Invariant.** Every operation is authorized before any keyspace is looked up, and all are validated before any
 //! runs.
 
-use super::{
-    Frontend, RequestHeader,
-    admission::Permit,
-    convert::{
-        from_proto, malformed,
-        txn::{self as convert, Requested},
-        validate,
+mod convert;
+mod request;
+
+pub use convert::encode;
+pub use request::{Step, TxnOperation, TxnRequest, check_count};
+
+use crate::{
+    access::{Authorizer, Caller, Need},
+    error::Error,
+    frontend::{
+        Cost, Deadline, Frontend, Intent, Pass, RequestHeader,
+        convert::{malformed, to_proto, validate},
+        router::Keyspace,
+        telemetry::within,
     },
+    observability::metrics::Op,
 };
-use crate::{access::{Need, Session, Share}, grpc::error::{self, txn_failure}, observability::metrics::Op, frontend::telemetry::within};
+use bytes::Bytes;
 use futures::future::try_join_all;
-use kvorum_api::{KeyspaceId, Mode, Permission, Refused, Stamp, frame::Failure, limits::KEY_BYTES_MAX, proto};
-use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
-use std::{collections::BTreeSet, slice, time::Duration};
+use kvorum_api::{KeyspaceId, Mode, Permission, ShardId, limits::KEY_BYTES_MAX, proto};
+use kvorum_consensus::txn::{
+    Action, Lease, LeaseId, LeaseInfo, Leases, PendingPart, PendingState, Request, Reservation, Transactions, TxnError,
+};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// One admitted call about transactions or leases. Its methods fail with the failure to send.
+/// A caller's access to transactions and leases. Each method passes the gate, and is counted as a request.
 pub struct TxnCall<'a> {
-    frontend: &'a Frontend,
-    session: &'a Session<'a>,
-    timeout: Duration,
+    pub frontend: &'a Frontend,
+    pub caller: &'a Caller,
+    /// `None` selects the configured default.
+    pub timeout: Option<Duration>,
     /// W3C trace context; empty if none.
-    trace: String,
-    _admitted: (Option<Share>, Permit),
+    pub trace: String,
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "made for map_err")]
-fn refused(error: Refused) -> Failure {
-    error::refusal(&error)
+/// A call that has passed the gate.
+struct OpenCall<'a> {
+    frontend: &'a Frontend,
+    authorizer: Authorizer<'a>,
+    timeout: Duration,
+    _pass: Pass,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "stated once, on the type")]
 impl<'a> TxnCall<'a> {
-    pub fn admit(
-        frontend: &'a Frontend,
-        session: &'a Session<'a>,
-        bytes: usize,
-        timeout: Duration,
-    ) -> Result<Self, Failure> {
-        frontend.observe(Stamp::default()).map_err(refused)?;
-        let admitted = (session.admit_request(bytes)?, frontend.admit(bytes).map_err(refused)?);
-        Ok(TxnCall { frontend, session, timeout, trace: String::new(), _admitted: admitted })
+    pub fn new(frontend: &'a Frontend, caller: &'a Caller) -> Self {
+        TxnCall { frontend, caller, timeout: None, trace: String::new() }
     }
 
-    #[must_use]
-    pub fn with_trace(self, trace: String) -> Self {
-        TxnCall { trace, ..self }
+    fn admit<'i>(&self, intents: impl IntoIterator<Item = Intent<'i>>, bytes: usize) -> Result<OpenCall<'a>, Error> {
+        let authorizer = self.caller.authorizer()?;
+        let pass = self.frontend.admit(&authorizer, intents, Cost::request(bytes))?;
+        let timeout = Deadline::new(Instant::now(), self.timeout, bytes, &self.frontend.limits).shard_timeout;
+        Ok(OpenCall { frontend: self.frontend, authorizer, timeout, _pass: pass })
     }
 
-    pub async fn transact(&self, request: proto::TransactRequest) -> Result<proto::TransactReply, Failure> {
-        convert::check_count(request.operations.len()).map_err(refused)?;
-        let requested = request.operations.into_iter().map(convert::requested);
-        let requested: Vec<_> = requested.collect::<Result<_, _>>().map_err(refused)?;
-        let mut reveals_value = false;
-        for (keyspace, operation) in &requested {
-            reveals_value |= self.authorize(keyspace, operation)?;
-        }
-        let id = request.request_id.map(|id| validate::request_id(from_proto::request_id(&id)?));
-        let mut id = id.transpose().map_err(refused)?;
-        id.iter_mut().for_each(|id| id.client = self.session.bind_client_of(id.client, reveals_value));
-        let stamp = Stamp(request.stamp).max(id.map(|id| id.first_sent).unwrap_or_default());
-        // The coordinator's stamp becomes the age of the transaction in every shard.
-        self.frontend.node.wait_for_clock_check(self.timeout).await;
-        self.frontend.check_time()?;
-        self.frontend.observe(stamp).map_err(refused)?;
-        let reservation = request.reservation.map(|token| self.reservation(token)).transpose()?;
-        let keyspace = requested.first().map(|(keyspace, _)| keyspace.clone()).unwrap_or_default();
-        let attached = self.leases_to_check(&requested);
-        let actions = self.actions(requested).await?;
-        let mut timeout = self.timeout;
-        if !attached.is_empty() {
-            let started = Instant::now();
-            let mut checks = Vec::new();
-            for (keyspace, lease) in &attached {
-                checks.push(self.check_may_attach(keyspace, *lease));
-            }
-            try_join_all(checks).await?;
-            timeout = timeout.saturating_sub(started.elapsed());
-        }
-        let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
-        let request = Request { id, principal: self.session.author(), reservation, actions };
-        let work = Box::pin(self.frontend.node.transactions().transact(request, timeout));
-        // It is observed in the keyspace of its first operation.
-        let header = RequestHeader { keyspace, trace: self.trace.clone(), ..RequestHeader::default() };
-        let mut reply = match self.frontend.resolve(header) {
-            Ok(mut resolved) => {
-                let observed = self.frontend.telemetry.observe(self.session.caller, Op::Txn, &mut resolved);
-                observed.end(within(&resolved.trace, work).await.map_err(txn_failure))?
-            }
-            Err(_) => work.await.map_err(txn_failure)?,
+    async fn counted<T>(&self, op: Op, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let started = Instant::now();
+        let result = Box::pin(work).await;
+        self.frontend.metrics.record_result(op, started, &result);
+        result
+    }
+
+    /// Runs a transaction. A failed condition is part of the reply, not an error.
+    pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
+        let work = async {
+            let operations = &request.operations;
+            check_count(operations.len())?;
+            let bytes = operations.iter().map(TxnOperation::bytes).sum();
+            let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
+            call.transact(request, &self.trace).await
         };
-        let map = self.frontend.node.map();
-        let tokens = std::mem::take(&mut reply.sessions).into_iter();
-        let tokens =
-            tokens.filter_map(|token| Some((map.keyspaces.get(&token.keyspace)?.name.clone(), token.encode())));
-        let session_tokens = tokens.collect();
-        let stamp = self.frontend.node.stamp().0;
-        Ok(proto::TransactReply { session_tokens, stamp, ..convert::reply(&keys, reply) })
+        self.counted(Op::Txn, work).await
     }
 
-    /// A reservation keeps writers away, so it needs the right to write.
-    pub async fn reserve(&self, request: proto::ReserveRequest) -> Result<proto::Reservation, Failure> {
-        convert::check_count(request.keys.len()).map_err(refused)?;
-        let requested = request.keys.into_iter().map(convert::reserved).collect::<Result<Vec<_>, _>>();
-        let requested = requested.map_err(refused)?;
-        for (keyspace, keys) in &requested {
-            self.session.check(Need { action: Permission::Write, ..need_to_read(keyspace, keys) })?;
+    /// Reserves what these gets and scans name, and returns the token. That keeps writers away, so it needs the right
+    /// to write.
+    pub async fn reserve(&self, keys: Vec<TxnOperation>) -> Result<Bytes, Error> {
+        let work = async {
+            check_count(keys.len())?;
+            let intents = keys.iter().map(|it| Intent::Grant(Need { action: Permission::Write, ..it.need_to_read() }));
+            let call = self.admit(intents, keys.iter().map(TxnOperation::bytes).sum())?;
+            let actions = call.actions(keys).await?;
+            Ok(call.transactions().reserve(actions, call.timeout).await?.encode())
+        };
+        self.counted(Op::Reserve, work).await
+    }
+
+    pub async fn renew(&self, token: Bytes) -> Result<(), Error> {
+        let work = async {
+            let call = self.admit([], token.len())?;
+            call.transactions().renew(&call.reservation(token)?).await;
+            Ok(())
+        };
+        self.counted(Op::Reserve, work).await
+    }
+
+    pub async fn release(&self, token: Bytes) -> Result<(), Error> {
+        let work = async {
+            let call = self.admit([], token.len())?;
+            call.transactions().release(call.reservation(token)?);
+            Ok(())
+        };
+        self.counted(Op::Reserve, work).await
+    }
+
+    /// The unfinished transactions of a keyspace, or of all if `keyspace` is empty.
+    pub async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Error> {
+        let intent = Intent::Grant(Need::keyspace(Permission::Admin, keyspace));
+        self.counted(Op::Txn, async { self.admit([intent], 0)?.list_transactions(keyspace).await }).await
+    }
+
+    pub async fn grant_lease(&self, keyspace: &str, ttl_ms: u64) -> Result<proto::Lease, Error> {
+        let work = async {
+            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let lease = Lease { ttl_ms, owner: call.authorizer.author(), scope: call.authorizer.id_space() };
+            Ok(convert::lease(call.leases(keyspace).await?.grant(lease).await?))
+        };
+        self.counted(Op::Lease, work).await
+    }
+
+    pub async fn keep_lease_alive(&self, keyspace: &str, id: u64) -> Result<proto::Lease, Error> {
+        let work = async {
+            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let (leases, mut lease) = call.own_lease(keyspace, id).await?;
+            lease.renewed = leases.keep_alive(lease.id).await?;
+            Ok(convert::lease(lease))
+        };
+        self.counted(Op::Lease, work).await
+    }
+
+    pub async fn revoke_lease(&self, keyspace: &str, id: u64) -> Result<proto::Lease, Error> {
+        let work = async {
+            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let (leases, lease) = call.own_lease(keyspace, id).await?;
+            leases.revoke(lease.id).await?;
+            Ok(convert::lease(lease))
+        };
+        self.counted(Op::Lease, work).await
+    }
+
+    pub async fn list_leases(&self, keyspace: &str) -> Result<Vec<proto::Lease>, Error> {
+        let work = async {
+            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let leases = call.leases(keyspace).await?.list().await?;
+            Ok(leases.into_iter().filter(|lease| call.owns(keyspace, lease)).map(convert::lease).collect())
+        };
+        self.counted(Op::Lease, work).await
+    }
+
+    /// A claim keeps others from the lock, so it needs the right to write the lock's keys.
+    pub async fn claim_lock(&self, keyspace: &str, name: &Bytes, lease: u64) -> Result<proto::ClaimLockReply, Error> {
+        let work = async {
+            let holder = [&name[..], b"/holder"].concat();
+            let intent = Intent::Data(Need { action: Permission::Write, ..Need::read(keyspace, &holder) });
+            let call = self.admit([intent], holder.len())?;
+            if name.is_empty() || holder.len() > KEY_BYTES_MAX {
+                let problem =
+                    format!("is empty or too long: NAME/holder must be a key of at most {KEY_BYTES_MAX} bytes");
+                return Err(malformed("name", problem).into());
+            }
+            let (leases, lease) = call.own_lease(keyspace, lease).await?;
+            let version = leases.claim(lease.id, name).await?;
+            Ok(proto::ClaimLockReply { version: version.map(to_proto::version) })
+        };
+        self.counted(Op::Lease, work).await
+    }
+}
+
+impl<'a> OpenCall<'a> {
+    fn transactions(&self) -> &'a Transactions {
+        self.frontend.node.transactions()
+    }
+
+    async fn transact(&self, request: TxnRequest, trace: &str) -> Result<proto::TransactReply, Error> {
+        let frontend = self.frontend;
+        let TxnRequest { operations, id, reservation, mut stamp } = request;
+        let mut id = id.map(validate::request_id).transpose()?;
+        if let Some(id) = &mut id {
+            let reveals_value = operations.iter().any(|operation| operation.step.reveals_value());
+            id.client = self.authorizer.bind_client_of(id.client, reveals_value);
+            stamp = stamp.max(id.first_sent);
         }
-        let reservation = self
-            .frontend
-            .node
-            .transactions()
-            .reserve(self.actions(requested).await?, self.timeout)
-            .await
-            .map_err(txn_failure)?;
-        Ok(proto::Reservation { token: reservation.encode() })
-    }
-
-    /// A forged token can only make another writer of the same keyspace retry.
-    fn reservation(&self, reservation: proto::Reservation) -> Result<Reservation, Failure> {
-        let reservation = Reservation::decode(reservation.token).map_err(refused)?;
-        let map = self.frontend.node.map();
-        let rows = reservation.shards().iter().filter_map(|shard| map.shards.get(shard));
-        let mut keyspaces = rows.filter_map(|row| map.keyspaces.get(&row.keyspace));
-        if !keyspaces.all(|row| self.session.writes_in(&row.name)) {
-            return Err(self.session.forbid("does not hold this reservation").into());
+        // The coordinator's stamp becomes the age of the transaction in every shard.
+        frontend.node.wait_for_clock_check(self.timeout).await;
+        frontend.check_time()?;
+        frontend.observe(stamp)?;
+        let reservation = reservation.map(|token| self.reservation(token)).transpose()?;
+        // It is observed in the keyspace of its first operation.
+        let keyspace = operations.first().map_or("", |operation| &operation.keyspace);
+        let header = RequestHeader { trace: trace.to_owned(), ..RequestHeader::of(keyspace) };
+        let attached = self.leases_to_check(&operations);
+        let actions = self.actions(operations).await?;
+        let started = Instant::now();
+        let mut checks = Vec::new();
+        for (keyspace, lease) in &attached {
+            checks.push(self.check_may_attach(keyspace, *lease));
         }
-        Ok(reservation)
-    }
-
-    /// Renews or releases a reservation.
-    pub async fn keep(&self, reservation: proto::Reservation, is_renewal: bool) -> Result<(), Failure> {
-        let reservation = self.reservation(reservation)?;
-        match is_renewal {
-            true => self.frontend.node.transactions().renew(&reservation).await,
-            false => self.frontend.node.transactions().release(reservation),
-        }
-        Ok(())
-    }
-
-    pub async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Failure> {
-        self.session.check(Need::keyspace(Permission::Admin, keyspace))?;
-        let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?) };
-        let map = self.frontend.node.map();
-        let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
-        let rows = rows.filter(|row| map.drop_of(row.shard).is_none());
-        let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
-        let mut reply = proto::ListTransactionsReply::default();
-        for (shard, parts) in
-            self.frontend.node.transactions().pending(shards, self.timeout).await.map_err(txn_failure)?
-        {
-            let keyspace = map.keyspaces.get(&map.shards[&shard].keyspace).map_or("", |row| &row.name);
-            for part in
-                parts.inspect_err(|why| reply.unreachable.push(format!("{keyspace}: {why}"))).unwrap_or_default()
-            {
-                let (state, primary) = match part.pending.state {
-                    PendingState::Reserved => ("reserved", 0),
-                    PendingState::Prepared { primary } => ("prepared", primary.0),
-                    PendingState::Committed { .. } => ("committed", shard.0),
-                };
-                reply.transactions.push(proto::PendingTransaction {
-                    id: part.pending.id.to_string(),
-                    keyspace: keyspace.to_owned(),
-                    shard: shard.0,
-                    state: state.to_owned(),
-                    coordinator: part.pending.id.0.actor.node.0,
-                    primary_shard: primary,
-                    locks: part.pending.locks,
-                    age_ms: part.age.as_millis() as u64,
-                });
+        try_join_all(checks).await?;
+        let timeout = self.timeout.saturating_sub(started.elapsed());
+        let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
+        let request = Request { id, principal: self.authorizer.author(), reservation, actions };
+        let work = Box::pin(self.transactions().transact(request, timeout));
+        let mut reply = match frontend.resolve(&header) {
+            Ok(mut resolved) => {
+                let observation = frontend.telemetry.observe(self.authorizer.caller, Op::Txn, &mut resolved);
+                observation.end(within(&resolved.trace, work).await.map_err(Error::from))?
+            }
+            Err(_) => work.await?,
+        };
+        let map = frontend.node.map();
+        let sessions = std::mem::take(&mut reply.sessions);
+        let mut reply = proto::TransactReply { stamp: frontend.node.stamp().0, ..convert::reply(&keys, reply) };
+        for token in sessions {
+            if let Some(row) = map.keyspaces.get(&token.keyspace) {
+                reply.session_tokens.insert(row.name.clone(), token.encode());
             }
         }
         Ok(reply)
     }
 
-    pub async fn grant_lease(&self, request: proto::GrantLeaseRequest) -> Result<proto::Lease, Failure> {
-        let lease = Lease { ttl_ms: request.ttl_ms, owner: self.session.author(), scope: self.session.id_space() };
-        let keyspace = self.lease_keyspace(&request.keyspace).await?;
-        Ok(convert::lease(
-            self.frontend.node.transactions().leases(keyspace, self.timeout).grant(lease).await.map_err(txn_failure)?,
-        ))
+    /// A forged token can only make another writer of the same keyspace retry.
+    fn reservation(&self, token: Bytes) -> Result<Reservation, Error> {
+        let reservation = Reservation::decode(token)?;
+        let map = self.frontend.node.map();
+        let rows = reservation.shards().iter().filter_map(|shard| map.shards.get(shard));
+        let mut keyspaces = rows.filter_map(|row| map.keyspaces.get(&row.keyspace));
+        if !keyspaces.all(|row| self.authorizer.writes_in(&row.name)) {
+            return Err(self.authorizer.forbid("does not hold this reservation").into());
+        }
+        Ok(reservation)
     }
 
-    /// Keeps a lease alive, or revokes it. The lease of another user is not found.
-    pub async fn keep_lease(&self, request: proto::LeaseRequest, is_renewal: bool) -> Result<proto::Lease, Failure> {
-        let leases =
-            self.frontend.node.transactions().leases(self.lease_keyspace(&request.keyspace).await?, self.timeout);
-        let found = Some(leases.get(LeaseId(request.id)).await.map_err(txn_failure)?)
-            .filter(|lease| self.owns(&request.keyspace, lease));
-        let mut lease = found.ok_or_else(|| txn_failure(TxnError::NoLease))?;
-        match is_renewal {
-            true => lease.renewed = leases.keep_alive(lease.id).await.map_err(txn_failure)?,
-            false => leases.revoke(lease.id).await.map_err(txn_failure)?,
+    async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Error> {
+        let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?.row.id) };
+        let map = self.frontend.node.map();
+        let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
+        let rows = rows.filter(|row| map.drop_of(row.shard).is_none());
+        let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
+        let mut reply = proto::ListTransactionsReply::default();
+        for (shard, parts) in self.transactions().pending(shards, self.timeout).await? {
+            let keyspace = map.keyspaces.get(&map.shards[&shard].keyspace).map_or("", |row| &row.name);
+            match parts {
+                Ok(parts) => reply.transactions.extend(parts.into_iter().map(|part| pending(keyspace, shard, part))),
+                Err(why) => reply.unreachable.push(format!("{keyspace}: {why}")),
+            }
         }
-        Ok(convert::lease(lease))
+        Ok(reply)
     }
 
-    /// A claim keeps others from the lock, so it needs the right to write the lock's keys.
-    pub async fn claim_lock(&self, request: proto::ClaimLockRequest) -> Result<proto::ClaimLockReply, Failure> {
-        let holder = [&request.name[..], b"/holder"].concat();
-        self.session.authorize(Need { action: Permission::Write, ..Need::read(&request.keyspace, &holder) })?;
-        if request.name.is_empty() || holder.len() > KEY_BYTES_MAX {
-            let problem = format!("is empty or too long: NAME/holder must be a key of at most {KEY_BYTES_MAX} bytes");
-            return Err(refused(malformed("name", problem)));
-        }
-        let leases = self.frontend.node.transactions().leases(self.cp_keyspace(&request.keyspace).await?, self.timeout);
-        let lease = leases.get(LeaseId(request.lease)).await.map_err(txn_failure)?;
-        if !self.owns(&request.keyspace, &lease) {
-            return Err(txn_failure(TxnError::NoLease));
-        }
-        let version = leases.claim(lease.id, &request.name).await.map_err(txn_failure)?;
-        Ok(proto::ClaimLockReply { version: version.map(super::convert::to_proto::version) })
+    async fn leases(&self, keyspace: &str) -> Result<Leases, Error> {
+        Ok(self.transactions().leases(self.cp_keyspace(keyspace).await?.row.id, self.timeout))
     }
 
-    pub async fn list_leases(&self, keyspace: &str) -> Result<proto::ListLeasesReply, Failure> {
-        let leases = self.frontend.node.transactions().leases(self.lease_keyspace(keyspace).await?, self.timeout);
-        let leases = leases.list().await.map_err(txn_failure)?.into_iter().filter(|lease| self.owns(keyspace, lease));
-        Ok(proto::ListLeasesReply { leases: leases.map(convert::lease).collect() })
+    /// The lease of another user is not found.
+    async fn own_lease(&self, keyspace: &str, id: u64) -> Result<(Leases, LeaseInfo), Error> {
+        let leases = self.leases(keyspace).await?;
+        let lease = leases.get(LeaseId(id)).await?;
+        if !self.owns(keyspace, &lease) {
+            return Err(TxnError::NoLease.into());
+        }
+        Ok((leases, lease))
     }
 
     /// Revoking deletes keys, so a narrower token of the same user is not enough.
     fn owns(&self, keyspace: &str, lease: &LeaseInfo) -> bool {
-        lease.lease.scope == self.session.id_space() || self.session.allows(Need::keyspace(Permission::Admin, keyspace))
+        lease.lease.scope == self.authorizer.id_space() || self.owns_all_leases(keyspace)
+    }
+
+    fn owns_all_leases(&self, keyspace: &str) -> bool {
+        self.authorizer.allows(Need::keyspace(Permission::Admin, keyspace))
     }
 
     /// The leases that puts attach their keys to, except in keyspaces where the caller owns every lease.
-    fn leases_to_check(&self, requested: &[(String, Requested)]) -> BTreeSet<(String, LeaseId)> {
+    fn leases_to_check(&self, operations: &[TxnOperation]) -> BTreeSet<(String, LeaseId)> {
         let mut leases = BTreeSet::new();
-        for (keyspace, operation) in requested {
-            if let Requested::Write(_, Some(lease)) = operation
-                && !self.session.allows(Need::keyspace(Permission::Admin, keyspace))
+        for TxnOperation { keyspace, step } in operations {
+            if let Some(lease) = step.lease()
+                && !self.owns_all_leases(keyspace)
             {
-                leases.insert((keyspace.clone(), *lease));
+                leases.insert((keyspace.clone(), LeaseId(lease)));
             }
         }
         leases
     }
 
     /// The lease of another user is not found: its owner could delete the key by revoking it.
-    async fn check_may_attach(&self, keyspace: &str, lease: LeaseId) -> Result<(), Failure> {
-        let leases = self.frontend.node.transactions().leases(self.cp_keyspace(keyspace).await?, self.timeout);
-        match leases.get(lease).await {
-            Ok(lease) if !self.owns(keyspace, &lease) => Err(txn_failure(TxnError::NoLease)),
+    async fn check_may_attach(&self, keyspace: &str, lease: LeaseId) -> Result<(), Error> {
+        match self.leases(keyspace).await?.get(lease).await {
+            Ok(lease) if !self.owns(keyspace, &lease) => Err(TxnError::NoLease.into()),
             // The transaction finds out itself, unless it is a retry that gets its stored outcome.
             Ok(_) | Err(TxnError::NoLease) => Ok(()),
-            Err(error) => Err(txn_failure(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
-    async fn lease_keyspace(&self, name: &str) -> Result<KeyspaceId, Failure> {
-        if !self.session.writes_in(name) {
-            self.session.check(Need::keyspace(Permission::Write, name))?;
+    async fn cp_keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Error> {
+        let keyspace = self.frontend.table_with(name, self.timeout).await.keyspace(name)?.clone();
+        if keyspace.row.mode != Mode::Cp {
+            let problem = format!("{name} is an AP keyspace: transactions and leases need one with --mode cp");
+            return Err(malformed("keyspace", problem).into());
         }
-        self.cp_keyspace(name).await
+        Ok(keyspace)
     }
 
-    async fn cp_keyspace(&self, name: &str) -> Result<KeyspaceId, Failure> {
-        let table = self.frontend.table_for(name, 0, self.timeout).await.map_err(refused)?;
-        let row = &table.keyspace(name).map_err(refused)?.row;
-        check_cp(row.mode, name).map(|()| row.id)
-    }
-
-    /// Returns whether the operation's outcome reveals a value.
-    fn authorize(&self, keyspace: &str, operation: &Requested) -> Result<bool, Failure> {
-        let Requested::Write(write, _) = operation else {
-            return Ok(self.session.authorize(need_to_read(keyspace, operation)).map(|()| true)?);
-        };
-        self.session.authorize_write(keyspace, slice::from_ref(write))?;
-        Ok(crate::access::reveals_value(write))
-    }
-
-    async fn actions(&self, requested: Vec<(String, Requested)>) -> Result<Vec<(KeyspaceId, Action)>, Failure> {
-        let mut table = self.frontend.router.table();
+    async fn actions(&self, operations: Vec<TxnOperation>) -> Result<Vec<(KeyspaceId, Action)>, Error> {
         let mut bytes = 0;
-        let mut actions = Vec::with_capacity(requested.len());
-        for (name, operation) in requested {
-            if table.keyspace(&name).is_err() {
-                table = self.frontend.table_for(&name, 0, self.timeout).await.map_err(refused)?;
-            }
-            let row = &table.keyspace(&name).map_err(refused)?.row;
-            check_cp(row.mode, &name)?;
-            if let Requested::Write(write, _) = &operation {
-                self.session.check_room(row, slice::from_ref(write))?;
-            }
-            actions.push((row.id, convert::action(operation, row, &mut bytes).map_err(refused)?));
+        let mut actions = Vec::with_capacity(operations.len());
+        let mut last: Option<Arc<Keyspace>> = None;
+        for TxnOperation { keyspace: name, step } in operations {
+            let keyspace = match last {
+                Some(keyspace) if keyspace.row.name == name => keyspace,
+                _ => self.cp_keyspace(&name).await?,
+            };
+            actions.push((keyspace.row.id, request::action(step, &keyspace.row, &mut bytes)?));
+            last = Some(keyspace);
         }
         Ok(actions)
     }
 }
 
-fn check_cp(mode: Mode, name: &str) -> Result<(), Failure> {
-    let problem = || format!("{name} is an AP keyspace: transactions and leases need one with --mode cp");
-    if mode == Mode::Cp { Ok(()) } else { Err(refused(malformed("keyspace", problem()))) }
-}
-
-fn need_to_read<'a>(keyspace: &'a str, operation: &'a Requested) -> Need<'a> {
-    match operation {
-        Requested::Write(write, _) => Need::read(keyspace, write.key()),
-        Requested::Get(key) | Requested::Check(key, _) => Need::read(keyspace, key),
-        Requested::Scan(range, _) | Requested::CheckRange(range, _) => {
-            Need::read_range(keyspace, &range.start, &range.end)
-        }
+fn pending(keyspace: &str, shard: ShardId, part: PendingPart) -> proto::PendingTransaction {
+    let (state, primary_shard) = match part.pending.state {
+        PendingState::Reserved => ("reserved", 0),
+        PendingState::Prepared { primary } => ("prepared", primary.0),
+        PendingState::Committed { .. } => ("committed", shard.0),
+    };
+    proto::PendingTransaction {
+        id: part.pending.id.to_string(),
+        keyspace: keyspace.to_owned(),
+        shard: shard.0,
+        state: state.to_owned(),
+        coordinator: part.pending.id.0.actor.node.0,
+        primary_shard,
+        locks: part.pending.locks,
+        age_ms: part.age.as_millis() as u64,
     }
 }

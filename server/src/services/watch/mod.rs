@@ -9,44 +9,42 @@
 //! **Invariant.** Memory is bounded whatever a client does: a subscription sends only within its window, and is ended
 //! when it could not send for [`STALL_MAX`]. The client then resumes from its position.
 
+mod client;
 mod dispatcher;
 mod subscription;
 
+pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_as_node};
 pub use subscription::open_watch;
 
 use crate::{
     access::{Caller, Need},
-    frontend::Frontend,
-    grpc::error,
+    error::Error,
+    frontend::{Cost, Frontend, Intent, Pass},
 };
 use dispatcher::Dispatchers;
 use kvorum_api::{
     Refused,
-    frame::Failure,
     proto::{self, follow_request::Kind},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use subscription::Control;
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use subscription::{Control, Subscriber};
 use tokio::{
     sync::{Semaphore, mpsc},
     task::{AbortHandle, JoinSet},
 };
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::Status;
 
 /// How long a subscription waits for a client that does not read.
 const STALL_MAX: Duration = Duration::from_secs(30);
 /// Updates that wait for the connection.
 const QUEUED_UPDATES_MAX: usize = 64;
 
-type Updates = mpsc::Sender<Result<proto::ShardUpdate, Status>>;
+type Updates = mpsc::Sender<Result<proto::ShardUpdate, Error>>;
 
 /// What all watch streams of a node share.
 pub struct Watches {
     frontend: Arc<Frontend>,
     dispatchers: Dispatchers,
-    /// One permit for each subscription.
-    subscriptions: Arc<Semaphore>,
     /// One permit for each initial snapshot, which pins an engine view as a scan does.
     snapshots: Semaphore,
 }
@@ -57,7 +55,6 @@ impl Watches {
     pub fn new(frontend: Arc<Frontend>) -> Arc<Self> {
         Arc::new(Watches {
             dispatchers: Dispatchers::default(),
-            subscriptions: Arc::new(Semaphore::new(frontend.limits.watches_max as usize)),
             snapshots: Semaphore::new(frontend.limits.scans_max as usize),
             frontend,
         })
@@ -67,19 +64,13 @@ impl Watches {
     pub fn serve(
         self: &Arc<Self>,
         caller: Arc<Caller>,
-        requests: impl Stream<Item = Result<proto::FollowRequest, Status>> + Send + Unpin + 'static,
-    ) -> mpsc::Receiver<Result<proto::ShardUpdate, Status>> {
+        requests: impl Stream<Item = proto::FollowRequest> + Send + Unpin + 'static,
+    ) -> mpsc::Receiver<Result<proto::ShardUpdate, Error>> {
         let (updates, receiver) = mpsc::channel(QUEUED_UPDATES_MAX);
         let watches = self.clone();
         let stream = WatchStream { watches, caller, updates, tasks: JoinSet::new(), open: BTreeMap::new() };
         self.frontend.tasks.spawn(stream.run(requests));
         receiver
-    }
-
-    /// Updates the watch metrics.
-    pub fn record_metrics(&self) {
-        let open = self.frontend.limits.watches_max - self.subscriptions.available_permits() as u64;
-        metrics::gauge!("kv_server_watch_subscriptions").set(open as f64);
     }
 }
 
@@ -93,16 +84,16 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    async fn run(mut self, mut requests: impl Stream<Item = Result<proto::FollowRequest, Status>> + Unpin) {
-        let mut draining = self.watches.frontend.draining.subscribe();
+    async fn run(mut self, mut requests: impl Stream<Item = proto::FollowRequest> + Unpin) {
+        let mut draining = pin!(self.watches.frontend.wait_for_drain());
         let reason = loop {
             tokio::select! {
                 request = requests.next() => match request {
-                    Some(Ok(request)) => match self.handle(request).await {
+                    Some(request) => match self.handle(request).await {
                         Ok(()) => {}
                         Err(refused) => break refused,
                     },
-                    Some(Err(_)) | None => return,
+                    None => return,
                 },
                 Some(ended) = self.tasks.join_next() => match ended {
                     Ok(Some(id)) => drop(self.open.remove(&id)),
@@ -110,11 +101,11 @@ impl WatchStream {
                     // Ending the stream makes the client resume every subscription.
                     Ok(None) | Err(_) => return,
                 },
-                () = async { drop(draining.wait_for(|is_draining| *is_draining).await) } => break Refused::Draining,
+                () = &mut draining => break Refused::Draining,
                 () = self.updates.closed() => return,
             }
         };
-        let _ = self.updates.try_send(Err(error::refused(&reason)));
+        let _ = self.updates.try_send(Err(reason.into()));
     }
 
     async fn handle(&mut self, proto::FollowRequest { id, kind }: proto::FollowRequest) -> Result<(), Refused> {
@@ -123,7 +114,11 @@ impl WatchStream {
                 return Err(Refused::Malformed { field: "id", problem: format!("{id} is in use on this stream") });
             }
             (Some(Kind::Subscribe(request)), None) => return self.subscribe(id, request).await,
-            (Some(Kind::Cancel(_)), _) => self.open.remove(&id).iter().for_each(|(_, task)| task.abort()),
+            (Some(Kind::Cancel(_)), _) => {
+                if let Some((_, task)) = self.open.remove(&id) {
+                    task.abort();
+                }
+            }
             (Some(Kind::CreditBytes(bytes)), Some((control, _))) => control.add_credit(bytes),
             (Some(Kind::Mark(mark)), Some((control, _))) => control.set_mark(mark),
             // The subscription has ended, and the client does not know yet.
@@ -133,28 +128,23 @@ impl WatchStream {
         Ok(())
     }
 
+    fn admit(&self, request: &proto::ShardSubscribe) -> Result<Pass, Error> {
+        let intent = Intent::Subscription(Need::read(&request.keyspace, &request.key));
+        self.watches.frontend.admit(&self.caller.authorizer()?, [intent], Cost::Subscription)
+    }
+
     async fn subscribe(&mut self, id: u64, request: proto::ShardSubscribe) -> Result<(), Refused> {
-        let overloaded = Refused::Overloaded { limit: "watches_max", max: self.watches.frontend.limits.watches_max };
-        let admit = || -> Result<_, Failure> {
-            let share = self.caller.session()?.subscribe(Need::read(&request.keyspace, &request.key))?;
-            let permit = self.watches.subscriptions.clone().try_acquire_owned();
-            Ok((share.map(Box::new), permit.map_err(|_| error::refusal(&overloaded))?))
-        };
-        let permit = match admit() {
-            Ok(permit) => permit,
-            Err(failure) => {
-                let update = subscription::failed(id, failure);
-                return self.updates.send_timeout(Ok(update), STALL_MAX).await.map_err(|_| overloaded);
+        let pass = match self.admit(&request) {
+            Ok(pass) => pass,
+            Err(error) => {
+                let sent = self.updates.send_timeout(Ok(subscription::failed(id, error)), STALL_MAX).await;
+                let max = self.watches.frontend.limits.watches_max;
+                return sent.map_err(|_| Refused::Overloaded { limit: "watches_max", max });
             }
         };
         let control = Arc::new(Control::new(request.window_bytes));
-        let task = subscription::run(
-            self.watches.clone(),
-            (id, Box::new(request)),
-            control.clone(),
-            self.updates.clone(),
-            permit,
-        );
+        let subscriber = Subscriber { id, control: control.clone(), updates: self.updates.clone() };
+        let task = subscription::run(self.watches.clone(), subscriber, Box::new(request), Box::new(pass));
         self.open.insert(id, (control, self.tasks.spawn(task)));
         Ok(())
     }

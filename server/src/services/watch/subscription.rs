@@ -3,13 +3,15 @@
 use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
 use crate::{
     access::Share,
-    frontend::{RequestHeader, convert::to_proto},
-    grpc::error,
+    error::Error,
+    frontend::{
+        Pass, RequestHeader,
+        convert::{routing, to_proto, validate},
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{
     KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, Sharding, WatchPosition,
-    frame::Failure,
     proto::{self, watch_event::Kind},
 };
 use kvorum_client::forward::ShardRelay;
@@ -29,11 +31,10 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, mpsc::Permit, watch},
+    sync::{Notify, mpsc::Permit, watch},
     task::JoinSet,
     time::{Instant, timeout},
 };
-use tonic::Status;
 
 /// How long a read barrier may take, at the start and for a progress mark.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -79,7 +80,7 @@ impl Control {
     }
 
     /// Waits until the client's window and the connection have room for an update.
-    async fn reserve<'a>(&self, updates: &'a Updates) -> Result<Permit<'a, Result<proto::ShardUpdate, Status>>, End> {
+    async fn reserve<'a>(&self, updates: &'a Updates) -> Result<Permit<'a, Result<proto::ShardUpdate, Error>>, End> {
         if self.credit_bytes.load(Ordering::Relaxed) <= 0 {
             timeout(STALL_MAX, self.until_credit()).await.map_err(|_| End::NoCredit)?;
         }
@@ -107,6 +108,14 @@ impl<E: Into<FeedError>> From<E> for End {
     }
 }
 
+/// Where the updates of one subscription go.
+#[derive(Clone)]
+pub(super) struct Subscriber {
+    pub id: u64,
+    pub control: Arc<Control>,
+    pub updates: Updates,
+}
+
 struct Follower {
     id: u64,
     watch: ShardWatch,
@@ -128,19 +137,19 @@ struct Follower {
 /// Serves a subscription until it fails. Returns its id, or `None` if the failure could not be sent.
 pub(super) async fn run(
     watches: Arc<Watches>,
-    (id, request): (u64, Box<proto::ShardSubscribe>),
-    control: Arc<Control>,
-    updates: Updates,
-    (share, _permit): (Option<Box<Share>>, OwnedSemaphorePermit),
+    subscriber: Subscriber,
+    request: Box<proto::ShardSubscribe>,
+    pass: Box<Pass>,
 ) -> Option<u64> {
     // What runs rarely is boxed, so that an idle subscription is small.
+    let id = subscriber.id;
     let mut mode = Mode::Cp;
-    let forwardable = request.forward.then(|| (request.clone(), control.clone()));
-    let opened = Box::pin(open(&watches, (id, request), control, updates.clone(), &mut mode)).await;
+    let forwardable = if request.forward { Some(request.clone()) } else { None };
+    let opened = Box::pin(open(&watches, subscriber.clone(), request, &mut mode)).await;
     let end = match (opened, forwardable) {
-        (Ok(mut follower), _) => follower.follow(&watches, share.as_deref()).await,
-        (Err(End::Feed(FeedError::Unavailable(ReadError::NotLeader { .. }))), Some((request, control))) => {
-            let Err(end) = Box::pin(relay(&watches, (id, *request), &control, &updates)).await;
+        (Ok(mut follower), _) => follower.follow(&watches, pass.share.as_ref()).await,
+        (Err(End::Feed(FeedError::Unavailable(ReadError::NotLeader { .. }))), Some(request)) => {
+            let Err(end) = Box::pin(relay(&watches, &subscriber, *request)).await;
             end
         }
         (Err(end), _) => end,
@@ -150,23 +159,22 @@ pub(super) async fn run(
         End::Stalled => return None,
         End::NoCredit => {
             let refused = Refused::Overloaded { limit: "watch_stall_ms_max", max: STALL_MAX.as_millis() as u64 };
-            failed(id, error::refusal(&refused))
+            failed(id, refused.into())
         }
         End::Feed(FeedError::Truncated(oldest)) => {
             let position = Some((&ShardWatch::position_at(&oldest, mode)).into());
             proto::ShardUpdate { id, position, truncated: true, ..Default::default() }
         }
         End::Feed(FeedError::Unavailable(error)) => {
-            failed(id, error::read_failure(&error, Some(&watches.frontend.router.table())))
+            failed(id, routing::read_error(error, &watches.frontend.router.table()))
         }
         End::Feed(FeedError::Behind) => unreachable!("a watch that is behind reads the stored changelog"),
     };
-    Box::pin(updates.send_timeout(Ok(last), STALL_MAX)).await.ok().map(|()| id)
+    Box::pin(subscriber.updates.send_timeout(Ok(last), STALL_MAX)).await.ok().map(|()| id)
 }
 
-pub(super) fn failed(id: u64, Failure { code, reason, message, metadata }: Failure) -> proto::ShardUpdate {
-    let failure = proto::ShardFailure { code: code.into(), reason, message, metadata: metadata.into_iter().collect() };
-    proto::ShardUpdate { id, failure: Some(failure), ..Default::default() }
+pub(super) fn failed(id: u64, error: Error) -> proto::ShardUpdate {
+    proto::ShardUpdate { id, failure: Some(error.into()), ..Default::default() }
 }
 
 fn malformed(field: &'static str, problem: String) -> ReadError {
@@ -198,11 +206,11 @@ fn start_of(request: &proto::ShardSubscribe) -> Result<WatchStart, ReadError> {
 
 async fn open(
     watches: &Watches,
-    (id, request): (u64, Box<proto::ShardSubscribe>),
-    control: Arc<Control>,
-    updates: Updates,
+    subscriber: Subscriber,
+    request: Box<proto::ShardSubscribe>,
     mode: &mut Mode,
 ) -> Result<Box<Follower>, End> {
+    let Subscriber { id, control, updates } = subscriber;
     let frontend = &watches.frontend;
     let shard = ShardId(request.shard);
     let is_watchable =
@@ -214,9 +222,7 @@ async fn open(
             .map_err(|why| ReadError::NoQuorum { shard, why: format!("the cluster map is out of date: {why}") })?;
     }
     frontend.router.update(&frontend.node.map());
-    let resolved = frontend
-        .resolve(RequestHeader { keyspace: request.keyspace.clone(), ..RequestHeader::default() })
-        .map_err(ReadError::from)?;
+    let resolved = frontend.resolve(&RequestHeader::of(&request.keyspace))?;
     let row = &resolved.keyspace.row;
     let start = start_of(&request)?;
     *mode = row.mode;
@@ -224,8 +230,7 @@ async fn open(
     // Copied, so that the watch does not hold the connection's buffer.
     let filter = KeyFilter::new(Bytes::copy_from_slice(&request.key), request.prefix);
     if !filter.is_prefix || !filter.key.is_empty() {
-        crate::frontend::convert::validate::placement(&filter.key, &row.limits, row.sharding)
-            .map_err(ReadError::from)?;
+        validate::placement(&filter.key, &row.limits, row.sharding).map_err(ReadError::from)?;
     }
     let route = resolved.table.route_to(shard).filter(|route| route.row.keyspace == row.id);
     let Some(route) = route.filter(|route| route.row.incarnation == request.incarnation) else {
@@ -300,17 +305,13 @@ fn check_usable(replicator: &dyn Replicator, mode: Mode, shard: ShardId) -> Resu
 }
 
 /// Passes on the updates of a replica on another node, and the client's progress marks to it.
-async fn relay(
-    watches: &Watches,
-    (id, request): (u64, proto::ShardSubscribe),
-    control: &Control,
-    updates: &Updates,
-) -> Result<Infallible, End> {
-    let end = |failure| End::Relayed(Box::new(failed(id, failure)));
+async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::ShardSubscribe) -> Result<Infallible, End> {
+    let Subscriber { id, ref control, ref updates } = *subscriber;
+    let end = |error| End::Relayed(Box::new(failed(id, error)));
     let table = watches.frontend.router.table();
     let shard = ShardId(request.shard);
     let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
-    let client = watches.frontend.forwarder.client(&table).map_err(|error| end(error::not_forwarded(&error)))?;
+    let client = watches.frontend.forwarder.client(&table).map_err(|error| end(Error::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);
     let place = (row.keyspace, row.range.start.clone());
     let mut relay = ShardRelay::new(client, request, place, relayed_marks, BARRIER_TIMEOUT);
@@ -322,7 +323,7 @@ async fn relay(
                 marks.send_replace(mark);
             }
             tokio::select! {
-                update = &mut next => break update.map_err(|failure| end(error::forwarded(&failure)))?,
+                update = &mut next => break update.map_err(|failure| end(Error::forwarded(&failure)))?,
                 () = control.wakeup.notified() => {}
             }
         };

@@ -17,7 +17,15 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     net::transport::{Lane, Transport, TransportError},
 };
-use kvorum_server::services::query::{Budget, Pool, QueryConfig, QueryFailure, coordinator::{self, Aggregated, Shards}, mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState}, shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task}};
+use kvorum_server::{
+    config::QueryConfig,
+    services::query::{
+        Budget, Pool, QueryFailure,
+        coordinator::{self, AggregateResult, Shards},
+        mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState},
+        shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task},
+    },
+};
 use kvorum_storage::{
     Blocking, Operation, WriteCommand,
     command::Condition,
@@ -153,7 +161,8 @@ impl OneShard {
         let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
         let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
         let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable };
-        let Aggregated { answer, mut shards, .. } = coordinator::aggregate(&self.runner, self, task).await.unwrap();
+        let AggregateResult { answer, mut shards, .. } =
+            coordinator::aggregate(&self.runner, self, task).await.unwrap();
         assert_eq!(answer.rows(), [[Value::I64(expected)]]);
         shards.remove(0).1
     }

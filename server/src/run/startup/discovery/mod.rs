@@ -24,6 +24,7 @@ use crate::{
         identity::{DataDirectory, DirectoryState},
         map_file::MapFile,
     },
+    peer::join::JoinRequest,
     tls::PeerTls,
 };
 use decision::{Decision, decide, own_entry, with_port};
@@ -49,7 +50,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// A one-line message that states what to correct.
 pub async fn complete(
-    (mut config, mut options): (Config, Options),
+    mut config: Config,
+    mut options: Options,
     directory: &DataDirectory,
     listener: &TcpListener,
     clock: &Clock,
@@ -120,7 +122,7 @@ async fn discover(
                 advertise(&mut joining, name);
                 let (client, peer) = super::addresses(&joining);
                 let zone = joining.node.zone.clone();
-                let request = join::JoinRequest { directory: number, client, peer, zone };
+                let request = JoinRequest { directory: number, client, peer, zone };
                 // A refusal is retried too: the address of a wiped node is free once the cluster considers it down.
                 match join::request_join(&members, &request, tls, JOIN_TIMEOUT).await {
                     Ok(_) => {

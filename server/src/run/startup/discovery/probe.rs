@@ -3,7 +3,14 @@
 //! **Invariant.** Probes are sent and answered only over mutual TLS, whatever `node.insecure` allows.
 
 use super::decision::Probe;
-use crate::{acceptor::{Acceptor, HTTP2_PREFACE_BYTES}, config::Config, datadir::identity::Identity, os::open_files::OpenFiles, run::startup::Fatal, tls::{PeerIdentity, PeerInfo, PeerTls, Protocol}};
+use crate::{
+    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
+    config::Config,
+    datadir::identity::Identity,
+    os::open_files::OpenFiles,
+    run::startup::Fatal,
+    tls::{PeerIdentity, PeerInfo, PeerTls, Protocol},
+};
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::ready};

@@ -1,7 +1,11 @@
 //! The sample of this node: its status, request counters, resources and settings.
 
 use super::counters::{self, series, sums};
-use crate::{config::{self, Config}, services::admin::node_status::{AdminContext, node_status}, probes::metrics_page, os::open_files::OpenFiles};
+use crate::{
+    config::{self, Config},
+    os::open_files::OpenFiles,
+    services::{admin::node_status::node_status, context::ServerContext, scrape},
+};
 use kvorum_api::{proto, text};
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -23,11 +27,10 @@ const OPEN_SECTIONS: [&str; 14] = [
     "tls",
 ];
 
-pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample {
-    let sources = &context.sample_sources;
+pub async fn sample(context: &ServerContext, details: bool) -> proto::NodeSample {
     let node = &context.frontend.node;
-    let page = if details { metrics_page(context, &sources.recorder) } else { sources.recorder.render() };
-    let directory = sources.config.node.data.clone();
+    let page = if details { scrape::page(context, &BTreeMap::new()) } else { context.recorder.render() };
+    let directory = context.config.node.data.clone();
     let engine = context.engine.clone();
     let measure =
         move || proto::NodeResources { data_bytes: engine.stats().disk_bytes, ..of_host(&directory, details) };
@@ -54,20 +57,20 @@ pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample 
         unready: context.unready_reasons(&node.status()),
         requests: counters::requests(&page),
         resources: Some(resources),
-        settings: if details { settings(&sources.config).into_iter().collect() } else { Default::default() },
+        settings: if details { settings(&context.config).into_iter().collect() } else { Default::default() },
         metrics: if details { page } else { String::new() },
         ..Default::default()
     }
 }
 
 /// Split keys are user data, so a difference in them is only named.
-fn drift(context: &AdminContext) -> Vec<String> {
+fn drift(context: &ServerContext) -> Vec<String> {
     let without_keys = |text: String| match text.split_once("split_at is ") {
         Some((before, _)) => format!("{before}split_at"),
         None => text,
     };
     let map = context.frontend.node.map();
-    config::differences(&context.sample_sources.config, &map).into_iter().map(without_keys).collect()
+    config::differences(&context.config, &map).into_iter().map(without_keys).collect()
 }
 
 /// What cannot be measured, as on a system without `/proc`, is 0. May block.
@@ -76,7 +79,7 @@ fn of_host(directory: &Path, counts_files: bool) -> proto::NodeResources {
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
     let disk = rustix::fs::statvfs(directory).map(|disk| [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize));
     let [disk_free_bytes, disk_total_bytes] = disk.unwrap_or_default();
-    let files = counts_files.then(|| fs::read_dir("/proc/self/fd").ok()).flatten();
+    let files = if counts_files { fs::read_dir("/proc/self/fd").ok() } else { None };
     proto::NodeResources {
         cpu_ms: crate::os::process_cpu::cpu_time().as_millis() as u64,
         memory_bytes: resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10,

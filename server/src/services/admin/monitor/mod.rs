@@ -1,4 +1,4 @@
-//! The `Monitor` gRPC service: collects a sample from every node, and derives the health of each shard from them.
+//! The monitor: collects a sample from every node, and derives the health of each shard from them.
 //!
 //! **Invariant.** A sample holds no key, value or secret, and a node that does not answer delays it by a bounded time.
 
@@ -6,48 +6,39 @@ mod counters;
 mod local;
 mod shards;
 
-use super::{describe, node_status::AdminContext, operator};
-use crate::{config::Config, frontend::router::RoutingTable, observability::metrics::LATENCY_BUCKETS};
+use super::{AdminCall, operator};
+use crate::{
+    error::Error,
+    frontend::router::RoutingTable,
+    observability::metrics::LATENCY_BUCKETS,
+    services::{context::ServerContext, describe},
+};
 use futures::future::join_all;
 use kvorum_api::proto;
-use metrics_exporter_prometheus::PrometheusHandle;
-use std::{cmp::Reverse, sync::Arc, time::Duration};
+use std::{cmp::Reverse, time::Duration};
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
 
 /// Shorter than a client's attempt, so that a frozen node does not make this one look frozen too.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const NODE_TIMEOUT_WITH_DETAILS: Duration = Duration::from_secs(5);
 const OPERATORS_MAX: usize = 50;
 
-/// What a sample reads besides the node itself.
-pub struct SampleSources {
-    pub config: Config,
-    pub recorder: PrometheusHandle,
+pub async fn sample(call: &AdminCall, request: proto::SampleRequest) -> Result<proto::ClusterSample, Error> {
+    let context = &call.context;
+    let proto::SampleRequest { local, details } = request;
+    let mut sample = match local {
+        true => proto::ClusterSample { nodes: vec![local::sample(context, details).await], ..Default::default() },
+        false => Box::pin(cluster_sample(context, details)).await,
+    };
+    sample.node = context.frontend.id.0;
+    sample.latency_bounds = LATENCY_BUCKETS.to_vec();
+    Ok(sample)
 }
 
-/// Serves `kv.v1.Monitor`.
-pub struct MonitorService(pub Arc<AdminContext>);
-
-#[tonic::async_trait]
-impl proto::monitor_server::Monitor for MonitorService {
-    async fn sample(&self, request: Request<proto::SampleRequest>) -> Result<Response<proto::ClusterSample>, Status> {
-        let context = &self.0;
-        let proto::SampleRequest { local, details } = request.into_inner();
-        let mut sample = match local {
-            true => proto::ClusterSample { nodes: vec![local::sample(context, details).await], ..Default::default() },
-            false => Box::pin(cluster_sample(context, details)).await,
-        };
-        sample.node = context.frontend.id.0;
-        sample.latency_bounds = LATENCY_BUCKETS.to_vec();
-        Ok(Response::new(sample))
-    }
-}
-
-pub(super) async fn cluster_sample(context: &AdminContext, details: bool) -> proto::ClusterSample {
+pub(super) async fn cluster_sample(context: &ServerContext, details: bool) -> proto::ClusterSample {
     let frontend = &context.frontend;
     let table = context.frontend.router.table();
-    let descriptions = describe::node_descriptions(&table, &frontend.node, (frontend.id, context.start.count()));
+    let descriptions = describe::node_descriptions(context, &table);
     let mut nodes = join_all(descriptions.into_iter().map(|node| node_sample(context, &table, node, details))).await;
     let reports = shards::Reports::of(&nodes);
     let keyspaces: Vec<_> = table.keyspaces().map(|keyspace| reports.keyspace(keyspace)).collect();
@@ -75,7 +66,7 @@ pub(super) async fn cluster_sample(context: &AdminContext, details: bool) -> pro
 }
 
 pub(super) async fn node_sample(
-    context: &AdminContext,
+    context: &ServerContext,
     table: &RoutingTable,
     description: proto::NodeDescription,
     details: bool,

@@ -3,8 +3,8 @@
 //! **Invariant.** The counters live in the routing table, not in the global recorder, which never forgets a counter. So
 //! a dropped keyspace leaves no series, and a name that does not exist creates none.
 
-use super::metrics::Op;
-use crate::frontend::router::RoutingTable;
+use super::router::RoutingTable;
+use crate::observability::metrics::Op;
 use kvorum_api::ShardId;
 use kvorum_storage::engine::{Engine, ReadSource};
 use std::{

@@ -1,90 +1,22 @@
-//! Converts the cluster map to protobuf: routing information for clients and descriptions for the admin API.
+//! Converts the cluster map to the descriptions of the admin API.
 
-use super::node_status;
+use super::{context::ServerContext, names::images_name};
 use crate::frontend::router::{Keyspace, RoutingTable, ShardRoute};
 use kvorum_api::{Mode, NodeId, ReadLevel, proto};
 use kvorum_consensus::{
     Node,
-    metadata::{KeyspaceRow, NO_NODE, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
+    metadata::{KeyspaceRow, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
+    replicas::NodeLiveness,
+    replicator::Role,
 };
-use kvorum_storage::command::ChangeImages;
 use std::sync::Arc;
 
 /// Maximum under-replicated shards listed individually.
 const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
 
-/// All nodes, for clients.
-#[must_use]
-pub fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
-    let node = |row: &kvorum_consensus::metadata::NodeRow| proto::Node {
-        id: row.node.0,
-        address: row.client.clone(),
-        zone: row.zone.clone(),
-    };
-    table.map.nodes.values().map(node).collect()
-}
-
-/// The named keyspaces (all if `names` is empty), for clients.
-#[must_use]
-pub fn keyspaces(table: &RoutingTable, names: &[String]) -> Vec<proto::Keyspace> {
-    selected(table, names).map(|keyspace| self::keyspace(table, keyspace)).collect()
-}
-
-fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
+/// The named keyspaces; all if `names` is empty.
+pub fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
     table.keyspaces().filter(move |keyspace| names.is_empty() || names.contains(&keyspace.row.name))
-}
-
-fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
-    let row = &keyspace.row;
-    proto::Keyspace {
-        name: row.name.clone(),
-        id: row.id.0,
-        mode: row.mode.to_string(),
-        value_bytes_max: row.limits.value_bytes_max as u64,
-        shards: keyspace.shards().iter().map(|route| shard(table, route)).collect(),
-        shard_by: row.sharding.to_string(),
-        read_level: row.read_level.to_string(),
-        write_ack: match row.mode {
-            Mode::Cp => "majority".to_owned(),
-            Mode::Ap => row.write_ack.to_string(),
-        },
-        merge: merge_name(row),
-    }
-}
-
-/// A shard, for clients.
-#[must_use]
-pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
-    let row = &route.row;
-    let replica = |replica: &ReplicaRow| proto::Replica {
-        id: replica.replica.0,
-        node: replica.node.0,
-        address: table.map.nodes.get(&replica.node).map_or_else(String::new, |node| node.client.clone()),
-    };
-    proto::Shard {
-        id: row.shard.0,
-        epoch: row.epoch,
-        leader: leader(route).map(|node| node.0),
-        // Joining replicas do not serve requests yet.
-        replicas: row.replicas.iter().filter(|replica| replica.is_member()).map(replica).collect(),
-        start: row.range.start.clone(),
-        end: row.range.end.clone(),
-        incarnation: row.incarnation,
-    }
-}
-
-/// The leader known to the local replica, or the map's preferred leader if the shard is not local.
-fn leader(route: &ShardRoute) -> Option<NodeId> {
-    match route.is_local() {
-        true => route.leader(),
-        false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
-    }
-}
-
-/// The named keyspaces (all if `names` is empty), for the admin API.
-#[must_use]
-pub fn descriptions(table: &RoutingTable, names: &[String]) -> Vec<proto::KeyspaceDescription> {
-    selected(table, names).map(|keyspace| description(table, keyspace)).collect()
 }
 
 /// A keyspace, for the admin API.
@@ -145,18 +77,8 @@ pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
 }
 
 /// Empty for CP keyspaces, which have no merge rule.
-fn merge_name(row: &KeyspaceRow) -> String {
+pub fn merge_name(row: &KeyspaceRow) -> String {
     if row.mode == Mode::Cp { String::new() } else { row.merge.to_string() }
-}
-
-/// The API name of a changelog image setting.
-#[must_use]
-pub const fn images_name(images: ChangeImages) -> &'static str {
-    match images {
-        ChangeImages::Keys => "keys",
-        ChangeImages::New => "new",
-        ChangeImages::NewAndOld => "new_and_old",
-    }
 }
 
 fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
@@ -187,9 +109,10 @@ fn shard_replica(row: &ReplicaRow) -> proto::ShardReplica {
     proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: state.to_owned() }
 }
 
-/// All nodes, for the admin API. `start` is this node's id and start count.
+/// All nodes, as this one sees them.
 #[must_use]
-pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId, u64)) -> Vec<proto::NodeDescription> {
+pub fn node_descriptions(context: &ServerContext, table: &RoutingTable) -> Vec<proto::NodeDescription> {
+    let local_node = &context.frontend.node;
     let status = local_node.status();
     let describe = |row: &kvorum_consensus::metadata::NodeRow| {
         let peer = status.peers.iter().find(|peer| peer.node == row.node);
@@ -199,11 +122,11 @@ pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId
             peer: row.peer.clone(),
             zone: row.zone.clone(),
             metadata_voter: table.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_member()),
-            liveness: node_status::liveness(local_node, row.node).to_owned(),
+            liveness: liveness(local_node, row.node).to_owned(),
             heard_ms_ago: peer.and_then(|peer| peer.heard_ago).map(|ago| ago.as_millis() as u64),
             replicas: replicas_on(table, row.node),
-            start_count: match row.node == start.0 {
-                true => Some(start.1),
+            start_count: match row.node == context.frontend.id {
+                true => Some(context.start.count()),
                 false => peer.and_then(|peer| peer.start).map(|start| start.count()),
             },
             state: node_state_name(row.state).to_owned(),
@@ -266,4 +189,27 @@ pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> 
 /// Counts the shard's member replicas on nodes that are not lost.
 fn live_replicas(row: &ShardRow, local_node: &Node) -> usize {
     row.replicas.iter().filter(|replica| replica.is_member() && !local_node.liveness().is_lost(replica.node)).count()
+}
+
+/// The API name of a replica role.
+#[must_use]
+pub fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Learner => "learner",
+        Role::Closed => "closed",
+        Role::Replica => "replica",
+        Role::Stopped => "stopped",
+    }
+}
+
+/// Returns the liveness of `other` as seen from `node`.
+fn liveness(node: &Node, other: NodeId) -> &'static str {
+    match node.liveness().of(other) {
+        NodeLiveness::Alive { .. } => "alive",
+        NodeLiveness::Lost => "lost",
+        NodeLiveness::Unknown => "unknown",
+    }
 }

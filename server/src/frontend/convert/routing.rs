@@ -1,0 +1,62 @@
+//! What a client that routes by itself is told about a shard: in a handshake, and when its epoch is stale.
+
+use crate::{
+    error::Error,
+    frontend::router::{RoutingTable, ShardRoute},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use kvorum_api::{NodeId, ReadError, ShardId, WriteError, proto};
+use kvorum_consensus::metadata::{NO_NODE, ReplicaRow};
+use prost::Message as _;
+
+/// A shard, for clients.
+#[must_use]
+pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
+    let row = &route.row;
+    let replica = |replica: &ReplicaRow| proto::Replica {
+        id: replica.replica.0,
+        node: replica.node.0,
+        address: table.map.nodes.get(&replica.node).map_or_else(String::new, |node| node.client.clone()),
+    };
+    proto::Shard {
+        id: row.shard.0,
+        epoch: row.epoch,
+        leader: leader(route).map(|node| node.0),
+        // Joining replicas do not serve requests yet.
+        replicas: row.replicas.iter().filter(|replica| replica.is_member()).map(replica).collect(),
+        start: row.range.start.clone(),
+        end: row.range.end.clone(),
+        incarnation: row.incarnation,
+    }
+}
+
+/// The leader known to the local replica, or the map's preferred leader if the shard is not local.
+fn leader(route: &ShardRoute) -> Option<NodeId> {
+    match route.is_local() {
+        true => route.leader(),
+        false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
+    }
+}
+
+/// Converts a read error, attaching the shard's routing entry if the client's epoch is stale.
+pub fn read_error(error: ReadError, table: &RoutingTable) -> Error {
+    match error {
+        ReadError::StaleEpoch { shard, .. } => with_entry(error.into(), table, shard),
+        error => error.into(),
+    }
+}
+
+/// As [`read_error`].
+pub fn write_error(error: WriteError, table: &RoutingTable) -> Error {
+    match error {
+        WriteError::StaleEpoch { shard, .. } => with_entry(error.into(), table, shard),
+        error => error.into(),
+    }
+}
+
+fn with_entry(error: Error, table: &RoutingTable, id: ShardId) -> Error {
+    match table.route_to(id) {
+        Some(route) => error.with_detail("shard_entry", BASE64.encode(shard(table, route).encode_to_vec())),
+        None => error,
+    }
+}

@@ -1,0 +1,188 @@
+//! Resolving a header: its stamp is checked against the clock, and its keyspace and session token against the map.
+
+use super::{
+    Frontend, RequestHeader,
+    convert::malformed,
+    router::{Keyspace, RoutingTable, ShardRoute},
+};
+use crate::error::Error;
+use kvorum_api::{KeyspaceId, Mode, ReadError, Refused, SessionToken, Stamp, WriteAck, limits};
+use kvorum_consensus::RequestContext;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A validated header with its keyspace resolved.
+#[derive(Clone)]
+pub struct ResolvedRequest {
+    /// The routing table used throughout this request.
+    pub table: Arc<RoutingTable>,
+    pub keyspace: Arc<Keyspace>,
+    pub stamp: Stamp,
+    /// W3C trace context; empty if none.
+    pub trace: String,
+    /// The session's token for this keyspace.
+    pub session: Option<Arc<SessionToken>>,
+}
+
+impl Frontend {
+    /// Looks up a keyspace for a request that has not passed the gate. The local map may lag, so if the keyspace is
+    /// unknown this first refreshes the map.
+    ///
+    /// # Errors
+    /// The keyspace is unknown; or a refresh is needed, but the node is draining or overloaded.
+    pub async fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Refused> {
+        if let Ok(keyspace) = self.router.table().keyspace(name) {
+            return Ok(keyspace.clone());
+        }
+        self.check_running()?;
+        let _permit = self.admission.request(name.len() as u64)?;
+        self.table_with(name, self.limits.request_timeout_default).await.keyspace(name).cloned()
+    }
+
+    /// The routing table, after a refresh of at most `timeout` if it lacks `keyspace`. For an admitted request.
+    pub async fn table_with(&self, keyspace: &str, timeout: Duration) -> Arc<RoutingTable> {
+        let table = self.router.table();
+        if table.keyspace(keyspace).is_ok() {
+            return table;
+        }
+        // Boxed so that this rare path does not enlarge every request's future.
+        if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
+            tracing::debug!(keyspace, %why, "cannot refresh the cluster map; the keyspace lookup may be stale");
+        }
+        self.router.update(&self.node.map());
+        self.router.table()
+    }
+
+    /// Like `resolve`, but first waits for a newer map if the keyspace is unknown, and for the clock check if the stamp
+    /// cannot be judged. The time spent is subtracted from `remaining`.
+    ///
+    /// # Errors
+    /// As `resolve`.
+    pub async fn resolve_or_refresh(
+        &self,
+        header: &RequestHeader,
+        remaining: &mut Duration,
+    ) -> Result<ResolvedRequest, ReadError> {
+        if self.router.table().keyspace(&header.keyspace).is_err() {
+            let started = Instant::now();
+            self.table_with(&header.keyspace, *remaining).await;
+            *remaining = remaining.saturating_sub(started.elapsed());
+        }
+        if self.node.time_doubt().is_some() && self.node.observe(header.stamp).is_err() {
+            let started = Instant::now();
+            self.node.wait_for_clock_check(*remaining).await;
+            *remaining = remaining.saturating_sub(started.elapsed());
+        }
+        self.resolve(header)
+    }
+
+    /// Validates a header and resolves its keyspace and session token.
+    ///
+    /// # Errors
+    /// The header is invalid, the keyspace is unknown, or the node is draining.
+    pub fn resolve(&self, header: &RequestHeader) -> Result<ResolvedRequest, ReadError> {
+        if header.trace.len() > limits::TRACEPARENT_BYTES_MAX {
+            return Err(ReadError::Refused(Refused::OverLimit {
+                field: "header.traceparent",
+                actual: header.trace.len() as u64,
+                limit: "traceparent_bytes_max",
+                max: limits::TRACEPARENT_BYTES_MAX as u64,
+                fix: "a W3C trace context has 55 bytes",
+            }));
+        }
+        self.check_running()?;
+        let table = self.router.table();
+        let stamp = match self.observe(header.stamp) {
+            Ok(()) => header.stamp,
+            Err(_) if self.may_ignore_stamp(&table, header) => Stamp::default(),
+            Err(error) => return Err(error),
+        };
+        let keyspace = table.keyspace(&header.keyspace)?.clone();
+        if let Some(token) = &header.session {
+            check_session(token, &table, &keyspace)?;
+        }
+        Ok(ResolvedRequest { table, keyspace, stamp, trace: header.trace.clone(), session: header.session.clone() })
+    }
+
+    /// A lone replica's estimate of the time is behind a correct stamp, and it must still serve AP keyspaces. Only a
+    /// session is promised that its writes follow what it has seen.
+    fn may_ignore_stamp(&self, table: &RoutingTable, header: &RequestHeader) -> bool {
+        let Ok(keyspace) = table.keyspace(&header.keyspace) else { return false };
+        if keyspace.row.mode != Mode::Ap || !self.node.is_time_estimated() {
+            return false;
+        }
+        match &header.session {
+            Some(token) => token.keyspace == keyspace.row.id && self.node.observe(token.stamp).is_ok(),
+            None => true,
+        }
+    }
+
+    /// Advances the hybrid logical clock to a client's stamp; 0 means the client has none yet.
+    ///
+    /// # Errors
+    /// It is too far ahead. A node that does not know the time cannot judge that, so it sends the client elsewhere.
+    pub fn observe(&self, stamp: Stamp) -> Result<(), ReadError> {
+        if stamp == Stamp::default() {
+            return Ok(());
+        }
+        let Err(ahead_ms) = self.node.observe(stamp) else { return Ok(()) };
+        match self.node.time_doubt() {
+            Some(why) => Err(ReadError::ClockSuspect { why }),
+            None => Err(Refused::StampAhead { ahead_ms, max_ms: self.clock_offset_max.as_millis() as u64 }.into()),
+        }
+    }
+
+    /// Refuses work that needs this node's stamp to be the present time, such as making a request id.
+    ///
+    /// # Errors
+    /// `CLOCK_SUSPECT`, if this node does not know the time.
+    pub fn check_time(&self) -> Result<(), Error> {
+        match self.node.time_doubt() {
+            Some(why) => Err(ReadError::ClockSuspect { why }.into()),
+            None => Ok(()),
+        }
+    }
+}
+
+impl ResolvedRequest {
+    /// Builds the context passed to a shard.
+    #[must_use]
+    pub fn context(&self, route: &ShardRoute, epoch: u64, timeout: Duration) -> RequestContext {
+        RequestContext {
+            timeout,
+            stamp: self.stamp,
+            trace: self.trace.clone(),
+            session: self.session.as_ref().map(|token| token.of_shard(route.row.shard)),
+            epoch: (epoch > 0).then_some(epoch),
+            ack: WriteAck::default(),
+            keys: None,
+        }
+    }
+
+    #[must_use]
+    pub fn keyspace_id(&self) -> KeyspaceId {
+        self.keyspace.row.id
+    }
+}
+
+/// Checks that a session token belongs to this keyspace.
+fn check_session(token: &SessionToken, table: &RoutingTable, keyspace: &Keyspace) -> Result<(), Refused> {
+    let requested = &keyspace.row;
+    if token.keyspace == requested.id {
+        return Ok(());
+    }
+    let fix = "begin a new session, or pass a token from a response of this keyspace";
+    let problem = match table.map.keyspaces.get(&token.keyspace).filter(|row| !row.is_dropped()) {
+        // With access control, not every caller may see every name.
+        Some(_) if !table.map.access.is_empty() => format!("is of another keyspace than {}: {fix}", requested.name),
+        Some(other) => format!(
+            "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
+            other.name, other.id, requested.name, requested.id
+        ),
+        None => format!(
+            "is of a keyspace that was dropped (number {}), this request is for {} (number {}): {fix}",
+            token.keyspace, requested.name, requested.id
+        ),
+    };
+    Err(malformed("session_token", problem))
+}

@@ -1,0 +1,147 @@
+//! The admin, auth and backup services: a table from each method to the function that serves it.
+
+use super::{Replies, Reply};
+use crate::{
+    error::Error,
+    rpc,
+    services::{
+        ServerContext,
+        admin::{AdminCall, cluster, diagnostics, drops, gossip, keyspaces, monitor, recovery, repair, upgrade},
+        auth, backup,
+    },
+};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kvorum_api::proto;
+use std::sync::Arc;
+use tonic::{Request, Response};
+
+/// Metadata by which a restore of the access rules asks for the tokens too.
+const RESTORE_TOKENS: &str = "kvorum-restore-tokens";
+
+#[derive(Clone)]
+pub struct AdminService(pub Arc<ServerContext>);
+
+impl AdminService {
+    fn call<T>(&self, request: &Request<T>) -> Result<AdminCall, Error> {
+        let caller = rpc::caller(&self.0.frontend.access, request.extensions());
+        Ok(AdminCall { context: self.0.clone(), caller, timeout: rpc::timeout(request.metadata())? })
+    }
+}
+
+/// Implements a service from lines `method(Request) -> Reply = function;`, and the items that follow them.
+macro_rules! serve {
+    ($service:path { $($method:ident($request:ident) -> $reply:ident = $function:path;)* } $($item:tt)*) => {
+        #[tonic::async_trait]
+        impl $service for AdminService {
+            $(async fn $method(&self, request: Request<proto::$request>) -> Reply<proto::$reply> {
+                let call = self.call(&request)?;
+                Ok(Response::new($function(&call, request.into_inner()).await?))
+            })*
+            $($item)*
+        }
+    };
+}
+
+serve! {
+    proto::admin_server::Admin {
+        node_status(NodeStatusRequest) -> NodeStatusReply = cluster::node_status;
+        list_nodes(ListNodesRequest) -> ListNodesReply = cluster::list_nodes;
+        capabilities(CapabilitiesRequest) -> CapabilitiesReply = cluster::capabilities;
+        list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesReply = keyspaces::list;
+        create_keyspace(CreateKeyspaceRequest) -> KeyspaceDescription = keyspaces::create;
+        alter_keyspace(AlterKeyspaceRequest) -> KeyspaceDescription = keyspaces::alter;
+        drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceReply = drops::drop;
+        list_operators(ListOperatorsRequest) -> ListOperatorsReply = cluster::list_operators;
+        move_replica(MoveReplicaRequest) -> ChangeReply = cluster::move_replica;
+        transfer_leader(TransferLeaderRequest) -> ChangeReply = cluster::transfer_leader;
+        cancel_operator(CancelOperatorRequest) -> ChangeReply = cluster::cancel_operator;
+        change_node(ChangeNodeRequest) -> ChangeReply = cluster::change_node;
+        upgrade_status(UpgradeStatusRequest) -> UpgradeReply = upgrade::status;
+        finalize_upgrade(FinalizeUpgradeRequest) -> UpgradeReply = upgrade::finalize;
+        start_repair(StartRepairRequest) -> StartRepairReply = repair::start;
+        foresee_recovery(ForeseeRecoveryRequest) -> RecoveryForecast = recovery::plan;
+        recover(RecoverRequest) -> RecoveryDescription = recovery::recover;
+        list_recoveries(ListRecoveriesRequest) -> ListRecoveriesReply = recovery::list;
+    }
+}
+
+serve! {
+    proto::recoveries_server::Recoveries {
+        list_torn(ListTornRequest) -> ListTornReply = recovery::list_torn;
+    }
+}
+
+serve! {
+    proto::keyspaces_server::Keyspaces {
+        create(ChangeKeyspaceRequest) -> KeyspaceDescription = keyspaces::create_with_options;
+        alter(ChangeKeyspaceRequest) -> KeyspaceDescription = keyspaces::alter_with_options;
+        list_options(ListOptionsRequest) -> ListOptionsReply = keyspaces::list_options;
+        row_cache_stats(RowCacheStatsRequest) -> RowCacheStatsReply = keyspaces::row_cache_stats;
+    }
+}
+
+serve! {
+    proto::drops_server::Drops {
+        drop_with(DropWithRequest) -> DropWithReply = drops::drop_with;
+        undrop(UndropRequest) -> KeyspaceDescription = drops::undrop;
+        purge(PurgeRequest) -> PurgeReply = drops::purge;
+        protect(ProtectRequest) -> ProtectReply = drops::protect;
+        list_drops(ListDropsRequest) -> ListDropsReply = drops::list_drops;
+    }
+}
+
+serve! {
+    proto::monitor_server::Monitor {
+        sample(SampleRequest) -> ClusterSample = monitor::sample;
+    }
+}
+
+serve! {
+    proto::gossip_server::Gossip {
+        view(GossipViewRequest) -> GossipViewReply = gossip::view;
+    }
+}
+
+serve! {
+    proto::diagnostics_server::Diagnostics {
+        check(CheckRequest) -> CheckReply = diagnostics::check;
+        inspect_node(InspectNodeRequest) -> NodeSample = diagnostics::inspect_node;
+        backup_status(BackupStatusRequest) -> BackupStatusReply = diagnostics::backup_status;
+        list_events(ListEventsRequest) -> ListEventsReply = diagnostics::list_events;
+        list_event_records(ListEventsRequest) -> EventRecords = diagnostics::list_event_records;
+    }
+}
+
+serve! {
+    proto::auth_server::Auth {
+        who_am_i(WhoAmIRequest) -> WhoAmIReply = auth::who_am_i;
+        can_i(CanIRequest) -> CanIReply = auth::can_i;
+        create_token(CreateTokenRequest) -> CreateTokenReply = auth::create_token;
+        describe(DescribeAuthRequest) -> AuthDescription = auth::describe;
+        change(ChangeAuthRequest) -> ChangeAuthReply = auth::change;
+    }
+}
+
+serve! {
+    proto::backup_server::Backup {
+        catalog(BackupCatalogRequest) -> BackupCatalog = backup::catalog;
+        record(BackupTimes) -> BackupTimes = backup::record;
+        last(LastBackupsRequest) -> LastBackupsReply = backup::last;
+        begin_restore(BeginRestoreRequest) -> BackupKeyspace = backup::begin_restore;
+        load(LoadRequest) -> RestoreReply = backup::load;
+        finish_restore(FinishRestoreRequest) -> RestoreReply = backup::finish_restore;
+    }
+
+    type ReadStream = Replies<proto::BackupPage>;
+
+    async fn read(&self, request: Request<proto::BackupReadRequest>) -> Reply<Self::ReadStream> {
+        let call = self.call(&request)?;
+        Ok(Response::new(backup::read(&call, request.into_inner()).await?.err_into().boxed()))
+    }
+
+    async fn restore_access(&self, request: Request<proto::RestoreAccessRequest>) -> Reply<proto::RestoreAccessReply> {
+        let call = self.call(&request)?;
+        let with_tokens = request.metadata().contains_key(RESTORE_TOKENS);
+        Ok(Response::new(auth::restore(&call, request.into_inner(), with_tokens).await?))
+    }
+}

@@ -1,0 +1,89 @@
+//! The admin API for nodes, shards and operators.
+
+use super::{AdminCall, node_status, operator};
+use crate::{error::Error, services::describe};
+use kvorum_api::{
+    OperatorId,
+    capabilities::{CAPABILITIES, Capability},
+    proto,
+};
+use kvorum_consensus::metadata::MetadataCommand;
+
+pub async fn node_status(call: &AdminCall, _: proto::NodeStatusRequest) -> Result<proto::NodeStatusReply, Error> {
+    Ok(node_status::node_status(&call.context).await)
+}
+
+pub async fn list_nodes(call: &AdminCall, _: proto::ListNodesRequest) -> Result<proto::ListNodesReply, Error> {
+    let table = call.frontend().router.table();
+    let nodes = describe::node_descriptions(&call.context, &table);
+    Ok(proto::ListNodesReply { nodes, map_revision: table.map.revision })
+}
+
+pub async fn capabilities(_: &AdminCall, _: proto::CapabilitiesRequest) -> Result<proto::CapabilitiesReply, Error> {
+    let row = |row: &Capability| proto::Capability {
+        feature: row.feature.to_owned(),
+        cp: row.cp.as_str().to_owned(),
+        ap: row.ap.as_str().to_owned(),
+    };
+    Ok(proto::CapabilitiesReply { rows: CAPABILITIES.iter().map(row).collect() })
+}
+
+pub async fn list_operators(
+    call: &AdminCall,
+    request: proto::ListOperatorsRequest,
+) -> Result<proto::ListOperatorsReply, Error> {
+    let table = call.frontend().router.table();
+    let operators = operator::operators(call.frontend(), &table, &request)?;
+    Ok(proto::ListOperatorsReply { operators, map_revision: table.map.revision })
+}
+
+pub async fn move_replica(call: &AdminCall, request: proto::MoveReplicaRequest) -> Result<proto::ChangeReply, Error> {
+    call.authorize(&request, "").await?;
+    let command = operator::move_replica(&call.frontend().router.table(), &request)?;
+    change_or_dry_run(call, command, request.dry_run).await
+}
+
+pub async fn transfer_leader(
+    call: &AdminCall,
+    request: proto::TransferLeaderRequest,
+) -> Result<proto::ChangeReply, Error> {
+    call.authorize(&request, "").await?;
+    let command = operator::transfer_leader(call.frontend(), &call.frontend().router.table(), &request)?;
+    change_or_dry_run(call, command, request.dry_run).await
+}
+
+pub async fn cancel_operator(
+    call: &AdminCall,
+    request: proto::CancelOperatorRequest,
+) -> Result<proto::ChangeReply, Error> {
+    call.authorize(&request, "").await?;
+    let command = MetadataCommand::CancelOperator { operator: OperatorId(request.id) };
+    change_or_dry_run(call, command, request.dry_run).await
+}
+
+pub async fn change_node(call: &AdminCall, request: proto::ChangeNodeRequest) -> Result<proto::ChangeReply, Error> {
+    call.authorize(&request, "").await?;
+    change_or_dry_run(call, operator::change_node(&request)?, request.dry_run).await
+}
+
+/// Applies a change to shards or nodes, or returns its dry run.
+async fn change_or_dry_run(
+    call: &AdminCall,
+    command: MetadataCommand,
+    is_dry_run: bool,
+) -> Result<proto::ChangeReply, Error> {
+    let frontend = call.frontend();
+    if is_dry_run {
+        let dry_run = frontend.node.metadata().dry_run(command, call.deadline().shard_timeout).await?;
+        return Ok(operator::dry_run_reply(&frontend.router.table(), dry_run));
+    }
+    let (reply, table) = call.change(command).await?;
+    let operator = reply.operator.and_then(|id| table.map.operators.get(&id));
+    let nodes = describe::node_descriptions(&call.context, &table);
+    Ok(proto::ChangeReply {
+        operator: operator.map(|row| operator::operator(frontend, &table, row)),
+        node: nodes.into_iter().find(|node| reply.node.is_some_and(|changed| changed.0 == node.id)),
+        map_revision: reply.revision,
+        ..proto::ChangeReply::default()
+    })
+}

@@ -1,0 +1,144 @@
+//! The admin API for keyspaces: listing, creating and altering them, and their row cache statistics.
+
+use super::{AdminCall, keyspace_spec};
+use crate::{
+    error::Error,
+    services::{describe, query::shard::check_merge_rule, row_cache},
+};
+use kvorum_analytics::keyspace::parse_schema;
+use kvorum_api::{AdminError, MergeRule, Refused, RowCachePolicy, proto};
+use kvorum_consensus::metadata::{KeyspaceRow, KeyspaceSpec, MetadataCommand};
+
+pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
+    let frontend = call.frontend();
+    let authorizer = call.caller.authorizer()?;
+    for name in request.names.iter().filter(|name| !authorizer.lists(name)) {
+        authorizer.require_visible(name)?;
+    }
+    for name in &request.names {
+        match frontend.keyspace(name).await {
+            Ok(_) => {}
+            Err(Refused::UnknownKeyspace { .. }) => {
+                return Err(AdminError::NotFound { what: format!("keyspace {name:?}") }.into());
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+    let table = frontend.router.table();
+    let mut keyspaces = Vec::new();
+    for keyspace in describe::selected(&table, &request.names).filter(|it| authorizer.lists(&it.row.name)) {
+        let mut description = describe::description(&table, keyspace);
+        if !authorizer.sees(&description.name) {
+            describe::hide_keys(&mut description);
+        }
+        keyspaces.push(description);
+    }
+    Ok(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision })
+}
+
+pub async fn create(
+    call: &AdminCall,
+    request: proto::CreateKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    call.authorize(&request, &request.name).await?;
+    let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
+    Ok(call.change_keyspace(MetadataCommand::CreateKeyspace { name: request.name, spec }).await?)
+}
+
+pub async fn alter(
+    call: &AdminCall,
+    request: proto::AlterKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    call.authorize(&request, &request.name).await?;
+    let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
+    Ok(call.change_keyspace(MetadataCommand::AlterKeyspace { name: request.name, spec }).await?)
+}
+
+pub async fn create_with_options(
+    call: &AdminCall,
+    request: proto::ChangeKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    change_with_options(call, request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await
+}
+
+pub async fn alter_with_options(
+    call: &AdminCall,
+    request: proto::ChangeKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    change_with_options(call, request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await
+}
+
+async fn change_with_options(
+    call: &AdminCall,
+    request: proto::ChangeKeyspaceRequest,
+    command: fn(String, KeyspaceSpec) -> MetadataCommand,
+) -> Result<proto::KeyspaceDescription, Error> {
+    call.authorize(&request, &request.name).await?;
+    let existing = call.frontend().router.table().keyspace(&request.name).map(|it| it.row.merge).ok();
+    let spec = parsed(request.spec, request.options, existing)?;
+    Ok(call.change_keyspace(command(request.name, spec)).await?)
+}
+
+/// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered.
+///
+/// # Errors
+/// An unknown name, an invalid schema, or a mirror for a merge rule that has none.
+pub fn parsed(
+    spec: Option<proto::KeyspaceSpec>,
+    options: Option<proto::KeyspaceOptions>,
+    existing: Option<MergeRule>,
+) -> Result<KeyspaceSpec, AdminError> {
+    let mut spec = keyspace_spec::parsed(spec.unwrap_or_default())?;
+    let options = options.unwrap_or_default();
+    if let Some(schema) = &options.schema {
+        parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
+    }
+    if options.columnar == Some(true)
+        && let Some(rule) = spec.merge.or(existing)
+    {
+        check_merge_rule(rule)
+            .map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
+    }
+    spec.options.columnar = options.columnar;
+    spec.options.schema = options.schema;
+    spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+    Ok(spec)
+}
+
+/// The options of a keyspace, all set.
+#[must_use]
+pub fn options(KeyspaceRow { options, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
+    proto::KeyspaceOptions {
+        columnar: Some(options.columnar),
+        schema: Some(options.schema.clone()),
+        row_cache: Some(options.row_cache.to_string()),
+    }
+}
+
+fn row_cache_policy(name: &str) -> Result<RowCachePolicy, AdminError> {
+    RowCachePolicy::parse(name).ok_or_else(|| AdminError::Invalid {
+        field: "row_cache",
+        problem: format!(
+            "{:?} is not a policy: use write-through, write-around or off",
+            name.chars().take(64).collect::<String>()
+        ),
+    })
+}
+
+pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Result<proto::ListOptionsReply, Error> {
+    let table = call.context.frontend.router.table();
+    let authorizer = call.caller.authorizer()?;
+    let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| authorizer.lists(&row.name));
+    let keyspaces = rows.map(|row| (row.name.clone(), options(row)));
+    Ok(proto::ListOptionsReply { keyspaces: keyspaces.collect() })
+}
+
+pub async fn row_cache_stats(
+    call: &AdminCall,
+    _: proto::RowCacheStatsRequest,
+) -> Result<proto::RowCacheStatsReply, Error> {
+    let engine = call.context.engine.clone();
+    let table = call.context.frontend.router.table();
+    let stats = call.context.blocking.run(move || row_cache::stats(&*engine, &table)).await;
+    Ok(proto::RowCacheStatsReply { node: call.context.frontend.id.0, ..stats })
+}

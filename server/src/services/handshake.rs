@@ -1,0 +1,88 @@
+//! The handshake: gives a client that routes by itself a stamp and its part of the cluster map.
+
+use super::describe;
+use crate::{
+    access::Caller,
+    error::Error,
+    frontend::{
+        Frontend,
+        convert::routing,
+        router::{Keyspace, RoutingTable},
+    },
+};
+use kvorum_api::{Mode, ReadError, Refused, Stamp, proto};
+use std::time::Duration;
+
+/// Describes the requested keyspaces that the caller may see.
+///
+/// # Errors
+/// The node is stopping, the caller's stamp is too far ahead, or the caller needs the time and this node lacks it.
+pub async fn handshake(
+    frontend: &Frontend,
+    caller: &Caller,
+    request: &proto::HandshakeRequest,
+    timeout: Option<Duration>,
+) -> Result<proto::HandshakeReply, Error> {
+    let authorizer = caller.authorizer()?;
+    let node = &frontend.node;
+    node.wait_for_clock_check(timeout.unwrap_or(frontend.limits.request_timeout_default)).await;
+    frontend.check_running()?;
+    let has_later_stamp = match frontend.observe(Stamp(request.stamp)) {
+        Ok(()) => false,
+        // This node cannot judge the stamp, and the client keeps the later of the two.
+        Err(ReadError::ClockSuspect { .. }) => true,
+        Err(error) => return Err(error.into()),
+    };
+    let names: Vec<&String> = request.keyspaces.iter().filter(|name| authorizer.sees(name)).collect();
+    let known = frontend.router.table();
+    if let Some(unknown) = names.iter().find(|name| known.keyspace(name).is_err()) {
+        match frontend.keyspace(unknown).await {
+            // The reply leaves out what does not exist.
+            Ok(_) | Err(Refused::UnknownKeyspace { .. }) => {}
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+    let table = frontend.router.table();
+    // The client would date its request ids by this node's stamp. AP keyspaces take none.
+    let names_cp = names.iter().any(|name| table.keyspace(name).is_ok_and(|it| it.row.mode == Mode::Cp));
+    if names_cp && !has_later_stamp {
+        frontend.check_time()?;
+    }
+    let visible = describe::selected(&table, &request.keyspaces).filter(|it| authorizer.sees(&it.row.name));
+    Ok(proto::HandshakeReply {
+        cluster: frontend.cluster.to_string(),
+        node: frontend.id.0,
+        stamp: node.stamp().0,
+        keyspaces: visible.map(|it| keyspace(&table, it)).collect(),
+        build: crate::BUILD.to_owned(),
+        nodes: nodes(&table),
+        map_revision: table.map.revision,
+    })
+}
+
+fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
+    let node = |row: &kvorum_consensus::metadata::NodeRow| proto::Node {
+        id: row.node.0,
+        address: row.client.clone(),
+        zone: row.zone.clone(),
+    };
+    table.map.nodes.values().map(node).collect()
+}
+
+fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
+    let row = &keyspace.row;
+    proto::Keyspace {
+        name: row.name.clone(),
+        id: row.id.0,
+        mode: row.mode.to_string(),
+        value_bytes_max: row.limits.value_bytes_max as u64,
+        shards: keyspace.shards().iter().map(|route| routing::shard(table, route)).collect(),
+        shard_by: row.sharding.to_string(),
+        read_level: row.read_level.to_string(),
+        write_ack: match row.mode {
+            Mode::Cp => "majority".to_owned(),
+            Mode::Ap => row.write_ack.to_string(),
+        },
+        merge: describe::merge_name(row),
+    }
+}

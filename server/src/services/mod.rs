@@ -1,0 +1,21 @@
+//! Everything that a node serves besides single gets and writes. A service knows no protocol: it takes a typed request
+//! and its caller, passes the frontend's gate, and fails with an [`Error`](crate::error::Error).
+
+pub mod admin;
+pub mod auth;
+pub mod backup;
+mod context;
+mod describe;
+pub mod events;
+pub mod handshake;
+pub(crate) mod hints;
+mod names;
+pub mod query;
+pub mod readiness;
+pub(crate) mod row_cache;
+pub mod scan;
+pub mod scrape;
+pub mod txn;
+pub mod watch;
+
+pub use context::ServerContext;

@@ -1,0 +1,16 @@
+//! Words that both the admin API and events use.
+
+use kvorum_storage::command::ChangeImages;
+
+/// The keyspace name shown for the metadata shard; not a valid name for a real keyspace.
+pub const METADATA_NAME: &str = "(metadata)";
+
+/// The API name of a changelog image setting.
+#[must_use]
+pub const fn images_name(images: ChangeImages) -> &'static str {
+    match images {
+        ChangeImages::Keys => "keys",
+        ChangeImages::New => "new",
+        ChangeImages::NewAndOld => "new_and_old",
+    }
+}

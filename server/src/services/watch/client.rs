@@ -1,0 +1,105 @@
+//! The client library's watch, run inside the node for clients that do not route by themselves.
+
+use crate::{
+    access::{Caller, Need},
+    error::{Code, Error, RETRY_LATER, Reason},
+    frontend::{Cost, Frontend, Intent, Pass},
+};
+use bytes::Bytes;
+use kvorum_api::{Refused, Retry};
+use kvorum_client::{
+    ClientError, FailureKind,
+    watch::{Start, WatchError, WatchStream},
+};
+
+#[derive(Clone, Debug, Default)]
+pub struct WatchRequest {
+    pub keyspace: String,
+    pub key: Bytes,
+    /// Whether `key` is a prefix.
+    pub prefix: bool,
+    /// A cursor or another start; empty for now.
+    pub from: String,
+    /// Whether the present rows come first.
+    pub initial: bool,
+    /// Whether a change has the entry that it replaced.
+    pub previous: bool,
+    pub keys_only: bool,
+}
+
+/// An open watch. It counts against its user's share until it is dropped.
+pub struct Watch {
+    pub events: WatchStream,
+    _pass: Pass,
+}
+
+/// Why a watch cannot start or go on.
+#[derive(Debug, thiserror::Error)]
+pub enum WatchFailure {
+    /// The changes after the cursor are no longer kept. `oldest` is the oldest cursor that works.
+    #[error("{message}")]
+    Truncated { oldest: String, message: String },
+    #[error(transparent)]
+    Failed(#[from] Error),
+}
+
+impl From<WatchError> for WatchFailure {
+    fn from(error: WatchError) -> Self {
+        WatchFailure::Failed(match error {
+            WatchError::Truncated { ref oldest, .. } => {
+                return WatchFailure::Truncated { oldest: oldest.to_string(), message: error.to_string() };
+            }
+            WatchError::Client(ClientError::Refused(refused)) => refused.into(),
+            WatchError::Client(ClientError::Failed(failure)) => {
+                let reason = Reason::parse(&failure.reason);
+                let (code, retry) = match failure.kind {
+                    FailureKind::Request if reason == Reason::UnknownKeyspace => (Code::NotFound, Retry::Never),
+                    FailureKind::Request => (Code::InvalidArgument, Retry::Never),
+                    FailureKind::Throttled => (Code::ResourceExhausted, RETRY_LATER),
+                    _ => (Code::Unavailable, RETRY_LATER),
+                };
+                Error::new(reason, failure, retry).with_code(code)
+            }
+            error => Refused::Malformed { field: "from", problem: error.to_string() }.into(),
+        })
+    }
+}
+
+/// Admits and opens a watch.
+///
+/// # Errors
+/// As [`admit`] and [`open_as_node`].
+pub async fn open(frontend: &Frontend, caller: &Caller, request: WatchRequest) -> Result<Watch, WatchFailure> {
+    let pass = admit(frontend, caller, &request)?;
+    Ok(Watch { events: open_as_node(frontend, request).await?, _pass: pass })
+}
+
+/// Passes the gate for a watch.
+///
+/// # Errors
+/// As [`Frontend::admit`].
+pub fn admit(frontend: &Frontend, caller: &Caller, request: &WatchRequest) -> Result<Pass, Error> {
+    let shards = match frontend.router.table().keyspace(&request.keyspace) {
+        Ok(keyspace) if request.prefix => keyspace.shards().len() as u64,
+        _ => 1,
+    };
+    let intent = Intent::Stream(Need::read(&request.keyspace, &request.key));
+    frontend.admit(&caller.authorizer()?, [intent], Cost::Watch { shards })
+}
+
+/// Opens a watch with the node's own rights: one that is already admitted, or that the node needs itself.
+///
+/// # Errors
+/// The request is invalid, its cursor is too old, or a shard cannot be reached.
+pub async fn open_as_node(frontend: &Frontend, request: WatchRequest) -> Result<WatchStream, WatchFailure> {
+    let start: Start =
+        if request.from.is_empty() { Start::Now } else { request.from.parse().map_err(WatchError::from)? };
+    frontend.keyspace(&request.keyspace).await.map_err(Error::from)?;
+    let client = frontend.forwarder.client(&frontend.router.table()).map_err(WatchError::from)?;
+    let keyspace = client.keyspace(&request.keyspace);
+    let watch = if request.prefix { keyspace.watch_prefix(request.key) } else { keyspace.watch(request.key) };
+    let watch = if request.initial { watch.initial() } else { watch };
+    let watch = if request.previous { watch.previous() } else { watch };
+    let watch = if request.keys_only { watch.keys_only() } else { watch };
+    Ok(watch.from(start).await?)
+}
