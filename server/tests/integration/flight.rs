@@ -6,7 +6,7 @@ use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
 use futures::{TryStreamExt as _, stream};
 use prost::Message;
 use std::{collections::BTreeMap, sync::Arc};
-use tonic::{Request, client::Grpc, transport::Channel};
+use tonic::{Request, Status, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 const ROWS: i64 = 500;
@@ -51,16 +51,35 @@ struct Info {
 }
 
 /// Every kind of gRPC call is a stream each way on the wire.
+async fn try_call<In: Message + 'static, Out: Message + Default + 'static>(
+    channel: Channel,
+    method: &str,
+    request: Request<Vec<In>>,
+) -> Result<Vec<Out>, Status> {
+    let mut client = Grpc::new(channel);
+    client.ready().await.unwrap();
+    let path = format!("/arrow.flight.protocol.FlightService/{method}").parse().unwrap();
+    client.streaming(request.map(stream::iter), path, ProstCodec::default()).await?.into_inner().try_collect().await
+}
+
 async fn call<In: Message + 'static, Out: Message + Default + 'static>(
     channel: Channel,
     method: &str,
     messages: Vec<In>,
 ) -> Vec<Out> {
-    let mut client = Grpc::new(channel);
-    client.ready().await.unwrap();
-    let path = format!("/arrow.flight.protocol.FlightService/{method}").parse().unwrap();
-    let replies = client.streaming(Request::new(stream::iter(messages)), path, ProstCodec::default()).await.unwrap();
-    replies.into_inner().try_collect().await.unwrap()
+    try_call(channel, method, Request::new(messages)).await.unwrap()
+}
+
+/// Loads a key and its value with `DoPut`.
+pub async fn put_row(channel: Channel, keyspace: &str, row: Request<[&str; 2]>) -> Result<(), Status> {
+    let request = row.map(|row| {
+        let [key, value] = row.map(|text| Arc::new(StringArray::from(vec![text])) as ArrayRef);
+        let mut upload = encode(&RecordBatch::try_from_iter([("key", key), ("value", value)]).unwrap());
+        let command = serde_json::json!({ "keyspace": keyspace, "raw": true }).to_string();
+        upload[0].descriptor = Some(Descriptor { kind: COMMAND, command });
+        upload
+    });
+    try_call::<_, Text>(channel, "DoPut", request).await.map(drop)
 }
 
 /// Cuts an IPC stream into Flight's messages.

@@ -36,6 +36,7 @@ mod one_full_disk;
 mod operations;
 mod operators;
 mod peers;
+mod protocols;
 mod python;
 mod query;
 mod query_in_process;
