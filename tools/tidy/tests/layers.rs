@@ -1,70 +1,197 @@
-//! Layers inside `consensus`: a module imports only from the layers below its own.
+//! Layers inside `consensus` and `server`: a module imports only from the layers below its own.
 
 use crate::{Source, dependencies::code_only};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
-const LAYERS: [&[&str]; 4] =
+const CONSENSUS: [&[&str]; 4] =
     [&["backup"], &["node"], &["recovery", "replicas", "txn"], &["ap", "cp", "hard_state", "metadata"]];
 
-/// The imports allowed within a layer, as (importer, imported).
+/// The imports allowed within a layer of `consensus`, as (importer, imported).
 const WITHIN_LAYER: [(&str, &str); 5] =
     [("recovery", "replicas"), ("txn", "replicas"), ("ap", "metadata"), ("hard_state", "metadata"), ("metadata", "cp")];
 
-/// What the crate root re-exports from `node`.
+/// What the root of `consensus` re-exports from `node`.
 const NODE_EXPORTS: [&str; 2] = ["Node", "NodeConfig"];
 
-/// Finds the paths in one file that lead to a higher layer, or sideways.
-pub fn check_imports(source: &Source) -> Vec<String> {
-    let path = source.path.strip_prefix("consensus/src/").and_then(|path| path.strip_suffix(".rs"));
-    let Some(path) = path.filter(|path| *path != "lib") else { return Vec::new() };
-    let modules: Vec<&str> = path.trim_end_matches("/mod").split('/').collect();
+const ADAPTERS: &[&str] = &["flight", "grpc", "http", "probes", "resp"];
+
+/// Every module of `server`, from the top down. Within a layer, imports may form no cycle, and adapters have none.
+const SERVER: [&[&str]; 7] = [
+    &["run"],
+    ADAPTERS,
+    &["rpc"],
+    &["services"],
+    &["frontend"],
+    &["acceptor", "access", "cluster_key", "config", "connection", "datadir", "gossip", "observability", "peer", "tls"],
+    &["descriptors", "error", "limits", "os", "text"],
+];
+
+/// The modules of `server` that know no protocol.
+const WITHOUT_GRPC: [&str; 2] = ["frontend", "services"];
+
+/// A path in the code that leads through `crate` or `super`.
+struct Import {
+    /// `file:line`.
+    place: String,
+    /// The module of the file, from the crate's root.
+    from: Vec<String>,
+    /// The path, from the crate's root.
+    to: Vec<String>,
+}
+
+impl Import {
+    fn violation(&self, from: &str, to: &str) -> String {
+        format!("{}: `{from}` imports `{to}`: move what they share down", self.place)
+    }
+}
+
+/// The module of a file of a library; `None` for other files and for the crate's root.
+fn module_of(source: &Source, folder: &str) -> Option<Vec<String>> {
+    let path = source.path.strip_prefix(folder)?.strip_suffix(".rs")?;
+    if ["lib", "main"].contains(&path) {
+        return None;
+    }
+    Some(path.trim_end_matches("/mod").split('/').map(str::to_owned).collect())
+}
+
+fn imports(source: &Source, folder: &str) -> Vec<Import> {
+    let Some(from) = module_of(source, folder) else { return Vec::new() };
     let code = code_only(&source.text);
-    let from = modules[0];
-    let mut violations = Vec::new();
-    for root in ["crate::".to_owned(), "super::".repeat(modules.len())] {
-        for (at, _) in code.match_indices(&root) {
-            for name in first_segments(&code[at + root.len()..]) {
-                let to = if NODE_EXPORTS.contains(&name) { "node" } else { name };
-                if !may_import(from, to) {
-                    let line = code[..at].matches('\n').count() + 1;
-                    violations
-                        .push(format!("{}:{line}: `{from}` imports `{to}`: move what they share down", source.path));
+    let mut imports = Vec::new();
+    for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        if code[..at].ends_with(|letter: char| letter == ':' || is_in_name(letter)) {
+            continue;
+        }
+        let place = format!("{}:{}", source.path, code[..at].matches('\n').count() + 1);
+        for path in paths(&mut &code[at..]) {
+            let mut to = from.clone();
+            for segment in path {
+                match segment {
+                    "crate" => to.clear(),
+                    "super" => drop(to.pop()),
+                    name => to.push(name.to_owned()),
                 }
             }
+            if !to.is_empty() {
+                imports.push(Import { place: place.clone(), from: from.clone(), to });
+            }
+        }
+    }
+    imports
+}
+
+fn is_in_name(letter: char) -> bool {
+    letter.is_alphanumeric() || letter == '_'
+}
+
+/// Takes the path that `text` begins with, and returns one path for each leaf of its `{…}` groups.
+fn paths<'a>(text: &mut &'a str) -> Vec<Vec<&'a str>> {
+    *text = text.trim_start();
+    if text.starts_with('{') {
+        let mut all = Vec::new();
+        while let Some(rest) = text.strip_prefix(['{', ',']) {
+            *text = rest;
+            all.extend(paths(text));
+            *text = text.trim_start_matches(|letter| letter != ',' && letter != '}');
+        }
+        *text = text.strip_prefix('}').unwrap_or(text);
+        return all;
+    }
+    let (name, rest) = text.split_at(text.find(|letter| !is_in_name(letter)).unwrap_or(text.len()));
+    *text = rest;
+    if name.is_empty() {
+        return Vec::new();
+    }
+    let Some(rest) = rest.strip_prefix("::") else { return vec![vec![name]] };
+    *text = rest;
+    let tails = paths(text);
+    if tails.is_empty() {
+        return vec![vec![name]];
+    }
+    tails.into_iter().map(|tail| [vec![name], tail].concat()).collect()
+}
+
+/// Finds the paths in one file of `consensus` that lead to a higher layer, or sideways.
+pub fn check_consensus(source: &Source) -> Vec<String> {
+    let layer = |module: &str| CONSENSUS.iter().position(|layer| layer.contains(&module)).unwrap_or(CONSENSUS.len());
+    let mut violations = Vec::new();
+    for import in imports(source, "consensus/src/") {
+        let from = import.from[0].as_str();
+        let to = if NODE_EXPORTS.contains(&import.to[0].as_str()) { "node" } else { &import.to[0] };
+        let is_down = layer(to) > layer(from) || layer(to) == CONSENSUS.len();
+        if from != to && !is_down && !WITHIN_LAYER.contains(&(from, to)) {
+            violations.push(import.violation(from, to));
         }
     }
     violations
 }
 
-fn may_import(from: &str, to: &str) -> bool {
-    let layer = |module| LAYERS.iter().position(|layer| layer.contains(&module)).unwrap_or(LAYERS.len());
-    from == to || layer(to) > layer(from) || layer(to) == LAYERS.len() || WITHIN_LAYER.contains(&(from, to))
-}
-
-/// The first segment of the path that `text` begins with, or of each path in a `{…}` group.
-fn first_segments(text: &str) -> Vec<&str> {
-    let name_at = |at: usize| {
-        let mut words = text[at..].trim_start().split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-        words.next().unwrap_or_default()
-    };
-    if !text.starts_with('{') {
-        return vec![name_at(0)];
-    }
-    let mut names = Vec::new();
-    let mut depth = 0;
-    for (at, letter) in text.char_indices() {
-        depth += i32::from(letter == '{') - i32::from(letter == '}');
-        match (depth, letter) {
-            (0, _) => break,
-            (1, '{' | ',') => names.push(name_at(at + 1)),
-            _ => {}
+/// Finds the imports in `server` that lead to a higher layer, between adapters, or into a cycle.
+pub fn check_server(sources: &[Source]) -> Vec<String> {
+    let layer = |module: &str| SERVER.iter().position(|layer| layer.contains(&module));
+    let mut violations = Vec::new();
+    let mut sideways = Vec::new();
+    for source in sources {
+        let Some(module) = module_of(source, "server/src/") else { continue };
+        let from = module[0].as_str();
+        let Some(own_layer) = layer(from) else {
+            violations.push(format!("{}: `{from}` is in no layer: add it to tools/tidy/tests/layers.rs", source.path));
+            continue;
+        };
+        if WITHOUT_GRPC.contains(&from) && code_only(&source.text).contains("tonic") {
+            violations
+                .push(format!("{}: `{from}` uses tonic: take a typed request, and return an `Error`", source.path));
+        }
+        for import in imports(source, "server/src/") {
+            let to = import.to[0].as_str();
+            let Some(other_layer) = layer(to) else { continue };
+            if other_layer < own_layer || (from != to && ADAPTERS.contains(&to) && ADAPTERS.contains(&from)) {
+                violations.push(import.violation(from, to));
+            } else if other_layer == own_layer && unit(&import.from) != unit(&import.to) {
+                sideways.push(import);
+            }
         }
     }
-    names
+    violations.extend(cycles(&sideways));
+    violations
+}
+
+/// What must lie on no cycle: each service, and each other module of the crate's root.
+fn unit(path: &[String]) -> &str {
+    match path {
+        [layer, name, ..] if layer == "services" && name == "ServerContext" => "context",
+        [layer, service, ..] if layer == "services" => service,
+        _ => &path[0],
+    }
+}
+
+/// The imports from whose target a chain of imports leads back.
+fn cycles(imports: &[Import]) -> Vec<String> {
+    let mut graph: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for import in imports {
+        graph.entry(unit(&import.from)).or_default().insert(unit(&import.to));
+    }
+    let mut violations = Vec::new();
+    for import in imports {
+        let from = unit(&import.from);
+        let to = unit(&import.to);
+        let mut reached = BTreeSet::new();
+        let mut pending = vec![to];
+        while let Some(next) = pending.pop() {
+            if reached.insert(next) {
+                pending.extend(graph.get(next).into_iter().flatten());
+            }
+        }
+        if reached.contains(from) {
+            violations.push(format!("{}: `{from}` imports `{to}`, which leads back to it", import.place));
+        }
+    }
+    violations
 }
 
 fn violations_in(path: &str, text: &str) -> Vec<String> {
-    check_imports(&Source { path: format!("consensus/src/{path}"), text: text.to_owned() })
+    check_consensus(&Source { path: format!("consensus/src/{path}"), text: text.to_owned() })
 }
 
 #[test]
@@ -93,5 +220,38 @@ fn import_that_points_down_is_allowed() {
         ("net/peers.rs", "// See crate::node::Node.\nuse crate::clock::hlc::Hlc;"),
     ] {
         assert!(violations_in(path, text).is_empty(), "{path}: {text}");
+    }
+}
+
+fn violations_in_server(files: &[(&str, &str)]) -> Vec<String> {
+    let source = |(path, text): &(&str, &str)| Source { path: format!("server/src/{path}"), text: (*text).to_owned() };
+    check_server(&files.iter().map(source).collect::<Vec<_>>())
+}
+
+#[test]
+fn server_import_that_points_up_or_between_adapters_is_found() {
+    for file in [
+        ("http/watch.rs", "use crate::{error::Error, grpc::watch::{self as it, WatchService}};"),
+        ("frontend/kv.rs", "let scan = crate::services::scan::open(request);"),
+        ("services/scan.rs", "use super::super::resp;"),
+        ("services/scan.rs", "use tonic::Status;"),
+        ("access/mod.rs", "use super::frontend::*;"),
+        ("unplaced.rs", ""),
+    ] {
+        assert_eq!(violations_in_server(&[file]).len(), 1, "{file:?}");
+    }
+}
+
+#[test]
+fn cycle_within_a_server_layer_is_found() {
+    for [one, other] in [
+        [("access/mod.rs", "use crate::tls::Identity;"), ("tls/files.rs", "use crate::access::quoted;")],
+        [
+            ("services/context.rs", "use super::query;"),
+            ("services/query/mod.rs", "use crate::services::ServerContext;"),
+        ],
+    ] {
+        assert!(violations_in_server(&[one]).is_empty() && violations_in_server(&[other]).is_empty());
+        assert_eq!(violations_in_server(&[one, other]).len(), 2, "{one:?}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   dependencies  which crate may import which, and restricted identifiers
-//!   layers        imports inside `consensus` point one way
+//!   layers        imports inside `consensus` and `server` point one way
 //!   files         headers, lengths, widths, leftovers, names
 //!   statements    one binding per `let`
 //!   documents     documented rules name existing tests; links, keys and metrics exist
@@ -104,7 +104,12 @@ fn every_workspace_member_has_dependency_rules() {
 
 #[test]
 fn consensus_modules_import_only_downwards() {
-    assert_tidy(&sources().iter().flat_map(layers::check_imports).collect::<Vec<_>>());
+    assert_tidy(&sources().iter().flat_map(layers::check_consensus).collect::<Vec<_>>());
+}
+
+#[test]
+fn server_modules_import_only_from_below() {
+    assert_tidy(&layers::check_server(&sources()));
 }
 
 #[test]
