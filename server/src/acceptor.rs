@@ -6,6 +6,7 @@ use crate::connection::Connection;
 use futures::{Stream, stream};
 use metrics::counter;
 use parking_lot::Mutex;
+use socket2::{SockRef, TcpKeepalive};
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -21,6 +22,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 4_096;
 /// The shortest time between two warnings about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Frees the slot of an idle connection whose other end vanished, after two minutes.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(10)).with_retries(6);
 /// After its preface, HTTP/2 keepalive notices a silent client.
 pub const HTTP2_PREFACE_BYTES: usize = 24;
 
@@ -109,8 +113,9 @@ impl Acceptor {
                 }
             };
             if let Ok(slot) = self.slots.clone().try_acquire_owned() {
-                // Fails only for a connection that has ended, which its first read reports.
+                // These fail only for a connection that has ended, which its first read reports.
                 let _ = socket.set_nodelay(true);
+                let _ = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
                 return (socket, remote, slot);
             }
             count_refusal(self.port);
