@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_names_the_limit_and_reserves_nothing() {
+    fn refusal_names_the_limit_and_reserves_nothing() {
         let admission = admission(10 << 10, 3, 1);
         let first = admission.request(8 << 10).unwrap();
         assert_eq!(limit_of(admission.request(1 << 10)), "request_bytes_in_flight_max");

@@ -4,7 +4,7 @@
 //!   summary of this node ─▶ chitchat ◀─ encrypted datagrams ─▶ the nodes of the map
 //!                              │
 //!                              ▼
-//!   view: node ─▶ alive? · start count · summary              read by `crate::services::hints`, the frontend and status
+//!   view: node ─▶ alive? · start count · summary              read by `hints`, the frontend and status
 //! ```
 //!
 //! A supervisor task publishes this node's summary every round, contacts nodes of the map that are not seen alive,

@@ -124,6 +124,7 @@ pub fn check_consensus(source: &Source) -> Vec<String> {
             violations.push(import.violation(from, to));
         }
     }
+    violations.dedup();
     violations
 }
 
@@ -154,6 +155,7 @@ pub fn check_server(sources: &[Source]) -> Vec<String> {
         }
     }
     violations.extend(cycles(&sideways));
+    violations.dedup();
     violations
 }
 
