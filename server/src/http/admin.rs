@@ -11,6 +11,7 @@ use super::{
     routes::Route,
     rpc,
 };
+use crate::error::Error;
 use hyper::HeaderMap;
 use kvorum_api::Permission;
 use prost::Message as _;
@@ -20,7 +21,6 @@ use prost_reflect::{
 };
 use serde_json::Value;
 use std::collections::BTreeMap;
-use tonic::Status;
 
 pub fn method(route: &Route) -> MethodDescriptor {
     crate::descriptors::method(route.call).expect("a route's call exists")
@@ -59,8 +59,8 @@ pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Proble
         }
     }
     let message = message(&method.input(), document)?.encode_to_vec();
-    let reply = rpc::open(request, request.route.call, message).await?.only().await?;
-    let reply = DynamicMessage::decode(method.output(), reply).map_err(|error| Status::internal(error.to_string()))?;
+    let reply = rpc::call(request, message).await?;
+    let reply = DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?;
     Ok(body::json_response(&message_json(&reply), HeaderMap::new()))
 }
 
@@ -100,7 +100,8 @@ fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<Dynam
         };
         message.try_set_field(&field, value).map_err(|error| Problem::malformed(&path, error))?;
     }
-    document.finish().map(|()| message)
+    document.finish()?;
+    Ok(message)
 }
 
 fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {

@@ -62,12 +62,12 @@ pub struct Budget {
 }
 
 /// Bytes, and their part of a budget.
-struct Held {
+struct CountedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -88,7 +88,7 @@ impl Budget {
         if bytes.len() <= SMALL_BYTES_MAX {
             return Ok(bytes);
         }
-        Ok(Bytes::from_owner(Held { _permit: self.take(bytes.len().min(self.max as usize))?, bytes }))
+        Ok(Bytes::from_owner(CountedBytes { _permit: self.take(bytes.len().min(self.max as usize))?, bytes }))
     }
 
     /// Reads a body of at most `max` bytes. It is counted as it arrives, so an announced length reserves nothing.

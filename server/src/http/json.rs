@@ -5,7 +5,7 @@ use crate::frontend::convert::from_proto;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use hyper::StatusCode;
-use kvorum_api::{proto, units};
+use kvorum_api::{Version, proto, units};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 
@@ -142,15 +142,24 @@ pub fn bytes(value: Value) -> Result<Bytes, String> {
 
 /// A duration above zero, in milliseconds.
 pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
-    let text = Some(text).filter(|text| text.len() <= 64).ok_or("is too long: write a time such as 30s")?;
+    if text.len() > 64 {
+        return Err("is too long: write a time such as 30s".to_owned());
+    }
     units::positive_duration(text).map(|duration| duration.as_millis() as u64).map_err(|error| error.to_string())
 }
 
-pub fn parse_version(text: &str) -> Result<proto::Version, String> {
+pub fn duration_ms(value: Value) -> Result<u64, String> {
+    parse_duration_ms(&string(value)?)
+}
+
+pub fn parse_version(text: &str) -> Result<Version, String> {
     let mut numbers = text.splitn(3, '-').map(|part| part.parse().unwrap_or(0));
     let [stamp, node, start] = [(); 3].map(|()| numbers.next().unwrap_or(0));
-    let parsed = Some(proto::Version { stamp, node, start }).filter(|parsed| version(parsed) == text);
-    parsed.ok_or_else(|| format!("{} is no version: pass one as a response gave it", shown(text)))
+    let version = from_proto::version(&proto::Version { stamp, node, start });
+    if version.to_string() != text {
+        return Err(format!("{} is no version: pass one as a response gave it", shown(text)));
+    }
+    Ok(version)
 }
 
 pub fn version(version: &proto::Version) -> String {
@@ -184,13 +193,15 @@ pub fn encode(value: &Value) -> String {
     if !text.contains(char::is_control) {
         return text;
     }
-    text.chars().fold(String::with_capacity(text.len()), |mut escaped, letter| {
-        match letter.is_control() {
-            true => _ = write!(escaped, "\\u{:04x}", u32::from(letter)),
-            false => escaped.push(letter),
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if letter.is_control() {
+            _ = write!(escaped, "\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
         }
-        escaped
-    })
+    }
+    escaped
 }
 
 /// An array that is encoded as it grows, so that its size is known and it never exists as a tree.
@@ -199,7 +210,9 @@ pub struct ArrayText(String);
 
 impl ArrayText {
     pub fn push(&mut self, element: &Value) {
-        self.0.push_str(if self.0.is_empty() { "" } else { "," });
+        if !self.0.is_empty() {
+            self.0.push(',');
+        }
         self.0.push_str(&encode(element));
     }
 

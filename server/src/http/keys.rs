@@ -2,30 +2,32 @@
 
 use super::{
     body::{self, Response},
-    json,
+    json, leases,
     problem::Problem,
     receipt,
     request::{Request, parse_token, token},
     routes::Handler,
-    rpc, txn,
+    txn,
 };
-use crate::{frontend::kv::Write, observability::metrics::Op};
+use crate::{
+    frontend::{GetRequest, WriteRequest, convert::to_proto},
+    services::txn::{Step, TxnOperation},
+};
 use bytes::Bytes;
 use hyper::{
     HeaderMap, StatusCode,
     header::{ETAG, HeaderName, HeaderValue},
 };
 use kvorum_api::{
-    MergeRule,
-    frame::Failure,
-    proto::{self, condition, operation::Kind, operation_result::Status},
+    MergeRule, Mode,
+    frame::{Condition, Operation},
+    proto::{self, operation_result::Status},
 };
 use prost::Message as _;
 use serde_json::json;
-use tokio::time::Instant;
-use tonic::Code;
 
 const CONTEXT: HeaderName = HeaderName::from_static("kvorum-context");
+const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
 const EXPIRES: HeaderName = HeaderName::from_static("kvorum-expires-ms");
 
 fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
@@ -42,7 +44,7 @@ fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
 
 /// The merge rule of the keyspace that gave `receipt`.
 fn merge_rule(request: &Request<'_>, receipt: &proto::Receipt) -> Result<MergeRule, Problem> {
-    if receipt.mode == "cp" {
+    if receipt.mode == Mode::Cp.as_str() {
         return Ok(MergeRule::Lww);
     }
     let table = request.frontend().router.table();
@@ -55,12 +57,6 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
     Some((ETAG, receipt::value(format!("\"{}\"", json::version(&version)))))
 }
 
-fn recorded<T>(request: &Request<'_>, op: Op, started: Instant, result: Result<T, Failure>) -> Result<T, Problem> {
-    let code = result.as_ref().map_or_else(|failure| Code::from_i32(failure.code.into()), |_| Code::Ok);
-    request.server.metrics.record(op, started.elapsed(), code);
-    result.map_err(|failure| Problem::from(failure).with_http_names())
-}
-
 /// Whether a precondition of a read lists the tag; `None` if it is not given. Only `If-None-Match` takes weak tags.
 fn lists(request: &Request<'_>, name: &str, tag: Option<&HeaderValue>) -> Result<Option<bool>, Problem> {
     let tag = tag.and_then(|tag| tag.to_str().ok()).map(|tag| tag.trim_matches('"'));
@@ -71,19 +67,15 @@ fn lists(request: &Request<'_>, name: &str, tag: Option<&HeaderValue>) -> Result
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
-    let started = Instant::now();
     let session = request.session()?;
-    let get = proto::GetRequest {
-        header: Some(request.header(session.as_ref())?),
-        key: key(request)?,
-        level: request.level()?,
-    };
-    let reply = request.frontend().get(&request.caller, get, request.timeout()?).await;
-    let reply = recorded(request, Op::Get, started, reply)?;
+    let get = GetRequest { header: request.header(session.as_ref())?, key: key(request)?, level: request.level()? };
+    let reply = request.frontend().get(&request.caller, get).await?;
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(&receipt, session);
-    headers.extend((rule == MergeRule::Siblings).then(|| (CONTEXT, receipt::value(token(&reply.context)))));
+    if rule == MergeRule::Siblings {
+        headers.insert(CONTEXT, receipt::value(token(&reply.context)));
+    }
     let Some(entry) = reply.entry else {
         return Err(
             Problem::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "the key does not exist").with_headers(headers)
@@ -92,7 +84,9 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     headers.extend(entity_tag(entry.version, rule));
     headers.extend(entry.expires_ms.map(|ms| (EXPIRES, HeaderValue::from(ms))));
     if lists(request, "If-Match", headers.get(ETAG))? == Some(false) {
-        return Err(not_applied(Status::ConditionFailed, StatusCode::PRECONDITION_FAILED).with_headers(headers));
+        return Err(
+            Problem::not_applied(Status::ConditionFailed, StatusCode::PRECONDITION_FAILED).with_headers(headers)
+        );
     }
     if lists(request, "If-None-Match", headers.get(ETAG))? == Some(true) {
         return Ok(body::empty_response(StatusCode::NOT_MODIFIED, headers));
@@ -105,120 +99,127 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     })
 }
 
-/// The error of a write that a shard evaluated and did not apply. `on_condition` is the status of a failed condition.
-pub fn not_applied(status: Status, on_condition: StatusCode) -> Problem {
-    let (status, reason, detail) = match status {
-        Status::NotANumber => {
-            (StatusCode::CONFLICT, "NOT_A_NUMBER", "the key's value is no decimal 64-bit integer: put one first")
-        }
-        Status::Overflow => (StatusCode::CONFLICT, "OVERFLOW", "the sum does not fit in 64 bits: add less"),
-        _ => (on_condition, "CONDITION_FAILED", "the condition does not hold: read again, and decide anew"),
-    };
-    Problem::new(status, reason, detail)
-}
-
-fn condition(request: &Request<'_>) -> Result<Option<proto::Condition>, Problem> {
+fn condition(request: &Request<'_>) -> Result<Condition, Problem> {
     let if_match = request.parse_header("If-Match", |text| match text {
-        "*" => Ok(condition::Kind::Present(condition::Present {})),
+        "*" => Ok(Condition::Present),
         tag => json::parse_version(tag.trim_matches('"'))
-            .map(condition::Kind::Version)
+            .map(Condition::Version)
             .map_err(|_| "write * or one ETag, as a response gave it".to_owned()),
     })?;
     let if_none_match = request.parse_header("If-None-Match", |text| match text {
-        "*" => Ok(condition::Kind::Absent(condition::Absent {})),
+        "*" => Ok(Condition::Absent),
         _ => Err("a write takes only *: use If-Match for a version".to_owned()),
     })?;
-    let context = request.parse_header("Kvorum-Context", parse_token)?.map(condition::Kind::Context);
-    txn::one_condition([if_match, if_none_match, context])
-        .ok_or_else(|| Problem::malformed("If-Match", "give only one of If-Match, If-None-Match and Kvorum-Context"))
+    let context = request.parse_header("Kvorum-Context", parse_token)?.map(Condition::Seen);
+    match (if_match, if_none_match, context) {
+        (None, None, None) => Ok(Condition::None),
+        (Some(one), None, None) | (None, Some(one), None) | (None, None, Some(one)) => Ok(one),
+        _ => Err(Problem::malformed("If-Match", "give only one of If-Match, If-None-Match and Kvorum-Context")),
+    }
 }
 
-fn set_change(request: &Request<'_>, key: Bytes) -> Result<Kind, Problem> {
+fn set_change(request: &Request<'_>, key: Bytes) -> Result<Operation, Problem> {
     let mut body = json::parse(&request.body)?;
-    let given = (body.take("add", json::bytes)?, body.take("remove", json::bytes)?);
+    let add = body.take("add", json::bytes)?;
+    let remove = body.take("remove", json::bytes)?;
     body.finish()?;
-    match given {
-        (Some(element), None) => Ok(Kind::Add(proto::Add { key, element })),
-        (None, Some(element)) => Ok(Kind::Remove(proto::Remove { key, element })),
+    match (add, remove) {
+        (Some(element), None) => Ok(Operation::Add { key, element }),
+        (None, Some(element)) => Ok(Operation::Remove { key, element }),
         _ => Err(Problem::malformed("body", "write one member, add or remove, with the element")),
     }
 }
 
-fn operation(request: &Request<'_>) -> Result<(Op, Kind), Problem> {
+fn operation(request: &Request<'_>, condition: Condition) -> Result<Operation, Problem> {
     let key = key(request)?;
-    let condition = condition(request)?;
     let return_previous = false;
-    Ok(match request.route.handler {
+    match request.route.handler {
         Handler::Put => {
             let ttl_ms = request.parse("ttl", json::parse_duration_ms)?;
-            (Op::Put, Kind::Put(proto::Put { key, value: request.body.clone(), ttl_ms, condition, return_previous }))
+            Ok(Operation::Put { key, value: request.body.clone(), ttl_ms, condition, return_previous })
         }
         Handler::Increment => {
             let read = |text: &str| text.parse().map_err(|_| "write a signed 64-bit integer".to_owned());
             let missing = || Problem::malformed("increment", "is missing: add ?increment=1, or store a value with PUT");
             let delta = request.parse("increment", read)?.ok_or_else(missing)?;
-            (Op::Increment, Kind::Increment(proto::Increment { key, delta, return_previous }))
+            Ok(Operation::Increment { key, delta, return_previous })
         }
-        Handler::ChangeSet => (Op::Batch, set_change(request, key)?),
-        _ => (Op::Delete, Kind::Delete(proto::Delete { key, condition, return_previous })),
-    })
+        Handler::ChangeSet => set_change(request, key),
+        _ => Ok(Operation::Delete { key, condition, return_previous }),
+    }
+}
+
+/// What a shard made of a write.
+struct Outcome {
+    status: Status,
+    /// The version that was written, or else the current one.
+    version: Option<proto::Version>,
+    number: Option<i64>,
+    is_repeated: bool,
+    rule: MergeRule,
+    headers: HeaderMap,
 }
 
 pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
-    let started = Instant::now();
-    let session = request.session()?;
-    let (op, kind) = operation(request)?;
-    let header = request.header(session.as_ref())?;
-    if let (Some(lease), Kind::Put(put)) = (request.parse("lease", txn::parse_lease)?, &kind) {
-        return put_with_lease(request, header, put.clone(), lease).await;
+    let outcome = apply(request, operation(request, condition(request)?)?).await?;
+    let is_applied = outcome.status == Status::Applied;
+    let mut headers = outcome.headers;
+    if outcome.is_repeated {
+        headers.insert(REPEATED, HeaderValue::from_static("true"));
     }
-    let operation = proto::Operation { kind: Some(kind) };
-    let bytes = header.encoded_len() + operation.encoded_len();
-    let request_id = request.request_id(&operation)?;
-    let write = Write { op, bytes, header: Some(header), request_id, operations: vec![operation] };
-    let reply = request.frontend().write(&request.caller, write, request.timeout()?).await;
-    let reply = recorded(request, op, started, reply)?;
-    let receipt = reply.receipt.unwrap_or_default();
-    let result = reply.results.into_iter().next().unwrap_or_default();
-    let rule = merge_rule(request, &receipt)?;
-    let mut headers = receipt::headers(&receipt, session);
-    headers.extend(repeated(reply.repeated_request));
-    if !reply.applied {
-        headers.extend(entity_tag(result.previous.as_ref().and_then(|entry| entry.version), rule));
-        return Err(not_applied(result.status(), StatusCode::PRECONDITION_FAILED).with_headers(headers));
+    if !is_applied || request.route.handler != Handler::Delete {
+        headers.extend(entity_tag(outcome.version, outcome.rule));
     }
-    headers.extend(entity_tag(result.version.or(receipt.version).filter(|_| op != Op::Delete), rule));
-    Ok(match op {
-        Op::Increment => body::json_response(&json!({ "number": result.number }), headers),
+    if !is_applied {
+        return Err(Problem::not_applied(outcome.status, StatusCode::PRECONDITION_FAILED).with_headers(headers));
+    }
+    Ok(match request.route.handler {
+        Handler::Increment => body::json_response(&json!({ "number": outcome.number }), headers),
         _ => body::empty_response(StatusCode::NO_CONTENT, headers),
     })
 }
 
-fn repeated(is_repeated: bool) -> Option<(HeaderName, HeaderValue)> {
-    is_repeated.then(|| (receipt::REPEATED, HeaderValue::from_static("true")))
+async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, Problem> {
+    if let Some(lease) = request.parse("lease", leases::parse_id)? {
+        return apply_in_transaction(request, Step::Write { operation, lease: Some(lease) }).await;
+    }
+    let session = request.session()?;
+    let header = request.header(session.as_ref())?;
+    let ack = request.ack()?;
+    let id = request.request_id(|| to_proto::operation(operation.clone()).encode_to_vec())?;
+    let write = WriteRequest { id, ack, ..WriteRequest::new(header, vec![operation]) };
+    let reply = request.frontend().write(&request.caller, write).await?;
+    let receipt = reply.receipt.unwrap_or_default();
+    let result = reply.results.into_iter().next().unwrap_or_default();
+    let current = result.previous.as_ref().and_then(|entry| entry.version);
+    Ok(Outcome {
+        status: result.status(),
+        version: if reply.applied { result.version.or(receipt.version) } else { current },
+        number: result.number,
+        is_repeated: reply.repeated_request,
+        rule: merge_rule(request, &receipt)?,
+        headers: receipt::headers(&receipt, session),
+    })
 }
 
 /// Only a transaction can attach a key to a lease.
-async fn put_with_lease(
-    request: &Request<'_>,
-    header: proto::RequestHeader,
-    put: proto::Put,
-    lease: u64,
-) -> Result<Response, Problem> {
-    if !header.write_ack.is_empty() {
+async fn apply_in_transaction(request: &Request<'_>, step: Step) -> Result<Outcome, Problem> {
+    if request.ack()?.is_some() {
         return Err(Problem::malformed("ack", "is for ap keyspaces, which have no leases: leave it out"));
     }
-    let kind = Some(proto::txn_operation::Kind::Put(put));
-    let transact = txn::request(request, vec![proto::TxnOperation { keyspace: header.keyspace, kind, lease }])?;
-    let reply: proto::TransactReply =
-        rpc::call(request, "Txn/Transact", transact).await.map_err(Problem::with_http_names)?;
-    let mut headers: HeaderMap =
-        receipt::session_header(request.session()?, reply.session_tokens.values().map(|token| &token[..]));
-    headers.extend(repeated(reply.repeated_request));
+    let session = request.session()?;
+    let reply = txn::run(request, vec![TxnOperation { keyspace: request.keyspace()?, step }]).await?;
+    let mut outcome = Outcome {
+        status: Status::Applied,
+        version: reply.version,
+        number: reply.results.first().and_then(|result| result.number),
+        is_repeated: reply.repeated_request,
+        rule: MergeRule::Lww,
+        headers: receipt::session_header(session, reply.session_tokens.values().map(|token| &token[..])),
+    };
     if let Some(failure) = reply.failure {
-        headers.extend(entity_tag(failure.current.as_ref().and_then(|entry| entry.version), MergeRule::Lww));
-        return Err(not_applied(failure.status(), StatusCode::PRECONDITION_FAILED).with_headers(headers));
+        outcome.status = failure.status();
+        outcome.version = failure.current.and_then(|entry| entry.version);
     }
-    headers.extend(entity_tag(reply.version, MergeRule::Lww));
-    Ok(body::empty_response(StatusCode::NO_CONTENT, headers))
+    Ok(outcome)
 }

@@ -1,8 +1,8 @@
 //! The HTTP/JSON adapter. `docs/guide/http.md` describes the API.
 //!
 //! ```text
-//!   connection ─▶ origin ─▶ routes ─▶ credentials ─▶ body ─┬─ keys, watch ───────────────────────▶ frontend
-//!                                                          └─ scan, txn, query, admin ─▶ rpc ─▶ gRPC services
+//!   connection ─▶ origin ─▶ routes ─▶ credentials ─▶ body ─┬─ keys, scan, txn, query, watch ─▶ frontend and services
+//!                                                          └─ admin ─▶ rpc ─▶ the gRPC admin calls
 //! ```
 //!
 //! **Invariant.** No body is read before its caller is authenticated, and every error that a route returns states its
@@ -13,6 +13,7 @@ mod body;
 mod console;
 mod json;
 mod keys;
+mod leases;
 mod openapi;
 mod origin;
 mod problem;
@@ -26,10 +27,7 @@ mod socket;
 mod txn;
 mod watch;
 
-use crate::{
-    config::Config, connection::Connection, grpc::admin::node_status::AdminContext, listen::Services,
-    observability::metrics::RequestMetrics, tls::ClientConnection,
-};
+use crate::{config::Config, connection::Connection, rpc::LocalGrpc, services::ServerContext, tls::ClientConnection};
 use body::{Budget, Content, Response};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::{
@@ -62,21 +60,20 @@ const BROWSER_HEADERS: [(HeaderName, &str); 4] = [
 
 /// What the connections of the listener share.
 struct Server {
-    context: Arc<AdminContext>,
-    services: Services,
+    context: Arc<ServerContext>,
+    admin: LocalGrpc,
     origins: OriginCheck,
     /// For the bodies of requests that are not answered yet.
     requests: Budget,
     /// For the bodies of responses that are not sent yet.
     responses: Budget,
-    metrics: RequestMetrics,
 }
 
 /// Serves the connections of `incoming` until `stop` is set, then finishes the requests in flight.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
-    context: Arc<AdminContext>,
-    services: Services,
+    context: Arc<ServerContext>,
+    admin: LocalGrpc,
     config: &Config,
     mut stop: Receiver<bool>,
 ) {
@@ -84,8 +81,7 @@ pub async fn serve(
     let requests = Budget::new(bytes_max);
     let responses = Budget::new(bytes_max);
     let origins = OriginCheck::new(config);
-    let metrics = RequestMetrics::new();
-    let server = Arc::new(Server { context, services, origins, requests, responses, metrics });
+    let server = Arc::new(Server { context, admin, origins, requests, responses });
     let mut incoming = Box::pin(incoming);
     let mut connections = JoinSet::new();
     loop {
@@ -142,8 +138,8 @@ impl Server {
     ) -> hyper::Response<axum::body::Body> {
         let is_read = request.method().is_safe() || request.uri().path().ends_with("/query");
         let is_from_script = request.headers().contains_key("x-requested-with");
-        let (mut head, content) =
-            self.handle(client, request).await.unwrap_or_else(Problem::into_response).into_parts();
+        let response = self.handle(client, request).await.unwrap_or_else(Problem::into_response);
+        let (mut head, content) = response.into_parts();
         let body = match content {
             Content::Events(events) => axum::body::Body::from_stream(events.map(Ok::<_, Infallible>)),
             Content::Full(bytes) => match self.responses.hold(bytes) {
@@ -174,10 +170,7 @@ impl Server {
         }
         self.origins.check(&head)?;
         let (route, captures) = routes::find(head.method.as_str(), head.uri.path())?;
-        let mut request = Request::new(self, client, &head, route, captures)?;
-        if route.handler != Handler::OpenApi {
-            request.authenticate().await?;
-        }
+        let mut request = Request::new(self, client, &head, route, captures).await?;
         let _held = request.read_body(body).await?;
         if head.headers.contains_key("idempotency-key") {
             // Its request id is dated by this node.
@@ -190,12 +183,14 @@ impl Server {
             Handler::Put | Handler::Delete | Handler::Increment | Handler::ChangeSet => {
                 keys::write(&request).boxed().await
             }
-            Handler::Scan => scan::page(&request).boxed().await,
+            Handler::Scan => request.until_revoked(scan::page(&request)).boxed().await,
             Handler::Transact => txn::transact(&request).boxed().await,
-            Handler::GrantLease | Handler::Lease => txn::lease(&request).boxed().await,
-            Handler::ListLeases => txn::list_leases(&request).boxed().await,
-            Handler::Query => query::run(&request).boxed().await,
-            Handler::Watch => watch::open(request).boxed().await,
+            Handler::GrantLease => leases::grant(&request).boxed().await,
+            Handler::KeepLeaseAlive => leases::keep_alive(&request).boxed().await,
+            Handler::RevokeLease => leases::revoke(&request).boxed().await,
+            Handler::ListLeases => leases::list(&request).boxed().await,
+            Handler::Query => request.until_revoked(query::run(&request)).boxed().await,
+            Handler::Watch => watch::open(&request).boxed().await,
             Handler::Admin { bound } => admin::call(&request, bound).boxed().await,
             Handler::OpenApi => Ok(body::response(body::JSON, openapi::text(), HeaderMap::new())),
         }

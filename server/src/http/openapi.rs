@@ -122,7 +122,9 @@ fn field_schema(field: &FieldDescriptor, schemas: &mut Value) -> Value {
     if field.is_list() {
         schema = json!({ "type": "array", "items": schema });
     }
-    comment(field).into_iter().for_each(|comment| schema["description"] = comment.into());
+    if let Some(comment) = comment(field) {
+        schema["description"] = comment.into();
+    }
     schema
 }
 

@@ -18,7 +18,10 @@ impl OriginCheck {
     pub fn new(config: &Config) -> Self {
         let configured = config.http_hosts.iter().chain(&config.node.advertise_client);
         let names = configured.map(|host| without_port(host)).chain(["localhost"]).map(str::to_owned);
-        OriginCheck { names: config.tls.client.is_none().then(|| names.collect()) }
+        match config.tls.client {
+            Some(_) => OriginCheck { names: None },
+            None => OriginCheck { names: Some(names.collect()) },
+        }
     }
 
     pub fn check(&self, head: &Parts) -> Result<(), Problem> {

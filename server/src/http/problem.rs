@@ -7,17 +7,18 @@ use super::{
     body::{Content, Response},
     json,
 };
-use crate::{access::Denial, grpc::error};
+use crate::{
+    access::Denial,
+    error::{Code, Error, Reason},
+};
 use bytes::Bytes;
 use hyper::{
     HeaderMap, StatusCode,
     header::{self, HeaderValue},
 };
-use kvorum_api::{Refused, frame::Failure};
+use kvorum_api::{Effect, Refused, proto::operation_result::Status};
 use serde_json::{Value, json};
 use std::fmt::Display;
-use tonic::{Code, Status};
-use tonic_types::StatusExt as _;
 
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
@@ -79,13 +80,35 @@ impl Problem {
         self.with("effect", "unknown").with("retry", "same_request_id")
     }
 
-    /// Names a field of a data request as this API does. Admin calls keep the names of their messages.
-    pub fn with_http_names(self) -> Self {
-        let field = self.0.members["field"].as_str();
-        let detail = self.0.members["detail"].as_str();
-        let Some((old, new)) = FIELD_NAMES.into_iter().find(|(old, _)| Some(*old) == field) else { return self };
-        let detail = detail.unwrap_or_default().replacen(&format!("{old}:"), &format!("{new}:"), 1);
-        self.with("field", new).with("detail", detail)
+    /// An error with the field names of the gRPC messages, which the admin routes keep.
+    pub fn of_admin_call(error: &Error) -> Self {
+        let mut problem = Problem::new(status_of(error), error.reason().as_str(), error.message());
+        for (name, value) in error.metadata() {
+            match (name.as_str(), value.parse::<u64>()) {
+                ("effect" | "retry" | "field" | "limit", _) => problem = problem.with(&name, value),
+                ("retry_after_ms" | "limit_max" | "shard", Ok(number)) => problem = problem.with(&name, number),
+                // Routing hints name gRPC addresses.
+                _ => {}
+            }
+        }
+        problem
+    }
+
+    /// A write that a shard evaluated and did not apply. `on_condition` is the status of a failed condition.
+    pub fn not_applied(status: Status, on_condition: StatusCode) -> Self {
+        match status {
+            Status::NotANumber => {
+                let detail = "the key's value is no decimal 64-bit integer: put one first";
+                Problem::new(StatusCode::CONFLICT, "NOT_A_NUMBER", detail)
+            }
+            Status::Overflow => {
+                Problem::new(StatusCode::CONFLICT, "OVERFLOW", "the sum does not fit in 64 bits: add less")
+            }
+            _ => {
+                let detail = "the condition does not hold: read again, and decide anew";
+                Problem::new(on_condition, "CONDITION_FAILED", detail)
+            }
+        }
     }
 
     pub fn text(&mut self) -> Bytes {
@@ -117,56 +140,48 @@ impl Problem {
     }
 }
 
-fn status_of(failure: &Failure) -> StatusCode {
-    let metadata = |name| failure.metadata.get(name).map(String::as_str);
-    match (Code::from_i32(failure.code.into()), failure.reason.as_str()) {
-        _ if metadata("effect") != Some("none") => StatusCode::GATEWAY_TIMEOUT,
-        (_, "OVER_LIMIT") if metadata("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
-        (_, "DISK_FULL") => StatusCode::INSUFFICIENT_STORAGE,
-        (_, "QUERY_LIMIT") => StatusCode::UNPROCESSABLE_ENTITY,
-        (Code::InvalidArgument, _) => StatusCode::BAD_REQUEST,
-        (Code::Unauthenticated, _) => StatusCode::UNAUTHORIZED,
-        (Code::PermissionDenied, _) => StatusCode::FORBIDDEN,
-        (Code::NotFound, _) => StatusCode::NOT_FOUND,
-        (Code::AlreadyExists, _) | (_, "TXN_CONFLICT") => StatusCode::CONFLICT,
-        (Code::ResourceExhausted, _) => StatusCode::TOO_MANY_REQUESTS,
-        (Code::Internal, _) => StatusCode::INTERNAL_SERVER_ERROR,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+fn status_of(error: &Error) -> StatusCode {
+    if error.effect() == Effect::Unknown {
+        return StatusCode::GATEWAY_TIMEOUT;
+    }
+    match error.reason() {
+        Reason::OverLimit if error.detail("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
+        Reason::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
+        Reason::TxnConflict => StatusCode::CONFLICT,
+        _ => match error.code() {
+            Code::InvalidArgument => StatusCode::BAD_REQUEST,
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::AlreadyExists => StatusCode::CONFLICT,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        },
     }
 }
 
-impl From<Failure> for Problem {
-    fn from(failure: Failure) -> Self {
-        let problem = Problem::new(status_of(&failure), &failure.reason, &failure.message).with("effect", "unknown");
-        failure.metadata.into_iter().fold(problem, |problem, (name, value)| {
-            match (name.as_str(), value.parse::<u64>()) {
-                ("effect" | "retry" | "field" | "limit", _) => problem.with(&name, value),
-                ("retry_after_ms" | "limit_max" | "shard", Ok(number)) => problem.with(&name, number),
-                // Routing hints name gRPC addresses.
-                _ => problem,
-            }
-        })
-    }
-}
-
-impl From<Status> for Problem {
-    fn from(status: Status) -> Self {
-        let info = status.get_details_error_info();
-        let (reason, metadata) = info.map(|info| (info.reason, info.metadata.into_iter().collect())).unzip();
-        let reason = reason.unwrap_or_else(|| "INTERNAL".to_owned());
-        let metadata = metadata.unwrap_or_default();
-        Failure { code: status.code() as u8, reason, message: status.message().to_owned(), metadata }.into()
+/// Names the field at fault as the data routes do.
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        let problem = Problem::of_admin_call(&error);
+        let Some((old, new)) = FIELD_NAMES.into_iter().find(|(old, _)| Some(*old) == error.detail("field")) else {
+            return problem;
+        };
+        let detail = error.message().replacen(&format!("{old}:"), &format!("{new}:"), 1);
+        problem.with("field", new).with("detail", detail)
     }
 }
 
 impl From<Refused> for Problem {
     fn from(refused: Refused) -> Self {
-        error::refusal(&refused).into()
+        Error::from(refused).into()
     }
 }
 
 impl From<Denial> for Problem {
     fn from(denial: Denial) -> Self {
-        Failure::from(denial).into()
+        Error::from(denial).into()
     }
 }

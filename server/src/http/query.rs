@@ -6,12 +6,12 @@ use super::{
     problem::Problem,
     receipt,
     request::Request,
-    rpc,
 };
+use crate::services::query::SqlRequest;
+use futures::TryStreamExt as _;
 use hyper::StatusCode;
 use kvorum_analytics::{result::text_of, value::Value as Cell};
 use kvorum_api::proto::{self, query_value::Kind};
-use prost::Message as _;
 use serde_json::{Value, json};
 
 const RESULT_BYTES_MAX: usize = 16 << 20;
@@ -34,26 +34,27 @@ fn row(row: proto::QueryRow) -> Value {
 pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
     let session = request.session()?;
-    let query = proto::AggregateRequest {
-        header: Some(request.header(session.as_ref())?),
+    let query = SqlRequest {
+        header: request.header(session.as_ref())?,
         level: request.level()?,
         statement: document.require("sql", json::string)?,
         schema: document.take("schema", json::string)?.unwrap_or_default(),
         star_columns: vec!["_key".to_owned(), "_value".to_owned()],
-        ..Default::default()
     };
     document.finish()?;
     if query.statement.is_empty() {
         return Err(Problem::malformed("sql", "is empty: write a SELECT"));
     }
-    let mut replies = rpc::open(request, request.route.call, query.encode_to_vec()).await?;
+    let mut replies = request.server.context.queries.sql(&request.caller, query)?;
     let mut columns = Vec::new();
     let mut rows = ArrayText::default();
     let mut summary = proto::QuerySummary::default();
-    while let Some(reply) = replies.next::<proto::AggregateReply>().await.map_err(Problem::with_http_names)? {
+    while let Some(reply) = replies.try_next().await? {
         columns.extend(reply.columns);
         summary = reply.summary.unwrap_or(summary);
-        reply.rows.into_iter().for_each(|values| rows.push(&row(values)));
+        for values in reply.rows {
+            rows.push(&row(values));
+        }
         if rows.bytes() > RESULT_BYTES_MAX {
             let detail = format!("the result has more than {RESULT_BYTES_MAX} bytes: add a LIMIT, or select less");
             return Err(Problem::over_limit(

@@ -11,7 +11,6 @@ use std::fmt::Write as _;
 
 const RECEIPT: HeaderName = HeaderName::from_static("kvorum-receipt");
 const SESSION: HeaderName = HeaderName::from_static("kvorum-session");
-pub const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
 
 /// Room for all headers of a response.
 const HEADERS_CAPACITY: usize = 12;
@@ -24,7 +23,7 @@ pub fn value(text: String) -> HeaderValue {
 /// The numbers that a receipt has.
 fn numbers(receipt: &Receipt) -> impl Iterator<Item = (&'static str, u64)> {
     let all = [
-        ("durable_replicas", (!receipt.ack.is_empty()).then_some(receipt.durable_replicas.into())),
+        ("durable_replicas", if receipt.ack.is_empty() { None } else { Some(receipt.durable_replicas.into()) }),
         ("at_risk_ms", receipt.at_risk_ms),
         ("staleness_ms", receipt.staleness_ms),
         ("shard", Some(receipt.shard)),
@@ -50,7 +49,9 @@ pub fn headers(receipt: &Receipt, session: Option<SessionToken>) -> HeaderMap {
     let (name, word) = guarantee(receipt);
     let mut text = String::with_capacity(128);
     _ = write!(text, "mode={}, {name}={word}", receipt.mode);
-    numbers(receipt).for_each(|(name, number)| _ = write!(text, ", {name}={number}"));
+    for (name, number) in numbers(receipt) {
+        _ = write!(text, ", {name}={number}");
+    }
     let mut headers = session_header(session, [&receipt.session_token[..]]);
     headers.insert(RECEIPT, value(text));
     headers
@@ -75,7 +76,9 @@ pub fn of_shards(receipts: &[Receipt], session: Option<SessionToken>) -> (Value,
     let document = |receipt: &Receipt| {
         let (name, word) = guarantee(receipt);
         let mut document = json!({ "mode": receipt.mode, name: word });
-        numbers(receipt).for_each(|(name, number)| document[name] = number.into());
+        for (name, number) in numbers(receipt) {
+            document[name] = number.into();
+        }
         document
     };
     let headers = session_header(session, receipts.iter().map(|receipt| &receipt.session_token[..]));

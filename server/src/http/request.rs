@@ -7,7 +7,12 @@ use super::{
     problem::{Problem, shown},
     routes::{Captures, Handler, Input, Route},
 };
-use crate::{access::Caller, frontend::Frontend, tls::ClientConnection};
+use crate::{
+    access::{Caller, Denial},
+    frontend::{Frontend, RequestHeader, RequestId},
+    services::txn::TxnCall,
+    tls::ClientConnection,
+};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL};
 use bytes::Bytes;
 use hyper::{
@@ -16,10 +21,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{
-    SessionToken,
-    proto::{self, read_level::Kind},
-};
+use kvorum_api::{ReadLevel, SessionToken, Stamp, WriteAck};
 use sha2::{Digest as _, Sha256};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,21 +31,21 @@ const WRITE_HEADERS: [&str; 5] = ["If-Match", "If-None-Match", "Idempotency-Key"
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 /// A part of the URL after percent-decoding.
-type Decoded<'a> = Cow<'a, [u8]>;
+type UrlPart<'a> = Cow<'a, [u8]>;
 
 pub struct Request<'a> {
     pub server: &'a Server,
     pub client: &'a ClientConnection,
     pub head: &'a Parts,
     pub route: &'static Route,
-    pub caller: Caller,
+    pub caller: Arc<Caller>,
     /// The variable parts of the path, still percent-encoded.
     captures: Captures<'a>,
-    pub parameters: Vec<(Decoded<'a>, Decoded<'a>)>,
+    pub parameters: Vec<(UrlPart<'a>, UrlPart<'a>)>,
     pub body: Bytes,
 }
 
-fn percent_decode<'a>(field: &str, text: &'a str) -> Result<Decoded<'a>, Problem> {
+fn percent_decode<'a>(field: &str, text: &'a str) -> Result<UrlPart<'a>, Problem> {
     let is_escape =
         |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
     match text.split('%').skip(1).all(is_escape) {
@@ -53,7 +55,7 @@ fn percent_decode<'a>(field: &str, text: &'a str) -> Result<Decoded<'a>, Problem
 }
 
 /// As in a form, `+` is a space.
-fn query_decode(text: &str) -> Result<Decoded<'_>, Problem> {
+fn query_decode(text: &str) -> Result<UrlPart<'_>, Problem> {
     match text.contains('+') {
         true => Ok(percent_decode("query", &text.replace('+', " "))?.into_owned().into()),
         false => percent_decode("query", text),
@@ -69,25 +71,42 @@ pub fn token(bytes: &[u8]) -> String {
     BASE64_URL.encode(bytes)
 }
 
-fn parse_level(text: &str) -> Result<proto::ReadLevel, String> {
+fn parse_level(text: &str) -> Result<ReadLevel, String> {
     if let Some(bound) = text.strip_prefix("bounded:") {
         let ms = u32::try_from(json::parse_duration_ms(bound)?).map_err(|_| "write a bound of at most 49d")?;
-        return Ok(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max: ms });
+        return Ok(ReadLevel::Bounded(Duration::from_millis(ms.into())));
     }
-    let kind = match text {
-        "linearizable" => Kind::Linearizable,
-        "session" => Kind::Session,
-        "local" => Kind::Local,
-        "one" => Kind::One,
-        "quorum" => Kind::Quorum,
-        "all" => Kind::All,
-        _ => return Err("use linearizable or local (cp); one, quorum or all (ap); session or bounded:TIME".to_owned()),
-    };
-    Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 })
+    match text {
+        "linearizable" => Ok(ReadLevel::Linearizable),
+        "session" => Ok(ReadLevel::Session),
+        "local" => Ok(ReadLevel::Local),
+        "one" => Ok(ReadLevel::One),
+        "quorum" => Ok(ReadLevel::Quorum),
+        "all" => Ok(ReadLevel::All),
+        _ => Err("use linearizable or local (cp); one, quorum or all (ap); session or bounded:TIME".to_owned()),
+    }
+}
+
+async fn authenticate(caller: &mut Caller, head: &Parts) -> Result<(), Problem> {
+    if let Some(credentials) = head.headers.get(header::AUTHORIZATION) {
+        caller.sign_in(credentials.as_bytes()).await?;
+    }
+    match caller.authorizer() {
+        Ok(authorizer) => authorizer.record_sign_in(),
+        // The usual message names the flags of kvctl.
+        Err(Denial::NoCredentials(_)) => {
+            let detail = "this node requires credentials: send `Authorization: Bearer TOKEN`, a user and password \
+                          (Basic), or a client certificate";
+            return Err(Problem::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", detail));
+        }
+        Err(denial) => return Err(denial.into()),
+    }
+    Ok(())
 }
 
 impl<'a> Request<'a> {
-    pub fn new(
+    /// Checks the parameters and headers, and authenticates the caller.
+    pub async fn new(
         server: &'a Server,
         client: &'a ClientConnection,
         head: &'a Parts,
@@ -107,25 +126,20 @@ impl<'a> Request<'a> {
         {
             return Err(Problem::malformed(name, "is not supported on this route: leave it out"));
         }
-        let caller = Caller::anonymous(server.context.frontend.access.clone(), route.call).on(client, || None);
-        Ok(Request { server, client, head, route, caller, captures, parameters, body: Bytes::new() })
+        let mut caller = Caller::anonymous(server.context.frontend.access.clone(), route.call).on(client, || None);
+        if route.handler != Handler::OpenApi {
+            authenticate(&mut caller, head).await?;
+        }
+        Ok(Request { server, client, head, route, caller: Arc::new(caller), captures, parameters, body: Bytes::new() })
     }
 
-    pub async fn authenticate(&mut self) -> Result<(), Problem> {
-        if let Some(credentials) = self.head.headers.get(header::AUTHORIZATION) {
-            self.caller.sign_in(credentials.as_bytes()).await?;
+    /// Runs a long read, unless the caller loses its credentials or a grant first.
+    pub async fn until_revoked<T>(&self, read: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+        tokio::select! {
+            biased;
+            result = read => result,
+            denial = self.caller.clone().revoked() => Err(denial.into()),
         }
-        match self.caller.session() {
-            Ok(session) => session.record_sign_in(),
-            // The usual message names the flags of kvctl.
-            Err(crate::access::Denial::Unauthenticated(_)) if self.caller.kind() == "anonymous" => {
-                let detail = "this node requires credentials: send `Authorization: Bearer TOKEN`, a user and password \
-                              (Basic), or a client certificate";
-                return Err(Problem::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", detail));
-            }
-            Err(denial) => return Err(denial.into()),
-        }
-        Ok(())
     }
 
     /// Reads the body. The result holds its part of the budget.
@@ -162,7 +176,7 @@ impl<'a> Request<'a> {
     }
 
     /// A variable part of the path, counted from 0.
-    pub fn capture(&self, index: usize) -> Result<Decoded<'a>, Problem> {
+    pub fn capture(&self, index: usize) -> Result<UrlPart<'a>, Problem> {
         percent_decode("path", self.captures[index])
     }
 
@@ -197,7 +211,7 @@ impl<'a> Request<'a> {
         Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
     }
 
-    pub fn level(&self) -> Result<Option<proto::ReadLevel>, Problem> {
+    pub fn level(&self) -> Result<Option<ReadLevel>, Problem> {
         self.parse("level", parse_level)
     }
 
@@ -205,41 +219,45 @@ impl<'a> Request<'a> {
         self.parse_header("Kvorum-Session", |text| SessionToken::decode(&parse_token(text)?).map_err(|error| error.0))
     }
 
+    pub fn ack(&self) -> Result<Option<WriteAck>, Problem> {
+        self.parse("ack", |text| WriteAck::parse(text).ok_or_else(|| "use one, local_quorum, quorum or all".to_owned()))
+    }
+
+    fn trace(&self) -> Result<String, Problem> {
+        Ok(self.parse_header("traceparent", |text| Ok(text.to_owned()))?.unwrap_or_default())
+    }
+
     /// The header of a request to the keyspace of the path.
-    pub fn header(&self, session: Option<&SessionToken>) -> Result<proto::RequestHeader, Problem> {
-        let ack = |text: &str| match kvorum_api::WriteAck::parse(text) {
-            Some(_) => Ok(text.to_owned()),
-            None => Err("use one, local_quorum, quorum or all".to_owned()),
-        };
-        Ok(proto::RequestHeader {
-            keyspace: self.keyspace()?,
+    pub fn header(&self, session: Option<&SessionToken>) -> Result<RequestHeader, Problem> {
+        Ok(RequestHeader {
             // So that a write gets a higher version than anything that the session has seen.
-            stamp: session.map_or(0, |session| session.stamp.0),
-            traceparent: self.parse_header("traceparent", |text| Ok(text.to_owned()))?.unwrap_or_default(),
-            epoch: 0,
-            session_token: session.map(SessionToken::encode).unwrap_or_default(),
-            write_ack: self.parse("ack", ack)?.unwrap_or_default(),
+            stamp: session.map_or(Stamp::default(), |session| session.stamp),
+            trace: self.trace()?,
+            session: session.cloned().map(Arc::new),
+            timeout: self.timeout()?,
+            ..RequestHeader::of(self.keyspace()?)
         })
+    }
+
+    pub fn txn_call(&self) -> Result<TxnCall<'_>, Problem> {
+        Ok(TxnCall { frontend: self.frontend(), caller: &self.caller, timeout: self.timeout()?, trace: self.trace()? })
     }
 
     /// The request id for an `Idempotency-Key`: the first request of a client of its own, which a shard remembers
     /// until it has been idle for the deduplication window.
     ///
     /// The client is derived from the operations too. A shard stores only outcomes, so it would answer another write
-    /// under the same id with the first one's success.
-    pub fn request_id(&self, operations: &impl prost::Message) -> Result<Option<proto::RequestId>, Problem> {
+    /// under the same id with the first one's success. `operations` must give the same bytes in every release.
+    pub fn request_id(&self, operations: impl FnOnce() -> Vec<u8>) -> Result<Option<RequestId>, Problem> {
         let key = self.parse_header("Idempotency-Key", |text| match text.len() {
             1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(text.to_owned()),
             _ => Err(format!("write 1 to {IDEMPOTENCY_KEY_BYTES_MAX} characters, such as a random UUID")),
         })?;
-        if key.is_some() {
-            self.frontend().check_time()?;
-        }
-        Ok(key.map(|key| {
-            let hash = Sha256::new().chain_update(format!("{}\n{key}\n", self.route.call));
-            let client = Bytes::copy_from_slice(&hash.chain_update(operations.encode_to_vec()).finalize()[..16]);
-            proto::RequestId { client, sequence: 1, first_sent: self.frontend().node.stamp().0, lowest_unanswered: 1 }
-        }))
+        let Some(key) = key else { return Ok(None) };
+        self.frontend().check_time()?;
+        let hash = Sha256::new().chain_update(format!("{}\n{key}\n", self.route.call)).chain_update(operations());
+        let client = u128::from_be_bytes(hash.finalize()[..16].try_into().expect("a digest has 32 bytes"));
+        Ok(Some(RequestId { client, sequence: 1, first_sent: self.frontend().node.stamp(), lowest_unanswered: 1 }))
     }
 }
 

@@ -14,8 +14,8 @@ pub enum Handler {
     Scan,
     Transact,
     GrantLease,
-    /// Keeps a lease alive or revokes it.
-    Lease,
+    KeepLeaseAlive,
+    RevokeLease,
     ListLeases,
     Query,
     Watch,
@@ -96,6 +96,7 @@ const fn admin(
 const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
+const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
 const READ: &str = "level encoding timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
@@ -144,10 +145,10 @@ pub static ROUTES: &[Route] = &[
     Route::new("GET", LEASES, "Leases/ListLeases", Handler::ListLeases)
         .about("List the caller's leases", &[(200, "Leases")])
         .takes(Input::None, "timeout"),
-    Route::new("POST", "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive", "Leases/KeepLeaseAlive", Handler::Lease)
+    Route::new("POST", KEEP_ALIVE, "Leases/KeepLeaseAlive", Handler::KeepLeaseAlive)
         .about("Restart the time to live of a lease", &[(200, "Lease")])
         .takes(Input::None, "timeout"),
-    Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::Lease)
+    Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::RevokeLease)
         .about("Revoke a lease and delete its keys", &[(200, "Lease")])
         .takes(Input::None, "timeout"),
     Route::new("GET", "/v1/openapi.json", "OpenApi/Get", Handler::OpenApi).about("This document", &[(200, "Document")]),
@@ -208,7 +209,7 @@ fn capture<'a>(mut template: &str, mut path: &'a str) -> Option<Captures<'a>> {
         (*capture, path) = path.split_at(end);
         template = rest;
     }
-    (template == path).then_some(captures)
+    if template == path { Some(captures) } else { None }
 }
 
 pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Route, Captures<'a>), Problem> {

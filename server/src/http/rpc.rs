@@ -1,13 +1,13 @@
-//! Calls the node's gRPC services within the process, as the request's caller.
+//! Calls the node's gRPC admin services within the process, as the request's caller.
 
 use super::{problem::Problem, request::Request};
+use crate::error::Error;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper::{HeaderMap, header::AUTHORIZATION};
-use prost::Message;
 use std::time::Duration;
 use tonic::{
-    Extensions, Status, Streaming,
+    Extensions, Status,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
@@ -16,11 +16,8 @@ use tonic::{
 /// The most that `grpc-timeout` holds in seconds. The services apply their own limits.
 const TIMEOUT_MAX: Duration = Duration::from_secs(99_999_999);
 
-/// The replies of one call.
-pub struct Replies(Streaming<Bytes>);
-
-/// Sends `message` to a method such as `Kv/Scan`.
-pub async fn open(request: &Request<'_>, method: &str, message: Vec<u8>) -> Result<Replies, Problem> {
+/// Sends `message` to the route's method, and returns the encoded reply.
+pub async fn call(request: &Request<'_>, message: Vec<u8>) -> Result<Bytes, Problem> {
     let passed_on = request.head.headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");
     let metadata =
         MetadataMap::from_headers(HeaderMap::from_iter(passed_on.map(|(name, value)| (name.clone(), value.clone()))));
@@ -29,33 +26,14 @@ pub async fn open(request: &Request<'_>, method: &str, message: Vec<u8>) -> Resu
     if let Some(timeout) = request.timeout()? {
         call.set_timeout(timeout.min(TIMEOUT_MAX));
     }
-    let path = format!("/kv.v1.{method}").parse().expect("a method name is a valid path");
-    let mut grpc = Grpc::new(request.server.services.clone()).max_decoding_message_size(usize::MAX);
-    let replies: BoxFuture<'static, Result<Streaming<Bytes>, Status>> = async move {
+    let path = format!("/kv.v1.{}", request.route.call).parse().expect("a method name is a valid path");
+    let mut grpc = Grpc::new(request.server.admin.clone()).max_decoding_message_size(usize::MAX);
+    let reply: BoxFuture<'static, Result<Bytes, Status>> = async move {
         let Ok(()) = grpc.ready().await;
-        Ok(grpc.server_streaming(call, path, BytesCodec).await?.into_inner())
+        Ok(grpc.unary(call, path, BytesCodec).await?.into_inner())
     }
     .boxed();
-    Ok(Replies(replies.await?))
-}
-
-/// Calls a unary method.
-pub async fn call<R: Message + Default>(request: &Request<'_>, method: &str, message: Vec<u8>) -> Result<R, Problem> {
-    decode(open(request, method, message).await?.only().await?)
-}
-
-fn decode<R: Message + Default>(bytes: Bytes) -> Result<R, Problem> {
-    Ok(R::decode(bytes).map_err(|error| Status::internal(error.to_string()))?)
-}
-
-impl Replies {
-    pub async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Problem> {
-        self.0.message().await?.map(decode).transpose()
-    }
-
-    pub async fn only(mut self) -> Result<Bytes, Problem> {
-        Ok(self.0.message().await?.ok_or_else(|| Status::internal("the call ended without a reply"))?)
-    }
+    reply.await.map_err(|status| Problem::of_admin_call(&Error::from(status)))
 }
 
 /// Passes encoded messages through.

@@ -6,11 +6,13 @@ use super::{
     problem::Problem,
     receipt,
     request::{Request, parse_token, token},
-    rpc,
+};
+use crate::{
+    frontend::{KeyRange, ScanRequest},
+    services::scan,
 };
 use bytes::Bytes;
-use kvorum_api::proto;
-use prost::Message as _;
+use futures::TryStreamExt as _;
 use serde_json::json;
 
 const ENTRIES_DEFAULT: u64 = 100;
@@ -19,22 +21,21 @@ const ENTRIES_MAX: u64 = 10_000;
 const PAGE_BYTES: usize = 4 << 20;
 
 /// The range of a `prefix`, or of `start` and `end`; `None` if both forms are given.
-pub fn range(prefix: Option<Bytes>, start: Option<Bytes>, end: Option<Bytes>) -> Option<proto::KeyRange> {
-    let Some(prefix) = prefix else {
-        return Some(proto::KeyRange { start: start.unwrap_or_default(), end: end.unwrap_or_default() });
-    };
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
-    let after = last.map(|last| Bytes::from([&prefix[..last], &[prefix[last] + 1]].concat()));
-    start.or(end).is_none().then(|| proto::KeyRange { start: prefix, end: after.unwrap_or_default() })
+pub fn range(prefix: Option<Bytes>, start: Option<Bytes>, end: Option<Bytes>) -> Option<KeyRange> {
+    match prefix {
+        Some(_) if start.is_some() || end.is_some() => None,
+        Some(prefix) => Some(KeyRange::of_prefix(prefix)),
+        None => Some(KeyRange { start: start.unwrap_or_default(), end: end.unwrap_or_default() }),
+    }
 }
 
 pub const RANGE_CONFLICT: &str = "is given together with start or end: keep one form";
 
 /// Ties a continuation to its scan, because in another it would silently skip keys.
-fn checksum(scan: &proto::ScanRequest, after: &[u8]) -> [u8; 4] {
-    let keyspace = scan.header.as_ref().map(|header| header.keyspace.as_str());
-    crc32fast::hash(format!("{:?}", (keyspace, &scan.start[..], &scan.end[..], scan.reverse, after)).as_bytes())
-        .to_be_bytes()
+fn checksum(scan: &ScanRequest, after: &[u8]) -> [u8; 4] {
+    // Nodes of every release must agree on this text.
+    let fields = (Some(&scan.header.keyspace), &scan.range.start[..], &scan.range.end[..], scan.reverse, after);
+    crc32fast::hash(format!("{fields:?}").as_bytes()).to_be_bytes()
 }
 
 fn parse_limit(text: &str) -> Result<u64, String> {
@@ -46,11 +47,10 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
     let range = range(request.bytes("prefix")?, request.bytes("start")?, request.bytes("end")?);
-    let proto::KeyRange { start, end } = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
-    let mut scan = proto::ScanRequest {
-        header: Some(request.header(session.as_ref())?),
-        start,
-        end,
+    let range = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
+    let mut scan = ScanRequest {
+        header: request.header(session.as_ref())?,
+        range,
         // One more entry shows whether there is a next page.
         limit: limit + 1,
         level: request.level()?,
@@ -66,21 +66,20 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         }
         scan.after = continuation.slice(4..);
     }
-    let mut replies =
-        rpc::open(request, request.route.call, scan.encode_to_vec()).await.map_err(Problem::with_http_names)?;
+    let mut replies = scan::open(request.frontend(), &request.caller, scan.clone()).await?;
     let mut entries = ArrayText::default();
     let mut count = 0;
     let mut receipts = Vec::new();
     let mut last = Bytes::new();
     let continuation = 'replies: loop {
-        let Some(reply) = replies.next::<proto::ScanReply>().await? else { break None };
+        let Some(reply) = replies.try_next().await? else { break None };
         receipts.extend(reply.receipt);
         for entry in reply.entries {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies Some(token(&[&checksum(&scan, &last), &last[..]].concat()));
             }
             entries.push(&json::of_entry(&entry, !scan.keys_only));
-            count = count + 1;
+            count += 1;
             last = entry.key;
         }
     };

@@ -8,14 +8,14 @@ use super::{
     problem::Problem,
     request::Request,
 };
-use crate::grpc::watch::{WatchService, last_reply};
+use crate::services::watch::{self, Watch, WatchFailure, WatchRequest};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use hyper::{HeaderMap, StatusCode};
-use kvorum_api::{Refused, proto};
-use kvorum_client::watch::{Change, Event, Image, WatchError, WatchStream};
+use kvorum_api::Refused;
+use kvorum_client::watch::{Change, Event, Image, WatchStream};
 use serde_json::{Value, json};
-use std::{fmt::Write as _, sync::Arc, time::Duration};
+use std::{fmt::Write as _, time::Duration};
 use tokio::time::sleep;
 
 /// A comment after so much silence keeps proxies from closing the stream, and reveals a client that is gone.
@@ -25,41 +25,38 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const CHUNK_BYTES: usize = 8 << 10;
 
 struct Events {
-    watch: WatchStream,
+    watch: Watch,
     /// Completes with the error that ends the stream, or with `None` at its timeout.
     end: BoxFuture<'static, Option<Problem>>,
     budget: Budget,
 }
 
-pub async fn open(request: Request<'_>) -> Result<Response, Problem> {
+pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let (key, prefix) = match (request.bytes("key")?, request.bytes("prefix")?) {
         (Some(_), Some(_)) => return Err(Problem::malformed("key", "is given together with prefix: keep one")),
         (Some(key), None) => (key, false),
         (None, prefix) => (prefix.unwrap_or_default(), true),
     };
     let text = |text: &str| {
-        Some(text.to_owned()).filter(|text| !text.is_empty()).ok_or_else(|| "is empty: leave it out".to_owned())
+        if text.is_empty() { Err("is empty: leave it out".to_owned()) } else { Ok(text.to_owned()) }
     };
     // A client that reconnects repeats its URL, and adds the header.
     let from = request.parse_header("Last-Event-ID", text)?.or(request.parse("from", text)?).unwrap_or_default();
     let initial = request.flag("initial")?;
     let previous = request.flag("prev")?;
     let keys_only = request.flag("keys_only")?;
-    let wanted = proto::WatchRequest { keyspace: request.keyspace()?, key, prefix, from, initial, previous, keys_only };
+    let wanted = WatchRequest { keyspace: request.keyspace()?, key, prefix, from, initial, previous, keys_only };
     let timeout = request.timeout()?;
-    let context = &request.server.context;
     let budget = request.server.responses.clone();
-    let service = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
-    let caller = Arc::new(request.caller);
-    let mut draining = context.frontend.draining.subscribe();
-    service.authorize(&caller, &wanted)?;
-    let watch = service.open(wanted).await.map_err(problem)?;
+    let caller = request.caller.clone();
+    let draining = request.frontend().wait_for_drain();
+    let watch = watch::open(request.frontend(), &caller, wanted).await?;
     let mut first = String::new();
-    write_event(&mut first, "ready", &watch, json!({ "trimmed": watch.is_history_trimmed() }));
+    write_event(&mut first, "ready", &watch.events, json!({ "trimmed": watch.events.is_history_trimmed() }));
     let end = async move {
         tokio::select! {
             denial = caller.revoked() => Some(denial.into()),
-            () = super::stopped(&mut draining) => Some(Refused::Draining.into()),
+            () = draining => Some(Refused::Draining.into()),
             () = sleep(timeout.unwrap_or(Duration::MAX)) => None,
         }
     };
@@ -74,11 +71,14 @@ pub async fn open(request: Request<'_>) -> Result<Response, Problem> {
     Ok(body::response("text/event-stream", Bytes::new(), HeaderMap::new()).map(|_| Content::Events(events)))
 }
 
-fn problem(error: WatchError) -> Problem {
-    let detail = error.to_string();
-    match last_reply(error) {
-        Ok(reply) => Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", detail).with("oldest", reply.cursor),
-        Err(status) => status.into(),
+impl From<WatchFailure> for Problem {
+    fn from(failure: WatchFailure) -> Self {
+        match failure {
+            WatchFailure::Truncated { oldest, message } => {
+                Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", message).with("oldest", oldest)
+            }
+            WatchFailure::Failed(error) => error.into(),
+        }
     }
 }
 
@@ -89,23 +89,26 @@ impl Events {
         loop {
             let event = tokio::select! {
                 biased;
-                end = &mut self.end => return end.map_or(Ok(None), Err),
-                event = self.watch.next() => event,
+                end = &mut self.end => match end {
+                    Some(problem) => return Err(problem),
+                    None => return Ok(None),
+                },
+                event = self.watch.events.next() => event,
                 () = sleep(KEEPALIVE_INTERVAL) => return Ok(Some((text + ":\n\n").into())),
             };
-            match event.transpose().map_err(problem)? {
+            match event.transpose().map_err(WatchFailure::from)? {
                 None => return Ok(None),
                 Some(Event::Change(change)) => {
                     _ = write!(text, "id: {}\ndata: {}\n\n", change.cursor, json::encode(&change_json(&change)));
                 }
-                Some(Event::SnapshotDone) => write_event(&mut text, "snapshot_done", &self.watch, json!({})),
+                Some(Event::SnapshotDone) => write_event(&mut text, "snapshot_done", &self.watch.events, json!({})),
                 Some(Event::Stalled(shard, failure)) => {
                     let data = json!({ "shard": shard.0, "detail": failure.to_string() });
-                    write_event(&mut text, "stalled", &self.watch, data);
+                    write_event(&mut text, "stalled", &self.watch.events, data);
                 }
                 Some(_) => continue,
             }
-            if text.len() >= CHUNK_BYTES || !self.watch.has_buffered_change() {
+            if text.len() >= CHUNK_BYTES || !self.watch.events.has_buffered_change() {
                 return Ok(Some(self.budget.hold(text.into())?));
             }
         }

@@ -39,7 +39,10 @@ const FILES: [(&str, &str, &str); 17] = [
 
 /// The response, if the request is for a file of the console. A link on another site may lead here.
 pub fn file(head: &Parts) -> Option<Response> {
-    let path = head.method.is_safe().then(|| head.uri.path())?;
+    if !head.method.is_safe() {
+        return None;
+    }
+    let path = head.uri.path();
     if matches!(path, "/" | "/console") {
         // Relative, so that it holds behind a proxy that adds a prefix.
         let location = HeaderMap::from_iter([(LOCATION, HeaderValue::from_static("console/"))]);
