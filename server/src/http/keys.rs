@@ -6,7 +6,7 @@ use super::{
     problem::Problem,
     receipt,
     request::{Request, parse_token, token},
-    routes::Handler,
+    routes::{Handler, KEY_IN_QUERY},
     txn,
 };
 use crate::{
@@ -31,6 +31,9 @@ const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
 const EXPIRES: HeaderName = HeaderName::from_static("kvorum-expires-ms");
 
 fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
+    if request.route.path == KEY_IN_QUERY {
+        return request.bytes("key")?.ok_or_else(|| Problem::malformed("key", "is missing: add ?key=KEY"));
+    }
     let key = request.capture(1)?;
     let is_known =
         |text: &str| if text == "base64url" { Ok(()) } else { Err("use base64url, or leave it out".to_owned()) };

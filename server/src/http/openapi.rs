@@ -3,7 +3,7 @@
 
 use super::{
     admin, body,
-    routes::{Handler, Input, ROUTES, Route},
+    routes::{Handler, Input, KEY_IN_QUERY, ROUTES, Route},
 };
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
@@ -39,7 +39,11 @@ fn document() -> Value {
 
 fn operation(route: &Route, schemas: &mut Value) -> Value {
     let in_path = route.path.split('{').filter_map(|rest| rest.split_once('}')).map(|(name, _)| format!("path.{name}"));
-    let names = in_path.chain(route.parameters().map(str::to_owned));
+    let others = route.parameters().map(|name| match name {
+        "key" if route.path == KEY_IN_QUERY => "required.key".to_owned(),
+        _ => name.to_owned(),
+    });
+    let names = in_path.chain(others);
     let mut parameters: Vec<Value> = names.map(|name| reference("parameters", &name)).collect();
     let successes = route.responses.iter().map(|(status, name)| (status.to_string(), reference("responses", name)));
     let failure = if route.method == "HEAD" { "Failed" } else { "Problem" };
@@ -79,12 +83,13 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
 
 /// The name of the call, where that describes the route.
 fn operation_id(route: &Route) -> String {
-    match (route.handler, route.method) {
+    let name = match (route.handler, route.method) {
         (Handler::Get, "HEAD") => "KvHead".to_owned(),
         (Handler::ChangeSet, _) => "KvChangeSet".to_owned(),
         (Handler::Admin { bound: "names" }, _) => "AdminListKeyspace".to_owned(),
         _ => route.call.replace('/', ""),
-    }
+    };
+    if route.path == KEY_IN_QUERY { name + "ByQuery" } else { name }
 }
 
 /// Adds the schema of a message to `schemas`, and refers to it.

@@ -76,8 +76,17 @@ impl Route {
         Route { input, parameters, ..self }
     }
 
+    const fn at(self, path: &'static str) -> Self {
+        Route { path, ..self }
+    }
+
     pub fn parameters(&self) -> impl Iterator<Item = &'static str> + use<> {
-        self.parameters.split_ascii_whitespace()
+        let of_key = match self.path {
+            KEY => Some("encoding"),
+            KEY_IN_QUERY => Some("key"),
+            _ => None,
+        };
+        of_key.into_iter().chain(self.parameters.split_ascii_whitespace())
     }
 }
 
@@ -94,38 +103,42 @@ const fn admin(
 }
 
 const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
+/// Clients and proxies resolve `.`, `..` and empty segments in a path, but leave a query as it is.
+pub const KEY_IN_QUERY: &str = "/v1/keyspaces/{keyspace}/key";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
-const READ: &str = "level encoding timeout If-Match If-None-Match Kvorum-Session";
+const READ: &str = "level timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
 /// Base64 and member names make a body larger than the bytes that it stands for.
 const LARGE_JSON_BYTES_MAX: usize = 2 * limits::TXN_BYTES_MAX;
 
+const GET: Route = Route::new("GET", KEY, "Kv/Get", Handler::Get)
+    .about("Read a key", &[(200, "Value"), (304, "Unchanged")])
+    .takes(Input::None, READ);
+const PUT: Route = Route::new("PUT", KEY, "Kv/Put", Handler::Put)
+    .about("Write a key", WRITTEN)
+    .takes(Input::Value, "ttl lease ack timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
+const DELETE: Route = Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
+    .about("Delete a key", WRITTEN)
+    .takes(Input::None, "ack timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
+const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
+    .about("Read the version and size of a key", &[(200, "Found"), (304, "Unchanged")])
+    .takes(Input::None, READ);
+const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
+    .about("Add to a number", &[(200, "Number")])
+    .takes(Input::None, "increment ack timeout Idempotency-Key Kvorum-Session");
+const CHANGE_SET: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
+    .about("Add an element to a set, or remove one", WRITTEN)
+    .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack timeout Kvorum-Session");
+
 /// The most frequent come first.
 #[rustfmt::skip]
 pub static ROUTES: &[Route] = &[
-    Route::new("GET", KEY, "Kv/Get", Handler::Get)
-        .about("Read a key", &[(200, "Value"), (304, "Unchanged")])
-        .takes(Input::None, READ),
-    Route::new("PUT", KEY, "Kv/Put", Handler::Put)
-        .about("Write a key", WRITTEN)
-        .takes(Input::Value, "ttl lease ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session \
-                              Kvorum-Context"),
-    Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
-        .about("Delete a key", WRITTEN)
-        .takes(Input::None, "ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session \
-                             Kvorum-Context"),
-    Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
-        .about("Read the version and size of a key", &[(200, "Found"), (304, "Unchanged")])
-        .takes(Input::None, READ),
-    Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
-        .about("Add to a number", &[(200, "Number")])
-        .takes(Input::None, "increment ack encoding timeout Idempotency-Key Kvorum-Session"),
-    Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
-        .about("Add an element to a set, or remove one", WRITTEN)
-        .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack encoding timeout Kvorum-Session"),
+    GET, PUT, DELETE, HEAD, INCREMENT, CHANGE_SET,
+    GET.at(KEY_IN_QUERY), PUT.at(KEY_IN_QUERY), DELETE.at(KEY_IN_QUERY), HEAD.at(KEY_IN_QUERY),
+    INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
         .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level timeout \
