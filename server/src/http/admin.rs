@@ -19,7 +19,7 @@ use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage as _,
     Value as Field,
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 pub fn method(route: &Route) -> MethodDescriptor {
@@ -69,7 +69,7 @@ fn add_parameter(document: &mut Object, field: &FieldDescriptor, text: &[u8]) ->
     let text = String::from_utf8_lossy(text);
     let value = match field.kind() {
         Kind::String => Value::from(&*text),
-        Kind::Bool => text.parse::<bool>().map_or(Value::Null, Value::from),
+        Kind::Bool => json::parse_flag(&text).map_or(Value::Null, Value::from),
         _ => text.parse::<u64>().map_or(Value::Null, Value::from),
     };
     match document.members.get_mut(field.name()) {
@@ -125,9 +125,23 @@ fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {
 
 /// Every field but the optional ones that are absent.
 fn message_json(message: &DynamicMessage) -> Value {
-    let descriptor = message.descriptor();
-    let present = descriptor.fields().filter(|field| !field.supports_presence() || message.has_field(field));
-    present.map(|field| (field.name().to_owned(), field_json(&field.kind(), &message.get_field(&field)))).collect()
+    let mut members = Map::new();
+    for field in message.descriptor().fields() {
+        if field.supports_presence() && !message.has_field(&field) {
+            continue;
+        }
+        let value = field_json(&field.kind(), &message.get_field(&field));
+        if let Some(name) = second_name(&field) {
+            members.insert(name.to_owned(), value.clone());
+        }
+        members.insert(field.name().to_owned(), value);
+    }
+    members.into()
+}
+
+/// A keyspace's settings are returned under the name that they were given by, too.
+pub fn second_name(field: &FieldDescriptor) -> Option<&'static str> {
+    if field.full_name() == "kv.v1.KeyspaceDescription.wish" { Some("spec") } else { None }
 }
 
 fn field_json(kind: &Kind, value: &Field) -> Value {

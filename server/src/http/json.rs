@@ -14,7 +14,7 @@ const VALUES_MAX: usize = 32_768;
 
 /// Parses a request body, which must be an object; an empty body counts as `{}`.
 pub fn parse(body: &[u8]) -> Result<Object, Problem> {
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let body = without_byte_order_mark(body);
     let (values, members) = count_punctuation(body);
     if values > VALUES_MAX {
         let detail = format!("the body has more than {VALUES_MAX} JSON values: send less in one request");
@@ -26,6 +26,10 @@ pub fn parse(body: &[u8]) -> Result<Object, Problem> {
         return Err(Problem::malformed("body", "has an object with two members of one name: keep one"));
     }
     Object::new(String::new(), document)
+}
+
+pub fn without_byte_order_mark(body: &[u8]) -> &[u8] {
+    body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)
 }
 
 /// Outside strings: the marks that begin a value, and the colons.
@@ -54,7 +58,7 @@ fn count_members(value: &Value) -> usize {
     }
 }
 
-/// An object whose members are taken one by one, so that any other can be refused.
+/// An object whose members are taken one by one, so that any other can be refused. A `null` member counts as absent.
 pub struct Object {
     /// Its place in the body, such as `operations[2]`; empty for the body itself.
     path: String,
@@ -68,7 +72,10 @@ pub type Reader<T> = fn(Value) -> Result<T, String>;
 impl Object {
     pub fn new(path: String, value: Value) -> Result<Self, Problem> {
         match value {
-            Value::Object(members) => Ok(Object { path, members, expected: Vec::new() }),
+            Value::Object(mut members) => {
+                members.retain(|_, member| !member.is_null());
+                Ok(Object { path, members, expected: Vec::new() })
+            }
             _ => Err(Problem::malformed(if path.is_empty() { "body" } else { &path }, "write a JSON object")),
         }
     }
@@ -140,6 +147,24 @@ pub fn bytes(value: Value) -> Result<Bytes, String> {
     }
 }
 
+/// Whether a value is other JSON than the forms of [`bytes`], and not `null`.
+pub fn is_document(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::String(_) => false,
+        Value::Object(members) if members.len() == 1 => !members.contains_key("utf8") && !members.contains_key("b64"),
+        _ => true,
+    }
+}
+
+/// A flag in a URL. Python writes `True`, and PHP `1`.
+pub fn parse_flag(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err("write true or false".to_owned()),
+    }
+}
+
 /// A duration above zero, in milliseconds.
 pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
     if text.len() > 64 {
@@ -149,7 +174,7 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
 }
 
 pub fn duration_ms(value: Value) -> Result<u64, String> {
-    parse_duration_ms(&string(value)?)
+    parse_duration_ms(value.as_str().ok_or("write a string with a unit, such as \"30s\"")?)
 }
 
 pub fn parse_version(text: &str) -> Result<Version, String> {

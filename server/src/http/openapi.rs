@@ -74,11 +74,47 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
         "parameters": parameters,
         "responses": responses,
     });
-    if let Some(content) = content {
+    if let Some(mut content) = content {
+        if let Some(json) = content.get_mut(body::JSON) {
+            allow_null_members(&mut json["schema"], schemas);
+        }
         let is_required = matches!(route.input, Input::Json(name, _) if !name.is_empty());
         operation["requestBody"] = json!({ "required": is_required, "content": content });
     }
     operation
+}
+
+/// States in a request's schema, and in those that it refers to, that a `null` member counts as absent.
+fn allow_null_members(schema: &mut Value, schemas: &mut Value) {
+    if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
+        // Bytes are no object with members. Taking the others out ends the recursion of one that contains itself.
+        if name != "Bytes" {
+            let mut named = schemas[name].take();
+            allow_null_members(&mut named, schemas);
+            schemas[name] = named;
+        }
+        return;
+    }
+    if let Some(items) = schema.get_mut("items") {
+        allow_null_members(items, schemas);
+    }
+    if let Some(Value::Array(choices)) = schema.get_mut("oneOf") {
+        for choice in choices {
+            allow_null_members(choice, schemas);
+        }
+    }
+    if schema["additionalProperties"] != false {
+        return;
+    }
+    schema["additionalProperties"] = json!({ "type": "null" });
+    let required = schema["required"].as_array().cloned().unwrap_or_default();
+    let Some(Value::Object(properties)) = schema.get_mut("properties") else { return };
+    for (name, property) in properties {
+        allow_null_members(property, schemas);
+        if !required.iter().any(|required| required == name.as_str()) {
+            *property = json!({ "anyOf": [property.take(), { "type": "null" }] });
+        }
+    }
 }
 
 /// The name of the call, where that describes the route.
@@ -104,8 +140,14 @@ fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
 }
 
 fn object_schema(fields: &[FieldDescriptor], schemas: &mut Value) -> Value {
-    let properties: Map<_, _> =
-        fields.iter().map(|field| (field.name().to_owned(), field_schema(field, schemas))).collect();
+    let mut properties = Map::new();
+    for field in fields {
+        let schema = field_schema(field, schemas);
+        if let Some(name) = admin::second_name(field) {
+            properties.insert(name.to_owned(), schema.clone());
+        }
+        properties.insert(field.name().to_owned(), schema);
+    }
     json!({ "type": "object", "properties": properties, "additionalProperties": false })
 }
 

@@ -204,7 +204,7 @@ impl<'a> Request<'a> {
     }
 
     pub fn flag(&self, name: &str) -> Result<bool, Problem> {
-        Ok(self.parse(name, |text| text.parse().map_err(|_| "write true or false".to_owned()))?.unwrap_or(false))
+        Ok(self.parse(name, json::parse_flag)?.unwrap_or(false))
     }
 
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {

@@ -46,7 +46,10 @@ fn parse_limit(text: &str) -> Result<u64, String> {
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
-    let range = range(request.bytes("prefix")?, request.bytes("start")?, request.bytes("end")?);
+    let prefix = request.bytes("prefix")?;
+    // A prefix means the same in hash order. `start` and `end` suggest key order, so they need the parameter.
+    let full_scan = request.parse("full_scan", json::parse_flag)?.unwrap_or(prefix.is_some());
+    let range = range(prefix, request.bytes("start")?, request.bytes("end")?);
     let range = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
     let mut scan = ScanRequest {
         header: request.header(session.as_ref())?,
@@ -56,7 +59,7 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         level: request.level()?,
         keys_only: request.flag("keys_only")?,
         reverse: request.flag("reverse")?,
-        full_scan: request.flag("full_scan")?,
+        full_scan,
         ..Default::default()
     };
     if let Some(continuation) = request.parse("continuation", parse_token)? {

@@ -17,10 +17,43 @@ use kvorum_api::{
     frame::{Condition, Operation},
     proto,
 };
-use serde_json::{Map, Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json, value::RawValue};
+use std::collections::BTreeMap;
 
 /// Longer than any keyspace name. Each operation gets a copy of the default.
 const NAME_BYTES_MAX: usize = 255;
+
+/// The members of an operation that may be any JSON.
+const VALUE_MEMBERS: [&str; 2] = ["value", "if_value"];
+
+/// Replaces each value that is a JSON document by its text in `body`. Printing it again would round its numbers and
+/// sort its members.
+fn quote_documents(body: &[u8], lines: &mut [Value]) -> Result<(), Problem> {
+    #[derive(Deserialize)]
+    struct RawBody<'a> {
+        #[serde(borrow)]
+        operations: Vec<&'a RawValue>,
+    }
+    let has_document = |line: &Value| VALUE_MEMBERS.into_iter().any(|name| json::is_document(&line[name]));
+    if !lines.iter().any(has_document) {
+        return Ok(());
+    }
+    let malformed = |error: serde_json::Error| Problem::malformed("body", error);
+    let raw: RawBody<'_> = serde_json::from_slice(json::without_byte_order_mark(body)).map_err(malformed)?;
+    for (line, text) in lines.iter_mut().zip(raw.operations) {
+        if !has_document(line) {
+            continue;
+        }
+        let members: BTreeMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(malformed)?;
+        for name in VALUE_MEMBERS {
+            if json::is_document(&line[name]) {
+                line[name] = members[name].get().into();
+            }
+        }
+    }
+    Ok(())
+}
 
 fn condition(line: &mut Object) -> Result<Condition, Problem> {
     let mut given = Vec::new();
@@ -114,9 +147,10 @@ pub async fn run(request: &Request<'_>, operations: Vec<TxnOperation>) -> Result
 pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
     let default_keyspace = document.take("keyspace", keyspace)?.unwrap_or_else(|| "default".to_owned());
-    let lines = document.require("operations", json::array)?;
+    let mut lines = document.require("operations", json::array)?;
     document.finish()?;
     txn::check_count(lines.len())?;
+    quote_documents(&request.body, &mut lines)?;
     let mut operations = Vec::new();
     for (index, line) in lines.into_iter().enumerate() {
         let mut line = Object::new(format!("operations[{index}]"), line)?;

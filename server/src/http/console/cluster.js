@@ -64,7 +64,7 @@ export function overview(state, { width }) {
 // Each keyspace that the user may see, with its sample if the user may monitor the cluster.
 function merged({ keyspaces, sample }) {
   const samples = new Map(sample?.keyspaces.map((keyspace) => [keyspace.name, keyspace]));
-  return keyspaces.map(({ name, wish: spec, shards }) => {
+  return keyspaces.map(({ name, spec, shards }) => {
     const sampled = samples.get(name);
     const byId = new Map(sampled?.shards.map((shard) => [shard.id, shard]));
     const merge = (shard) => {

@@ -24,7 +24,7 @@ export function keyspaceSelect(page, state, keyspace) {
   return field("Keyspace", select);
 }
 
-export const levelSelect = ({ wish: spec }) =>
+export const levelSelect = ({ spec }) =>
   html("select", {}, html("option", { value: "" }, `default (${spec.read_level})`), options(LEVELS[spec.mode]));
 
 export function receipts(list) {
@@ -192,7 +192,7 @@ class Browser {
 
   async scan(pages) {
     const {
-      keyspace: { name, wish: spec },
+      keyspace: { name, spec },
       prefix,
     } = this;
     const signal = this.begin("scan");
