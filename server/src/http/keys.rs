@@ -2,7 +2,7 @@
 
 use super::{
     body::{self, Response},
-    json, leases,
+    json, leases, precondition,
     problem::Problem,
     receipt,
     request::{Request, parse_token, token},
@@ -10,7 +10,10 @@ use super::{
     txn,
 };
 use crate::{
-    frontend::{GetRequest, WriteRequest, convert::to_proto},
+    frontend::{
+        GetRequest, WriteRequest,
+        convert::{from_proto, to_proto},
+    },
     services::txn::{Step, TxnOperation},
 };
 use bytes::Bytes;
@@ -60,15 +63,6 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
     Some((ETAG, receipt::value(format!("\"{}\"", json::version(&version)))))
 }
 
-/// Whether a precondition of a read lists the tag; `None` if it is not given. Only `If-None-Match` takes weak tags.
-fn lists(request: &Request<'_>, name: &str, tag: Option<&HeaderValue>) -> Result<Option<bool>, Problem> {
-    let tag = tag.and_then(|tag| tag.to_str().ok()).map(|tag| tag.trim_matches('"'));
-    let weak = if name == "If-None-Match" { "W/" } else { "" };
-    let is_match =
-        |listed: &str| listed == "*" || Some(listed.strip_prefix(weak).unwrap_or(listed).trim_matches('"')) == tag;
-    Ok(request.parse_header(name, |text| Ok(text.to_owned()))?.map(|list| list.split(',').map(str::trim).any(is_match)))
-}
-
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
     let get = GetRequest { header: request.header(session.as_ref())?, key: key(request)?, level: request.level()? };
@@ -86,12 +80,12 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     };
     headers.extend(entity_tag(entry.version, rule));
     headers.extend(entry.expires_ms.map(|ms| (EXPIRES, HeaderValue::from(ms))));
-    if lists(request, "If-Match", headers.get(ETAG))? == Some(false) {
+    if precondition::lists(request, "If-Match", headers.get(ETAG))? == Some(false) {
         return Err(
             Problem::not_applied(Status::ConditionFailed, StatusCode::PRECONDITION_FAILED).with_headers(headers)
         );
     }
-    if lists(request, "If-None-Match", headers.get(ETAG))? == Some(true) {
+    if precondition::lists(request, "If-None-Match", headers.get(ETAG))? == Some(true) {
         return Ok(body::empty_response(StatusCode::NOT_MODIFIED, headers));
     }
     Ok(match rule {
@@ -100,25 +94,6 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
         }
         MergeRule::Lww | MergeRule::Counter => body::response(body::BINARY, entry.value, headers),
     })
-}
-
-fn condition(request: &Request<'_>) -> Result<Condition, Problem> {
-    let if_match = request.parse_header("If-Match", |text| match text {
-        "*" => Ok(Condition::Present),
-        tag => json::parse_version(tag.trim_matches('"'))
-            .map(Condition::Version)
-            .map_err(|_| "write * or one ETag, as a response gave it".to_owned()),
-    })?;
-    let if_none_match = request.parse_header("If-None-Match", |text| match text {
-        "*" => Ok(Condition::Absent),
-        _ => Err("a write takes only *: use If-Match for a version".to_owned()),
-    })?;
-    let context = request.parse_header("Kvorum-Context", parse_token)?.map(Condition::Seen);
-    match (if_match, if_none_match, context) {
-        (None, None, None) => Ok(Condition::None),
-        (Some(one), None, None) | (None, Some(one), None) | (None, None, Some(one)) => Ok(one),
-        _ => Err(Problem::malformed("If-Match", "give only one of If-Match, If-None-Match and Kvorum-Context")),
-    }
 }
 
 fn set_change(request: &Request<'_>, key: Bytes) -> Result<Operation, Problem> {
@@ -164,7 +139,17 @@ struct Outcome {
 }
 
 pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
-    let outcome = apply(request, operation(request, condition(request)?)?).await?;
+    let mut conditions = precondition::of_write(request)?;
+    let mut next = 0;
+    // A shard checks one version. If that fails, it names the current one, which the list may have too.
+    let outcome = loop {
+        let outcome = apply(request, operation(request, conditions.swap_remove(next))?).await?;
+        let current = outcome.version.map(|version| Condition::Version(from_proto::version(&version)));
+        match conditions.iter().position(|condition| Some(condition) == current.as_ref()) {
+            Some(index) if outcome.status == Status::ConditionFailed => next = index,
+            _ => break outcome,
+        }
+    };
     let is_applied = outcome.status == Status::Applied;
     let mut headers = outcome.headers;
     if outcome.is_repeated {

@@ -16,6 +16,7 @@ mod keys;
 mod leases;
 mod openapi;
 mod origin;
+mod precondition;
 mod problem;
 mod query;
 mod receipt;

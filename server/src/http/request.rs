@@ -21,7 +21,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{ReadLevel, SessionToken, Stamp, WriteAck};
+use kvorum_api::{ReadLevel, SessionToken, Stamp, WriteAck, limits};
 use sha2::{Digest as _, Sha256};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::sync::OwnedSemaphorePermit;
@@ -223,8 +223,13 @@ impl<'a> Request<'a> {
         self.parse("ack", |text| WriteAck::parse(text).ok_or_else(|| "use one, local_quorum, quorum or all".to_owned()))
     }
 
-    fn trace(&self) -> Result<String, Problem> {
-        Ok(self.parse_header("traceparent", |text| Ok(text.to_owned()))?.unwrap_or_default())
+    /// The `traceparent`, or nothing if it is repeated or cannot be one: W3C Trace Context has those ignored.
+    pub fn trace(&self) -> &'a str {
+        let mut values = self.head.headers.get_all("traceparent").iter();
+        match (values.next(), values.next()) {
+            (Some(value), None) if value.len() <= limits::TRACEPARENT_BYTES_MAX => value.to_str().unwrap_or_default(),
+            _ => "",
+        }
     }
 
     /// The header of a request to the keyspace of the path.
@@ -232,7 +237,7 @@ impl<'a> Request<'a> {
         Ok(RequestHeader {
             // So that a write gets a higher version than anything that the session has seen.
             stamp: session.map_or(Stamp::default(), |session| session.stamp),
-            trace: self.trace()?,
+            trace: self.trace().to_owned(),
             session: session.cloned().map(Arc::new),
             timeout: self.timeout()?,
             ..RequestHeader::of(self.keyspace()?)
@@ -240,7 +245,12 @@ impl<'a> Request<'a> {
     }
 
     pub fn txn_call(&self) -> Result<TxnCall<'_>, Problem> {
-        Ok(TxnCall { frontend: self.frontend(), caller: &self.caller, timeout: self.timeout()?, trace: self.trace()? })
+        Ok(TxnCall {
+            frontend: self.frontend(),
+            caller: &self.caller,
+            timeout: self.timeout()?,
+            trace: self.trace().to_owned(),
+        })
     }
 
     /// The request id for an `Idempotency-Key`: the first request of a client of its own, which a shard remembers

@@ -18,9 +18,14 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(99_999_999);
 
 /// Sends `message` to the route's method, and returns the encoded reply.
 pub async fn call(request: &Request<'_>, message: Vec<u8>) -> Result<Bytes, Problem> {
-    let passed_on = request.head.headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");
-    let metadata =
-        MetadataMap::from_headers(HeaderMap::from_iter(passed_on.map(|(name, value)| (name.clone(), value.clone()))));
+    let mut headers = HeaderMap::new();
+    if let Some(credentials) = request.head.headers.get(AUTHORIZATION) {
+        headers.insert(AUTHORIZATION, credentials.clone());
+    }
+    if !request.trace().is_empty() {
+        headers.insert("traceparent", request.head.headers["traceparent"].clone());
+    }
+    let metadata = MetadataMap::from_headers(headers);
     let mut call = tonic::Request::from_parts(metadata, Extensions::new(), Bytes::from(message));
     call.extensions_mut().insert(request.client.clone());
     if let Some(timeout) = request.timeout()? {
