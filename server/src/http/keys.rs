@@ -5,9 +5,9 @@ use super::{
     json, leases, precondition,
     problem::Problem,
     receipt,
-    request::{Request, parse_token, token},
+    request::Request,
     routes::{Handler, KEY_IN_QUERY},
-    txn,
+    token, txn,
 };
 use crate::{
     frontend::{
@@ -43,7 +43,7 @@ fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
     if request.parse("encoding", is_known)?.is_none() {
         return Ok(key.into_owned().into());
     }
-    let decoded = parse_token(String::from_utf8_lossy(&key).trim_end_matches('='));
+    let decoded = token::decode(String::from_utf8_lossy(&key).trim_end_matches('='));
     decoded
         .map_err(|_| Problem::malformed("key", "is not base64url: encode it so, or leave out the parameter encoding"))
 }
@@ -65,13 +65,13 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
-    let get = GetRequest { header: request.header(session.as_ref())?, key: key(request)?, level: request.level()? };
+    let get = GetRequest { header: request.header(&session)?, key: key(request)?, level: request.level(&session)? };
     let reply = request.frontend().get(&request.caller, get).await?;
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
-    let mut headers = receipt::headers(&receipt, session);
+    let mut headers = receipt::headers(request, session, &receipt);
     if rule == MergeRule::Siblings {
-        headers.insert(CONTEXT, receipt::value(token(&reply.context)));
+        headers.insert(CONTEXT, receipt::value(token::encode(&reply.context)));
     }
     let Some(entry) = reply.entry else {
         return Err(
@@ -172,7 +172,7 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
         return apply_in_transaction(request, Step::Write { operation, lease: Some(lease) }).await;
     }
     let session = request.session()?;
-    let header = request.header(session.as_ref())?;
+    let header = request.header(&session)?;
     let ack = request.ack()?;
     let id = request.request_id(|| to_proto::operation(operation.clone()).encode_to_vec())?;
     let write = WriteRequest { id, ack, ..WriteRequest::new(header, vec![operation]) };
@@ -186,7 +186,7 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
         number: result.number,
         is_repeated: reply.repeated_request,
         rule: merge_rule(request, &receipt)?,
-        headers: receipt::headers(&receipt, session),
+        headers: receipt::headers(request, session, &receipt),
     })
 }
 
@@ -203,7 +203,7 @@ async fn apply_in_transaction(request: &Request<'_>, step: Step) -> Result<Outco
         number: reply.results.first().and_then(|result| result.number),
         is_repeated: reply.repeated_request,
         rule: MergeRule::Lww,
-        headers: receipt::session_header(session, reply.session_tokens.values().map(|token| &token[..])),
+        headers: receipt::session_header(request, session, reply.session_tokens.values().map(|token| &token[..])),
     };
     if let Some(failure) = reply.failure {
         outcome.status = failure.status();

@@ -24,7 +24,9 @@ mod request;
 mod routes;
 mod rpc;
 mod scan;
+mod session;
 mod socket;
+mod token;
 mod txn;
 mod watch;
 

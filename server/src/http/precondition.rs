@@ -1,10 +1,6 @@
 //! `If-Match`, `If-None-Match` (RFC 9110) and `Kvorum-Context`, as conditions of reads and writes.
 
-use super::{
-    json,
-    problem::Problem,
-    request::{Request, parse_token},
-};
+use super::{json, problem::Problem, request::Request, token};
 use hyper::header::HeaderValue;
 use kvorum_api::frame::Condition;
 
@@ -38,7 +34,7 @@ pub fn of_write(request: &Request<'_>) -> Result<Vec<Condition>, Problem> {
     if if_none_match.iter().any(|tag| *tag != "*") {
         return Err(Problem::malformed("If-None-Match", "a write takes only *: use If-Match for a version"));
     }
-    let context = request.parse_header("Kvorum-Context", parse_token)?;
+    let context = request.parse_header("Kvorum-Context", token::decode)?;
     match (&if_match[..], &if_none_match[..], context) {
         ([], [], None) => Ok(vec![Condition::None]),
         ([], [], Some(context)) => Ok(vec![Condition::Seen(context)]),

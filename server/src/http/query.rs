@@ -35,8 +35,8 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
     let session = request.session()?;
     let query = SqlRequest {
-        header: request.header(session.as_ref())?,
-        level: request.level()?,
+        header: request.header(&session)?,
+        level: request.level(&session)?,
         statement: document.require("sql", json::string)?,
         schema: document.take("schema", json::string)?.unwrap_or_default(),
         star_columns: vec!["_key".to_owned(), "_value".to_owned()],
@@ -66,7 +66,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
         }
     }
     let receipts: Vec<_> = summary.shards.into_iter().filter_map(|shard| shard.receipt).collect();
-    let (receipts, headers) = receipt::of_shards(&receipts, session);
+    let (receipts, headers) = receipt::of_shards(request, session, &receipts);
     let mismatched: Value = summary.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
     let rest = json!({
         "columns": columns, "not_json": summary.not_json, "mismatched": mismatched, "estimates": summary.estimates,

@@ -1,11 +1,11 @@
 //! Receipts and session tokens, as response headers and as JSON.
 
-use super::request::token;
+use super::{request::Request, session::Session};
 use hyper::{
     HeaderMap,
     header::{HeaderName, HeaderValue},
 };
-use kvorum_api::{SessionToken, proto::Receipt};
+use kvorum_api::proto::Receipt;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -45,34 +45,36 @@ fn guarantee(receipt: &Receipt) -> (&'static str, String) {
 }
 
 /// The receipt as a dictionary (RFC 9651), and the session that follows from it.
-pub fn headers(receipt: &Receipt, session: Option<SessionToken>) -> HeaderMap {
+pub fn headers(request: &Request<'_>, session: Session, receipt: &Receipt) -> HeaderMap {
     let (name, word) = guarantee(receipt);
     let mut text = String::with_capacity(128);
     _ = write!(text, "mode={}, {name}={word}", receipt.mode);
     for (name, number) in numbers(receipt) {
         _ = write!(text, ", {name}={number}");
     }
-    let mut headers = session_header(session, [&receipt.session_token[..]]);
+    let mut headers = session_header(request, session, [&receipt.session_token[..]]);
     headers.insert(RECEIPT, value(text));
     headers
 }
 
-/// The request's session merged with the tokens of its replies, so that a client need only pass on the last one.
-pub fn session_header<'a>(mut session: Option<SessionToken>, tokens: impl IntoIterator<Item = &'a [u8]>) -> HeaderMap {
-    for mut newer in tokens.into_iter().filter_map(|token| SessionToken::decode(token).ok()) {
-        // Only a forged token is of another mode than its keyspace.
-        if let Some(older) = session.filter(|older| older.vectors.is_empty() == newer.vectors.is_empty()) {
-            newer.merge(&older);
-        }
-        session = Some(newer);
+/// The request's session, merged with the tokens of its replies.
+pub fn session_header<'a>(
+    request: &Request<'_>,
+    mut session: Session,
+    tokens: impl IntoIterator<Item = &'a [u8]>,
+) -> HeaderMap {
+    for token in tokens {
+        session.add(token);
     }
     let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
-    headers.extend(session.map(|session| (SESSION, value(token(&session.encode())))));
+    if let Some(text) = session.text(request.may_shorten_tokens()) {
+        headers.insert(SESSION, value(text));
+    }
     headers
 }
 
 /// The receipts of several shards, and the headers of their response.
-pub fn of_shards(receipts: &[Receipt], session: Option<SessionToken>) -> (Value, HeaderMap) {
+pub fn of_shards(request: &Request<'_>, session: Session, receipts: &[Receipt]) -> (Value, HeaderMap) {
     let document = |receipt: &Receipt| {
         let (name, word) = guarantee(receipt);
         let mut document = json!({ "mode": receipt.mode, name: word });
@@ -81,6 +83,6 @@ pub fn of_shards(receipts: &[Receipt], session: Option<SessionToken>) -> (Value,
         }
         document
     };
-    let headers = session_header(session, receipts.iter().map(|receipt| &receipt.session_token[..]));
+    let headers = session_header(request, session, receipts.iter().map(|receipt| &receipt.session_token[..]));
     (receipts.iter().map(document).collect(), headers)
 }

@@ -6,6 +6,7 @@ use super::{
     Server, admin, json,
     problem::{Problem, shown},
     routes::{Captures, Handler, Input, Route},
+    session::Session,
 };
 use crate::{
     access::{Caller, Denial},
@@ -13,7 +14,6 @@ use crate::{
     services::txn::TxnCall,
     tls::ClientConnection,
 };
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL};
 use bytes::Bytes;
 use hyper::{
     StatusCode,
@@ -21,7 +21,8 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{ReadLevel, SessionToken, Stamp, WriteAck, limits};
+use kvorum_api::{ReadLevel, Stamp, WriteAck, limits};
+use kvorum_consensus::metadata::ClusterVersion;
 use sha2::{Digest as _, Sha256};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::sync::OwnedSemaphorePermit;
@@ -60,15 +61,6 @@ fn query_decode(text: &str) -> Result<UrlPart<'_>, Problem> {
         true => Ok(percent_decode("query", &text.replace('+', " "))?.into_owned().into()),
         false => percent_decode("query", text),
     }
-}
-
-/// Decodes a token that a response gave.
-pub fn parse_token(text: &str) -> Result<Bytes, String> {
-    BASE64_URL.decode(text).map(Bytes::from).map_err(|_| "is damaged: pass it exactly as a response gave it".to_owned())
-}
-
-pub fn token(bytes: &[u8]) -> String {
-    BASE64_URL.encode(bytes)
 }
 
 fn parse_level(text: &str) -> Result<ReadLevel, String> {
@@ -211,12 +203,22 @@ impl<'a> Request<'a> {
         Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
     }
 
-    pub fn level(&self) -> Result<Option<ReadLevel>, Problem> {
-        self.parse("level", parse_level)
+    /// The level of a read in `session`; `None` is the keyspace's default.
+    pub fn level(&self, session: &Session) -> Result<Option<ReadLevel>, Problem> {
+        let requested = self.parse("level", parse_level)?;
+        let Some(covering) = session.covering_level() else { return Ok(requested) };
+        let table = self.frontend().router.table();
+        let default = table.keyspace(&self.keyspace()?).map_or(ReadLevel::Session, |keyspace| keyspace.row.read_level);
+        Ok(if requested.unwrap_or(default) == ReadLevel::Session { Some(covering) } else { requested })
     }
 
-    pub fn session(&self) -> Result<Option<SessionToken>, Problem> {
-        self.parse_header("Kvorum-Session", |text| SessionToken::decode(&parse_token(text)?).map_err(|error| error.0))
+    pub fn session(&self) -> Result<Session, Problem> {
+        Ok(self.parse_header("Kvorum-Session", Session::parse)?.unwrap_or_default())
+    }
+
+    /// Whether every node reads the short forms of session tokens and cursors.
+    pub fn may_shorten_tokens(&self) -> bool {
+        self.frontend().router.table().map.feature_version >= ClusterVersion(5)
     }
 
     pub fn ack(&self) -> Result<Option<WriteAck>, Problem> {
@@ -233,12 +235,12 @@ impl<'a> Request<'a> {
     }
 
     /// The header of a request to the keyspace of the path.
-    pub fn header(&self, session: Option<&SessionToken>) -> Result<RequestHeader, Problem> {
+    pub fn header(&self, session: &Session) -> Result<RequestHeader, Problem> {
         Ok(RequestHeader {
             // So that a write gets a higher version than anything that the session has seen.
-            stamp: session.map_or(Stamp::default(), |session| session.stamp),
+            stamp: session.token.as_ref().map_or(Stamp::default(), |token| token.stamp),
             trace: self.trace().to_owned(),
-            session: session.cloned().map(Arc::new),
+            session: session.token.clone().map(Arc::new),
             timeout: self.timeout()?,
             ..RequestHeader::of(self.keyspace()?)
         })
@@ -311,7 +313,7 @@ mod tests {
             assert_eq!(percent_decode("path", &encoded).unwrap(), input);
             assert_eq!(query_decode(&encoded.replace("%20", "+")).unwrap(), input);
             let text = String::from_utf8_lossy(input);
-            drop((query_decode(&text), parse_token(&text), parse_level(&format!("bounded:{text}"))));
+            drop((query_decode(&text), Session::parse(&text), parse_level(&format!("bounded:{text}"))));
         });
     }
 }

@@ -5,7 +5,8 @@ use super::{
     json::{self, ArrayText},
     problem::Problem,
     receipt,
-    request::{Request, parse_token, token},
+    request::Request,
+    token,
 };
 use crate::{
     frontend::{KeyRange, ScanRequest},
@@ -52,17 +53,17 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let range = range(prefix, request.bytes("start")?, request.bytes("end")?);
     let range = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
     let mut scan = ScanRequest {
-        header: request.header(session.as_ref())?,
+        header: request.header(&session)?,
         range,
         // One more entry shows whether there is a next page.
         limit: limit + 1,
-        level: request.level()?,
+        level: request.level(&session)?,
         keys_only: request.flag("keys_only")?,
         reverse: request.flag("reverse")?,
         full_scan,
         ..Default::default()
     };
-    if let Some(continuation) = request.parse("continuation", parse_token)? {
+    if let Some(continuation) = request.parse("continuation", token::decode)? {
         if continuation.split_first_chunk::<4>().is_none_or(|(sum, after)| *sum != checksum(&scan, after)) {
             let problem = "is damaged or of another scan: repeat the keyspace, bounds and direction of the first page";
             return Err(Problem::malformed("continuation", problem));
@@ -79,14 +80,14 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         receipts.extend(reply.receipt);
         for entry in reply.entries {
             if count == limit || entries.bytes() > PAGE_BYTES {
-                break 'replies Some(token(&[&checksum(&scan, &last), &last[..]].concat()));
+                break 'replies Some(token::encode(&[&checksum(&scan, &last), &last[..]].concat()));
             }
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;
             last = entry.key;
         }
     };
-    let (receipts, headers) = receipt::of_shards(&receipts, session);
+    let (receipts, headers) = receipt::of_shards(request, session, &receipts);
     let text = entries.into_member("entries", &json!({ "continuation": continuation, "receipts": receipts }));
     Ok(body::response(body::JSON, text, headers))
 }

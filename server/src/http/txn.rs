@@ -5,8 +5,10 @@ use super::{
     json::{self, ArrayText, Object},
     leases,
     problem::Problem,
-    request::{Request, parse_token, token},
+    request::Request,
     scan,
+    session::Session,
+    token,
 };
 use crate::{
     frontend::KeyRange,
@@ -131,7 +133,7 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
             Ok(Step::Scan { range: range(line)?, limit: limit.unwrap_or(0) })
         }
         "check_range" => {
-            let fingerprint = line.require("fingerprint", |value| parse_token(&json::string(value)?))?;
+            let fingerprint = line.require("fingerprint", |value| token::decode(&json::string(value)?))?;
             Ok(Step::CheckRange { range: range(line)?, fingerprint })
         }
         _ => Err(line.malformed("op", "use put, del, incr, get, check, scan or check_range")),
@@ -169,7 +171,12 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     for (operation, result) in operations.iter().zip(reply.results) {
         results.push(&result_json(operation, result));
     }
-    let sessions: Map<_, _> = reply.session_tokens.iter().map(|(name, it)| (name.clone(), token(it).into())).collect();
+    let mut sessions = Map::new();
+    for (keyspace, token) in reply.session_tokens {
+        let mut session = Session::default();
+        session.add(&token);
+        sessions.insert(keyspace, session.text(request.may_shorten_tokens()).into());
+    }
     let version = reply.version.as_ref().map(json::version);
     let transaction = if version.is_some() { Some(reply.transaction) } else { None };
     let rest = json!({
@@ -196,7 +203,7 @@ fn result_json(operation: &TxnOperation, result: proto::TxnResult) -> Value {
             let proto::TxnRangeCheck { range, fingerprint } = result.range_check.unwrap_or_default();
             let range = range.unwrap_or_default();
             let mut document = json!({ "check": {
-                "op": "check_range", "keyspace": operation.keyspace, "fingerprint": token(&fingerprint),
+                "op": "check_range", "keyspace": operation.keyspace, "fingerprint": token::encode(&fingerprint),
                 "start": json::of_bytes(&range.start), "end": json::of_bytes(&range.end),
             }});
             document["entries"] = result.entries.iter().map(|entry| json::of_entry(entry, true)).collect();

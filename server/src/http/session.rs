@@ -1,0 +1,124 @@
+//! The `Kvorum-Session` header: a session token that stays short enough for a proxy.
+//!
+//! A token has an entry for each shard that the session has used. A long one is compressed. If that is not enough, it
+//! becomes a *summary* without entries, and the session reads at the strongest level of its keyspace's mode.
+//!
+//! **Invariant.** A session read never returns less than the session has seen, whichever form its token has.
+
+use super::token;
+use kvorum_api::{Mode, ReadLevel, SessionToken};
+
+/// By default nginx allows 4 KiB for all headers of a response.
+const TEXT_BYTES_MAX: usize = 3_000;
+/// Begin a summary.
+const CP_SUMMARY: char = 'c';
+const AP_SUMMARY: char = 'a';
+
+#[derive(Debug, Default)]
+pub struct Session {
+    pub token: Option<SessionToken>,
+    /// The mode of its keyspace, if the token is a summary.
+    summary: Option<Mode>,
+}
+
+impl Session {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (summary, text) = match text.chars().next() {
+            Some(CP_SUMMARY) => (Some(Mode::Cp), &text[1..]),
+            Some(AP_SUMMARY) => (Some(Mode::Ap), &text[1..]),
+            _ => (None, text),
+        };
+        let token = SessionToken::decode(&token::decode(&token::expand(text)?)?).map_err(|error| error.0)?;
+        Ok(Session { token: Some(token), summary })
+    }
+
+    /// The level that takes the place of `session`, if the token is a summary.
+    pub fn covering_level(&self) -> Option<ReadLevel> {
+        match self.summary? {
+            Mode::Cp => Some(ReadLevel::Linearizable),
+            Mode::Ap => Some(ReadLevel::All),
+        }
+    }
+
+    /// Adds the token of a reply, so that a client need only pass on the last header.
+    pub fn add(&mut self, encoded: &[u8]) {
+        let Ok(mut newer) = SessionToken::decode(encoded) else { return };
+        if let Some(older) = &self.token {
+            // Only a summary, or a forged token, has entries of another kind than its keyspace.
+            if older.vectors.is_empty() == newer.vectors.is_empty() {
+                newer.merge(older);
+            } else {
+                newer.stamp = newer.stamp.max(older.stamp);
+            }
+        }
+        self.token = Some(newer);
+    }
+
+    /// Without `may_shorten`, a long token stays as it is.
+    pub fn text(&self, may_shorten: bool) -> Option<String> {
+        let token = self.token.as_ref()?;
+        if let Some(mode) = self.summary {
+            return Some(summary_text(token, mode));
+        }
+        let text = token::encode(&token.encode());
+        if text.len() <= TEXT_BYTES_MAX || !may_shorten {
+            return Some(text);
+        }
+        match token::compress(&text) {
+            Some(compressed) if compressed.len() <= TEXT_BYTES_MAX => Some(compressed),
+            _ => Some(summary_text(token, if token.vectors.is_empty() { Mode::Cp } else { Mode::Ap })),
+        }
+    }
+}
+
+fn summary_text(token: &SessionToken, mode: Mode) -> String {
+    let mark = if mode == Mode::Cp { CP_SUMMARY } else { AP_SUMMARY };
+    let summary = SessionToken { stamp: token.stamp, ..SessionToken::new(token.keyspace) };
+    format!("{mark}{}", token::encode(&summary.encode()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{
+        KeyspaceId, LogPosition, ShardId, Stamp,
+        token::{ShardPosition, ShardVector},
+    };
+
+    fn session_of(shards: u64, mode: Mode) -> Session {
+        let mut token = SessionToken { stamp: Stamp(7), ..SessionToken::new(KeyspaceId(1)) };
+        for shard in 1..=shards {
+            let index = u64::from(crc32fast::hash(&shard.to_be_bytes()));
+            let position = ShardPosition { incarnation: 1, position: LogPosition { term: 2, index } };
+            if mode == Mode::Cp {
+                token.shards.insert(ShardId(shard), position);
+            } else {
+                token.vectors.insert(ShardId(index), ShardVector::default());
+            }
+        }
+        Session { token: Some(token), summary: None }
+    }
+
+    #[test]
+    fn long_token_is_compressed_without_loss() {
+        let session = session_of(128, Mode::Cp);
+        assert!(session.text(false).unwrap().len() > TEXT_BYTES_MAX);
+        let text = session.text(true).unwrap();
+        let parsed = Session::parse(&text).unwrap();
+        assert!(text.len() <= TEXT_BYTES_MAX);
+        assert_eq!(parsed.covering_level(), None);
+        assert_eq!(parsed.token, session.token);
+    }
+
+    #[test]
+    fn token_that_cannot_fit_stays_a_summary_and_reads_at_the_strongest_level() {
+        for (mode, level) in [(Mode::Cp, ReadLevel::Linearizable), (Mode::Ap, ReadLevel::All)] {
+            let mut session = Session::parse(&session_of(4_096, mode).text(true).unwrap()).unwrap();
+            let reply = SessionToken { stamp: Stamp(3), ..session_of(1, mode).token.unwrap() };
+            session.add(&reply.encode());
+            let next = Session::parse(&session.text(true).unwrap()).unwrap();
+            assert_eq!(next.covering_level(), Some(level));
+            assert_eq!(next.token.unwrap().stamp, Stamp(7));
+        }
+    }
+}
