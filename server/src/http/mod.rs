@@ -70,6 +70,7 @@ struct Server {
     requests: Budget,
     /// For the bodies of responses that are not sent yet.
     responses: Budget,
+    stop: Receiver<bool>,
 }
 
 /// Serves the connections of `incoming` until `stop` is set, then finishes the requests in flight.
@@ -84,7 +85,7 @@ pub async fn serve(
     let requests = Budget::new(bytes_max);
     let responses = Budget::new(bytes_max);
     let origins = OriginCheck::new(config);
-    let server = Arc::new(Server { context, admin, origins, requests, responses });
+    let server = Arc::new(Server { context, admin, origins, requests, responses, stop: stop.clone() });
     let mut incoming = Box::pin(incoming);
     let mut connections = JoinSet::new();
     loop {
@@ -173,15 +174,27 @@ impl Server {
         }
         self.origins.check(&head)?;
         let (route, captures) = routes::find(head.method.as_str(), head.uri.path())?;
-        let mut request = Request::new(self, client, &head, route, captures).await?;
+        let result = match Request::new(self, client, &head, route, captures).await {
+            Ok(request) => Self::dispatch(request, body).await,
+            Err(problem) => Err(problem),
+        };
+        match result {
+            Err(problem) if route.handler == Handler::Watch && problem.is_transient() && watch::reconnects(&head) => {
+                Ok(watch::retry_later(&head, problem))
+            }
+            result => result,
+        }
+    }
+
+    async fn dispatch(mut request: Request<'_>, body: Incoming) -> Result<Response, Problem> {
         let _held = request.read_body(body).await?;
-        if head.headers.contains_key("idempotency-key") {
+        if request.head.headers.contains_key("idempotency-key") {
             // Its request id is dated by this node.
             let frontend = request.frontend();
             frontend.node.wait_for_clock_check(frontend.limits.request_timeout_default).await;
         }
         // Only the most frequent routes are left unboxed, to keep this future small.
-        match route.handler {
+        match request.route.handler {
             Handler::Get => keys::get(&request).await,
             Handler::Put | Handler::Delete | Handler::Increment | Handler::ChangeSet => {
                 keys::write(&request).boxed().await

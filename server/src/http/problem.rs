@@ -111,6 +111,11 @@ impl Problem {
         }
     }
 
+    /// Whether the fault is not the request's, so that the same one may work later.
+    pub fn is_transient(&self) -> bool {
+        self.0.status.is_server_error() || self.0.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
     pub fn text(&mut self) -> Bytes {
         let Details { status, members, .. } = &mut *self.0;
         members["status"] = status.as_u16().into();

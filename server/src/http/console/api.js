@@ -57,7 +57,7 @@ export async function* serverEvents(response) {
     const blocks = (rest + chunk.value).split("\n\n");
     rest = blocks.pop();
     const all = blocks.map((block) => Object.fromEntries(block.split("\n").map(member)));
-    yield all.filter((it) => it.data).map((it) => ({ ...it, data: JSON.parse(it.data) }));
+    yield all.filter((it) => it.data || it.id).map((it) => ({ ...it, data: it.data && JSON.parse(it.data) }));
   }
 }
 

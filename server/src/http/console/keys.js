@@ -80,8 +80,8 @@ async function follow(keyspace, prefix, signal, { onChanges, onState }) {
       const response = await request(`${keyspacePath(keyspace)}/watch`, { parameters: { prefix, from }, signal });
       for await (const events of serverEvents(response)) {
         from = events.findLast((it) => it.id)?.id ?? from;
-        onChanges(events.filter((it) => !it.event).map((it) => it.data));
-        const { event, data } = events.at(-1) ?? {};
+        onChanges(events.filter((it) => it.data && !it.event).map((it) => it.data));
+        const { event, data } = events.findLast((it) => it.data) ?? {};
         if (event === "failure") throw new Problem(data);
         if (data) onState(event === "stalled" ? notice("warn", data.detail) : badge("good", "watching"));
       }
