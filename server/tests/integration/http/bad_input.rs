@@ -2,28 +2,9 @@
 
 use super::*;
 use crate::cluster::{Cluster, wait_until};
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    path::Path,
-};
+use std::{fs, path::Path};
 
 const MIB: usize = 1 << 20;
-
-fn connect(node: &Kvd, bytes: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect(node.http_address()).unwrap();
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    stream.write_all(bytes).unwrap();
-    stream
-}
-
-/// The response that ends a connection.
-fn last_reply(mut stream: TcpStream) -> Reply {
-    let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).unwrap();
-    Reply::parse(&bytes)
-}
 
 fn put_head(headers: &str) -> Vec<u8> {
     format!("PUT {KEYS}/raw HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n\r\n").into_bytes()
@@ -37,17 +18,20 @@ fn file(directory: &Path, content: impl AsRef<[u8]>) -> String {
 
 #[tokio::test]
 async fn bad_requests_get_clear_errors_and_disturb_no_other_client() {
-    let extra = "[limits]\nrequest_bytes_in_flight_max = \"40MiB\"\n[http]\nhosts = [\"kv.test\"]";
+    let extra =
+        "[limits]\nrequest_bytes_in_flight_max = \"40MiB\"\n[http]\nhosts = [\"kv.test\"]\nidle_timeout = \"9s\"";
     let cluster = Cluster::start_with(1, |_| extra.to_owned()).await;
     let node = &cluster.nodes[0];
     let curl = Curl::of(&cluster.nodes[0]);
     let unfinished = connect(node, &[&put_head("Content-Length: 10")[..], b"half"].concat());
+    let idle = connect(node, b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n");
     malformed_http(node);
     malformed_parameters(&curl);
     malformed_json(&curl, cluster.root());
     other_origins(&curl);
     bodies_are_bounded(node, &curl, cluster.root()).await;
     last_reply(unfinished).fails(408, "BODY_TIMEOUT");
+    last_reply(idle).is(200);
     curl.get(&format!("{KEYS}/raw")).fails(404, "KEY_NOT_FOUND");
 }
 
@@ -85,6 +69,7 @@ fn malformed_parameters(curl: &Curl) {
         ("If-Match", "\"1\""),
         ("If-None-Match", "\"1-1-1\""),
         ("Kvorum-Session", "AAAA"),
+        ("Kvorum-Session", "zAAAA"),
         ("Content-Range", "bytes 0-0/9"),
     ] {
         curl.header(name, value).put(&key, "v").refuses(name);
@@ -111,7 +96,9 @@ fn malformed_json(curl: &Curl, directory: &Path) {
     for (operation, field) in [
         (r#"{"op":"put","key":"k"}"#, "operations[0].value"),
         (r#"{"op":"put","key":"k","value":"v","if_absnet":true}"#, "operations[0]"),
-        (r#"{"op":"put","key":"k","value":"v","if_version":null}"#, "operations[0].if_version"),
+        (r#"{"op":"put","key":"k","value":null}"#, "operations[0].value"),
+        (r#"{"op":"put","key":"k","value":{"b64":1}}"#, "operations[0].value"),
+        (r#"{"op":"incr","key":"k","ttl":30}"#, "operations[0].ttl"),
         (r#"{"op":"put","key":"k","value":"v","value":"w"}"#, "body"),
         (r#"{"op":"get","key":{"b64":"?"}}"#, "operations[0].key"),
         (r#"{"op":"incr","key":"k","by":1e99}"#, "operations[0].by"),
@@ -119,6 +106,9 @@ fn malformed_json(curl: &Curl, directory: &Path) {
         transact(&format!(r#"{{"operations":[{operation}]}}"#)).refuses(field);
     }
     curl.json("POST", "/v1/keyspaces", r#"{"name":"x","spec":{"shards":-1}}"#).refuses("spec.shards");
+    for spec in [r#""hash:0""#, r#""hash:x""#, r#""hash:4","shards":5"#] {
+        curl.json("POST", "/v1/keyspaces", format!(r#"{{"name":"x","spec":{{"shard_by":{spec}}}}}"#)).is(400);
+    }
     curl.json("PATCH", "/v1/keyspaces/default", r#"{"name":"other"}"#).refuses("name");
     curl.json("POST", "/v1/auth/changes", r#"{"enable":true,"disable":true}"#).refuses("disable");
     curl.get("/v1/operators?all=yes").refuses("all");

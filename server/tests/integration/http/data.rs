@@ -31,7 +31,9 @@ async fn every_node_serves_every_route() {
     let path = format!("{KEYS}/once?increment=5&timeout=30s");
     let [first, second, third] = [0, 1, 2].map(|step| nodes[(leader + step) % 3].header("Idempotency-Key", "k1"));
     assert_eq!(first.send("POST", &path).json()["number"], 5);
-    let mut events = first.watch("/v1/keyspaces/default/watch?key=none");
+    let watch = "/v1/keyspaces/default/watch?key=once";
+    let mut events = first.open(watch);
+    let id = events.next().unwrap().id;
     assert!(cluster.nodes[leader].stop().await.success());
     assert_eq!(events.next().unwrap().data["reason"], "DRAINING");
     let repeated = second.send("POST", &path);
@@ -43,6 +45,14 @@ async fn every_node_serves_every_route() {
     let failed = third.put(&format!("{KEYS}/lost?timeout=300ms"), "x");
     let effect = &serde_json::from_slice::<Value>(&failed.body).unwrap()["effect"];
     assert!([(503, "none"), (504, "unknown")].contains(&(failed.status, effect.as_str().unwrap())), "{failed:?}");
+
+    // An EventSource would give up at an error status.
+    let mut events = third.header("Last-Event-ID", &id).open(watch);
+    let stalled = events.next().unwrap();
+    assert!(stalled.name == "stalled" && stalled.id == id, "{stalled:?}");
+    cluster.nodes[leader].start();
+    assert_eq!(events.find(|event| event.name != "stalled").unwrap().name, "ready");
+    assert_eq!(events.find(|event| event.name != "stalled").unwrap().data["value"], "7");
 }
 
 fn values_and_preconditions([one, two, three]: &[Curl; 3]) {
@@ -207,6 +217,7 @@ fn ap_keyspaces([one, two, three]: &[Curl; 3]) {
     for node in [one, two] {
         node.send("POST", &format!("{counter}?increment=2")).is(200);
     }
+    one.send("POST", &format!("{counter}?increment=2&ttl=1h")).refuses("ttl");
     let sum = three.get(&counter);
     assert_eq!(sum.header("etag"), "");
     assert_eq!(sum.text(), "4");

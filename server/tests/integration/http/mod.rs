@@ -1,6 +1,7 @@
 //! The HTTP/JSON API, driven by the real `curl` and by schemathesis.
 
 mod bad_input;
+mod clients;
 mod console;
 mod data;
 mod drops;
@@ -10,7 +11,8 @@ mod security;
 use crate::cluster::{Kvd, WAIT_TIMEOUT};
 use serde_json::Value;
 use std::{
-    io::{BufRead as _, BufReader, Lines},
+    io::{BufRead as _, BufReader, Lines, Read, Write},
+    net::TcpStream,
     process::{Child, ChildStdout, Command, Stdio},
 };
 
@@ -41,6 +43,20 @@ struct Event {
     name: String,
     id: String,
     data: Value,
+}
+
+fn connect(node: &Kvd, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(node.http_address()).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.write_all(bytes).unwrap();
+    stream
+}
+
+/// The response that ends a connection.
+fn last_reply(mut stream: TcpStream) -> Reply {
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).unwrap();
+    Reply::parse(&bytes)
 }
 
 impl Curl {
@@ -90,10 +106,14 @@ impl Curl {
         self.header("Content-Type", "application/json").with(&["--data-binary", &body.to_string()]).send(method, path)
     }
 
+    fn open(&self, path: &str) -> Events {
+        let mut curl = self.command(path).arg("--no-buffer").stdout(Stdio::piped()).spawn().unwrap();
+        Events { lines: BufReader::new(curl.stdout.take().unwrap()).lines(), curl }
+    }
+
     /// Opens a watch, and waits until it is established.
     fn watch(&self, path: &str) -> Events {
-        let mut curl = self.command(path).arg("--no-buffer").stdout(Stdio::piped()).spawn().unwrap();
-        let mut events = Events { lines: BufReader::new(curl.stdout.take().unwrap()).lines(), curl };
+        let mut events = self.open(path);
         assert_eq!(events.next().unwrap().name, "ready");
         events
     }
@@ -145,6 +165,13 @@ impl Reply {
     }
 }
 
+impl Events {
+    /// The next id, with or without an event.
+    fn next_id(&mut self) -> String {
+        self.lines.find_map(|line| line.unwrap().strip_prefix("id: ").map(str::to_owned)).expect("an id")
+    }
+}
+
 impl Iterator for Events {
     type Item = Event;
 
@@ -155,6 +182,7 @@ impl Iterator for Events {
                 Some(("event", name)) => event.name = name.to_owned(),
                 Some(("id", id)) => event.id = id.to_owned(),
                 Some(("data", data)) => event.data = serde_json::from_str(data).unwrap(),
+                Some(("retry", _)) => {}
                 None if !event.data.is_null() => return Some(event),
                 other => assert!(other.is_none(), "{other:?}"),
             }
