@@ -14,7 +14,10 @@ use crate::{
         GetRequest, WriteRequest,
         convert::{from_proto, to_proto},
     },
-    services::txn::{Step, TxnOperation},
+    services::{
+        increment::TimesToLive,
+        txn::{Step, TxnOperation},
+    },
 };
 use bytes::Bytes;
 use hyper::{
@@ -169,7 +172,13 @@ pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
 
 async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, Problem> {
     if let Some(lease) = request.parse("lease", leases::parse_id)? {
-        return apply_in_transaction(request, Step::Write { operation, lease: Some(lease) }).await;
+        return apply_in_transaction(request, Step::Write { operation, lease: Some(lease) }, &TimesToLive::new()).await;
+    }
+    if request.route.handler == Handler::Increment
+        && let Some(ttl_ms) = request.parse("ttl", json::parse_duration_ms)?
+    {
+        let ttls = TimesToLive::from([(0, ttl_ms)]);
+        return apply_in_transaction(request, Step::Write { operation, lease: None }, &ttls).await;
     }
     let session = request.session()?;
     let header = request.header(&session)?;
@@ -190,13 +199,16 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
     })
 }
 
-/// Only a transaction can attach a key to a lease.
-async fn apply_in_transaction(request: &Request<'_>, step: Step) -> Result<Outcome, Problem> {
+/// Only a transaction can attach a key to a lease, or give an increment a time to live.
+async fn apply_in_transaction(request: &Request<'_>, step: Step, ttls: &TimesToLive) -> Result<Outcome, Problem> {
     if request.ack()?.is_some() {
-        return Err(Problem::malformed("ack", "is for ap keyspaces, which have no leases: leave it out"));
+        return Err(Problem::malformed(
+            "ack",
+            "is for ap keyspaces, which take no lease and no ttl on an increment: leave it out",
+        ));
     }
     let session = request.session()?;
-    let reply = txn::run(request, vec![TxnOperation { keyspace: request.keyspace()?, step }]).await?;
+    let reply = txn::run(request, vec![TxnOperation { keyspace: request.keyspace()?, step }], ttls).await?;
     let mut outcome = Outcome {
         status: Status::Applied,
         version: reply.version,

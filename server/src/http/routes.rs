@@ -128,7 +128,7 @@ const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
     .takes(Input::None, READ);
 const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
     .about("Add to a number", &[(200, "Number")])
-    .takes(Input::None, "increment ack timeout Idempotency-Key Kvorum-Session");
+    .takes(Input::None, "increment ttl ack timeout Idempotency-Key Kvorum-Session");
 const CHANGE_SET: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
     .about("Add an element to a set, or remove one", WRITTEN)
     .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack timeout Kvorum-Session");

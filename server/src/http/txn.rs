@@ -12,7 +12,10 @@ use super::{
 };
 use crate::{
     frontend::KeyRange,
-    services::txn::{self, Step, TxnOperation, TxnRequest},
+    services::{
+        increment::{self, TimesToLive},
+        txn::{self, Step, TxnOperation, TxnRequest},
+    },
 };
 use hyper::{HeaderMap, StatusCode};
 use kvorum_api::{
@@ -141,9 +144,19 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
 }
 
 /// Runs operations as one transaction, under the request's idempotency key.
-pub async fn run(request: &Request<'_>, operations: Vec<TxnOperation>) -> Result<proto::TransactReply, Problem> {
-    let id = request.request_id(|| txn::encode(&operations))?;
-    Ok(request.txn_call()?.transact(TxnRequest { operations, id, ..TxnRequest::default() }).await?)
+pub async fn run(
+    request: &Request<'_>,
+    operations: Vec<TxnOperation>,
+    ttls: &TimesToLive,
+) -> Result<proto::TransactReply, Problem> {
+    let id = request.request_id(|| {
+        let mut bytes = txn::encode(&operations);
+        for (index, ttl_ms) in ttls {
+            bytes.extend(format!("\n{index} {ttl_ms}").bytes());
+        }
+        bytes
+    })?;
+    Ok(increment::transact(request.txn_call()?, TxnRequest { operations, id, ..TxnRequest::default() }, ttls).await?)
 }
 
 pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
@@ -154,14 +167,20 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     txn::check_count(lines.len())?;
     quote_documents(&request.body, &mut lines)?;
     let mut operations = Vec::new();
+    let mut ttls = TimesToLive::new();
     for (index, line) in lines.into_iter().enumerate() {
         let mut line = Object::new(format!("operations[{index}]"), line)?;
         let op = line.require("op", json::string)?;
         let keyspace = line.take("keyspace", keyspace)?.unwrap_or_else(|| default_keyspace.clone());
         operations.push(TxnOperation { keyspace, step: step(&op, &mut line)? });
+        if op == "incr"
+            && let Some(ttl_ms) = line.take("ttl", json::duration_ms)?
+        {
+            ttls.insert(index, ttl_ms);
+        }
         line.finish()?;
     }
-    let reply = run(request, operations.clone()).await?;
+    let reply = run(request, operations.clone(), &ttls).await?;
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);

@@ -9,6 +9,7 @@ mod describe;
 pub mod events;
 pub mod handshake;
 pub(crate) mod hints;
+pub mod increment;
 mod names;
 pub mod query;
 pub mod readiness;

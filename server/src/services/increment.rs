@@ -1,0 +1,150 @@
+//! Increments with a time to live, which applies only if the increment creates its key.
+//!
+//! A shard's increment keeps the expiry that it finds, and a put cannot add. So each such increment runs behind a
+//! check that guesses whether its key exists: as itself if so, and otherwise as a put. A wrong guess fails the
+//! transaction without effect, and it runs again with the other guess.
+//!
+//! **Invariant.** Each attempt has the next sequence number of the request id, and a shard stores failed outcomes too.
+//! So a repeated request meets the same outcomes in the same order, and applies nothing twice.
+
+use super::txn::{Step, TxnCall, TxnOperation, TxnRequest};
+use crate::{
+    error::{Error, Reason},
+    frontend::{RequestId, convert::malformed},
+};
+use kvorum_api::{
+    Refused,
+    frame::{Condition, Operation},
+    limits::REQUEST_OUTCOMES_MAX,
+    proto,
+};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// A shard keeps no more outcomes for one client.
+const ATTEMPTS_MAX: u64 = REQUEST_OUTCOMES_MAX as u64;
+
+/// Times to live in milliseconds, by the index of their increment in a transaction.
+pub type TimesToLive = BTreeMap<usize, u64>;
+
+/// The operations of one attempt.
+#[derive(Default)]
+struct Attempt {
+    operations: Vec<TxnOperation>,
+    /// One for each operation.
+    origins: Vec<Origin>,
+}
+
+struct Origin {
+    /// Of the caller's operation.
+    index: usize,
+    is_guess: bool,
+    /// The result of an increment that became a put.
+    number: Option<i64>,
+}
+
+/// Which increments create their keys. At first none: a counter is created once and added to often.
+#[derive(Default)]
+struct Guesses {
+    corrected: BTreeMap<usize, bool>,
+    /// For the others, the last correction: the keys of one request tend to be all new, or all old.
+    default: bool,
+}
+
+impl Guesses {
+    fn is_new(&self, index: usize) -> bool {
+        self.corrected.get(&index).copied().unwrap_or(self.default)
+    }
+
+    fn correct(&mut self, index: usize) {
+        self.default = !self.is_new(index);
+        self.corrected.insert(index, self.default);
+    }
+}
+
+impl Attempt {
+    fn new(operations: &[TxnOperation], ttls: &TimesToLive, guesses: &Guesses) -> Self {
+        let mut attempt = Attempt::default();
+        for (index, operation) in operations.iter().enumerate() {
+            let mut operation = operation.clone();
+            let mut number = None;
+            if let Some(&ttl_ms) = ttls.get(&index)
+                && let Step::Write { operation: write, .. } = &mut operation.step
+                && let Operation::Increment { key, delta, return_previous } = write.clone()
+            {
+                let condition = if guesses.is_new(index) { Condition::Absent } else { Condition::Present };
+                let step = Step::Check { key: key.clone(), condition };
+                attempt.operations.push(TxnOperation { keyspace: operation.keyspace.clone(), step });
+                attempt.origins.push(Origin { index, is_guess: true, number: None });
+                if guesses.is_new(index) {
+                    let value = delta.to_string().into();
+                    *write = Operation::Put {
+                        key,
+                        value,
+                        ttl_ms: Some(ttl_ms),
+                        condition: Condition::None,
+                        return_previous,
+                    };
+                    number = Some(delta);
+                }
+            }
+            attempt.operations.push(operation);
+            attempt.origins.push(Origin { index, is_guess: false, number });
+        }
+        attempt
+    }
+}
+
+/// As [`TxnCall::transact`], with times to live for some of the increments.
+pub async fn transact(
+    mut call: TxnCall<'_>,
+    request: TxnRequest,
+    ttls: &TimesToLive,
+) -> Result<proto::TransactReply, Error> {
+    if ttls.is_empty() {
+        return call.transact(request).await;
+    }
+    let timeout = call.timeout.unwrap_or(call.frontend.limits.request_timeout_default);
+    let started = Instant::now();
+    let mut guesses = Guesses::default();
+    for repeats in 0..ATTEMPTS_MAX {
+        call.timeout = Some(timeout.saturating_sub(started.elapsed()).max(Duration::from_millis(1)));
+        let Attempt { operations, origins } = Attempt::new(&request.operations, ttls, &guesses);
+        let id = request.id.map(|id| RequestId { sequence: id.sequence + repeats, ..id });
+        let attempt = TxnRequest { operations, id, reservation: request.reservation.clone(), stamp: request.stamp };
+        let reply = call.transact(attempt).await.map_err(name_the_cause)?;
+        let failed = reply.failure.as_ref().and_then(|failure| origins.get(failure.operation as usize));
+        match failed {
+            Some(origin) if origin.is_guess => guesses.correct(origin.index),
+            _ => return Ok(without_guesses(reply, &origins)),
+        }
+    }
+    Err(Refused::Overloaded { limit: "increment_attempts_max", max: ATTEMPTS_MAX }.into())
+}
+
+/// The caller may have sent no transaction, and has sent fewer operations.
+fn name_the_cause(error: Error) -> Error {
+    if error.is(&Reason::Malformed) && error.detail("field") == Some("keyspace") {
+        let problem = "on an increment needs cp keyspaces only: leave it out, or use one with --mode cp";
+        return malformed("ttl_ms", problem).into();
+    }
+    if error.detail("limit") == Some("txn_operations_max") {
+        let message = format!("{error} (an increment with a time to live counts as two operations)");
+        return error.with_message(message);
+    }
+    error
+}
+
+fn without_guesses(mut reply: proto::TransactReply, origins: &[Origin]) -> proto::TransactReply {
+    if let Some(failure) = &mut reply.failure
+        && let Some(origin) = origins.get(failure.operation as usize)
+    {
+        failure.operation = origin.index as u32;
+    }
+    for (result, origin) in std::mem::take(&mut reply.results).into_iter().zip(origins) {
+        if !origin.is_guess {
+            reply.results.push(proto::TxnResult { number: result.number.or(origin.number), ..result });
+        }
+    }
+    reply
+}
