@@ -36,11 +36,12 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
     let drop_changelog = spec.changes == "off";
     let changes = if drop_changelog { "" } else { &spec.changes };
+    let (shard_by, shards) = split_shard_by(&spec)?;
     Ok(KeyspaceSpec {
         options: OptionsSpec { drop_changelog, ..OptionsSpec::default() },
         mode: parse_name("mode", &spec.mode, Mode::parse, "cp or ap")?,
-        sharding: parse_name("shard_by", &spec.shard_by, Sharding::parse, "range or hash")?,
-        shards: number(spec.shards),
+        sharding: parse_name("shard_by", shard_by, Sharding::parse, "range or hash")?,
+        shards: number(shards),
         replicas: number(spec.replicas),
         read_level: read_level(&spec.read_level, spec.staleness_ms_max)?,
         value_bytes_max: (spec.value_bytes_max > 0).then_some(spec.value_bytes_max),
@@ -51,6 +52,16 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
         merge: parse_name("merge", &spec.merge, MergeRule::parse, "lww, siblings, counter or set")?,
         split_at: spec.split_at,
     })
+}
+
+/// The sharding and the number of shards, which `hash:N` gives in one word, as in `kvctl`.
+fn split_shard_by(spec: &proto::KeyspaceSpec) -> Result<(&str, u32), AdminError> {
+    let Some(count) = spec.shard_by.strip_prefix("hash:") else { return Ok((&spec.shard_by, spec.shards)) };
+    match count.parse::<u32>() {
+        Ok(0) | Err(_) => Err(invalid("shard_by", "needs a number of shards after the colon: write hash:8".to_owned())),
+        Ok(count) if spec.shards == 0 || spec.shards == count => Ok(("hash", count)),
+        Ok(count) => Err(invalid("shards", format!("is {}, but shard_by is hash:{count}: keep one", spec.shards))),
+    }
 }
 
 fn images(name: &str) -> Option<ChangeImages> {
