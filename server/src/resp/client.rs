@@ -4,13 +4,13 @@
 
 use super::{
     Server,
-    commands::{self, Handler, Spec, numbers},
-    pipeline::{Answer, Run, Write},
-    reply::{ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
+    commands::{self, Command, Handler, Spec, numbers},
+    pipeline::{self, Answer, Run, Write},
+    reply::{Code, ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     store::Store,
     tracking::{Tracking, redirect::Inbox},
-    transaction::{Command, Transaction, Watched},
-    view::{self, Stored, View},
+    transaction::{self, Watches},
+    view::{self, Entries, View},
 };
 use crate::{
     access::{Caller, Denial},
@@ -18,8 +18,8 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
+    frame::{Condition, Operation},
     limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
-    proto::{self, operation::Kind},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -35,19 +35,25 @@ pub struct Queue {
     bytes: usize,
 }
 
+/// What `CLIENT SETINFO` has set.
+#[derive(Debug, Default)]
+pub struct Library {
+    pub name: String,
+    pub version: String,
+}
+
 pub struct Client {
     pub store: Store,
     pub output: Output,
     pub db: usize,
     pub queue: Option<Queue>,
-    pub watched: Watched,
+    pub watches: Watches,
     pub tracking: Option<Tracking>,
     /// Invalidations that other connections redirect to this one.
     pub inbox: Option<Inbox>,
     pub is_subscribed: bool,
     pub name: String,
-    /// The name and version of the client library.
-    pub library: (String, String),
+    pub library: Library,
     /// Whether the connection ends once its replies are sent.
     pub is_closing: bool,
     run: Run,
@@ -70,12 +76,12 @@ impl Client {
             output: Output::default(),
             db: 0,
             queue: None,
-            watched: Watched::new(),
+            watches: Watches::new(),
             tracking: None,
             inbox: None,
             is_subscribed: false,
             name: String::new(),
-            library: Default::default(),
+            library: Library::default(),
             is_closing: false,
             run: Run::default(),
         }
@@ -91,22 +97,28 @@ impl Client {
 
     /// The memory that it holds for the client.
     pub fn bytes(&self) -> usize {
-        let watched: usize = self.watched.keys().map(|(_, key)| ELEMENT_BYTES + key.len()).sum();
+        let watched: usize = self.watches.keys().map(|(_, key)| ELEMENT_BYTES + key.len()).sum();
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
         self.output.buffer.len() + watched + queued + self.tracking.as_ref().map_or(0, Tracking::bytes)
     }
 
     pub fn change_caller(&mut self, caller: Caller) {
         self.store.caller = caller;
-        let is_tracking_allowed = self.tracking.as_mut().is_none_or(|it| it.authorize(&self.store).is_ok());
-        let user = self.store.caller.session().map(|session| session.id_space());
-        self.inbox.iter().zip(user).for_each(|(inbox, user)| inbox.set_user(user));
-        self.is_closing |= !is_tracking_allowed;
+        if let Some(tracking) = &mut self.tracking
+            && tracking.authorize(&self.store).is_err()
+        {
+            self.is_closing = true;
+        }
+        if let Some(inbox) = &self.inbox
+            && let Ok(authorizer) = self.store.caller.authorizer()
+        {
+            inbox.set_user(authorizer.id_space());
+        }
     }
 
     pub fn open_inbox(&mut self) -> Result<()> {
         if self.inbox.is_none() {
-            let user = self.store.caller.session()?.id_space();
+            let user = self.store.caller.authorizer()?.id_space();
             self.inbox = Some(self.store.server.inboxes.open(self.store.link.id, user));
         }
         Ok(())
@@ -126,6 +138,13 @@ impl Client {
         };
         if !joins_run {
             self.finish_run().await;
+        }
+        if let Some(tracking) = &mut self.tracking {
+            match &step {
+                Step::Get(key) => tracking.note_key(self.db, key),
+                Step::Alone(command) => tracking.note_read(self.db, command),
+                Step::Write(_) | Step::Done(_) => {}
+            }
         }
         match step {
             Step::Get(key) => self.run.gets.push(key),
@@ -151,11 +170,13 @@ impl Client {
     fn refuse(&mut self, name: &[u8], error: Error) -> Error {
         if name.eq_ignore_ascii_case(b"exec") {
             self.queue = None;
-            self.watched = Watched::new();
+            self.watches = Watches::new();
             let message = format!("Transaction discarded because of: {}", error.message).into();
-            return Error { code: "EXECABORT", message };
+            return Error { code: Code::ExecAbort, message };
         }
-        self.queue.iter_mut().for_each(|queue| *queue = Queue { has_failed: true, ..Queue::default() });
+        if let Some(queue) = &mut self.queue {
+            *queue = Queue { has_failed: true, ..Queue::default() };
+        }
         error
     }
 
@@ -166,15 +187,12 @@ impl Client {
         if self.queue.is_some() && !matches!(spec.handler, Handler::Control(_)) {
             return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
         }
-        if let (Some(tracking), Handler::Read(_)) = (&mut self.tracking, spec.handler) {
-            tracking.note_read(self.db, spec.keys_in(&args));
-        }
         match (spec.name, spec.handler) {
             ("get", _) => Step::Get(args.swap_remove(1)),
             ("incr" | "decr" | "incrby" | "decrby", _) => match numbers::delta(&args) {
                 Ok(delta) => {
-                    let increment = proto::Increment { key: args.swap_remove(1), delta, return_previous: false };
-                    Step::Write(Write { operations: vec![Kind::Increment(increment)], answer: Answer::Sum })
+                    let increment = Operation::Increment { key: args.swap_remove(1), delta, return_previous: false };
+                    Step::Write(Write { operations: vec![increment], answer: Answer::Sum })
                 }
                 Err(error) => Step::Done(Err(error)),
             },
@@ -183,26 +201,28 @@ impl Client {
                 if let Err(error) = self.store.check_time(|| commands::uses_unix_time(spec.name, &args)) {
                     return Step::Done(Err(error));
                 }
-                let nothing = Stored::new();
-                let mut view = View::new((self.db, self.store.server.databases.len()), self.store.now_ms(), &nothing);
+                let nothing = Entries::new();
+                let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
                 let result = run(&mut view, &args);
                 let now_ms = view.now_ms;
                 if !view.reads.is_empty() {
-                    return Step::Alone((spec, args));
+                    return Step::Alone(Command { spec, args });
                 }
                 let Ok(reply) = result else { return Step::Done(result) };
-                let writes =
-                    view.writes.into_iter().map(|((_, key), value)| view::operation((key, value), None, now_ms));
+                let writes = view
+                    .writes
+                    .into_iter()
+                    .map(|((_, key), value)| view::operation(key, value, Condition::None, now_ms));
                 Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
             }
-            _ => Step::Alone((spec, args)),
+            _ => Step::Alone(Command { spec, args }),
         }
     }
 
     /// In RESP2 a subscriber cannot tell a reply from a message.
     fn plan_subscribed(&self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         match spec.name {
-            "subscribe" | "unsubscribe" | "quit" | "reset" => Step::Alone((spec, args)),
+            "subscribe" | "unsubscribe" | "quit" | "reset" => Step::Alone(Command { spec, args }),
             "ping" => {
                 let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
                 Step::Done(Ok(Reply::Array(vec![Reply::text("pong"), message])))
@@ -225,22 +245,23 @@ impl Client {
             queue.bytes += args.iter().map(|argument| ELEMENT_BYTES + argument.len()).sum::<usize>();
             if queue.bytes > QUEUED_BYTES_MAX || queue.commands.len() == QUEUED_COMMANDS_MAX {
                 let limits = "a transaction has at most 10,000 commands and 32 MiB: split it";
-                return Err(Error::fixed("ERR", limits));
+                return Err(Error::fixed(limits));
             }
             // Copies, which do not keep the input buffer alive.
-            queue.commands.push((spec, args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect()));
+            let args = args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+            queue.commands.push(Command { spec, args });
         }
         Ok(Reply::Status("QUEUED"))
     }
 
     async fn run_alone(&mut self, command: Command) -> Result {
-        let spec = command.0;
-        let args = &command.1;
+        let spec = command.spec;
+        let args = &command.args;
         if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
-            match self.store.caller.session() {
+            match self.store.caller.authorizer() {
                 // This may pass before the next command, which must not run outside its transaction then.
                 Err(Denial::Stale) if spec.name == "multi" => {}
-                session => drop(session?),
+                authorizer => drop(authorizer?),
             }
         }
         if spec.name == "ping" {
@@ -253,14 +274,13 @@ impl Client {
                 self.run_in_parts(command).await
             }
             (name, _) => {
-                let transaction = Transaction { db: self.db, commands: &[command], watched: None };
-                let mut evaluation = transaction.run(&mut self.store).await?.expect("no key is watched");
+                let mut evaluation = transaction::run_one(&mut self.store, self.db, command).await?;
                 if let Some(tracking) = &mut self.tracking {
                     tracking.follow(&self.store, evaluation.db).await?;
                 }
                 self.db = evaluation.db;
                 if name == "unwatch" {
-                    self.watched.clear();
+                    self.watches.clear();
                 }
                 Ok(evaluation.replies.remove(0))
             }
@@ -268,23 +288,23 @@ impl Client {
     }
 
     /// Runs a command with more keys than a transaction takes, one part after the other.
-    async fn run_in_parts(&mut self, (spec, args): Command) -> Result {
+    async fn run_in_parts(&mut self, command: Command) -> Result {
+        let Command { spec, args } = command;
         let mut count = 0;
         let mut values = Vec::new();
         let mut bytes = 0;
         for (index, keys) in args[1..].chunks(TXN_OPERATIONS_MAX).enumerate() {
             let replies = if spec.is_write() {
-                super::pipeline::write(&mut self.store, self.db, &[delete(keys)]).await
+                pipeline::write(&mut self.store, self.db, &[delete(keys)]).await
             } else {
-                let commands = &[(spec, [&args[..1], keys].concat())];
-                let evaluation = Transaction { db: self.db, commands, watched: None }.run(&mut self.store).await;
-                evaluation.map(|evaluation| evaluation.expect("no key is watched").replies)
+                let part = Command { spec, args: [&args[..1], keys].concat() };
+                transaction::run_one(&mut self.store, self.db, part).await.map(|evaluation| evaluation.replies)
             };
             let reply = Reply::from(replies.map(|mut replies| replies.remove(0)));
             bytes += reply.bytes();
             match reply {
                 _ if bytes > REPLY_BYTES_MAX => return Err(REPLY_TOO_LARGE),
-                Reply::Error(error) if spec.is_write() && index > 0 => return Err(error.into_unknown()),
+                Reply::Error(error) if spec.is_write() && index > 0 => return Err(error.after_a_write()),
                 Reply::Integer(part) => count += part,
                 Reply::Array(part) => values.extend(part),
                 error => return Ok(error),
@@ -295,7 +315,8 @@ impl Client {
 }
 
 fn delete(keys: &[Bytes]) -> Write {
-    let delete = |key: &Bytes| Kind::Delete(proto::Delete { key: key.clone(), condition: None, return_previous: true });
+    let delete =
+        |key: &Bytes| Operation::Delete { key: key.clone(), condition: Condition::None, return_previous: true };
     let operations = BTreeSet::from_iter(keys).into_iter().map(delete).collect();
     Write { operations, answer: Answer::RemovedCount }
 }

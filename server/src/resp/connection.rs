@@ -91,8 +91,10 @@ struct Peer {
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
     let client = Client::new(server.clone(), socket.info.clone());
     let share = Share::new(server.clone());
-    if matches!(client.store.caller.credential, Credential::Certificate(_)) {
-        client.store.caller.session().iter().for_each(|session| session.record_sign_in());
+    if matches!(client.store.caller.credential, Credential::Certificate(_))
+        && let Ok(authorizer) = client.store.caller.authorizer()
+    {
+        authorizer.record_sign_in();
     }
     let input = BytesMut::new();
     let parser = Parser::default();
@@ -122,10 +124,15 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         }
         let can_read = !can_run && !is_at_end && input.len() < INPUT_BYTES_MAX;
         let may_stall = is_sending || !input.is_empty();
-        input.reserve(if input.capacity() - input.len() < READ_BYTES / 4 { READ_BYTES } else { 0 });
+        if input.capacity() - input.len() < READ_BYTES / 4 {
+            input.reserve(READ_BYTES);
+        }
         tokio::select! {
             read = reader.read_buf(input), if can_read => match read {
-                Ok(count) => (is_at_end, peer.has_commands) = (count == 0, true),
+                Ok(count) => {
+                    is_at_end = count == 0;
+                    peer.has_commands = true;
+                }
                 Err(_) => return,
             },
             sent = send(&mut writer, &mut client.output.buffer, &mut is_flushed), if is_sending => if sent.is_err() {
@@ -141,7 +148,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
             () = yield_now(), if can_run => {}
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
-                peer.close("stalled", Error::fixed("ERR", why));
+                peer.close("stalled", Error::fixed(why));
             }
             () = &mut stopped => break,
         }
@@ -202,7 +209,7 @@ impl Peer {
         let held_bytes = self.input.len() + self.parser.bytes() + self.client.bytes();
         if held_bytes > FREE_BYTES {
             self.was_large = true;
-            if let Err(denial) = self.client.store.caller.session().map(drop) {
+            if let Err(denial) = self.client.store.caller.authorizer().map(drop) {
                 return self.close("unauthenticated", denial.into());
             }
         } else if self.was_large && self.client.output.buffer.is_empty() {
@@ -213,7 +220,7 @@ impl Peer {
         }
         if !self.share.resize(held_bytes) {
             let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
-            self.close("memory", Error::fixed("ERR", why));
+            self.close("memory", Error::fixed(why));
         }
     }
 

@@ -42,12 +42,12 @@ fn match_one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         [b'?', rest @ ..] => return Some(rest),
         [b'[', b'^', class @ ..] => (true, class),
         [b'[', class @ ..] => (false, class),
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => return (*literal == byte).then_some(rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => return if *literal == byte { Some(rest) } else { None },
     };
     let mut is_member = false;
     loop {
         let (from, to, rest) = match class {
-            [b']', rest @ ..] | rest @ [] => return (is_member != is_negated).then_some(rest),
+            [b']', rest @ ..] | rest @ [] => return if is_member == is_negated { None } else { Some(rest) },
             [b'\\', literal, rest @ ..] => (literal, literal, rest),
             [from, b'-', to, rest @ ..] => (from, to, rest),
             [literal, rest @ ..] => (literal, literal, rest),

@@ -1,7 +1,7 @@
 //! The Redis protocol, RESP2 and RESP3, as an adapter over the frontend. `docs/guide/redis.md` states its promises.
 //!
 //! ```text
-//!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ frontend
+//!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
 //!                                  └─ tracking     invalidations from a watch
 //! ```
@@ -22,21 +22,19 @@ use crate::{
     access::Caller,
     connection::Connection,
     frontend::Frontend,
-    grpc::admin::node_status::AdminContext,
-    observability::metrics::{Op, RequestMetrics},
-    readiness::Readiness,
+    services::{ServerContext, readiness::Readiness, session::RequestIds},
     tls::ClientConnection,
 };
 use futures::{Stream, StreamExt as _};
-use kvorum_api::{Mode, frame::Failure, proto};
+use kvorum_api::Mode;
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use reply::Code;
 use std::{
     pin::pin,
     sync::{Arc, atomic::AtomicUsize},
 };
 use tokio::{sync::watch, task::JoinSet, time::Instant};
-use tonic::Code;
 
 /// What the connections of the port share.
 struct Server {
@@ -51,11 +49,8 @@ struct Server {
     cursors: Mutex<commands::Cursors>,
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
-    /// Request ids that no write uses now. A shard keeps a row for each client id, so connections share them; each
-    /// serves one write at a time, so that a slow one never falls below its watermark.
-    idle_ids: Mutex<Vec<proto::RequestId>>,
+    request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
-    requests: RequestMetrics,
     commands: metrics::Counter,
 }
 
@@ -73,40 +68,24 @@ impl Server {
             return Ok(());
         }
         // The reasons name keyspaces that the caller may have no right to see.
-        Err(reply::Error::fixed("LOADING", "this node is not ready: /readyz on its admin port says why"))
+        Err(reply::Error::coded(Code::Loading, "this node is not ready: /readyz on its admin port says why"))
+    }
+
+    /// The Unix milliseconds up to which entries count as expired. A CP shard drops an entry up to a second late, and
+    /// Redis clients count on the millisecond. A node that does not know the time leaves expiry to the shard.
+    fn expired_until_ms(&self) -> u64 {
+        if self.frontend.node.time_doubt().is_none() { self.frontend.access.now_ms() } else { 0 }
     }
 
     fn random(&self) -> u64 {
         self.rng.lock().random()
-    }
-
-    fn take_request_id(&self) -> proto::RequestId {
-        let idle = self.idle_ids.lock().pop();
-        let last = idle.unwrap_or_else(|| {
-            let client = self.rng.lock().random::<u128>().to_be_bytes().to_vec().into();
-            proto::RequestId { client, ..Default::default() }
-        });
-        let sequence = last.sequence + 1;
-        let first_sent = self.frontend.node.stamp().0;
-        proto::RequestId { sequence, lowest_unanswered: sequence, first_sent, ..last }
-    }
-
-    fn return_request_id(&self, id: proto::RequestId) {
-        self.idle_ids.lock().push(id);
-    }
-
-    /// Records `count` requests that ended together.
-    fn record<T>(&self, op: Op, count: usize, started: Instant, result: &Result<T, Failure>) {
-        let code = result.as_ref().map_or_else(|failure| Code::from_i32(failure.code.into()), |_| Code::Ok);
-        let elapsed = started.elapsed();
-        (0..count).for_each(|_| self.requests.record(op, elapsed, code));
     }
 }
 
 /// Serves connections until `stop` is set, and then lets each finish the command that it runs.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
-    context: Arc<AdminContext>,
+    context: Arc<ServerContext>,
     databases: Vec<String>,
     stop: watch::Receiver<bool>,
 ) {
@@ -120,9 +99,8 @@ pub async fn serve(
         cursors: Mutex::default(),
         feeds: Default::default(),
         inboxes: Default::default(),
-        idle_ids: Mutex::default(),
+        request_ids: Arc::default(),
         rng: Mutex::new(SmallRng::from_os_rng()),
-        requests: RequestMetrics::new(),
         commands: metrics::counter!("kv_server_redis_commands_total"),
     });
     let mut connections = JoinSet::new();

@@ -57,7 +57,10 @@ impl Parser {
                     match usize::try_from(count) {
                         Ok(0) | Err(_) => input.advance(end),
                         Ok(count) if count > ARGUMENTS_MAX => return Err(ParseError::TooManyArguments),
-                        Ok(count) => (self.count, self.position) = (count, end),
+                        Ok(count) => {
+                            self.count = count;
+                            self.position = end;
+                        }
                     }
                 }
                 Some(_) => match self.inline(input)? {
@@ -169,7 +172,8 @@ fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a 
             }
             (b'\'', [b'\\', b'\'', ..]) => (b'\'', 2),
             (_, [byte, rest @ ..]) if *byte == quote => {
-                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some(rest);
+                let ends_word = rest.first().is_none_or(u8::is_ascii_whitespace);
+                return if ends_word { Some(rest) } else { None };
             }
             (_, [byte, ..]) => (*byte, 1),
             (_, []) => return None,

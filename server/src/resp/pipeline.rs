@@ -7,12 +7,12 @@
 
 use super::{
     parse,
-    reply::{Error, NOT_AN_INTEGER, Output, Reply, Result},
-    store::{Applied, Commit, GETS_MAX, Store, key_of, level_of_deletes, only_shard},
+    reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result},
+    store::{Commit, GETS_MAX, Outcome, Store, WriteResult, level_of_deletes, only_shard},
 };
-use crate::frontend::router::Keyspace;
+use crate::frontend::{operation_bytes, router::Keyspace};
 use bytes::Bytes;
-use kvorum_api::{Mode, limits::TXN_OPERATIONS_MAX, proto::operation::Kind};
+use kvorum_api::{Mode, ReadLevel, frame::Operation, limits::TXN_OPERATIONS_MAX};
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -30,7 +30,7 @@ pub enum Answer {
 /// A command as unconditional operations on distinct keys.
 #[derive(Debug)]
 pub struct Write {
-    pub operations: Vec<Kind>,
+    pub operations: Vec<Operation>,
     pub answer: Answer,
 }
 
@@ -45,10 +45,10 @@ pub struct Run {
 
 impl Write {
     fn bytes(&self) -> usize {
-        self.operations.iter().map(Kind::encoded_len).sum()
+        self.operations.iter().map(operation_bytes).sum()
     }
 
-    fn reply(&self, results: &[Applied]) -> Reply {
+    fn reply(&self, results: &[WriteResult]) -> Reply {
         match &self.answer {
             Answer::Fixed(reply) => reply.clone(),
             Answer::Sum => Reply::Integer(results[0].number),
@@ -83,17 +83,27 @@ impl Run {
         let mut part = 0..self.gets.len() + self.writes.len();
         let mut later: Vec<Range<usize>> = Vec::new();
         loop {
-            let replies = match self.writes.is_empty() {
-                true => get(store, db, &self.gets[part.clone()]).await,
-                false => Box::pin(write(store, db, &self.writes[part.clone()])).await,
+            let replies = if self.writes.is_empty() {
+                get(store, db, &self.gets[part.clone()]).await
+            } else {
+                Box::pin(write(store, db, &self.writes[part.clone()])).await
             };
             match replies {
-                Ok(replies) => replies.iter().for_each(|reply| output.reply(reply)),
+                Ok(replies) => {
+                    for reply in &replies {
+                        output.reply(reply);
+                    }
+                }
                 Err(error) if error.is_refusal() && part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
                     later.extend([middle..part.end, part.start..middle]);
                 }
-                Err(error) => part.for_each(|_| output.reply(&Reply::Error(error.clone()))),
+                Err(error) => {
+                    let reply = Reply::Error(error);
+                    for _ in part {
+                        output.reply(&reply);
+                    }
+                }
             }
             let Some(next) = later.pop() else { break };
             part = next;
@@ -107,16 +117,17 @@ impl Run {
 
 async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>> {
     let keyspace = store.keyspace(db).await?;
-    let is_strict = store.is_strict(&keyspace);
-    let entries = if keys.len() == 1 || !is_strict {
-        store.read_each(db, keys, is_strict).await?
+    let entries = if !store.is_strict(&keyspace) {
+        store.read_each(db, keys, None).await?
+    } else if keys.len() == 1 {
+        store.read_each(db, keys, Some(ReadLevel::Linearizable)).await?
     } else if keys.len() > SEQUENTIAL_GETS_MAX || only_shard(&keyspace, keys.iter()).is_some() {
         let keys = keys.iter().map(|key| (db, key.clone())).collect();
         Box::pin(store.read_together(keys)).await?
     } else {
         let mut entries = Vec::with_capacity(keys.len());
         for key in keys.chunks(1) {
-            entries.extend(store.read_each(db, key, true).await?);
+            entries.extend(store.read_each(db, key, Some(ReadLevel::Linearizable)).await?);
         }
         entries
     };
@@ -126,13 +137,15 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
 /// Returns one reply for each command.
 pub async fn write(store: &mut Store, db: usize, writes: &[Write]) -> Result<Vec<Reply>> {
     let keyspace = store.keyspace(db).await?;
-    let operations: Vec<Kind> = writes.iter().flat_map(|write| &write.operations).cloned().collect();
+    let operations: Vec<Operation> = writes.iter().flat_map(|write| &write.operations).cloned().collect();
     if keyspace.row.mode == Mode::Ap {
-        return write_ap(store, (db, &keyspace), writes, operations).await;
+        return write_ap(store, db, &keyspace, writes, operations).await;
     }
     check_numbers(store, db, &operations).await?;
-    let commit = Commit { writes: operations.into_iter().map(|kind| (db, kind)).collect(), ..Commit::default() };
-    let results = store.commit(commit).await?.expect("a run has no condition and no reservation");
+    let commit = Commit { writes: operations.into_iter().map(|write| (db, write)).collect(), ..Commit::default() };
+    let Outcome::Committed(results) = store.commit(commit).await? else {
+        unreachable!("a run has no condition and no reservation")
+    };
     let mut rest = &results[..];
     let reply = |write: &Write| write.reply(rest.split_off(..write.operations.len()).unwrap_or_default());
     Ok(writes.iter().map(reply).collect())
@@ -140,16 +153,20 @@ pub async fn write(store: &mut Store, db: usize, writes: &[Write]) -> Result<Vec
 
 /// Kvorum's increment also takes `007` and `-0`, which Redis refuses, so the values are read first. A conditional write
 /// would be exact, but would conflict on a hot counter.
-async fn check_numbers(store: &mut Store, db: usize, operations: &[Kind]) -> Result<()> {
-    let counters: BTreeSet<&Bytes> =
-        operations.iter().filter(|it| matches!(it, Kind::Increment(_))).map(key_of).collect();
+async fn check_numbers(store: &mut Store, db: usize, operations: &[Operation]) -> Result<()> {
+    let mut counters = BTreeSet::new();
+    for operation in operations {
+        if let Operation::Increment { key, .. } = operation {
+            counters.insert(key.clone());
+        }
+    }
     if counters.is_empty() {
         return Ok(());
     }
-    let keys: Vec<Bytes> = counters.iter().copied().cloned().collect();
-    let stored = store.read_each(db, &keys, true).await?;
+    let keys: Vec<Bytes> = counters.iter().cloned().collect();
+    let stored = store.read_each(db, &keys, Some(ReadLevel::Linearizable)).await?;
     let written = operations.iter().filter_map(|operation| match operation {
-        Kind::Put(put) if counters.contains(&put.key) => Some(&put.value),
+        Operation::Put { key, value, .. } if counters.contains(key) => Some(value),
         _ => None,
     });
     let mut values = stored.iter().flatten().map(|entry| &entry.value).chain(written);
@@ -158,43 +175,49 @@ async fn check_numbers(store: &mut Store, db: usize, operations: &[Kind]) -> Res
 
 async fn write_ap(
     store: &mut Store,
-    (db, keyspace): (usize, &Keyspace),
+    db: usize,
+    keyspace: &Keyspace,
     writes: &[Write],
-    mut operations: Vec<Kind>,
+    mut operations: Vec<Operation>,
 ) -> Result<Vec<Reply>> {
-    if operations.iter().map(key_of).collect::<BTreeSet<_>>().len() < operations.len() {
+    if operations.iter().map(Operation::key).collect::<BTreeSet<_>>().len() < operations.len() {
         // Never a reply, because the keys of one command are distinct: it halves the run.
-        return Err(Error::fixed("ERR", "writes to one key of an AP keyspace run one after the other"));
+        return Err(Error::fixed("writes to one key of an AP keyspace run one after the other"));
     }
     // An AP write cannot return what it replaced, so a delete is counted by a read before it.
     let mut counted = Vec::new();
     let mut keys = Vec::new();
     for (index, operation) in operations.iter_mut().enumerate() {
-        if let Kind::Delete(delete) = operation
-            && std::mem::take(&mut delete.return_previous)
+        if let Operation::Delete { key, return_previous, .. } = operation
+            && std::mem::take(return_previous)
         {
             counted.push(index);
-            keys.push(delete.key.clone());
+            keys.push(key.clone());
         }
     }
     let level = level_of_deletes(keyspace);
-    let found = match store.read_each_at(db, &keys, level).await {
+    let found = match store.read_each(db, &keys, level).await {
         // A full replica refuses read repair but takes deletes, and the count must not stop them.
-        Err(error) if error.is_try_again() && level.is_some() => store.read_each_at(db, &keys, None).await?,
+        Err(error) if error.code == Code::TryAgain && level.is_some() => store.read_each(db, &keys, None).await?,
         found => found?,
     };
-    let mut results = store.write_each(db, keyspace, &operations).await;
+    let mut results = store.write_each(keyspace, &operations).await;
     for (index, entry) in counted.into_iter().zip(found) {
-        results[index].iter_mut().for_each(|applied| applied.has_removed = entry.is_some());
+        if let Ok(result) = &mut results[index] {
+            result.has_removed = entry.is_some();
+        }
     }
     let mut rest = &results[..];
-    let reply = |write: &Write| {
-        let results = rest.split_off(..write.operations.len()).unwrap_or_default();
-        let has_effect = results.iter().any(|result| result.as_ref().err().is_none_or(Error::is_unknown));
-        match results.iter().cloned().collect::<Result<Vec<_>>>() {
-            Ok(results) => write.reply(&results),
-            Err(error) => Reply::Error(if has_effect { error.into_unknown() } else { error }),
-        }
-    };
+    let reply = |write: &Write| ap_reply(write, rest.split_off(..write.operations.len()).unwrap_or_default());
     Ok(writes.iter().map(reply).collect())
+}
+
+/// The reply to a command whose operations succeed or fail one by one.
+fn ap_reply(write: &Write, results: &[Result<WriteResult>]) -> Reply {
+    let is_without_effect = |result: &Result<WriteResult>| matches!(result, Err(error) if error.code != Code::Unknown);
+    match results.iter().cloned().collect::<Result<Vec<_>>>() {
+        Ok(results) => write.reply(&results),
+        Err(error) if results.iter().all(is_without_effect) => Reply::Error(error),
+        Err(error) => Reply::Error(error.after_a_write()),
+    }
 }

@@ -2,9 +2,12 @@
 //!
 //! **Invariant.** `UNKNOWN` is the only error after which a write may have been applied.
 
-use crate::access::Denial;
+use crate::{
+    access::Denial,
+    error::{self, Reason},
+};
 use bytes::{BufMut as _, Bytes, BytesMut};
-use kvorum_api::{Refused, frame::Failure};
+use kvorum_api::{Effect, Refused, Retry};
 use std::borrow::Cow;
 
 /// The largest reply.
@@ -13,10 +16,10 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 pub const ELEMENT_BYTES: usize = 64;
 
 pub const OK: Reply = Reply::Status("OK");
-pub const SYNTAX: Error = Error::fixed("ERR", "syntax error");
-pub const NOT_AN_INTEGER: Error = Error::fixed("ERR", "value is not an integer or out of range");
-pub const OVERFLOW: Error = Error::fixed("ERR", "increment or decrement would overflow");
-pub const REPLY_TOO_LARGE: Error = Error::fixed("ERR", "the reply would exceed 64 MiB: request fewer keys at a time");
+pub const SYNTAX: Error = Error::fixed("syntax error");
+pub const NOT_AN_INTEGER: Error = Error::fixed("value is not an integer or out of range");
+pub const OVERFLOW: Error = Error::fixed("increment or decrement would overflow");
+pub const REPLY_TOO_LARGE: Error = Error::fixed("the reply would exceed 64 MiB: request fewer keys at a time");
 
 pub type Result<T = Reply> = std::result::Result<T, Error>;
 
@@ -37,71 +40,96 @@ pub enum Reply {
     Push(Vec<Reply>),
 }
 
-/// An error reply. Clients act on its first word, the code.
+/// The first word of an error reply, on which clients act.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    Err,
+    Unknown,
+    TryAgain,
+    Loading,
+    NoAuth,
+    WrongPass,
+    NoPerm,
+    ExecAbort,
+    NoProto,
+}
+
+impl Code {
+    fn as_str(self) -> &'static str {
+        match self {
+            Code::Err => "ERR",
+            Code::Unknown => "UNKNOWN",
+            Code::TryAgain => "TRYAGAIN",
+            Code::Loading => "LOADING",
+            Code::NoAuth => "NOAUTH",
+            Code::WrongPass => "WRONGPASS",
+            Code::NoPerm => "NOPERM",
+            Code::ExecAbort => "EXECABORT",
+            Code::NoProto => "NOPROTO",
+        }
+    }
+}
+
+/// An error reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    pub code: &'static str,
+    pub code: Code,
     pub message: Cow<'static, str>,
 }
 
 impl Error {
-    pub const fn fixed(code: &'static str, message: &'static str) -> Self {
+    pub const fn coded(code: Code, message: &'static str) -> Self {
         Error { code, message: Cow::Borrowed(message) }
     }
 
+    pub const fn fixed(message: &'static str) -> Self {
+        Error::coded(Code::Err, message)
+    }
+
     pub fn new(message: String) -> Self {
-        Error { code: "ERR", message: message.into() }
+        Error { code: Code::Err, message: message.into() }
     }
 
     pub fn arity(command: &str) -> Self {
         Error::new(format!("wrong number of arguments for '{command}' command"))
     }
 
-    /// The same error, for a command of which a part may have been applied.
-    pub fn into_unknown(self) -> Self {
-        Error { code: "UNKNOWN", ..self }
-    }
-
-    pub fn is_unknown(&self) -> bool {
-        self.code == "UNKNOWN"
-    }
-
-    pub fn is_try_again(&self) -> bool {
-        self.code == "TRYAGAIN"
+    /// The same error, for a command in several parts of which one may have been applied.
+    pub fn after_a_write(self) -> Self {
+        Error { code: Code::Unknown, ..self }
     }
 
     /// Whether the request itself is at fault, so that a part of it alone may succeed.
     pub fn is_refusal(&self) -> bool {
-        matches!(self.code, "ERR" | "NOPERM")
+        matches!(self.code, Code::Err | Code::NoPerm)
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        let detail = |name| failure.metadata.get(name).map(String::as_str);
-        let code = match (failure.reason.as_str(), detail("effect"), detail("retry")) {
-            ("UNAUTHENTICATED", Some("none"), _) if failure.message.contains("requires credentials") => {
-                return Error::fixed("NOAUTH", "Authentication required.");
-            }
-            ("UNAUTHENTICATED", Some("none"), _) => "NOAUTH",
-            ("DENIED", Some("none"), _) => "NOPERM",
-            (_, Some("none"), Some("never")) => "ERR",
-            (_, Some("none"), _) => "TRYAGAIN",
-            _ => "UNKNOWN",
+impl From<error::Error> for Error {
+    fn from(error: error::Error) -> Self {
+        if error.lacks_credentials() {
+            return Error::coded(Code::NoAuth, "Authentication required.");
+        }
+        let code = match (error.effect(), error.reason(), error.retry()) {
+            (Effect::Unknown, _, _) => Code::Unknown,
+            (Effect::None, Reason::Unauthenticated, _) => Code::NoAuth,
+            (Effect::None, Reason::Denied, _) => Code::NoPerm,
+            (Effect::None, _, Retry::Never) => Code::Err,
+            (Effect::None, _, _) => Code::TryAgain,
         };
-        Error { code, message: failure.message.into() }
+        Error { code, message: error.message().to_owned().into() }
     }
 }
 
 impl From<Denial> for Error {
     fn from(denial: Denial) -> Self {
-        Failure::from(denial).into()
+        error::Error::from(denial).into()
     }
 }
 
 impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
-        crate::grpc::error::refusal(&refused).into()
+        error::Error::from(refused).into()
     }
 }
 
@@ -180,7 +208,8 @@ impl Output {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
             (Reply::Error(Error { code, message }), _) => {
                 // A message may quote the client, whose line ends must not end the reply.
-                self.line(b'-', format!("{code} {}", message.replace(char::is_control, " ")).as_bytes());
+                let message = message.replace(char::is_control, " ");
+                self.line(b'-', format!("{} {message}", code.as_str()).as_bytes());
             }
             (Reply::Integer(number), _) => self.number(b':', *number),
             (Reply::Bulk(bytes), _) => self.bulk(b'$', bytes),
@@ -200,7 +229,9 @@ impl Output {
 
     fn aggregate(&mut self, marker: u8, count: usize, items: &[Reply]) {
         self.number(marker, count as i64);
-        items.iter().for_each(|item| self.encode(item));
+        for item in items {
+            self.encode(item);
+        }
     }
 
     fn bulk(&mut self, marker: u8, bytes: &[u8]) {

@@ -4,7 +4,7 @@
 
 use super::reply::{Error, Result};
 use bytes::Bytes;
-use kvorum_api::{frame::Entry, proto};
+use kvorum_api::frame::{Condition, Entry, Operation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bytes that the commands of one view may allocate, which also bounds their time.
@@ -13,7 +13,7 @@ const WORK_BYTES_MAX: usize = 64 << 20;
 /// A database number and a key.
 pub type Key = (usize, Bytes);
 /// Fetched keys; `None` for one that is absent.
-pub type Stored = BTreeMap<Key, Option<Entry>>;
+pub type Entries = BTreeMap<Key, Option<Entry>>;
 
 #[derive(Clone, Debug, Default)]
 pub struct Value {
@@ -33,12 +33,12 @@ pub struct View<'a> {
     pub reads: BTreeSet<Key>,
     /// `None` deletes.
     pub writes: BTreeMap<Key, Option<Value>>,
-    stored: &'a Stored,
+    stored: &'a Entries,
     work_bytes: usize,
 }
 
 impl<'a> View<'a> {
-    pub fn new((db, databases): (usize, usize), now_ms: i64, stored: &'a Stored) -> Self {
+    pub fn new(db: usize, databases: usize, now_ms: i64, stored: &'a Entries) -> Self {
         View { db, databases, now_ms, reads: BTreeSet::new(), writes: BTreeMap::new(), stored, work_bytes: 0 }
     }
 
@@ -66,8 +66,12 @@ impl<'a> View<'a> {
 
     /// A value whose time has passed deletes the key.
     pub fn put_in(&mut self, db: usize, key: &Bytes, value: Value) {
-        let is_live = value.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms);
-        self.writes.insert((db, key.clone()), is_live.then_some(value));
+        let key = (db, key.clone());
+        if value.expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms) {
+            self.writes.insert(key, None);
+        } else {
+            self.writes.insert(key, Some(value));
+        }
     }
 
     /// Deletes a key, and returns what it held.
@@ -81,21 +85,17 @@ impl<'a> View<'a> {
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
         if self.work_bytes > WORK_BYTES_MAX {
-            return Err(Error::fixed("ERR", "this needs more than 64 MiB of working memory: use shorter values"));
+            return Err(Error::fixed("this needs more than 64 MiB of working memory: use shorter values"));
         }
         Ok(())
     }
 }
 
 /// The operation that stores a buffered write. Kvorum takes a time to live, not a time of expiry.
-pub fn operation(
-    (key, value): (Bytes, Option<Value>),
-    condition: Option<proto::Condition>,
-    now_ms: i64,
-) -> proto::operation::Kind {
+pub fn operation(key: Bytes, value: Option<Value>, condition: Condition, now_ms: i64) -> Operation {
     let Some(Value { bytes: value, expires_ms }) = value else {
-        return proto::operation::Kind::Delete(proto::Delete { key, condition, return_previous: false });
+        return Operation::Delete { key, condition, return_previous: false };
     };
     let ttl_ms = expires_ms.map(|expires_ms| (expires_ms - now_ms) as u64);
-    proto::operation::Kind::Put(proto::Put { key, value, ttl_ms, condition, return_previous: false })
+    Operation::Put { key, value, ttl_ms, condition, return_previous: false }
 }

@@ -16,6 +16,7 @@ pub mod readiness;
 pub(crate) mod row_cache;
 pub mod scan;
 pub mod scrape;
+pub mod session;
 pub mod txn;
 pub mod watch;
 

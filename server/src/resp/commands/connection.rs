@@ -4,9 +4,9 @@ use super::{keyword, server::REDIS_VERSION};
 use crate::{
     access::Denial,
     resp::{
-        client::Client,
+        client::{Client, Library},
         parse,
-        reply::{Error, OK, Reply, Result, SYNTAX, shown},
+        reply::{Code, Error, OK, Reply, Result, SYNTAX, shown},
         view::View,
     },
 };
@@ -16,7 +16,7 @@ use bytes::Bytes;
 /// What Redis calls the user of a connection that names none.
 const DEFAULT_USER: &str = "default";
 const LABEL_BYTES_MAX: usize = 1 << 10;
-const WRONG_PASSWORD: Error = Error::fixed("WRONGPASS", "invalid username-password pair or user is disabled.");
+const WRONG_PASSWORD: Error = Error::coded(Code::WrongPass, "invalid username-password pair or user is disabled.");
 
 /// Also `ECHO`.
 pub fn ping(_: &mut View<'_>, args: &[Bytes]) -> Result {
@@ -53,22 +53,23 @@ pub async fn auth(client: &mut Client, args: &[Bytes]) -> Result {
 /// The secret is a token or a password. After a failure the connection keeps its earlier credential.
 async fn sign_in(client: &mut Client, user: &[u8], secret: &[u8]) -> Result<()> {
     let is_token = secret.starts_with(b"kvkey_") || (secret.starts_with(b"kv_") && secret.get(19) == Some(&b'_'));
-    let header = match is_token {
-        true => [b"Bearer ", secret].concat(),
-        false => format!("Basic {}", BASE64.encode([user, b":", secret].concat())).into_bytes(),
+    let header = if is_token {
+        [b"Bearer ", secret].concat()
+    } else {
+        format!("Basic {}", BASE64.encode([user, b":", secret].concat())).into_bytes()
     };
     let wrong = |denial: Denial| match denial {
-        Denial::Unauthenticated(_) => WRONG_PASSWORD,
+        Denial::Unauthenticated(_) | Denial::NoCredentials(_) => WRONG_PASSWORD,
         other => other.into(),
     };
     let mut caller = client.store.server.caller(&client.store.link);
     caller.sign_in(&header).await.map_err(wrong)?;
-    let session = caller.session().map_err(wrong)?;
-    if user != DEFAULT_USER.as_bytes() && session.user().map(str::as_bytes) != Some(user) {
+    let authorizer = caller.authorizer().map_err(wrong)?;
+    if user != DEFAULT_USER.as_bytes() && authorizer.user().map(str::as_bytes) != Some(user) {
         return Err(WRONG_PASSWORD);
     }
-    session.record_sign_in();
-    drop(session);
+    authorizer.record_sign_in();
+    drop(authorizer);
     client.change_caller(caller);
     Ok(())
 }
@@ -77,25 +78,33 @@ pub async fn hello(client: &mut Client, args: &[Bytes]) -> Result {
     let is_resp3 = match args.get(1).map(|version| parse::integer(version)) {
         None => client.output.is_resp3,
         Some(Some(version @ (2 | 3))) => version == 3,
-        Some(Some(_)) => return Err(Error::fixed("NOPROTO", "unsupported protocol version")),
-        Some(None) => return Err(Error::fixed("ERR", "Protocol version is not an integer or out of range")),
+        Some(Some(_)) => return Err(Error::coded(Code::NoProto, "unsupported protocol version")),
+        Some(None) => return Err(Error::fixed("Protocol version is not an integer or out of range")),
     };
     let mut options = args.get(2..).unwrap_or_default();
     let mut credentials = None;
     let mut name = None;
     while let [option, rest @ ..] = options {
         match (keyword(option).as_str(), rest) {
-            ("auth", [user, secret, rest @ ..]) => (credentials, options) = (Some((user, secret)), rest),
-            ("setname", [new, rest @ ..]) => (name, options) = (Some(label("Client names", new)?), rest),
+            ("auth", [user, secret, rest @ ..]) => {
+                credentials = Some((user, secret));
+                options = rest;
+            }
+            ("setname", [new, rest @ ..]) => {
+                name = Some(label("Client names", new)?);
+                options = rest;
+            }
             _ => return Err(Error::new(format!("Syntax error in HELLO option '{}'", shown(option)))),
         }
     }
     if let Some((user, secret)) = credentials {
         sign_in(client, user, secret).await?;
     }
-    client.store.caller.session()?;
+    client.store.caller.authorizer()?;
     client.output.is_resp3 = is_resp3;
-    name.into_iter().for_each(|name| client.name = name);
+    if let Some(name) = name {
+        client.name = name;
+    }
     // Clients enable features by this name and version.
     Ok(Reply::map([
         ("server", Reply::text("redis")),
@@ -135,8 +144,8 @@ pub fn setname(client: &mut Client, args: &[Bytes]) -> Result {
 
 pub fn setinfo(client: &mut Client, args: &[Bytes]) -> Result {
     let field = match keyword(&args[2]).as_str() {
-        "lib-name" => &mut client.library.0,
-        "lib-ver" => &mut client.library.1,
+        "lib-name" => &mut client.library.name,
+        "lib-ver" => &mut client.library.version,
         _ => return Err(Error::new(format!("Unrecognized option '{}'", shown(&args[2])))),
     };
     *field = label(&shown(&args[2]), &args[3])?;
@@ -146,7 +155,10 @@ pub fn setinfo(client: &mut Client, args: &[Bytes]) -> Result {
 pub fn reply(client: &mut Client, args: &[Bytes]) -> Result {
     let output = &mut client.output;
     match keyword(&args[2]).as_str() {
-        "on" => (output.is_muted, output.skipped) = (false, 0),
+        "on" => {
+            output.is_muted = false;
+            output.skipped = 0;
+        }
         "off" => output.is_muted = true,
         // Its own reply and the next.
         "skip" => output.skipped = 2,
@@ -156,20 +168,20 @@ pub fn reply(client: &mut Client, args: &[Bytes]) -> Result {
 }
 
 pub fn whoami(client: &mut Client, _: &[Bytes]) -> Result {
-    Ok(Reply::text(client.store.caller.session()?.user().unwrap_or(DEFAULT_USER)))
+    Ok(Reply::text(client.store.caller.authorizer()?.user().unwrap_or(DEFAULT_USER)))
 }
 
 pub fn info(client: &mut Client, _: &[Bytes]) -> Result {
-    let Client { store, name, db, library: (library, version), .. } = &*client;
+    let Client { store, name, db, library: Library { name: library, version }, .. } = &*client;
     let id = store.link.id;
     let address = store.link.remote.map(|remote| remote.to_string()).unwrap_or_default();
-    let session = store.caller.session()?;
+    let authorizer = store.caller.authorizer()?;
     let protocol = 2 + u8::from(client.output.is_resp3);
     Ok(Reply::Verbatim(format!(
         "id={id} addr={address} name={name} db={db} sub={} multi=-1 watch={} user={} resp={protocol} \
          lib-name={library} lib-ver={version}\n",
         u8::from(client.is_subscribed),
-        client.watched.len(),
-        session.user().unwrap_or(DEFAULT_USER).escape_debug(),
+        client.watches.len(),
+        authorizer.user().unwrap_or(DEFAULT_USER).escape_debug(),
     )))
 }

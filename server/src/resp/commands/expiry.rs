@@ -48,10 +48,10 @@ pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
     }
     let [if_none, if_some, if_later, if_earlier] = flags;
     if if_none && (if_some || if_later || if_earlier) {
-        return Err(Error::fixed("ERR", "NX and XX, GT or LT options at the same time are not compatible"));
+        return Err(Error::fixed("NX and XX, GT or LT options at the same time are not compatible"));
     }
     if if_later && if_earlier {
-        return Err(Error::fixed("ERR", "GT and LT options at the same time are not compatible"));
+        return Err(Error::fixed("GT and LT options at the same time are not compatible"));
     }
     let command = keyword(&args[0]);
     let new = unix_ms(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;

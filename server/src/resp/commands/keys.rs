@@ -7,12 +7,12 @@ use crate::resp::{
 };
 use bytes::Bytes;
 
-const SAME_KEY: Error = Error::fixed("ERR", "source and destination objects are the same");
+const SAME_KEY: Error = Error::fixed("source and destination objects are the same");
 
 /// Parses the number of one of `count` databases.
 pub fn database(number: &Bytes, count: usize) -> Result<usize> {
     let db = usize::try_from(integer(number)?).ok().filter(|db| *db < count);
-    db.ok_or(Error::fixed("ERR", "DB index is out of range"))
+    db.ok_or(Error::fixed("DB index is out of range"))
 }
 
 pub fn select(view: &mut View<'_>, args: &[Bytes]) -> Result {
@@ -36,7 +36,7 @@ pub fn type_of(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn rename(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let keeps_target = args[0].eq_ignore_ascii_case(b"renamenx");
     let is_taken = keeps_target && view.get(&args[2]).is_some();
-    let value = view.get(&args[1]).ok_or(Error::fixed("ERR", "no such key"))?;
+    let value = view.get(&args[1]).ok_or(Error::fixed("no such key"))?;
     if !is_taken && args[1] != args[2] {
         view.take(&args[1]);
         view.put(&args[2], value);
@@ -55,20 +55,26 @@ pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {
             _ => return Err(SYNTAX),
         }
     }
-    Ok(copy_to(view, &args[1], (db, &args[2]), replaces)?.into())
+    Ok(copy_to(view, &args[1], db, &args[2], replaces)?.into())
 }
 
 pub fn move_to(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let db = database(&args[2], view.databases)?;
-    Ok((copy_to(view, &args[1], (db, &args[1]), false)? && view.take(&args[1]).is_some()).into())
+    let is_copied = copy_to(view, &args[1], db, &args[1], false)?;
+    if is_copied {
+        view.take(&args[1]);
+    }
+    Ok(is_copied.into())
 }
 
-fn copy_to(view: &mut View<'_>, source: &Bytes, (db, target): (usize, &Bytes), replaces: bool) -> Result<bool> {
-    if (db, target) == (view.db, source) {
+fn copy_to(view: &mut View<'_>, source: &Bytes, db: usize, target: &Bytes, replaces: bool) -> Result<bool> {
+    if db == view.db && target == source {
         return Err(SAME_KEY);
     }
     let is_free = replaces || view.get_in(db, target).is_none();
-    let Some(value) = view.get(source).filter(|_| is_free) else { return Ok(false) };
-    view.put_in(db, target, value);
-    Ok(true)
+    let Some(value) = view.get(source) else { return Ok(false) };
+    if is_free {
+        view.put_in(db, target, value);
+    }
+    Ok(is_free)
 }

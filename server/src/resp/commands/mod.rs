@@ -53,6 +53,14 @@ pub struct Spec {
     pub handler: Handler,
 }
 
+/// A call of a command.
+#[derive(Debug)]
+pub struct Command {
+    pub spec: &'static Spec,
+    /// With the command's name.
+    pub args: Vec<Bytes>,
+}
+
 const NONE: [i64; 3] = [0, 0, 0];
 const ONE: [i64; 3] = [1, 1, 1];
 const TWO: [i64; 3] = [1, 2, 1];
@@ -251,7 +259,7 @@ fn look_up_subcommand(args: &[Bytes]) -> Result<&'static Spec> {
 
 fn unknown(name: &str, args: &[Bytes]) -> Error {
     if name == "cluster" {
-        return Error::fixed("ERR", "This instance has cluster support disabled");
+        return Error::fixed("This instance has cluster support disabled");
     }
     if let Some((lacking, _)) = UNSUPPORTED.iter().find(|(_, names)| names.split(' ').any(|known| known == name)) {
         return Error::new(format!("unknown command '{}': Kvorum does not support {lacking}", shown(&args[0])));

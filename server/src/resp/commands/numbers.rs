@@ -13,17 +13,22 @@ const FLOAT_BYTES_MAX: usize = 5 << 10;
 
 /// What `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
 pub fn delta(args: &[Bytes]) -> Result<i64> {
-    let amount = args.get(2).map_or(Ok(1), integer)?;
-    match args[0][0].eq_ignore_ascii_case(&b'd') {
-        true => amount.checked_neg().ok_or(Error::fixed("ERR", "decrement would overflow")),
-        false => Ok(amount),
-    }
+    let amount = match args.get(2) {
+        Some(amount) => integer(amount)?,
+        None => 1,
+    };
+    let is_decrement = args[0][0].eq_ignore_ascii_case(&b'd');
+    if is_decrement { amount.checked_neg().ok_or(Error::fixed("decrement would overflow")) } else { Ok(amount) }
 }
 
 pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let delta = delta(args)?;
     let value = view.get(&args[1]);
-    let sum = value.as_ref().map_or(Ok(0), |value| integer(&value.bytes))?.checked_add(delta).ok_or(OVERFLOW)?;
+    let number = match &value {
+        Some(value) => integer(&value.bytes)?,
+        None => 0,
+    };
+    let sum = number.checked_add(delta).ok_or(OVERFLOW)?;
     view.put(&args[1], Value { bytes: sum.to_string().into(), ..value.unwrap_or_default() });
     Ok(Reply::Integer(sum))
 }
@@ -34,26 +39,34 @@ pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let value = view.get(&args[1]).unwrap_or(Value { bytes: "0".into(), expires_ms: None });
     let left = float(&value.bytes)?;
     let right = float(&args[2])?;
-    if !(left.0 + right.0).is_finite() {
-        return Err(Error::fixed("ERR", "increment would produce NaN or Infinity"));
+    if !(left.binary + right.binary).is_finite() {
+        return Err(Error::fixed("increment would produce NaN or Infinity"));
     }
-    let sum = left.1.zip(right.1).and_then(|(left, right)| left.checked_add(right));
-    let bytes = Bytes::from(sum.map_or_else(|| (left.0 + right.0).to_string(), fixed_point_text));
+    let units = left.units.zip(right.units).and_then(|(left, right)| left.checked_add(right));
+    let bytes = Bytes::from(match units {
+        Some(units) => fixed_point_text(units),
+        None => (left.binary + right.binary).to_string(),
+    });
     view.put(&args[1], Value { bytes: bytes.clone(), ..value });
     Ok(Reply::Bulk(bytes))
 }
 
-/// The number, and the same in units of the last decimal place if that fits.
-fn float(text: &[u8]) -> Result<(f64, Option<i128>)> {
+struct Float {
+    binary: f64,
+    /// The same in units of the last decimal place, if that fits.
+    units: Option<i128>,
+}
+
+fn float(text: &[u8]) -> Result<Float> {
     let text = if text.len() < FLOAT_BYTES_MAX { str::from_utf8(text).unwrap_or_default() } else { "" };
     let number = text.parse().ok().filter(|number: &f64| !number.is_nan());
-    let number = number.ok_or(Error::fixed("ERR", "value is not a valid float"))?;
+    let number = number.ok_or(Error::fixed("value is not a valid float"))?;
     let plain = if text.contains(['e', 'E']) { number.to_string() } else { text.to_owned() };
     let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
     let truncated: Option<i128> = format!("{whole}{fraction:0<PLACES$.PLACES$}").parse().ok();
     let rounds_away = fraction.as_bytes().get(PLACES).is_some_and(|digit| *digit >= b'5');
     let rounding = if rounds_away { number.signum() as i128 } else { 0 };
-    Ok((number, truncated.and_then(|units| units.checked_add(rounding))))
+    Ok(Float { binary: number, units: truncated.and_then(|units| units.checked_add(rounding)) })
 }
 
 fn fixed_point_text(units: i128) -> String {

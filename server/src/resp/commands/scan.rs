@@ -8,30 +8,27 @@
 use super::{integer, keyword};
 use crate::{
     access::Need,
-    grpc::scan::ScanStream,
-    observability::metrics::Op,
+    frontend::{KeyRange, ScanRequest},
     resp::{
         client::Client,
         glob,
         pipeline::{self, Answer, Write},
-        reply::{ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
+        reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
         store::{Store, level_of_deletes, shard_of},
-        view,
     },
+    services::{self, scan::ScanStream},
 };
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
     Permission, ReadLevel,
-    frame::Failure,
+    frame::{Condition, Operation},
     limits::TXN_OPERATIONS_MAX,
-    proto::{self, read_level::Kind},
+    proto,
 };
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::{task::coop::consume_budget, time::Instant};
-use tonic::Status;
-use tonic_types::StatusExt as _;
+use tokio::task::coop::consume_budget;
 
 /// Opening a scan costs more than a hundred keys do.
 const COUNT_DEFAULT: u64 = 100;
@@ -83,32 +80,18 @@ struct Keys {
 }
 
 impl Keys {
-    /// Scans at most `limit` rows (0: all) that follow `after` and could match `pattern`.
-    async fn open(store: &Store, db: usize, pattern: &[u8], (after, limit): (Bytes, u64)) -> Result<Self> {
+    /// Scans the rows of `request` that could match `pattern`.
+    async fn open(store: &Store, db: usize, pattern: &[u8], request: ScanRequest) -> Result<Self> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(Error::new(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes: use a shorter one")));
         }
-        let start = glob::literal_prefix(pattern);
-        let mut end = start[..start.iter().rposition(|byte| *byte < 0xff).map_or(0, |index| index + 1)].to_vec();
-        end.last_mut().into_iter().for_each(|byte| *byte += 1);
-        let request = proto::ScanRequest { start: start.into(), end: end.into(), after, limit, ..Default::default() };
-        Keys::request(store, db, request).await
-    }
-
-    async fn request(store: &Store, db: usize, request: proto::ScanRequest) -> Result<Self> {
-        let header = store.header(db, &*store.keyspace(db).await?);
-        let request = proto::ScanRequest { header, keys_only: true, full_scan: true, ..request };
-        let started = Instant::now();
-        let server = &store.server;
-        let pages = server.frontend.scan(store.stream_caller(), request, None).await.map_err(failure_of);
-        server.record(Op::Scan, 1, started, &pages);
-        let page = Vec::new().into_iter();
-        let now_ms = store.expired_until_ms() as u64;
-        Ok(Keys { pages: pages?, page, now_ms, rows: 0, last: Bytes::new() })
-    }
-
-    async fn all(store: &Store, db: usize) -> Result<Self> {
-        Keys::open(store, db, b"", (Bytes::new(), 0)).await
+        let keyspace = store.keyspace(db).await?;
+        let header = store.session.header(&keyspace);
+        let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
+        let request = ScanRequest { header, range, keys_only: true, full_scan: true, ..request };
+        let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
+        let now_ms = store.server.expired_until_ms();
+        Ok(Keys { pages, page: Vec::new().into_iter(), now_ms, rows: 0, last: Bytes::new() })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
@@ -116,10 +99,10 @@ impl Keys {
             consume_budget().await;
             let Some(entry) = self.page.next() else {
                 let Some(page) = self.pages.next().await else { return Ok(None) };
-                self.page = page.map_err(failure_of)?.entries.into_iter();
+                self.page = page?.entries.into_iter();
                 continue;
             };
-            self.rows = self.rows + 1;
+            self.rows += 1;
             self.last = entry.key;
             if entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
                 return Ok(Some(self.last.clone()));
@@ -136,21 +119,15 @@ impl Keys {
                 keys.push(Reply::Bulk(Bytes::copy_from_slice(&key)));
             }
             if bytes > REPLY_BYTES_MAX {
-                return Err(Error::fixed("ERR", "the reply would exceed 64 MiB: use SCAN"));
+                return Err(Error::fixed("the reply would exceed 64 MiB: use SCAN"));
             }
         }
         Ok(keys)
     }
 }
 
-fn failure_of(status: Status) -> Failure {
-    let (reason, metadata) = status.get_details_error_info().map(|it| (it.reason, it.metadata)).unwrap_or_default();
-    let metadata = metadata.into_iter().chain([("effect".to_owned(), "none".to_owned())]).collect();
-    Failure { code: status.code() as u8, reason, message: status.message().to_owned(), metadata }
-}
-
 pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
-    let cursor: u64 = shown(&args[1]).parse().map_err(|_| Error::fixed("ERR", "invalid cursor"))?;
+    let cursor: u64 = shown(&args[1]).parse().map_err(|_| Error::fixed("invalid cursor"))?;
     let mut pattern = &b"*"[..];
     let mut count = COUNT_DEFAULT;
     let mut wants_strings = true;
@@ -172,7 +149,9 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let mut found = Vec::new();
     if wants_strings {
         let after = key_of_cursor(store, client.db, pattern, cursor).await?;
-        let mut keys = Keys::open(store, client.db, pattern, (after, count)).await?;
+        let mut keys =
+            Keys::open(store, client.db, pattern, ScanRequest { after, limit: count, ..ScanRequest::default() })
+                .await?;
         found = keys.matching(pattern).await?;
         if keys.rows == count {
             next = store.server.cursors.lock().insert(&keys.last);
@@ -187,7 +166,7 @@ async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) ->
     if let Some(key) = known {
         return Ok(key);
     }
-    let mut keys = Keys::open(store, db, pattern, (Bytes::new(), 0)).await?;
+    let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
     while let Some(key) = keys.next().await? {
         if cursor_of(&key) == cursor {
             return Ok(key);
@@ -197,12 +176,12 @@ async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) ->
 }
 
 pub async fn keys(client: &mut Client, args: &[Bytes]) -> Result {
-    let mut keys = Keys::open(&client.store, client.db, &args[1], (Bytes::new(), 0)).await?;
+    let mut keys = Keys::open(&client.store, client.db, &args[1], ScanRequest::default()).await?;
     keys.matching(&args[1]).await.map(Reply::Array)
 }
 
 pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
-    let mut keys = Keys::all(&client.store, client.db).await?;
+    let mut keys = Keys::open(&client.store, client.db, b"*", ScanRequest::default()).await?;
     let mut count = 0;
     while keys.next().await?.is_some() {
         count += 1;
@@ -211,7 +190,8 @@ pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
 }
 
 pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
-    let mut keys = Keys::open(&client.store, client.db, b"", (Bytes::new(), RANDOM_KEY_CANDIDATES)).await?;
+    let request = ScanRequest { limit: RANDOM_KEY_CANDIDATES, ..ScanRequest::default() };
+    let mut keys = Keys::open(&client.store, client.db, b"*", request).await?;
     let candidates = keys.matching(b"*").await?;
     let index = client.store.server.random() as usize % candidates.len().max(1);
     Ok(candidates.into_iter().nth(index).unwrap_or(Reply::Null))
@@ -228,41 +208,42 @@ pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
         if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
     for db in &databases {
         for action in [Permission::Read, Permission::Write] {
-            store.caller.session()?.check(Need::keyspace(action, &store.server.databases[*db]))?;
+            store.caller.authorizer()?.require(Need::keyspace(action, &store.server.databases[*db]))?;
         }
         store.keyspace(*db).await?;
     }
     let mut has_deleted = false;
     for db in databases {
-        let deleted = delete_all(store, db, &mut has_deleted).await;
-        deleted.map_err(|error| if has_deleted { error.into_unknown() } else { error })?;
+        match delete_all(store, db, &mut has_deleted).await {
+            Err(error) if has_deleted => return Err(error.after_a_write()),
+            deleted => deleted?,
+        }
     }
     Ok(OK)
 }
 
 async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {
     let keyspace = store.keyspace(db).await?;
-    let (kind, weaker) = match level_of_deletes(&keyspace) {
-        Some(ReadLevel::Linearizable) => return delete_found(store, db, Kind::Linearizable, has_deleted).await,
-        None => return delete_found(store, db, Kind::Default, has_deleted).await,
-        Some(ReadLevel::All) => (Kind::All, Kind::Quorum),
-        Some(_) => (Kind::Quorum, Kind::One),
+    let level = level_of_deletes(&keyspace);
+    let weaker = match level {
+        Some(ReadLevel::All) => ReadLevel::Quorum,
+        Some(ReadLevel::Quorum) => ReadLevel::One,
+        _ => return delete_found(store, db, level, has_deleted).await,
     };
-    match delete_found(store, db, kind, has_deleted).await {
-        Err(error) if error.is_try_again() => {}
+    match delete_found(store, db, level, has_deleted).await {
+        Err(error) if error.code == Code::TryAgain => {}
         outcome => return outcome,
     }
     // A full replica refuses the read repair of a value, but not of a tombstone. So the scan can succeed once the keys
     // that fewer replicas list are deleted, and only then is the keyspace known to be empty.
-    delete_found(store, db, weaker, has_deleted).await?;
-    delete_found(store, db, kind, has_deleted).await
+    delete_found(store, db, Some(weaker), has_deleted).await?;
+    delete_found(store, db, level, has_deleted).await
 }
 
-/// Deletes the keys that a scan at the level `kind` finds.
-async fn delete_found(store: &mut Store, db: usize, kind: Kind, has_deleted: &mut bool) -> Result<()> {
+/// Deletes the keys that a scan at `level` finds.
+async fn delete_found(store: &mut Store, db: usize, level: Option<ReadLevel>, has_deleted: &mut bool) -> Result<()> {
     let keyspace = store.keyspace(db).await?;
-    let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
-    let mut keys = Keys::request(store, db, proto::ScanRequest { level, ..Default::default() }).await?;
+    let mut keys = Keys::open(store, db, b"*", ScanRequest { level, ..ScanRequest::default() }).await?;
     let mut next = keys.next().await?;
     while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
         // Within one shard, a batch needs no transaction.
@@ -270,7 +251,7 @@ async fn delete_found(store: &mut Store, db: usize, kind: Kind, has_deleted: &mu
         while operations.len() < TXN_OPERATIONS_MAX
             && let Some(key) = next.take_if(|key| shard_of(&keyspace, key) == shard)
         {
-            operations.push(view::operation((key, None), None, 0));
+            operations.push(Operation::Delete { key, condition: Condition::None, return_previous: false });
             next = keys.next().await?;
         }
         let write = Write { operations, answer: Answer::Fixed(OK) };

@@ -25,10 +25,10 @@ pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
 
 pub fn info(client: &mut Client, args: &[Bytes]) -> Result {
     let server = &client.store.server;
-    let session = client.store.caller.session()?;
+    let authorizer = client.store.caller.authorizer()?;
     let table = server.frontend.router.table();
     let uptime = server.started.elapsed().as_secs();
-    let databases = server.databases.iter().enumerate().filter(|(_, name)| session.sees(name)).map(|(db, name)| {
+    let databases = server.databases.iter().enumerate().filter(|(_, name)| authorizer.sees(name)).map(|(db, name)| {
         let mode = table.keyspace(name).map_or("missing".to_owned(), |keyspace| keyspace.row.mode.to_string());
         format!("database{db}:keyspace={name},mode={mode}\n")
     });
@@ -59,7 +59,7 @@ pub fn info(client: &mut Client, args: &[Bytes]) -> Result {
 pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
     let numbers = args[1..].iter().map(integer).collect::<Result<Vec<_>>>()?;
     if numbers.last().is_some_and(|timeout| *timeout < 0) {
-        return Err(Error::fixed("ERR", "timeout is negative"));
+        return Err(Error::fixed("timeout is negative"));
     }
     let keyspace = client.store.keyspace(client.db).await?;
     let row = &keyspace.row;
@@ -115,7 +115,8 @@ pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let describe = |name: String| {
         let (arity, keys, flag) = match COMMANDS.iter().find(|spec| spec.name == name) {
             Some(Spec { arity, keys, handler: Handler::Read(_), .. }) => (*arity, *keys, Some("readonly")),
-            Some(spec) => (spec.arity, spec.keys, (spec.is_write() || name.starts_with("flush")).then_some("write")),
+            Some(spec) if spec.is_write() || name.starts_with("flush") => (spec.arity, spec.keys, Some("write")),
+            Some(spec) => (spec.arity, spec.keys, None),
             None if all.contains(name.as_str()) => (-2, [0; 3], None),
             None => return Reply::Null,
         };
@@ -129,5 +130,5 @@ pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
 
 pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
     let keys: Vec<Reply> = look_up(&args[2..])?.keys_in(&args[2..]).cloned().map(Reply::Bulk).collect();
-    if keys.is_empty() { Err(Error::fixed("ERR", "The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
+    if keys.is_empty() { Err(Error::fixed("The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
 }

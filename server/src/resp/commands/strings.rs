@@ -84,7 +84,9 @@ fn store_all(view: &mut View<'_>, pairs: &[Bytes], condition: Condition<'_>, exp
     // Every key is read, so that all are fetched together.
     let failed = pairs.iter().step_by(2).filter(|key| !condition.holds(view, key)).count();
     if failed == 0 {
-        pairs.chunks_exact(2).for_each(|pair| store(view, &pair[0], &pair[1], expiry));
+        for pair in pairs.chunks_exact(2) {
+            store(view, &pair[0], &pair[1], expiry);
+        }
     }
     failed == 0
 }
@@ -99,9 +101,13 @@ pub fn mget(view: &mut View<'_>, args: &[Bytes]) -> Result {
 
 pub fn set(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("set", &["nx", "xx", "ifeq", "get", "keepttl"], &args[3..], view.now_ms)?;
-    let previous = options.returns_previous.then(|| view.bytes(&args[1]).into());
+    if options.returns_previous {
+        let previous = view.bytes(&args[1]);
+        store_all(view, &args[1..3], options.condition, options.expiry);
+        return Ok(previous.into());
+    }
     let is_stored = store_all(view, &args[1..3], options.condition, options.expiry);
-    Ok(previous.unwrap_or(if is_stored { OK } else { Reply::Null }))
+    Ok(if is_stored { OK } else { Reply::Null })
 }
 
 pub fn setnx(view: &mut View<'_>, args: &[Bytes]) -> Result {
@@ -130,7 +136,7 @@ pub fn mset(view: &mut View<'_>, args: &[Bytes]) -> Result {
 
 pub fn msetex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let count = parse::integer(&args[1]).filter(|count| (1..=i32::MAX.into()).contains(count));
-    let count = count.ok_or(Error::fixed("ERR", "invalid numkeys value or out of range"))?;
+    let count = count.ok_or(Error::fixed("invalid numkeys value or out of range"))?;
     let (pairs, options) = args[2..].split_at_checked(count as usize * 2).ok_or(SYNTAX)?;
     let options = Options::parse("msetex", &["nx", "xx", "keepttl"], options, view.now_ms)?;
     Ok(store_all(view, pairs, options.condition, options.expiry).into())
@@ -147,7 +153,11 @@ pub fn getdel(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn delifeq(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok((Condition::Equal(&args[2]).holds(view, &args[1]) && view.take(&args[1]).is_some()).into())
+    let is_equal = Condition::Equal(&args[2]).holds(view, &args[1]);
+    if is_equal {
+        view.take(&args[1]);
+    }
+    Ok(is_equal.into())
 }
 
 pub fn getex(view: &mut View<'_>, args: &[Bytes]) -> Result {
@@ -175,19 +185,19 @@ pub fn getrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
 
 pub fn append(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let value = view.get(&args[1]).unwrap_or_default();
-    overwrite(view, &args[1], (value.bytes.len(), &args[2]), value)
+    overwrite(view, &args[1], value.bytes.len(), &args[2], value)
 }
 
 pub fn setrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let offset = usize::try_from(integer(&args[2])?).map_err(|_| Error::fixed("ERR", "offset is out of range"))?;
+    let offset = usize::try_from(integer(&args[2])?).map_err(|_| Error::fixed("offset is out of range"))?;
     let value = view.get(&args[1]).unwrap_or_default();
-    if args[3].is_empty() { Ok(value.bytes.len().into()) } else { overwrite(view, &args[1], (offset, &args[3]), value) }
+    if args[3].is_empty() { Ok(value.bytes.len().into()) } else { overwrite(view, &args[1], offset, &args[3], value) }
 }
 
-fn overwrite(view: &mut View<'_>, key: &Bytes, (offset, part): (usize, &Bytes), value: Value) -> Result {
+fn overwrite(view: &mut View<'_>, key: &Bytes, offset: usize, part: &Bytes, value: Value) -> Result {
     let length = value.bytes.len().max(offset + part.len());
     if length > VALUE_BYTES_CEILING {
-        return Err(Error::fixed("ERR", "string exceeds maximum allowed size (proto-max-bulk-len)"));
+        return Err(Error::fixed("string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
     view.charge(length)?;
     let mut bytes = vec![0; length];
@@ -213,7 +223,7 @@ pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
         }
     }
     if wants_length && wants_ranges {
-        return Err(Error::fixed("ERR", "If you want both the length and indexes, please just use IDX."));
+        return Err(Error::fixed("If you want both the length and indexes, please just use IDX."));
     }
     let left = view.bytes(&args[1]).unwrap_or_default();
     let right = view.bytes(&args[2]).unwrap_or_default();
@@ -228,8 +238,11 @@ pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let runs = pairs.chunk_by(|later, earlier| *later == (earlier.0 + 1, earlier.1 + 1));
     let ranges = runs.filter(|run| run.len() as i64 >= length_min).map(|run| {
         let range = |last: usize| Reply::Array(vec![(last + 1 - run.len()).into(), last.into()]);
-        let length = with_lengths.then(|| run.len().into());
-        Reply::Array([range(run[0].0), range(run[0].1)].into_iter().chain(length).collect())
+        let mut fields = vec![range(run[0].0), range(run[0].1)];
+        if with_lengths {
+            fields.push(run.len().into());
+        }
+        Reply::Array(fields)
     });
     Ok(Reply::map([("matches", Reply::Array(ranges.collect())), ("len", pairs.len().into())]))
 }
@@ -240,9 +253,10 @@ fn common_subsequence(left: &[u8], right: &[u8]) -> Vec<(usize, usize)> {
     let mut lengths = vec![0_u32; cell(left.len() + 1, 0)];
     for (row, left_byte) in left.iter().enumerate() {
         for (column, right_byte) in right.iter().enumerate() {
-            lengths[cell(row + 1, column + 1)] = match left_byte == right_byte {
-                true => lengths[cell(row, column)] + 1,
-                false => lengths[cell(row, column + 1)].max(lengths[cell(row + 1, column)]),
+            lengths[cell(row + 1, column + 1)] = if left_byte == right_byte {
+                lengths[cell(row, column)] + 1
+            } else {
+                lengths[cell(row, column + 1)].max(lengths[cell(row + 1, column)])
             };
         }
     }
@@ -251,8 +265,8 @@ fn common_subsequence(left: &[u8], right: &[u8]) -> Vec<(usize, usize)> {
     let mut pairs = Vec::new();
     while row > 0 && column > 0 {
         if left[row - 1] == right[column - 1] {
-            row = row - 1;
-            column = column - 1;
+            row -= 1;
+            column -= 1;
             pairs.push((row, column));
         } else if lengths[cell(row - 1, column)] > lengths[cell(row, column - 1)] {
             row -= 1;

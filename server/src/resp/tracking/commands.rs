@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 const PREFIXES_MAX: usize = 64;
 
 const fn refusal<T>(message: &'static str) -> Result<T> {
-    Err(Error::fixed("ERR", message))
+    Err(Error::fixed(message))
 }
 
 pub async fn tracking(client: &mut Client, args: &[Bytes]) -> Result {
@@ -28,7 +28,7 @@ pub async fn tracking(client: &mut Client, args: &[Bytes]) -> Result {
         }
         _ => return Err(SYNTAX),
     }
-    let user = client.store.caller.session()?.id_space();
+    let user = client.store.caller.authorizer()?.id_space();
     match options.redirect {
         Some(id) if !client.store.server.inboxes.exists(id, user) => {
             return refusal("The client ID you want redirect to does not exist");
@@ -47,14 +47,17 @@ pub async fn tracking(client: &mut Client, args: &[Bytes]) -> Result {
     let skips_own = options.skips_own;
     if let Some(tracking) = &mut client.tracking {
         let earlier = std::mem::replace(&mut tracking.options, options);
-        tracking.authorize(&client.store).inspect_err(|_| tracking.options = earlier)?;
+        if let Err(error) = tracking.authorize(&client.store) {
+            tracking.options = earlier;
+            return Err(error);
+        }
     } else {
         let mut tracking = Tracking::new(&client.store, options);
         tracking.follow(&client.store, client.db).await?;
         client.tracking = Some(tracking);
     }
     client.store.is_tracking = true;
-    client.store.own_versions = skips_own.then(BTreeSet::new);
+    client.store.own_versions = if skips_own { Some(BTreeSet::new()) } else { None };
     Ok(OK)
 }
 

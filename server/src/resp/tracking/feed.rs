@@ -4,12 +4,13 @@
 
 use crate::{
     frontend::Frontend,
-    resp::reply::{ELEMENT_BYTES, Error, Result},
+    resp::reply::{Code, ELEMENT_BYTES, Error, Result},
+    services::watch::{WatchFailure, WatchRequest, open_as_node},
 };
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::Version;
-use kvorum_client::watch::{ChangeKind, Event, WatchError, WatchStream};
+use kvorum_client::watch::{ChangeKind, Event, WatchStream};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -56,12 +57,12 @@ impl Feeds {
             return Ok(feed);
         }
         let unavailable =
-            |error| Error { code: "TRYAGAIN", message: format!("cannot track {keyspace}: {error}").into() };
+            |error| Error { code: Code::TryAgain, message: format!("cannot track {keyspace}: {error}").into() };
         let watch = open(frontend, keyspace).await.map_err(unavailable)?;
         let mut feeds = self.open.lock();
         let feed = feeds.get(&db).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mut task = JoinSet::new();
-            task.spawn(run(frontend.clone(), (db, keyspace.to_owned()), watch, self.notices.clone()));
+            task.spawn(run(frontend.clone(), db, keyspace.to_owned(), watch, self.notices.clone()));
             Arc::new(Feed { _task: task })
         });
         feeds.insert(db, Arc::downgrade(&feed));
@@ -69,14 +70,15 @@ impl Feeds {
     }
 }
 
-async fn open(frontend: &Frontend, keyspace: &str) -> std::result::Result<WatchStream, WatchError> {
-    let keyspace = frontend.forwarder.client(&frontend.router.table())?.keyspace(keyspace);
-    keyspace.watch_prefix(Bytes::new()).keys_only().await
+async fn open(frontend: &Frontend, keyspace: &str) -> std::result::Result<WatchStream, WatchFailure> {
+    let request = WatchRequest { keyspace: keyspace.to_owned(), prefix: true, keys_only: true, ..Default::default() };
+    open_as_node(frontend, request).await
 }
 
 async fn run(
     frontend: Arc<Frontend>,
-    (db, keyspace): (usize, String),
+    db: usize,
+    keyspace: String,
     mut watch: WatchStream,
     notices: broadcast::Sender<Notice>,
 ) {

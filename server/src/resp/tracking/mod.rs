@@ -11,12 +11,16 @@ pub mod redirect;
 
 use super::{
     client::Client,
+    commands::{Command, Handler},
     reply::{ELEMENT_BYTES, Reply, Result},
     store::Store,
     transaction::needs_cp,
     view::Key,
 };
-use crate::access::{Caller, Denial, Need, Share};
+use crate::{
+    access::{Caller, Denial, Need},
+    frontend::{Cost, Intent, Pass},
+};
 use bytes::Bytes;
 use feed::{Feed, Notice};
 use futures::future::BoxFuture;
@@ -63,7 +67,7 @@ struct Rights {
     user: u128,
     revoked: BoxFuture<'static, Denial>,
     /// One for each database, counted against the user's share of watches.
-    _shares: Vec<Share>,
+    _passes: Vec<Pass>,
 }
 
 pub struct Tracking {
@@ -121,40 +125,47 @@ impl Tracking {
     }
 
     fn rights_in<'a>(&self, store: &Store, databases: impl Iterator<Item = &'a usize>) -> Result<Rights> {
-        let caller = store.stream_caller();
-        let mut shares = Vec::new();
-        let session = caller.session()?;
+        // The connection's own caller is replaced by `AUTH`.
+        let mut caller = store.server.caller(&store.link);
+        caller.credential = store.caller.credential.clone();
+        let caller = Arc::new(caller);
+        let mut passes = Vec::new();
+        let authorizer = caller.authorizer()?;
         for name in databases.map(|db| &store.server.databases[*db]) {
-            let granted = session.grants().iter().map(|grant| Need::read(name, &grant.prefix));
+            let granted = authorizer.grants().iter().map(|grant| Need::read(name, &grant.prefix));
             let mut needs: Vec<Need<'_>> = match self.options.scope {
                 Scope::Broadcast => self.options.prefixes.iter().map(|prefix| Need::read(name, prefix)).collect(),
-                _ => granted.filter(|need| session.allows(*need)).collect(),
+                _ => granted.filter(|need| authorizer.allows(*need)).collect(),
             };
             if needs.is_empty() {
                 needs.push(Need::read(name, b""));
             }
-            let mut share = None;
-            for need in needs {
-                share = session.subscribe(need)?;
-            }
-            shares.extend(share);
+            let intents = needs.into_iter().map(Intent::Subscription);
+            passes.push(store.server.frontend.admit(&authorizer, intents, Cost::Watch { shards: 1 })?);
         }
-        let user = session.id_space();
-        drop(session);
-        Ok(Rights { revoked: Box::pin(caller.clone().revoked()), caller, user, _shares: shares })
+        let user = authorizer.id_space();
+        drop(authorizer);
+        Ok(Rights { revoked: Box::pin(caller.clone().revoked()), caller, user, _passes: passes })
     }
 
-    pub fn note_read<'a>(&mut self, db: usize, keys: impl Iterator<Item = &'a Bytes>) {
+    /// Notes the keys of a command, if it only reads.
+    pub fn note_read(&mut self, db: usize, command: &Command) {
+        if matches!(command.spec.handler, Handler::Read(_)) {
+            for key in command.spec.keys_in(&command.args) {
+                self.note_key(db, key);
+            }
+        }
+    }
+
+    pub fn note_key(&mut self, db: usize, key: &Bytes) {
         let is_tracked = match self.options.scope {
             Scope::Read => true,
             Scope::OptIn => self.caching_commands > 0,
             Scope::OptOut => self.caching_commands == 0,
             Scope::Broadcast => false,
         };
-        for key in keys.filter(|key| is_tracked && key.len() <= KEY_BYTES_MAX) {
-            if self.keys.insert((db, Bytes::copy_from_slice(key))) {
-                self.bytes += ELEMENT_BYTES + key.len();
-            }
+        if is_tracked && key.len() <= KEY_BYTES_MAX && self.keys.insert((db, Bytes::copy_from_slice(key))) {
+            self.bytes += ELEMENT_BYTES + key.len();
         }
     }
 
@@ -169,7 +180,9 @@ impl Tracking {
             return self.options.prefixes.iter().any(|prefix| key.starts_with(prefix));
         }
         let was_tracked = self.keys.remove(&(db, key.clone()));
-        self.bytes -= if was_tracked { ELEMENT_BYTES + key.len() } else { 0 };
+        if was_tracked {
+            self.bytes -= ELEMENT_BYTES + key.len();
+        }
         was_tracked
     }
 }
@@ -184,10 +197,10 @@ pub async fn next_event(tracking: &mut Option<Tracking>, inbox: &mut Option<Inbo
             notice = notices.recv(), if has_room => notice.map_or(Event::Lagged, Event::Notice),
         }
     };
-    let Some(inbox) = inbox.as_mut().filter(|_| has_room) else { return own.await };
+    let Some(inbox) = inbox else { return own.await };
     tokio::select! {
         event = own => event,
-        keys = inbox.keys.recv() => Event::Redirected(keys),
+        keys = inbox.keys.recv(), if has_room => Event::Redirected(keys),
     }
 }
 
@@ -211,10 +224,10 @@ pub fn deliver(client: &mut Client, event: Event) {
                 return;
             }
             // A key was noted even if its read was denied, and a policy may deny single keys of a prefix.
-            let session = tracking.rights.as_ref().and_then(|rights| rights.caller.session().ok());
+            let authorizer = tracking.rights.as_ref().and_then(|rights| rights.caller.authorizer().ok());
             let name = &client.store.server.databases[db];
-            keys.retain(|key| session.as_ref().is_some_and(|session| session.allows(Need::read(name, key))));
-            drop(session);
+            keys.retain(|key| authorizer.as_ref().is_some_and(|it| it.allows(Need::read(name, key))));
+            drop(authorizer);
             if !keys.is_empty() {
                 invalidate(client, Reply::Array(keys.into_iter().map(Reply::Bulk).collect()));
             }
@@ -231,7 +244,10 @@ pub fn trim(client: &mut Client) {
 }
 
 pub fn invalidate_all(client: &mut Client) {
-    client.tracking.iter_mut().for_each(|tracking| (tracking.keys, tracking.bytes) = (BTreeSet::new(), 0));
+    if let Some(tracking) = &mut client.tracking {
+        tracking.keys.clear();
+        tracking.bytes = 0;
+    }
     invalidate(client, Reply::Null);
 }
 

@@ -10,8 +10,11 @@ use tokio::sync::mpsc;
 
 const MESSAGES_MAX: usize = 256;
 
-/// A connection's user, and where its invalidations go.
-type Recipient = (u128, mpsc::Sender<Reply>);
+#[derive(Debug)]
+struct Recipient {
+    user: u128,
+    sender: mpsc::Sender<Reply>,
+}
 
 /// By connection id.
 #[derive(Clone, Debug, Default)]
@@ -28,19 +31,19 @@ pub struct Inbox {
 impl Inboxes {
     pub fn open(&self, id: u64, user: u128) -> Inbox {
         let (sender, keys) = mpsc::channel(MESSAGES_MAX);
-        self.0.lock().insert(id, (user, sender));
+        self.0.lock().insert(id, Recipient { user, sender });
         Inbox { keys, id, all: self.clone() }
     }
 
     pub fn exists(&self, id: u64, user: u128) -> bool {
-        self.0.lock().get(&id).is_some_and(|(owner, _)| *owner == user)
+        self.0.lock().get(&id).is_some_and(|recipient| recipient.user == user)
     }
 
     /// Returns false if the connection is gone.
     pub fn send(&self, id: u64, user: u128, keys: Reply) -> bool {
         let mut all = self.0.lock();
-        let Some((_, sender)) = all.get(&id).filter(|(owner, _)| *owner == user) else { return false };
-        let is_sent = sender.try_send(keys).is_ok();
+        let Some(recipient) = all.get(&id).filter(|recipient| recipient.user == user) else { return false };
+        let is_sent = recipient.sender.try_send(keys).is_ok();
         if !is_sent {
             all.remove(&id);
         }
@@ -50,7 +53,9 @@ impl Inboxes {
 
 impl Inbox {
     pub fn set_user(&self, user: u128) {
-        self.all.0.lock().entry(self.id).and_modify(|(owner, _)| *owner = user);
+        if let Some(recipient) = self.all.0.lock().get_mut(&self.id) {
+            recipient.user = user;
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! runs.
 
 mod convert;
+pub mod optimistic;
 mod request;
 
 pub use convert::encode;
