@@ -126,6 +126,9 @@ impl Frontend {
         };
         command.principal = author;
         validate::check_write_supported(&command, row)?;
+        for operation in &command.operations {
+            validate::check_expiry_supported(operation, &resolved.table.map)?;
+        }
         let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
         let shard = route.row.shard;
         let shard_epoch = route.row.epoch;

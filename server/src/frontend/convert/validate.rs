@@ -2,8 +2,10 @@
 
 use super::{crdt, malformed};
 use bytes::Bytes;
-use kvorum_api::{Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits};
-use kvorum_consensus::metadata::KeyspaceRow;
+use kvorum_api::{
+    Expiry, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
+};
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
 /// Validates a key and returns its placement key.
@@ -40,6 +42,7 @@ fn value(field: &'static str, value: Bytes, limits: &Limits) -> Result<Bytes, Re
 fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     match ttl_ms {
         Some(0) => Err(malformed("ttl_ms", "is 0: leave it out for an entry that never expires, or write at least 1")),
+        Some(actual) if matches!(Expiry::from_ttl_ms(actual), Expiry::At(1..=limits::EXPIRES_MS_MAX)) => Ok(ttl_ms),
         Some(actual) if actual > limits::TTL_MS_MAX => Err(Refused::OverLimit {
             field: "ttl_ms",
             actual,
@@ -49,6 +52,20 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
         }),
         other => Ok(other),
     }
+}
+
+/// Refuses a time of expiry until every replica reads it as one.
+#[inline]
+pub(crate) fn check_expiry_supported(operation: &Operation, map: &ClusterMap) -> Result<(), Refused> {
+    if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
+        && matches!(Expiry::from_ttl_ms(*ttl_ms), Expiry::At(_))
+        && map.feature_version.0 < Expiry::AT_FEATURE_VERSION
+    {
+        let problem = "is a Unix time, which needs feature version 5: upgrade every node, then run `kvctl cluster \
+                       upgrade finalize`";
+        return Err(malformed("ttl_ms", problem));
+    }
+    Ok(())
 }
 
 pub(crate) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {

@@ -4,11 +4,14 @@ use crate::frontend::router::{Keyspace, ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{
     MergeRule, Refused, Sharding, Stamp, Version, VersionVector,
-    limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_CEILING},
+    limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING},
     proto::{self, backup_page, backup_row::Kind},
 };
 use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow};
 use prost::Message as _;
+
+/// A restored version that is more than a hundred years ahead is damaged.
+const STAMP_AHEAD_MS_MAX: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 /// A reader's position. Backups store it, so fields may be added and never change.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -121,7 +124,7 @@ pub fn restored_row(
 ) -> Result<RestoredRow, Refused> {
     let malformed = |problem: &str| Refused::Malformed { field: "rows", problem: format!("has a row {problem}") };
     let version = <[u8; Version::BYTES]>::try_from(&row.version[..]).map(Version::from_bytes).ok();
-    let version = version.filter(|version| version.stamp.ms() < now_ms + TTL_MS_MAX);
+    let version = version.filter(|version| version.stamp.ms() < now_ms + STAMP_AHEAD_MS_MAX);
     let version = version.ok_or_else(|| malformed("without a valid version"))?;
     if row.kind != Kind::Present as i32 || !(1..=KEY_BYTES_MAX).contains(&row.key.len()) {
         return Err(malformed("that is not present, or whose key is empty or too long"));

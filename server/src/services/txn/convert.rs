@@ -86,6 +86,8 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
             // Sets exist only in AP keyspaces, which have no transactions.
             Some(operation::Kind::Add(_) | operation::Kind::Remove(_)) | None => None,
         },
+        // Only the Redis protocol has them.
+        Step::Watch { .. } | Step::CheckWatch { .. } => None,
         Step::Get(key) => Some(Kind::Get(proto::TxnGet { key })),
         Step::Check { key, condition } => {
             Some(Kind::Check(proto::TxnCheck { key, condition: to_proto::condition(condition) }))

@@ -71,7 +71,9 @@ impl<'a> TxnCall<'a> {
     pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
-            check_count(operations.len())?;
+            // A watched key may be written too, and then counts once.
+            let watches = operations.iter().filter(|it| matches!(it.step, Step::CheckWatch { .. })).count();
+            check_count(watches.max(operations.len() - watches))?;
             let bytes = operations.iter().map(TxnOperation::bytes).sum();
             let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
             call.transact(request, &self.trace).await
@@ -312,13 +314,18 @@ impl<'a> OpenCall<'a> {
     async fn actions(&self, operations: Vec<TxnOperation>) -> Result<Vec<(KeyspaceId, Action)>, Error> {
         let mut bytes = 0;
         let mut actions = Vec::with_capacity(operations.len());
+        let map = self.frontend.node.map();
         let mut last: Option<Arc<Keyspace>> = None;
         for TxnOperation { keyspace: name, step } in operations {
             let keyspace = match last {
                 Some(keyspace) if keyspace.row.name == name => keyspace,
                 _ => self.cp_keyspace(&name).await?,
             };
-            actions.push((keyspace.row.id, request::action(step, &keyspace.row, &mut bytes)?));
+            let action = request::action(step, &keyspace.row, &mut bytes)?;
+            if let Action::Write(operation, _) = &action {
+                validate::check_expiry_supported(operation, &map)?;
+            }
+            actions.push((keyspace.row.id, action));
             last = Some(keyspace);
         }
         Ok(actions)

@@ -16,7 +16,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     metadata::KeyspaceRow,
-    txn::{Action, LeaseId, RangeCheck},
+    txn::{Action, LeaseId, RangeCheck, WatchId},
 };
 use std::slice;
 
@@ -59,6 +59,16 @@ pub enum Step {
         range: KeyRange,
         fingerprint: Bytes,
     },
+    /// Fails unless the key is absent, and marks it. The caller checks that the cluster has the feature version.
+    Watch {
+        key: Bytes,
+        id: WatchId,
+    },
+    /// Fails if the key may have been written since `Watch`, even if it is absent again.
+    CheckWatch {
+        key: Bytes,
+        id: WatchId,
+    },
 }
 
 impl Step {
@@ -90,7 +100,9 @@ impl TxnOperation {
     pub(super) fn need_to_read(&self) -> Need<'_> {
         match &self.step {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
-            Step::Get(key) | Step::Check { key, .. } => Need::read(&self.keyspace, key),
+            Step::Get(key) | Step::Check { key, .. } | Step::Watch { key, .. } | Step::CheckWatch { key, .. } => {
+                Need::read(&self.keyspace, key)
+            }
             Step::Scan { range, .. } | Step::CheckRange { range, .. } => {
                 Need::read_range(&self.keyspace, &range.start, &range.end)
             }
@@ -102,7 +114,9 @@ impl TxnOperation {
         match &self.step {
             Step::Write { operation, .. } => operation_bytes(operation),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
-            Step::Get(key) | Step::Check { key, .. } => key.len(),
+            Step::Get(key) | Step::Check { key, .. } | Step::Watch { key, .. } | Step::CheckWatch { key, .. } => {
+                key.len()
+            }
             Step::Scan { range, .. } | Step::CheckRange { range, .. } => range.start.len() + range.end.len(),
         }
     }
@@ -138,6 +152,8 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
         Step::Get(wanted) => Action::Get(key(wanted)?),
         Step::Check { key: wanted, condition } => Action::Check(key(wanted)?, validate::condition(condition, limits)?),
+        Step::Watch { key: wanted, id } => Action::Watch(key(wanted)?, id),
+        Step::CheckWatch { key: wanted, id } => Action::CheckWatch(key(wanted)?, id),
         Step::Scan { range: bounds, limit } => Action::Scan(range(bounds)?, limit),
         Step::CheckRange { range: bounds, fingerprint } => {
             Action::CheckRange(RangeCheck { range: range(bounds)?, fingerprint })
