@@ -3,4 +3,4 @@
 pub(crate) mod cgroup;
 pub(crate) mod cpu_idle;
 pub mod open_files;
-pub(crate) mod process_cpu;
+pub(crate) mod process;

@@ -1,6 +1,6 @@
 //! The load that a node gossips: its use of its CPUs or of an admission limit, whichever is highest.
 
-use crate::{frontend::admission::Admission, os::process_cpu::cpu_time};
+use crate::{frontend::admission::Admission, os::process::cpu_time};
 use parking_lot::Mutex;
 use std::{num::NonZero, time::Duration};
 use tokio::time::Instant;

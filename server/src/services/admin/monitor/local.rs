@@ -3,7 +3,7 @@
 use super::counters::{self, series, sums};
 use crate::{
     config::{self, Config},
-    os::open_files::OpenFiles,
+    os::{open_files::OpenFiles, process},
     services::{admin::node_status::node_status, context::ServerContext, scrape},
 };
 use kvorum_api::{proto, text};
@@ -75,14 +75,12 @@ fn drift(context: &ServerContext) -> Vec<String> {
 
 /// What cannot be measured, as on a system without `/proc`, is 0. May block.
 fn of_host(directory: &Path, counts_files: bool) -> proto::NodeResources {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
     let disk = rustix::fs::statvfs(directory).map(|disk| [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize));
     let [disk_free_bytes, disk_total_bytes] = disk.unwrap_or_default();
     let files = if counts_files { fs::read_dir("/proc/self/fd").ok() } else { None };
     proto::NodeResources {
-        cpu_ms: crate::os::process_cpu::cpu_time().as_millis() as u64,
-        memory_bytes: resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10,
+        cpu_ms: process::cpu_time().as_millis() as u64,
+        memory_bytes: process::resident_bytes(),
         disk_free_bytes,
         disk_total_bytes,
         open_files_max: OpenFiles::of_process().limit as u64,
