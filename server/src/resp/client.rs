@@ -204,15 +204,13 @@ impl Client {
                 let nothing = Entries::new();
                 let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
                 let result = run(&mut view, &args);
-                let now_ms = view.now_ms;
+
                 if !view.reads.is_empty() {
                     return Step::Alone(Command { spec, args });
                 }
                 let Ok(reply) = result else { return Step::Done(result) };
-                let writes = view
-                    .writes
-                    .into_iter()
-                    .map(|((_, key), value)| view::operation(key, value, Condition::None, now_ms));
+                let writes =
+                    view.writes.into_iter().map(|((_, key), value)| view::operation(key, value, Condition::None));
                 Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
             }
             _ => Step::Alone(Command { spec, args }),

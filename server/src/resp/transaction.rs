@@ -27,7 +27,6 @@ pub struct Evaluation {
     pub db: usize,
     reads: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Value>>,
-    now_ms: i64,
 }
 
 pub struct Transaction<'a> {
@@ -150,11 +149,11 @@ impl Transaction<'_> {
         }
         // A transaction that ran out of working memory fails as a whole.
         view.charge(0)?;
-        let View { db, mut reads, writes, now_ms, .. } = view;
+        let View { db, mut reads, writes, .. } = view;
         if let Some(watches) = self.watches {
             reads.extend(watches.keys().cloned());
         }
-        Ok(Evaluation { replies, db, reads, writes, now_ms })
+        Ok(Evaluation { replies, db, reads, writes })
     }
 
     /// Refuses what the keyspaces of `keys` cannot do, and returns the level of the reads; `None` for the default.
@@ -198,7 +197,7 @@ impl Evaluation {
         for (key, value) in &self.writes {
             let condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
             let (db, name) = key;
-            commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition, self.now_ms)));
+            commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition)));
         }
         for key in &self.reads {
             if !self.writes.contains_key(key) {

@@ -4,7 +4,10 @@
 
 use super::reply::{Error, Result};
 use bytes::Bytes;
-use kvorum_api::frame::{Condition, Entry, Operation};
+use kvorum_api::{
+    Expiry,
+    frame::{Condition, Entry, Operation},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bytes that the commands of one view may allocate, which also bounds their time.
@@ -18,8 +21,8 @@ pub type Entries = BTreeMap<Key, Option<Entry>>;
 #[derive(Clone, Debug, Default)]
 pub struct Value {
     pub bytes: Bytes,
-    /// Unix milliseconds.
-    pub expires_ms: Option<i64>,
+    /// A time to live stays one until it is stored, so that it is counted on the shard's clock.
+    pub expiry: Option<Expiry>,
 }
 
 #[derive(Debug)]
@@ -53,7 +56,11 @@ impl<'a> View<'a> {
         }
         let entry = self.stored.get(&key).and_then(Option::as_ref);
         self.reads.insert(key);
-        entry.map(|entry| Value { bytes: entry.value.clone(), expires_ms: entry.expires_ms.map(|ms| ms as i64) })
+        entry.map(|entry| Value { bytes: entry.value.clone(), expiry: entry.expires_ms.map(Expiry::At) })
+    }
+
+    pub fn unix_ms(&self, expiry: Expiry) -> i64 {
+        expiry.unix_ms(self.now_ms as u64) as i64
     }
 
     pub fn bytes(&mut self, key: &Bytes) -> Option<Bytes> {
@@ -67,7 +74,7 @@ impl<'a> View<'a> {
     /// A value whose time has passed deletes the key.
     pub fn put_in(&mut self, db: usize, key: &Bytes, value: Value) {
         let key = (db, key.clone());
-        if value.expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms) {
+        if value.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
             self.writes.insert(key, None);
         } else {
             self.writes.insert(key, Some(value));
@@ -91,11 +98,12 @@ impl<'a> View<'a> {
     }
 }
 
-/// The operation that stores a buffered write. Kvorum takes a time to live, not a time of expiry.
-pub fn operation(key: Bytes, value: Option<Value>, condition: Condition, now_ms: i64) -> Operation {
-    let Some(Value { bytes: value, expires_ms }) = value else {
-        return Operation::Delete { key, condition, return_previous: false };
-    };
-    let ttl_ms = expires_ms.map(|expires_ms| (expires_ms - now_ms) as u64);
-    Operation::Put { key, value, ttl_ms, condition, return_previous: false }
+/// The operation that stores a buffered write.
+pub fn operation(key: Bytes, value: Option<Value>, condition: Condition) -> Operation {
+    match value {
+        Some(Value { bytes, expiry }) => {
+            Operation::Put { key, value: bytes, ttl_ms: expiry.map(Expiry::ttl_ms), condition, return_previous: false }
+        }
+        None => Operation::Delete { key, condition, return_previous: false },
+    }
 }

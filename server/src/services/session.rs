@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A CP write is applied at most once, and an AP write is never repeated.
 
-use super::txn::{TxnCall, TxnRequest};
+use super::txn::{Step, TxnCall, TxnRequest};
 use crate::{
     access::Caller,
     error::{Error, Reason},
@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    ReadLevel, SessionToken, ShardId,
+    Expiry, ReadLevel, SessionToken, ShardId,
     frame::{Entry, Operation},
     proto,
 };
@@ -90,8 +90,11 @@ impl Session {
         caller: &Caller,
         keyspace: &Keyspace,
         shard: ShardId,
-        operations: Vec<Operation>,
+        mut operations: Vec<Operation>,
     ) -> Result<proto::WriteReply, Error> {
+        for operation in &mut operations {
+            self.adapt_expiry(operation);
+        }
         let id = self.ids.take(&self.frontend)?;
         let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
         // Without an id, the forwarder adds its own and can batch the write with those of other sessions.
@@ -117,7 +120,9 @@ impl Session {
     ) -> Vec<Result<proto::WriteReply, Error>> {
         let mut writes = Vec::with_capacity(operations.len());
         for operation in operations {
-            let request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation.clone()]);
+            let mut operation = operation.clone();
+            self.adapt_expiry(&mut operation);
+            let request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
             writes.push(self.frontend.write(caller, request));
         }
         let replies = futures::future::join_all(writes).await;
@@ -128,7 +133,12 @@ impl Session {
     }
 
     /// The coordinator gives the transaction a request id, and repeats it across leader changes.
-    pub async fn transact(&mut self, caller: &Caller, request: TxnRequest) -> Result<proto::TransactReply, Error> {
+    pub async fn transact(&mut self, caller: &Caller, mut request: TxnRequest) -> Result<proto::TransactReply, Error> {
+        for operation in &mut request.operations {
+            if let Step::Write { operation, .. } = &mut operation.step {
+                self.adapt_expiry(operation);
+            }
+        }
         let reply = TxnCall::new(&self.frontend, caller).transact(request).await?;
         let table = self.frontend.router.table();
         for (name, token) in &reply.session_tokens {
@@ -137,6 +147,16 @@ impl Session {
             }
         }
         Ok(reply)
+    }
+
+    /// Until the cluster takes a time of expiry, it becomes a time to live, which the write's own delay lengthens.
+    fn adapt_expiry(&self, operation: &mut Operation) {
+        if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
+            && let Expiry::At(expires_ms) = Expiry::from_ttl_ms(*ttl_ms)
+            && self.frontend.node.map().feature_version.0 < Expiry::AT_FEATURE_VERSION
+        {
+            *ttl_ms = expires_ms.saturating_sub(self.frontend.access.now_ms()).max(1);
+        }
     }
 
     fn note_write(&mut self, keyspace: &Keyspace, reply: &proto::WriteReply) {

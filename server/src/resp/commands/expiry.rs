@@ -6,21 +6,20 @@ use crate::resp::{
     view::{Value, View},
 };
 use bytes::Bytes;
+use kvorum_api::{Expiry, limits::EXPIRES_MS_MAX};
 
-/// What a write does to a key's time of expiry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expiry {
-    Never,
-    Keep,
-    /// Unix milliseconds.
-    At(i64),
-}
-
-/// Converts a time to Unix milliseconds. In the `name` of a command or option, a leading `p` stands for milliseconds
-/// and a final `at` for a Unix time.
-fn unix_ms(name: &str, time: i64, now_ms: i64) -> Option<i64> {
+/// In the `name` of a command or option, a leading `p` stands for milliseconds and a final `at` for a Unix time.
+/// `None` if the time overflows.
+fn parse(name: &str, time: i64, now_ms: i64) -> Option<Expiry> {
     let ms = if name.starts_with('p') { time } else { time.checked_mul(1_000)? };
-    ms.checked_add(if name.ends_with("at") { 0 } else { now_ms })
+    let is_unix_time = name.ends_with("at");
+    let unix_ms = if is_unix_time { ms } else { ms.checked_add(now_ms)? };
+    let bounded_ms = unix_ms.clamp(0, EXPIRES_MS_MAX as i64);
+    if is_unix_time || ms <= 0 || bounded_ms != unix_ms {
+        Some(Expiry::At(bounded_ms as u64))
+    } else {
+        Some(Expiry::After(ms as u64))
+    }
 }
 
 /// Whether a command takes or returns a Unix time, which only a node that knows the time can convert.
@@ -35,8 +34,11 @@ fn invalid_time(command: &str) -> Error {
 
 /// The expiry that the option `ex`, `px`, `exat` or `pxat` gives a value.
 pub fn of_value(command: &str, option: &str, time: &Bytes, now_ms: i64) -> Result<Expiry> {
-    let time = Some(integer(time)?).filter(|time| *time > 0);
-    time.and_then(|time| unix_ms(option, time, now_ms)).map(Expiry::At).ok_or_else(|| invalid_time(command))
+    let time = integer(time)?;
+    if time <= 0 {
+        return Err(invalid_time(command));
+    }
+    parse(option, time, now_ms).ok_or_else(|| invalid_time(command))
 }
 
 /// Also `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
@@ -54,28 +56,30 @@ pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
         return Err(Error::fixed("GT and LT options at the same time are not compatible"));
     }
     let command = keyword(&args[0]);
-    let new = unix_ms(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;
+    let expiry = parse(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;
     let Some(value) = view.get(&args[1]) else { return Ok(false.into()) };
-    let is_refused = match value.expires_ms {
+    let new = view.unix_ms(expiry);
+    let is_refused = match value.expiry.map(|old| view.unix_ms(old)) {
         None => if_some || if_later,
         Some(old) => if_none || (if_later && new <= old) || (if_earlier && new >= old),
     };
     if !is_refused {
-        view.put(&args[1], Value { expires_ms: Some(new), ..value });
+        view.put(&args[1], Value { expiry: Some(expiry), ..value });
     }
     Ok((!is_refused).into())
 }
 
 pub fn persist(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let Some(value) = view.get(&args[1]).filter(|value| value.expires_ms.is_some()) else { return Ok(false.into()) };
-    view.put(&args[1], Value { expires_ms: None, ..value });
+    let Some(value) = view.get(&args[1]).filter(|value| value.expiry.is_some()) else { return Ok(false.into()) };
+    view.put(&args[1], Value { expiry: None, ..value });
     Ok(true.into())
 }
 
 /// Also `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
 pub fn ttl(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let Some(value) = view.get(&args[1]) else { return Ok(Reply::Integer(-2)) };
-    let Some(expires_ms) = value.expires_ms else { return Ok(Reply::Integer(-1)) };
+    let Some(expiry) = value.expiry else { return Ok(Reply::Integer(-1)) };
+    let expires_ms = view.unix_ms(expiry);
     let command = keyword(&args[0]);
     let ms = if command.ends_with("ttl") { (expires_ms - view.now_ms).max(0) } else { expires_ms };
     Ok(Reply::Integer(if command.starts_with('p') { ms } else { ms.saturating_add(500) / 1_000 }))

@@ -36,7 +36,7 @@ pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
 /// Redis adds in the C type `long double`, so that 0.1 + 0.2 prints as 0.3. Decimal arithmetic does that on every
 /// processor; binary floating point is used only beyond its range.
 pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let value = view.get(&args[1]).unwrap_or(Value { bytes: "0".into(), expires_ms: None });
+    let value = view.get(&args[1]).unwrap_or(Value { bytes: "0".into(), expiry: None });
     let left = float(&value.bytes)?;
     let right = float(&args[2])?;
     if !(left.binary + right.binary).is_finite() {

@@ -1,16 +1,21 @@
 //! The commands that read and write whole strings or parts of them. Pure.
 
-use super::{
-    expiry::{self, Expiry},
-    integer, keyword,
-};
+use super::{expiry, integer, keyword};
 use crate::resp::{
     parse,
     reply::{Error, OK, Reply, Result, SYNTAX},
     view::{Value, View},
 };
 use bytes::Bytes;
-use kvorum_api::limits::VALUE_BYTES_CEILING;
+use kvorum_api::{Expiry, limits::VALUE_BYTES_CEILING};
+
+/// What a write does to its key's expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExpiryChange {
+    Remove,
+    Keep,
+    Set(Expiry),
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Condition<'a> {
@@ -37,7 +42,7 @@ impl Condition<'_> {
 struct Options<'a> {
     condition: Condition<'a>,
     returns_previous: bool,
-    expiry: Option<Expiry>,
+    expiry: Option<ExpiryChange>,
 }
 
 impl<'a> Options<'a> {
@@ -63,24 +68,24 @@ impl<'a> Options<'a> {
         }
         options.expiry = match time {
             None => None,
-            Some((unit, Some(time))) => Some(expiry::of_value(command, &unit, time, now_ms)?),
-            Some((option, None)) => Some(if option == "keepttl" { Expiry::Keep } else { Expiry::Never }),
+            Some((unit, Some(time))) => Some(ExpiryChange::Set(expiry::of_value(command, &unit, time, now_ms)?)),
+            Some((option, None)) => Some(if option == "keepttl" { ExpiryChange::Keep } else { ExpiryChange::Remove }),
         };
         Ok(options)
     }
 }
 
-fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<Expiry>) {
-    let expires_ms = match expiry {
-        None | Some(Expiry::Never) => None,
-        Some(Expiry::Keep) => view.get(key).and_then(|value| value.expires_ms),
-        Some(Expiry::At(expires_ms)) => Some(expires_ms),
+fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<ExpiryChange>) {
+    let expiry = match expiry {
+        None | Some(ExpiryChange::Remove) => None,
+        Some(ExpiryChange::Keep) => view.get(key).and_then(|value| value.expiry),
+        Some(ExpiryChange::Set(expiry)) => Some(expiry),
     };
-    view.put(key, Value { bytes: bytes.clone(), expires_ms });
+    view.put(key, Value { bytes: bytes.clone(), expiry });
 }
 
 /// Stores all of the keys and values in `pairs` if the condition holds for every key.
-fn store_all(view: &mut View<'_>, pairs: &[Bytes], condition: Condition<'_>, expiry: Option<Expiry>) -> bool {
+fn store_all(view: &mut View<'_>, pairs: &[Bytes], condition: Condition<'_>, expiry: Option<ExpiryChange>) -> bool {
     // Every key is read, so that all are fetched together.
     let failed = pairs.iter().step_by(2).filter(|key| !condition.holds(view, key)).count();
     if failed == 0 {
@@ -118,7 +123,7 @@ pub fn setnx(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn setex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let command = keyword(&args[0]);
     let expiry = expiry::of_value(&command, if command == "setex" { "ex" } else { "px" }, &args[2], view.now_ms)?;
-    store(view, &args[1], &args[3], Some(expiry));
+    store(view, &args[1], &args[3], Some(ExpiryChange::Set(expiry)));
     Ok(OK)
 }
 
@@ -163,7 +168,7 @@ pub fn delifeq(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn getex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("getex", &["persist"], &args[2..], view.now_ms)?;
     let Some(value) = view.get(&args[1]) else { return Ok(Reply::Null) };
-    if options.expiry.is_some_and(|expiry| expiry != Expiry::Never || value.expires_ms.is_some()) {
+    if options.expiry.is_some_and(|expiry| expiry != ExpiryChange::Remove || value.expiry.is_some()) {
         store(view, &args[1], &value.bytes, options.expiry);
     }
     Ok(Reply::Bulk(value.bytes))
