@@ -188,7 +188,7 @@ impl Client {
             return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
         }
         match (spec.name, spec.handler) {
-            ("get", _) => Step::Get(args.swap_remove(1)),
+            ("get", _) if view::can_exist(&args[1]) => Step::Get(args.swap_remove(1)),
             ("incr" | "decr" | "incrby" | "decrby", _) => match numbers::delta(&args) {
                 Ok(delta) => {
                     let increment = Operation::Increment { key: args.swap_remove(1), delta, return_previous: false };
@@ -315,6 +315,7 @@ impl Client {
 fn delete(keys: &[Bytes]) -> Write {
     let delete =
         |key: &Bytes| Operation::Delete { key: key.clone(), condition: Condition::None, return_previous: true };
-    let operations = BTreeSet::from_iter(keys).into_iter().map(delete).collect();
+    let keys: BTreeSet<&Bytes> = keys.iter().filter(|key| view::can_exist(key)).collect();
+    let operations = keys.into_iter().map(delete).collect();
     Write { operations, answer: Answer::RemovedCount }
 }

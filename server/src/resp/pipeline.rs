@@ -138,6 +138,9 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
 pub async fn write(store: &mut Store, db: usize, writes: &[Write]) -> Result<Vec<Reply>> {
     let keyspace = store.keyspace(db).await?;
     let operations: Vec<Operation> = writes.iter().flat_map(|write| &write.operations).cloned().collect();
+    if operations.is_empty() {
+        return Ok(writes.iter().map(|write| write.reply(&[])).collect());
+    }
     if keyspace.row.mode == Mode::Ap {
         return write_ap(store, db, &keyspace, writes, operations).await;
     }

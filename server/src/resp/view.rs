@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Expiry,
     frame::{Condition, Entry, Operation},
+    limits::KEY_BYTES_MAX,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,6 +41,11 @@ pub struct View<'a> {
     work_bytes: usize,
 }
 
+/// Whether Kvorum can store a key. Any other reads as absent, so that it does not fail the keys beside it.
+pub fn can_exist(key: &[u8]) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len())
+}
+
 impl<'a> View<'a> {
     pub fn new(db: usize, databases: usize, now_ms: i64, stored: &'a Entries) -> Self {
         View { db, databases, now_ms, reads: BTreeSet::new(), writes: BTreeMap::new(), stored, work_bytes: 0 }
@@ -53,6 +59,9 @@ impl<'a> View<'a> {
         let key = (db, key.clone());
         if let Some(written) = self.writes.get(&key) {
             return written.clone();
+        }
+        if !can_exist(&key.1) {
+            return None;
         }
         let entry = self.stored.get(&key).and_then(Option::as_ref);
         self.reads.insert(key);

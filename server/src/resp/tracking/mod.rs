@@ -15,7 +15,7 @@ use super::{
     reply::{ELEMENT_BYTES, Reply, Result},
     store::Store,
     transaction::needs_cp,
-    view::Key,
+    view::{Key, can_exist},
 };
 use crate::{
     access::{Caller, Denial, Need},
@@ -24,7 +24,7 @@ use crate::{
 use bytes::Bytes;
 use feed::{Feed, Notice};
 use futures::future::BoxFuture;
-use kvorum_api::{Mode, limits::KEY_BYTES_MAX};
+use kvorum_api::Mode;
 use redirect::Inbox;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -164,7 +164,7 @@ impl Tracking {
             Scope::OptOut => self.caching_commands == 0,
             Scope::Broadcast => false,
         };
-        if is_tracked && key.len() <= KEY_BYTES_MAX && self.keys.insert((db, Bytes::copy_from_slice(key))) {
+        if is_tracked && can_exist(key) && self.keys.insert((db, Bytes::copy_from_slice(key))) {
             self.bytes += ELEMENT_BYTES + key.len();
         }
     }
