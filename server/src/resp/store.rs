@@ -21,6 +21,7 @@ use kvorum_api::{
     frame::{Condition, Entry, Operation},
     proto::{self, operation_result::Status},
 };
+use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, WatchId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Keys that are read at once, which bounds the values in memory.
@@ -44,6 +45,8 @@ pub struct Commit {
     /// With their database numbers.
     pub writes: Vec<(usize, Operation)>,
     pub checks: Vec<(Key, Condition)>,
+    /// Absent keys that must not have been written since [`Store::watch_absent`].
+    pub watches: Vec<(Key, WatchId)>,
     pub reservation: Option<Bytes>,
 }
 
@@ -52,6 +55,8 @@ pub enum Outcome {
     Committed(Vec<WriteResult>),
     /// A condition failed, or the reservation was lost.
     Conflict,
+    /// One of the commit's `watches` failed.
+    WatchBroken,
 }
 
 pub struct Store {
@@ -185,9 +190,11 @@ impl Store {
 
     /// Applies the writes as a batch if they are in one shard, and else as a transaction.
     pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
-        let db = commit.writes[0].0;
-        let is_plain = commit.checks.is_empty() && commit.reservation.is_none();
-        if is_plain && commit.writes.iter().all(|(other, _)| *other == db) {
+        let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.reservation.is_none();
+        if is_plain
+            && let Some(db) = commit.writes.first().map(|(db, _)| *db)
+            && commit.writes.iter().all(|(other, _)| *other == db)
+        {
             let keyspace = self.keyspace(db).await?;
             let shard = only_shard(&keyspace, commit.writes.iter().map(|(_, write)| write.key()));
             if let Some(shard) = shard {
@@ -216,7 +223,12 @@ impl Store {
     }
 
     async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
+        // The watches come first, because a step sees the writes of those before it.
+        let watch_count = commit.watches.len();
         let mut operations = Vec::new();
+        for ((db, key), id) in commit.watches {
+            operations.push(self.operation(db, Step::CheckWatch { key, id }));
+        }
         for (db, operation) in commit.writes {
             operations.push(self.operation(db, Step::Write { operation, lease: None }));
         }
@@ -229,14 +241,36 @@ impl Store {
             reply => reply?,
         };
         if let Some(failure) = reply.failure {
+            if (failure.operation as usize) < watch_count {
+                return Ok(Outcome::WatchBroken);
+            }
             return outcome_of_failure(failure.status());
         }
         self.note_own(reply.version);
         let mut results = Vec::with_capacity(reply.results.len());
-        for result in reply.results {
+        for result in reply.results.iter().skip(watch_count) {
             results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
         }
         Ok(Outcome::Committed(results))
+    }
+
+    /// Whether the cluster supports [`Store::watch_absent`].
+    pub fn can_watch_absent(&self) -> bool {
+        self.server.frontend.node.map().feature_version.0 >= WATCH_FEATURE_VERSION
+    }
+
+    /// Has the shards note any write to these keys from now on. `None` if one of them exists.
+    pub async fn watch_absent(&mut self, db: usize, keys: &[Bytes]) -> Result<Option<WatchId>> {
+        let id = WatchId(self.server.random());
+        let operations = keys.iter().map(|key| self.operation(db, Step::Watch { key: key.clone(), id })).collect();
+        let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await;
+        match reply.map_err(Error::from) {
+            Ok(reply) if reply.committed => Ok(Some(id)),
+            Ok(_) => Ok(None),
+            // A marker that was written after all changes no key.
+            Err(error) if error.code == Code::Unknown => Err(Error { code: Code::TryAgain, ..error }),
+            Err(error) => Err(error),
+        }
     }
 
     /// Applies each write to an AP keyspace on its own, in no order.

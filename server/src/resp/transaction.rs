@@ -15,10 +15,20 @@ use crate::services::txn::{
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadLevel, Version, frame::Condition};
+use kvorum_consensus::txn::WatchId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The version of each watched key; `None` for one that was absent.
-pub type Watches = BTreeMap<Key, Option<Version>>;
+/// What `WATCH` found.
+#[derive(Clone, Copy, Debug)]
+pub enum Watch {
+    Present(Version),
+    /// Without an id, which needs feature version 5, a key that is created and deleted again goes unnoticed.
+    Absent(Option<WatchId>),
+    /// It changed while `WATCH` ran.
+    Broken,
+}
+
+pub type Watches = BTreeMap<Key, Watch>;
 
 /// What the commands do, given the keys that were fetched.
 pub struct Evaluation {
@@ -27,6 +37,7 @@ pub struct Evaluation {
     pub db: usize,
     reads: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Value>>,
+    discarded: BTreeMap<Key, Value>,
 }
 
 pub struct Transaction<'a> {
@@ -103,16 +114,18 @@ impl Transaction<'_> {
                 break evaluation;
             }
         };
-        if evaluation.writes.is_empty() {
+        let watches = self.absent_watches();
+        if evaluation.writes.is_empty() && watches.is_empty() {
             return Ok(Attempt::Done(Some(evaluation)));
         }
-        let commit = Commit { reservation: reservation.clone(), ..evaluation.commit(&stored) };
+        let commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&stored) };
         match self.store.commit(commit).await? {
             Outcome::Committed(_) => {
                 // The commit has released it.
                 *reservation = None;
                 Ok(Attempt::Done(Some(evaluation)))
             }
+            Outcome::WatchBroken => Ok(Attempt::Done(None)),
             Outcome::Conflict => {
                 let gets = evaluation.keys().into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
                 Ok(Attempt::Conflict(gets.collect()))
@@ -121,7 +134,21 @@ impl Transaction<'_> {
     }
 
     fn has_watched_change(&self, stored: &Entries) -> bool {
-        self.watches.into_iter().flatten().any(|(key, version)| version_of(stored, key) != *version)
+        self.watches.into_iter().flatten().any(|(key, watch)| match watch {
+            Watch::Present(version) => version_of(stored, key) != Some(*version),
+            Watch::Absent(_) => version_of(stored, key).is_some(),
+            Watch::Broken => true,
+        })
+    }
+
+    fn absent_watches(&self) -> Vec<(Key, WatchId)> {
+        let mut absent = Vec::new();
+        for (key, watch) in self.watches.into_iter().flatten() {
+            if let Watch::Absent(Some(id)) = watch {
+                absent.push((key.clone(), *id));
+            }
+        }
+        absent
     }
 
     fn evaluate(&self, stored: &Entries) -> Result<Evaluation> {
@@ -149,11 +176,11 @@ impl Transaction<'_> {
         }
         // A transaction that ran out of working memory fails as a whole.
         view.charge(0)?;
-        let View { db, mut reads, writes, .. } = view;
+        let View { db, mut reads, writes, discarded, .. } = view;
         if let Some(watches) = self.watches {
             reads.extend(watches.keys().cloned());
         }
-        Ok(Evaluation { replies, db, reads, writes })
+        Ok(Evaluation { replies, db, reads, writes, discarded })
     }
 
     /// Refuses what the keyspaces of `keys` cannot do, and returns the level of the reads; `None` for the default.
@@ -194,9 +221,21 @@ impl Evaluation {
 
     fn commit(&self, stored: &Entries) -> Commit {
         let mut commit = Commit::default();
+        if self.writes.is_empty() {
+            // The reads were a snapshot.
+            return commit;
+        }
         for (key, value) in &self.writes {
-            let condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
+            let mut condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
             let (db, name) = key;
+            // Deleting an absent key is no change, and those who watch it must see one.
+            if value.is_none()
+                && version_of(stored, key).is_none()
+                && let Some(discarded) = self.discarded.get(key)
+            {
+                commit.writes.push((*db, view::operation(name.clone(), Some(discarded.clone()), condition)));
+                condition = Condition::None;
+            }
             commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition)));
         }
         for key in &self.reads {

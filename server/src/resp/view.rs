@@ -37,6 +37,8 @@ pub struct View<'a> {
     pub reads: BTreeSet<Key>,
     /// `None` deletes.
     pub writes: BTreeMap<Key, Option<Value>>,
+    /// The last value of each key that was put and then deleted.
+    pub discarded: BTreeMap<Key, Value>,
     stored: &'a Entries,
     work_bytes: usize,
 }
@@ -48,7 +50,16 @@ pub fn can_exist(key: &[u8]) -> bool {
 
 impl<'a> View<'a> {
     pub fn new(db: usize, databases: usize, now_ms: i64, stored: &'a Entries) -> Self {
-        View { db, databases, now_ms, reads: BTreeSet::new(), writes: BTreeMap::new(), stored, work_bytes: 0 }
+        View {
+            db,
+            databases,
+            now_ms,
+            reads: BTreeSet::new(),
+            writes: BTreeMap::new(),
+            discarded: BTreeMap::new(),
+            stored,
+            work_bytes: 0,
+        }
     }
 
     pub fn get(&mut self, key: &Bytes) -> Option<Value> {
@@ -84,7 +95,7 @@ impl<'a> View<'a> {
     pub fn put_in(&mut self, db: usize, key: &Bytes, value: Value) {
         let key = (db, key.clone());
         if value.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
-            self.writes.insert(key, None);
+            self.delete(key);
         } else {
             self.writes.insert(key, Some(value));
         }
@@ -93,8 +104,14 @@ impl<'a> View<'a> {
     /// Deletes a key, and returns what it held.
     pub fn take(&mut self, key: &Bytes) -> Option<Value> {
         let value = self.get(key)?;
-        self.writes.insert((self.db, key.clone()), None);
+        self.delete((self.db, key.clone()));
         Some(value)
+    }
+
+    fn delete(&mut self, key: Key) {
+        if let Some(Some(value)) = self.writes.insert(key.clone(), None) {
+            self.discarded.insert(key, value);
+        }
     }
 
     /// Accounts for memory that a command is about to allocate. After one error, every call fails.

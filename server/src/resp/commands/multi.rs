@@ -4,7 +4,9 @@ use crate::{
     resp::{
         client::{Client, Queue},
         reply::{Code, Error, OK, Reply, Result},
-        transaction::{Transaction, needs_cp},
+        store::Store,
+        transaction::{Transaction, Watch, needs_cp},
+        view::can_exist,
     },
     services::txn::check_count,
 };
@@ -48,13 +50,35 @@ pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     if keyspace.row.mode == Mode::Ap {
         return Err(needs_cp("WATCH", &keyspace.row.name));
     }
-    let is_new = |key: &&Bytes| !client.watches.contains_key(&(db, (*key).clone()));
-    let keys = Vec::from_iter(args[1..].iter().filter(is_new).cloned().collect::<BTreeSet<_>>());
+    let is_new = |key: &&Bytes| can_exist(key) && !client.watches.contains_key(&(db, (*key).clone()));
+    // Copies, which do not keep the input buffer alive.
+    let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
+    let keys = Vec::from_iter(keys);
     check_count(client.watches.len() + keys.len())?;
     let entries = client.store.read_each(db, &keys, Some(ReadLevel::Linearizable)).await?;
-    for (key, entry) in keys.iter().zip(entries) {
-        // A copy, which does not keep the input buffer alive.
-        client.watches.insert((db, Bytes::copy_from_slice(key)), entry.map(|entry| entry.version));
+    let mut absent = Vec::new();
+    for (key, entry) in keys.iter().zip(&entries) {
+        if entry.is_none() {
+            absent.push(key.clone());
+        }
+    }
+    let absent_watch = watch_absent(&mut client.store, db, &absent).await?;
+    for (key, entry) in keys.into_iter().zip(entries) {
+        let watch = match entry {
+            Some(entry) => Watch::Present(entry.version),
+            None => absent_watch,
+        };
+        client.watches.insert((db, key), watch);
     }
     Ok(OK)
+}
+
+async fn watch_absent(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Watch> {
+    if keys.is_empty() || !store.can_watch_absent() {
+        return Ok(Watch::Absent(None));
+    }
+    match store.watch_absent(db, keys).await? {
+        Some(id) => Ok(Watch::Absent(Some(id))),
+        None => Ok(Watch::Broken),
+    }
 }
