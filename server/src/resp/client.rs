@@ -8,7 +8,7 @@ use super::{
     pipeline::{self, Answer, Run, Write},
     reply::{Code, ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     store::Store,
-    tracking::{Tracking, redirect::Inbox},
+    tracking::{self, Tracking, redirect::Inbox},
     transaction::{self, Watches},
     view::{self, Entries, View},
 };
@@ -136,7 +136,7 @@ impl Client {
             Step::Write(write) => self.run.takes(write),
             Step::Done(_) | Step::Alone(_) => false,
         };
-        if !joins_run {
+        if !joins_run || self.run.is_empty() {
             self.finish_run().await;
         }
         if let Some(tracking) = &mut self.tracking {
@@ -160,10 +160,12 @@ impl Client {
         }
     }
 
+    /// Also sends the invalidations that are waiting, among them those of the connection's own writes.
     pub async fn finish_run(&mut self) {
         if !self.run.is_empty() {
             self.run.finish(&mut self.store, self.db, &mut self.output).await;
         }
+        tracking::deliver_waiting(self);
     }
 
     /// A command that is refused inside `MULTI` fails the transaction.

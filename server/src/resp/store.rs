@@ -3,6 +3,7 @@
 use super::{
     Server,
     reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
+    tracking::feed::Change,
     view::Key,
 };
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
+    Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
     frame::{Condition, Entry, Operation},
     proto::{self, operation_result::Status},
 };
@@ -57,6 +58,14 @@ pub enum Outcome {
     Conflict,
     /// One of the commit's `watches` failed.
     WatchBroken,
+}
+
+/// A key that a commit writes, as tracking connections must learn of it.
+struct Target {
+    db: usize,
+    key: Bytes,
+    /// Whether the result of a transaction shows if the key was left as it was.
+    is_counted_delete: bool,
 }
 
 pub struct Store {
@@ -210,6 +219,7 @@ impl Store {
         shard: ShardId,
         writes: Vec<(usize, Operation)>,
     ) -> Result<Outcome> {
+        let targets = self.targets(&writes);
         let mut operations = Vec::with_capacity(writes.len());
         for (_, mut operation) in writes {
             // The version in the result tells as much, and a batch returns only a few previous values.
@@ -218,11 +228,20 @@ impl Store {
             }
             operations.push(operation);
         }
-        let reply = self.session.write_batch(&self.caller, keyspace, shard, operations).await?;
+        let reply = self.session.write_batch(&self.caller, keyspace, shard, operations).await;
+        let reply = reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?;
+        let mut changes = Vec::new();
+        for (target, result) in targets.iter().zip(&reply.results) {
+            if result.version.is_some() {
+                changes.push((target, result.version));
+            }
+        }
+        self.announce(&changes);
         self.outcome_of(reply)
     }
 
     async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
+        let targets = self.targets(&commit.writes);
         // The watches come first, because a step sees the writes of those before it.
         let watch_count = commit.watches.len();
         let mut operations = Vec::new();
@@ -238,7 +257,7 @@ impl Store {
         let request = TxnRequest { operations, reservation: commit.reservation, ..TxnRequest::default() };
         let reply = match self.session.transact(&self.caller, request).await {
             Err(error) if error.is(&Reason::TxnConflict) => return Ok(Outcome::Conflict),
-            reply => reply?,
+            reply => reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?,
         };
         if let Some(failure) = reply.failure {
             if (failure.operation as usize) < watch_count {
@@ -251,6 +270,13 @@ impl Store {
         for result in reply.results.iter().skip(watch_count) {
             results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
         }
+        let mut changes = Vec::new();
+        for (target, result) in targets.iter().zip(&results) {
+            if result.has_removed || !target.is_counted_delete {
+                changes.push((target, reply.version));
+            }
+        }
+        self.announce(&changes);
         Ok(Outcome::Committed(results))
     }
 
@@ -310,6 +336,34 @@ impl Store {
 
     pub fn operation(&self, db: usize, step: Step) -> TxnOperation {
         TxnOperation { keyspace: self.server.databases[db].clone(), step }
+    }
+
+    /// Empty unless a connection of this node tracks keys.
+    fn targets(&self, writes: &[(usize, Operation)]) -> Vec<Target> {
+        let mut targets = Vec::new();
+        if self.server.feeds.is_in_use() {
+            for (db, operation) in writes {
+                let is_counted_delete = matches!(operation, Operation::Delete { return_previous: true, .. });
+                targets.push(Target { db: *db, key: operation.key().clone(), is_counted_delete });
+            }
+        }
+        targets
+    }
+
+    fn announce(&self, changes: &[(&Target, Option<proto::Version>)]) {
+        for group in changes.chunk_by(|left, right| left.0.db == right.0.db) {
+            let changes = group.iter().map(|(target, version)| Change {
+                key: target.key.clone(),
+                version: version.as_ref().map(from_proto::version),
+            });
+            self.server.feeds.announcer.announce(group[0].0.db, changes);
+        }
+    }
+
+    fn announce_if_unknown(&self, targets: &[Target], error: &crate::error::Error) {
+        if error.effect() == Effect::Unknown {
+            self.announce(&targets.iter().map(|target| (target, None)).collect::<Vec<_>>());
+        }
     }
 
     fn note_own(&mut self, version: Option<proto::Version>) {

@@ -1,5 +1,8 @@
 //! One keys-only watch of each tracked keyspace, shared by all connections of the node.
 //!
+//! A write through this port is announced before its reply, so that a client never finds in its cache what it has just
+//! replaced. The watch then skips that change.
+//!
 //! **Invariant.** While a [`Feed`] exists, every change is announced, or a gap after it.
 
 use crate::{
@@ -13,7 +16,8 @@ use kvorum_api::Version;
 use kvorum_client::watch::{ChangeKind, Event, WatchStream};
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -22,12 +26,21 @@ use tokio::{sync::broadcast, task::JoinSet, time::sleep};
 /// A connection that is further behind misses notices, and so invalidates everything.
 const NOTICES_MAX: usize = 1_024;
 const NOTICE_BYTES: usize = 16 << 10;
+/// Changes that are remembered as announced. An older one may be announced twice, which is harmless.
+const RECENT_MAX: usize = 16_384;
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub key: Bytes,
+    /// Of the write; `None` for an expiry, and for a write whose outcome is unknown.
+    pub version: Option<Version>,
+}
 
 /// News of the database with this number.
 #[derive(Clone, Debug)]
 pub enum Notice {
-    Changed(usize, Arc<[(Bytes, Version)]>),
+    Changes(usize, Arc<[Change]>),
     /// Changes may have been missed, or are late.
     Gap(usize),
 }
@@ -38,19 +51,68 @@ pub struct Feed {
     _task: JoinSet<()>,
 }
 
+/// Sends notices to all tracking connections of the node.
 #[derive(Debug)]
-pub struct Feeds {
+pub struct Announcer {
     pub notices: broadcast::Sender<Notice>,
-    open: Mutex<BTreeMap<usize, Weak<Feed>>>,
+    /// Versions, each with a hash of its database and key.
+    recent: Mutex<BTreeSet<(Version, u64)>>,
 }
 
-impl Default for Feeds {
+impl Default for Announcer {
     fn default() -> Self {
-        Feeds { notices: broadcast::Sender::new(NOTICES_MAX), open: Mutex::default() }
+        Announcer { notices: broadcast::Sender::new(NOTICES_MAX), recent: Mutex::default() }
     }
 }
 
+impl Announcer {
+    /// When it returns, each of the changes is in every connection's queue, or was before.
+    pub fn announce(&self, db: usize, changes: impl IntoIterator<Item = Change>) {
+        let mut recent = self.recent.lock();
+        let mut notice = Vec::new();
+        let mut bytes = 0;
+        for Change { key, version } in changes {
+            if let Some(version) = version {
+                let mut hasher = DefaultHasher::new();
+                (db, &key).hash(&mut hasher);
+                if !recent.insert((version, hasher.finish())) {
+                    continue;
+                }
+                if recent.len() > RECENT_MAX {
+                    recent.pop_first();
+                }
+            }
+            bytes += ELEMENT_BYTES + key.len();
+            // A copy, which does not keep a larger buffer alive.
+            notice.push(Change { key: Bytes::copy_from_slice(&key), version });
+            if bytes >= NOTICE_BYTES {
+                self.send(Notice::Changes(db, std::mem::take(&mut notice).into()));
+                bytes = 0;
+            }
+        }
+        if !notice.is_empty() {
+            self.send(Notice::Changes(db, notice.into()));
+        }
+    }
+
+    fn send(&self, notice: Notice) {
+        // It fails if no connection tracks.
+        drop(self.notices.send(notice));
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Feeds {
+    pub announcer: Arc<Announcer>,
+    open: Mutex<BTreeMap<usize, Weak<Feed>>>,
+}
+
 impl Feeds {
+    /// Whether any connection tracks keys.
+    pub fn is_in_use(&self) -> bool {
+        self.announcer.notices.receiver_count() > 0
+    }
+
     /// Returns once no later change of the database is missed.
     pub async fn follow(&self, frontend: &Arc<Frontend>, db: usize, keyspace: &str) -> Result<Arc<Feed>> {
         if let Some(feed) = self.open.lock().get(&db).and_then(Weak::upgrade) {
@@ -62,7 +124,7 @@ impl Feeds {
         let mut feeds = self.open.lock();
         let feed = feeds.get(&db).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mut task = JoinSet::new();
-            task.spawn(run(frontend.clone(), db, keyspace.to_owned(), watch, self.notices.clone()));
+            task.spawn(run(frontend.clone(), db, keyspace.to_owned(), watch, self.announcer.clone()));
             Arc::new(Feed { _task: task })
         });
         feeds.insert(db, Arc::downgrade(&feed));
@@ -75,38 +137,29 @@ async fn open(frontend: &Frontend, keyspace: &str) -> std::result::Result<WatchS
     open_as_node(frontend, request).await
 }
 
-async fn run(
-    frontend: Arc<Frontend>,
-    db: usize,
-    keyspace: String,
-    mut watch: WatchStream,
-    notices: broadcast::Sender<Notice>,
-) {
+async fn run(frontend: Arc<Frontend>, db: usize, keyspace: String, mut watch: WatchStream, announcer: Arc<Announcer>) {
     let mut changes = Vec::new();
-    let mut bytes = 0;
     loop {
         match watch.next().await {
             Some(Ok(Event::Change(change))) => {
-                bytes += ELEMENT_BYTES + change.key.len();
-                // An expiry has the version of the write before it, but is not the writer's own change.
-                let version = if change.kind == ChangeKind::Expire { Version::default() } else { change.version };
-                changes.push((Bytes::copy_from_slice(&change.key), version));
+                // An expiry has the version of the write before it, but is a change of its own.
+                let version = if change.kind == ChangeKind::Expire { None } else { Some(change.version) };
+                changes.push(Change { key: change.key, version });
             }
-            Some(Ok(Event::Stalled(..))) => drop(notices.send(Notice::Gap(db))),
+            Some(Ok(Event::Stalled(..))) => announcer.send(Notice::Gap(db)),
             Some(Ok(_)) => {}
             Some(Err(_)) | None => loop {
-                drop(notices.send(Notice::Gap(db)));
+                announcer.send(Notice::Gap(db));
                 sleep(REOPEN_DELAY).await;
                 if let Ok(reopened) = open(&frontend, &keyspace).await {
                     watch = reopened;
-                    drop(notices.send(Notice::Gap(db)));
+                    announcer.send(Notice::Gap(db));
                     break;
                 }
             },
         }
-        if bytes >= NOTICE_BYTES || (bytes > 0 && !watch.has_buffered_change()) {
-            drop(notices.send(Notice::Changed(db, std::mem::take(&mut changes).into())));
-            bytes = 0;
+        if !watch.has_buffered_change() {
+            announcer.announce(db, changes.drain(..));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::{
     frontend::{Cost, Intent, Pass},
 };
 use bytes::Bytes;
-use feed::{Feed, Notice};
+use feed::{Change, Feed, Notice};
 use futures::future::BoxFuture;
 use kvorum_api::Mode;
 use redirect::Inbox;
@@ -31,7 +31,7 @@ use std::{
     future::pending,
     sync::Arc,
 };
-use tokio::sync::broadcast;
+use tokio::sync::broadcast::{self, error::TryRecvError};
 
 pub const CHANNEL: &str = "__redis__:invalidate";
 /// Beyond this, a connection invalidates all its keys.
@@ -94,7 +94,7 @@ impl Tracking {
     pub fn new(store: &Store, options: Options) -> Self {
         let keys = BTreeSet::new();
         let feeds = BTreeMap::new();
-        let notices = store.server.feeds.notices.subscribe();
+        let notices = store.server.feeds.announcer.notices.subscribe();
         Tracking { options, caching_commands: 0, keys, bytes: 0, feeds, notices, rights: None }
     }
 
@@ -204,6 +204,23 @@ pub async fn next_event(tracking: &mut Option<Tracking>, inbox: &mut Option<Inbo
     }
 }
 
+/// Delivers what is waiting, so that it precedes the next reply. No key may be noted and still unread.
+pub fn deliver_waiting(client: &mut Client) {
+    for _ in 0..client.tracking.as_ref().map_or(0, |tracking| tracking.notices.len()) {
+        let Some(tracking) = &mut client.tracking else { break };
+        match tracking.notices.try_recv() {
+            Ok(notice) => deliver(client, Event::Notice(notice)),
+            Err(TryRecvError::Lagged(_)) => deliver(client, Event::Lagged),
+            Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+        }
+    }
+    while let Some(inbox) = &mut client.inbox
+        && let Ok(keys) = inbox.keys.try_recv()
+    {
+        push(client, keys);
+    }
+}
+
 pub fn deliver(client: &mut Client, event: Event) {
     match (event, &mut client.tracking) {
         (Event::Redirected(Some(keys)), _) => push(client, keys),
@@ -211,12 +228,13 @@ pub fn deliver(client: &mut Client, event: Event) {
             push(client, Reply::Null);
             client.is_closing = true;
         }
-        (Event::Notice(Notice::Changed(db, _) | Notice::Gap(db)), Some(it)) if !it.feeds.contains_key(&db) => {}
-        (Event::Notice(Notice::Changed(db, changes)), Some(tracking)) => {
+        (Event::Notice(Notice::Changes(db, _) | Notice::Gap(db)), Some(it)) if !it.feeds.contains_key(&db) => {}
+        (Event::Notice(Notice::Changes(db, changes)), Some(tracking)) => {
             let own = client.store.own_versions.as_ref();
             let mut keys = Vec::new();
-            for (key, version) in changes.iter() {
-                if !own.is_some_and(|own| own.contains(version)) && tracking.take(db, key) {
+            for Change { key, version } in changes.iter() {
+                let is_own = matches!((own, version), (Some(own), Some(version)) if own.contains(version));
+                if !is_own && tracking.take(db, key) {
                     keys.push(key.clone());
                 }
             }
