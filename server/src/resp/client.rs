@@ -90,9 +90,11 @@ impl Client {
     /// Returns to the state of a new connection, and keeps the replies that are not sent yet.
     pub fn reset(&mut self) {
         let buffer = std::mem::take(&mut self.output.buffer);
+        let first_outage = self.output.first_outage;
         let library = std::mem::take(&mut self.library);
         *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
         self.output.buffer = buffer;
+        self.output.first_outage = first_outage;
     }
 
     /// The memory that it holds for the client.

@@ -2,6 +2,9 @@
 //!
 //! A client may send a long pipeline before it reads any reply, so input is still read while replies wait.
 //!
+//! A stopping node finishes the commands that have arrived, and closes the connection. It sends no error about the
+//! stop, because clients hand errors to the application but reconnect by themselves.
+//!
 //! **Invariant.** A connection holds at most its own limits, and all together hold at most `SHARED_BYTES_MAX` beyond
 //! their free allowances.
 
@@ -43,6 +46,8 @@ const TURN_BYTES_MAX: usize = 256 << 10;
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// How long a closing connection tries to deliver its last replies.
 const LINGER_MAX: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for a client to close its side. The idle connections of a pool never do.
+const STOP_LINGER_MAX: Duration = Duration::from_millis(100);
 
 /// A connection's place in the port's counts, which ends when it is dropped.
 struct Share {
@@ -103,6 +108,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
     let mut is_flushed = true;
     let mut is_at_end = false;
+    let mut is_stopping = false;
     while !peer.client.is_closing {
         if peer.can_run() {
             peer.run_commands().await;
@@ -117,8 +123,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         let input = &mut peer.input;
         let is_sending = !client.output.buffer.is_empty() || !is_flushed;
         let has_room = client.output.buffer.len() < OUTPUT_BYTES_MAX;
-        // A stopping node answers what it has read, with errors that state the effect, and then sends its clients away.
-        let is_done = !peer.has_commands && ((is_at_end && !is_sending) || server.frontend.is_draining());
+        let is_sent_away = server.frontend.is_draining() || (is_stopping && input.is_empty());
+        let is_done = !peer.has_commands && (is_sent_away || (is_at_end && !is_sending));
         if client.is_closing || is_done {
             break;
         }
@@ -146,19 +152,20 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 event => tracking::deliver(client, event),
             },
             () = yield_now(), if can_run => {}
+            () = server.frontend.wait_for_drain(), if is_stopping => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
                 peer.close("stalled", Error::fixed(why));
             }
-            () = &mut stopped => break,
+            () = &mut stopped, if !is_stopping => is_stopping = true,
         }
     }
     let linger = async {
         writer.write_all(&peer.client.output.buffer).await?;
         writer.shutdown().await?;
         // Closing with unread input resets the connection, which can destroy the replies on their way.
-        let is_all_read = peer.input.is_empty() && server.frontend.is_draining();
-        if is_all_read { Ok(0) } else { tokio::io::copy(&mut reader, &mut tokio::io::sink()).await }
+        let limit = if is_stopping || server.frontend.is_draining() { STOP_LINGER_MAX } else { LINGER_MAX };
+        timeout(limit, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await?
     };
     drop(timeout(LINGER_MAX, linger).await);
 }
@@ -201,6 +208,12 @@ impl Peer {
         }
         self.client.finish_run().await;
         tracking::trim(&mut self.client);
+        if let Some(start) = self.client.output.first_outage.take()
+            && self.share.server.frontend.is_draining()
+        {
+            self.client.output.buffer.truncate(start);
+            self.client.is_closing = true;
+        }
         self.share.server.commands.increment(count as u64);
         self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
     }

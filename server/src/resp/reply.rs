@@ -191,6 +191,8 @@ pub struct Output {
     pub is_muted: bool,
     /// How many of the next replies `CLIENT REPLY SKIP` drops.
     pub skipped: u8,
+    /// Where in `buffer` the first error starts that is about the node or the cluster, not about its command.
+    pub first_outage: Option<usize>,
 }
 
 impl Output {
@@ -207,6 +209,9 @@ impl Output {
         match (reply, self.is_resp3) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
             (Reply::Error(Error { code, message }), _) => {
+                if matches!(code, Code::TryAgain | Code::Unknown | Code::Loading) {
+                    self.first_outage.get_or_insert(self.buffer.len());
+                }
                 // A message may quote the client, whose line ends must not end the reply.
                 let message = message.replace(char::is_control, " ");
                 self.line(b'-', format!("{} {message}", code.as_str()).as_bytes());
