@@ -9,6 +9,7 @@
 mod client;
 mod commands;
 mod connection;
+mod cursors;
 mod glob;
 mod parse;
 mod pipeline;
@@ -25,6 +26,7 @@ use crate::{
     services::{ServerContext, readiness::Readiness, session::RequestIds},
     tls::ClientConnection,
 };
+use cursors::Cursors;
 use futures::{Stream, StreamExt as _};
 use kvorum_api::Mode;
 use parking_lot::Mutex;
@@ -46,7 +48,7 @@ struct Server {
     connections: AtomicUsize,
     /// What the connections hold beyond their free allowances.
     shared_bytes: AtomicUsize,
-    cursors: Mutex<commands::Cursors>,
+    cursors: Cursors,
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
     request_ids: Arc<RequestIds>,
@@ -96,7 +98,7 @@ pub async fn serve(
         started: context.started,
         connections: AtomicUsize::new(0),
         shared_bytes: AtomicUsize::new(0),
-        cursors: Mutex::default(),
+        cursors: Cursors::serve(&context.frontend),
         feeds: Default::default(),
         inboxes: Default::default(),
         request_ids: Arc::default(),

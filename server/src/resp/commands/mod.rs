@@ -10,7 +10,6 @@ mod server;
 mod strings;
 
 pub use expiry::uses_unix_time;
-pub use scan::Cursors;
 
 use super::{
     client::Client,

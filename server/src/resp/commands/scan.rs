@@ -1,8 +1,5 @@
 //! The commands that walk a keyspace: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
 //!
-//! A cursor is a hash of the last key that was scanned. A node remembers the keys of recent cursors, and finds any
-//! other by scanning for its hash. If that key is gone, the scan starts again, since `SCAN` may repeat keys.
-//!
 //! **Invariant.** A complete iteration returns every key that existed throughout it.
 
 use super::{integer, keyword};
@@ -11,6 +8,7 @@ use crate::{
     frontend::{KeyRange, ScanRequest},
     resp::{
         client::Client,
+        cursors::cursor_of,
         glob,
         pipeline::{self, Answer, Write},
         reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
@@ -26,8 +24,8 @@ use kvorum_api::{
     limits::TXN_OPERATIONS_MAX,
     proto,
 };
-use sha2::{Digest as _, Sha256};
-use std::collections::{BTreeMap, BTreeSet};
+
+use std::collections::BTreeSet;
 use tokio::task::coop::consume_budget;
 
 /// Opening a scan costs more than a hundred keys do.
@@ -35,39 +33,6 @@ const COUNT_DEFAULT: u64 = 100;
 const COUNT_MAX: u64 = 10_000;
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 const RANDOM_KEY_CANDIDATES: u64 = 1_000;
-const GENERATION_BYTES_MAX: usize = 4 << 20;
-/// Some clients hold a cursor in a double.
-const CURSOR_BITS: u32 = 53;
-
-/// The keys of recent cursors, in two generations: a full one replaces the one before it.
-#[derive(Debug, Default)]
-pub struct Cursors {
-    recent: BTreeMap<u64, Bytes>,
-    previous: BTreeMap<u64, Bytes>,
-    recent_bytes: usize,
-}
-
-impl Cursors {
-    fn insert(&mut self, key: &[u8]) -> u64 {
-        self.recent_bytes += ELEMENT_BYTES + key.len();
-        if self.recent_bytes > GENERATION_BYTES_MAX {
-            self.previous = std::mem::take(&mut self.recent);
-            self.recent_bytes = 0;
-        }
-        let cursor = cursor_of(key);
-        self.recent.insert(cursor, Bytes::copy_from_slice(key));
-        cursor
-    }
-
-    fn get(&self, cursor: u64) -> Option<Bytes> {
-        self.recent.get(&cursor).or_else(|| self.previous.get(&cursor)).cloned()
-    }
-}
-
-fn cursor_of(key: &[u8]) -> u64 {
-    let hash = u64::from_be_bytes(*Sha256::digest(key).first_chunk().expect("a SHA-256 has 32 bytes"));
-    (hash >> (u64::BITS - CURSOR_BITS)).max(1)
-}
 
 /// The keys of one scan.
 struct Keys {
@@ -154,16 +119,19 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
                 .await?;
         found = keys.matching(pattern).await?;
         if keys.rows == count {
-            next = store.server.cursors.lock().insert(&keys.last);
+            next = store.server.cursors.insert(&keys.last);
         }
     }
     Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
 }
 
-/// Empty for the start.
+/// Empty for the start. If no node remembers the cursor and its key is gone, the scan starts again, since `SCAN` may
+/// repeat keys.
 async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
-    let known = if cursor == 0 { Some(Bytes::new()) } else { store.server.cursors.lock().get(cursor) };
-    if let Some(key) = known {
+    if cursor == 0 {
+        return Ok(Bytes::new());
+    }
+    if let Some(key) = store.server.cursors.find(&store.server.frontend, cursor).await {
         return Ok(key);
     }
     let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
