@@ -58,6 +58,7 @@ struct Share {
 impl Share {
     fn new(server: Arc<Server>) -> Self {
         server.connections.fetch_add(1, Ordering::Relaxed);
+        server.statistics.connections.add(1);
         metrics::counter!("kv_server_redis_connections_total").increment(1);
         Share { server, bytes: 0 }
     }
@@ -136,6 +137,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         tokio::select! {
             read = reader.read_buf(input), if can_read => match read {
                 Ok(count) => {
+                    server.statistics.input_bytes.add(count);
                     is_at_end = count == 0;
                     peer.has_commands = true;
                 }
@@ -190,7 +192,8 @@ impl Peer {
     }
 
     async fn run_commands(&mut self) {
-        let output_max = self.client.output.buffer.len() + TURN_BYTES_MAX;
+        let output_before = self.client.output.buffer.len();
+        let output_max = output_before + TURN_BYTES_MAX;
         let mut count = 0;
         while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
             match self.parser.next(&mut self.input) {
@@ -214,7 +217,10 @@ impl Peer {
             self.client.output.buffer.truncate(start);
             self.client.is_closing = true;
         }
-        self.share.server.commands.increment(count as u64);
+        let server = &self.share.server;
+        server.commands.increment(count as u64);
+        server.statistics.commands.add(count);
+        server.statistics.output_bytes.add(self.client.output.buffer.len().saturating_sub(output_before));
         self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
     }
 

@@ -11,9 +11,11 @@ mod commands;
 mod connection;
 mod cursors;
 mod glob;
+mod key_counts;
 mod parse;
 mod pipeline;
 mod reply;
+mod statistics;
 mod store;
 mod tracking;
 mod transaction;
@@ -28,10 +30,12 @@ use crate::{
 };
 use cursors::Cursors;
 use futures::{Stream, StreamExt as _};
+use key_counts::KeyCounts;
 use kvorum_api::Mode;
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use reply::Code;
+use statistics::Statistics;
 use std::{
     pin::pin,
     sync::{Arc, atomic::AtomicUsize},
@@ -54,6 +58,8 @@ struct Server {
     request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
     commands: metrics::Counter,
+    statistics: Statistics,
+    key_counts: KeyCounts,
 }
 
 impl Server {
@@ -73,15 +79,15 @@ impl Server {
         Err(reply::Error::coded(Code::Loading, "this node is not ready: /readyz on its admin port says why"))
     }
 
-    /// The Unix milliseconds up to which entries count as expired. A CP shard drops an entry up to a second late, and
-    /// Redis clients count on the millisecond. A node that does not know the time leaves expiry to the shard.
-    fn expired_until_ms(&self) -> u64 {
-        if self.frontend.node.time_doubt().is_none() { self.frontend.access.now_ms() } else { 0 }
-    }
-
     fn random(&self) -> u64 {
         self.rng.lock().random()
     }
+}
+
+/// The Unix milliseconds up to which entries count as expired. A CP shard drops an entry up to a second late, and
+/// Redis clients count on the millisecond. A node that does not know the time leaves expiry to the shard.
+fn expired_until_ms(frontend: &Frontend) -> u64 {
+    if frontend.node.time_doubt().is_none() { frontend.access.now_ms() } else { 0 }
 }
 
 /// Serves connections until `stop` is set, and then lets each finish the command that it runs.
@@ -104,6 +110,8 @@ pub async fn serve(
         request_ids: Arc::default(),
         rng: Mutex::new(SmallRng::from_os_rng()),
         commands: metrics::counter!("kv_server_redis_commands_total"),
+        statistics: Statistics::default(),
+        key_counts: KeyCounts::default(),
     });
     let mut connections = JoinSet::new();
     let mut stopping = stop.clone();

@@ -8,6 +8,7 @@
 use super::{
     parse,
     reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result},
+    statistics::Lookups,
     store::{Commit, GETS_MAX, Outcome, Store, WriteResult, level_of_deletes, only_shard},
 };
 use crate::frontend::{operation_bytes, router::Keyspace};
@@ -131,6 +132,8 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
         }
         entries
     };
+    let hits = entries.iter().flatten().count();
+    store.server.statistics.add_lookups(Lookups { hits, misses: entries.len() - hits });
     Ok(entries.into_iter().map(|entry| entry.map(|entry| entry.value).into()).collect())
 }
 

@@ -1,7 +1,7 @@
 //! One connection's reads and writes: maps database numbers to keyspaces, and chooses the call that serves a command.
 
 use super::{
-    Server,
+    Server, expired_until_ms,
     reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
     tracking::feed::Change,
     view::Key,
@@ -189,7 +189,7 @@ impl Store {
     fn without_expired(&self, mut entries: Vec<Option<Entry>>) -> Vec<Option<Entry>> {
         for slot in &mut entries {
             if let Some(Entry { expires_ms: Some(expires_ms), .. }) = slot
-                && *expires_ms <= self.server.expired_until_ms()
+                && *expires_ms <= expired_until_ms(&self.server.frontend)
             {
                 *slot = None;
             }

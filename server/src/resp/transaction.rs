@@ -6,6 +6,7 @@
 use super::{
     commands::{Command, Handler, uses_unix_time},
     reply::{Code, Error, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
+    statistics::Lookups,
     store::{Commit, Outcome, Store},
     view::{self, Entries, Key, Value, View},
 };
@@ -38,6 +39,7 @@ pub struct Evaluation {
     reads: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Value>>,
     discarded: BTreeMap<Key, Value>,
+    lookups: Lookups,
 }
 
 pub struct Transaction<'a> {
@@ -80,10 +82,13 @@ impl Transaction<'_> {
     /// `None` if a watched key has changed.
     pub async fn run(mut self) -> Result<Option<Evaluation>> {
         let timeout = self.store.timeout();
-        match optimistic::run(&mut self, timeout).await {
-            Some(output) => output,
-            None => Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again")),
+        let Some(output) = optimistic::run(&mut self, timeout).await else {
+            return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
+        };
+        if let Ok(Some(evaluation)) = &output {
+            self.store.server.statistics.add_lookups(evaluation.lookups);
         }
+        output
     }
 
     async fn read_and_commit(&mut self, reservation: &mut Option<Bytes>) -> Result<Attempt<Option<Evaluation>>> {
@@ -167,7 +172,11 @@ impl Transaction<'_> {
             let (Handler::Read(run) | Handler::Write(run) | Handler::Local(run)) = spec.handler else {
                 unreachable!("only pure commands are queued")
             };
+            let lookups_before = view.lookups;
             let reply = Reply::from(run(&mut view, args));
+            if spec.is_write() {
+                view.lookups = lookups_before;
+            }
             bytes += reply.bytes();
             if bytes > REPLY_BYTES_MAX {
                 return Err(REPLY_TOO_LARGE);
@@ -176,11 +185,11 @@ impl Transaction<'_> {
         }
         // A transaction that ran out of working memory fails as a whole.
         view.charge(0)?;
-        let View { db, mut reads, writes, discarded, .. } = view;
+        let View { db, mut reads, writes, discarded, lookups, .. } = view;
         if let Some(watches) = self.watches {
             reads.extend(watches.keys().cloned());
         }
-        Ok(Evaluation { replies, db, reads, writes, discarded })
+        Ok(Evaluation { replies, db, reads, writes, discarded, lookups })
     }
 
     /// Refuses what the keyspaces of `keys` cannot do, and returns the level of the reads; `None` for the default.

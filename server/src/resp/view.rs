@@ -2,7 +2,10 @@
 //!
 //! A key that has not been fetched reads as absent. The caller fetches what was read and runs the commands again.
 
-use super::reply::{Error, Result};
+use super::{
+    reply::{Error, Result},
+    statistics::Lookups,
+};
 use bytes::Bytes;
 use kvorum_api::{
     Expiry,
@@ -39,6 +42,7 @@ pub struct View<'a> {
     pub writes: BTreeMap<Key, Option<Value>>,
     /// The last value of each key that was put and then deleted.
     pub discarded: BTreeMap<Key, Value>,
+    pub lookups: Lookups,
     stored: &'a Entries,
     work_bytes: usize,
 }
@@ -57,13 +61,19 @@ impl<'a> View<'a> {
             reads: BTreeSet::new(),
             writes: BTreeMap::new(),
             discarded: BTreeMap::new(),
+            lookups: Lookups::default(),
             stored,
             work_bytes: 0,
         }
     }
 
     pub fn get(&mut self, key: &Bytes) -> Option<Value> {
-        self.get_in(self.db, key)
+        let value = self.get_in(self.db, key);
+        match value {
+            Some(_) => self.lookups.hits += 1,
+            None => self.lookups.misses += 1,
+        }
+        value
     }
 
     pub fn get_in(&mut self, db: usize, key: &Bytes) -> Option<Value> {

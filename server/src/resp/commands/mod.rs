@@ -2,6 +2,7 @@
 
 mod connection;
 mod expiry;
+mod info;
 pub mod keys;
 mod multi;
 pub mod numbers;
@@ -155,7 +156,7 @@ pub static COMMANDS: &[Spec] = &[
     spec("client|getredir", 2, NONE, Session(tracking::commands::getredir)),
     spec("client|trackinginfo", 2, NONE, Session(tracking::commands::trackinginfo)),
     spec("acl|whoami", 2, NONE, Session(connection::whoami)),
-    spec("info", -1, NONE, Session(server::info)),
+    spec("info", -1, NONE, Waiting(boxed!(info::info))),
     spec("time", 1, NONE, Local(server::time)),
     spec("role", 1, NONE, Local(server::role)),
     spec("wait", 3, NONE, Waiting(boxed!(server::wait))),

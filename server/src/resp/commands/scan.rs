@@ -9,7 +9,7 @@ use crate::{
     resp::{
         client::Client,
         cursors::cursor_of,
-        glob,
+        expired_until_ms, glob,
         pipeline::{self, Answer, Write},
         reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
         store::{Store, level_of_deletes, shard_of},
@@ -55,7 +55,7 @@ impl Keys {
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
         let request = ScanRequest { header, range, keys_only: true, full_scan: true, ..request };
         let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
-        let now_ms = store.server.expired_until_ms();
+        let now_ms = expired_until_ms(&store.server.frontend);
         Ok(Keys { pages, page: Vec::new().into_iter(), now_ms, rows: 0, last: Bytes::new() })
     }
 

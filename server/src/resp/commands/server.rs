@@ -9,7 +9,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, WriteAck, limits::VALUE_BYTES_CEILING};
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::collections::BTreeSet;
 
 /// The oldest version with every command and option that clients choose by version.
 pub const REDIS_VERSION: &str = "7.4.0";
@@ -21,38 +21,6 @@ pub fn time(view: &mut View<'_>, _: &[Bytes]) -> Result {
 /// Every node takes writes.
 pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
     Ok(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
-}
-
-pub fn info(client: &mut Client, args: &[Bytes]) -> Result {
-    let server = &client.store.server;
-    let authorizer = client.store.caller.authorizer()?;
-    let table = server.frontend.router.table();
-    let uptime = server.started.elapsed().as_secs();
-    let databases = server.databases.iter().enumerate().filter(|(_, name)| authorizer.sees(name)).map(|(db, name)| {
-        let mode = table.keyspace(name).map_or("missing".to_owned(), |keyspace| keyspace.row.mode.to_string());
-        format!("database{db}:keyspace={name},mode={mode}\n")
-    });
-    let sections = [
-        (
-            "Server",
-            format!(
-                "redis_version:{REDIS_VERSION}\nserver_name:kvorum\nkvorum_version:{}\nredis_mode:standalone\n\
-                 uptime_in_seconds:{uptime}\n",
-                env!("CARGO_PKG_VERSION")
-            ),
-        ),
-        ("Clients", format!("connected_clients:{}\n", server.connections.load(Ordering::Relaxed))),
-        ("Memory", "maxmemory:0\nmaxmemory_policy:noeviction\n".to_owned()),
-        ("Persistence", "loading:0\naof_enabled:1\n".to_owned()),
-        ("Replication", "role:master\nconnected_slaves:0\n".to_owned()),
-        ("Cluster", "cluster_enabled:0\n".to_owned()),
-        ("Kvorum", format!("node:{}\n{}", server.frontend.id, databases.collect::<String>())),
-    ];
-    let wanted: BTreeSet<String> = args[1..].iter().map(keyword).collect();
-    let wants_all = wanted.is_empty() || ["all", "default", "everything"].iter().any(|word| wanted.contains(*word));
-    let shown = sections.iter().filter(|(name, _)| wants_all || wanted.contains(&name.to_lowercase()));
-    let text: Vec<String> = shown.map(|(name, fields)| format!("# {name}\n{fields}")).collect();
-    Ok(Reply::Verbatim(text.join("\n").replace('\n', "\r\n")))
 }
 
 /// Also `WAITAOF`. A write is replicated before its reply, so this only states to how many other replicas at least.

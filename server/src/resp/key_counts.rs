@@ -1,0 +1,132 @@
+//! The numbers of keys that `INFO` reports. No shard keeps them, so they come from a scan in the background.
+//!
+//! **Invariant.** However often `INFO` is sent, a node runs one count of a database at a time, and spends about a
+//! twentieth of its time on long ones.
+
+use crate::frontend::Frontend;
+use kvorum_client::ClientError;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    task::{JoinSet, coop::consume_budget},
+    time::{Instant, timeout_at},
+};
+
+/// How long after its start a count is waited for. Client libraries send `INFO` when they connect.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+/// A count that takes less is repeated for every `INFO`.
+const SHORT_COUNT: Duration = Duration::from_millis(50);
+/// The pause after a longer count, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// Keys between two reports of a running count.
+const REPORT_KEYS: u64 = 1_024;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyCount {
+    pub keys: u64,
+    /// The keys that expire.
+    pub expires: u64,
+    ttl_ms_sum: u128,
+}
+
+impl KeyCount {
+    pub fn mean_ttl_ms(&self) -> u128 {
+        self.ttl_ms_sum / u128::from(self.expires.max(1))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    /// The last result, or what the running count has found if that is more.
+    count: KeyCount,
+    started: Instant,
+    /// When the next count may start; `None` while one runs.
+    next_start: Option<Instant>,
+}
+
+/// The latest count of one database.
+#[derive(Debug)]
+struct Counter {
+    progress: watch::Receiver<Progress>,
+    _task: JoinSet<()>,
+}
+
+/// By keyspace name.
+#[derive(Debug, Default)]
+pub struct KeyCounts(Mutex<BTreeMap<String, Counter>>);
+
+impl KeyCounts {
+    /// The caller checks that its user may know the count.
+    pub async fn get(&self, frontend: &Arc<Frontend>, keyspace: &str) -> KeyCount {
+        let mut progress = self.start_if_due(frontend, keyspace);
+        let deadline = progress.borrow().started + WAIT_MAX;
+        drop(timeout_at(deadline, progress.wait_for(|progress| progress.next_start.is_some())).await);
+        progress.borrow().count
+    }
+
+    fn start_if_due(&self, frontend: &Arc<Frontend>, keyspace: &str) -> watch::Receiver<Progress> {
+        let now = Instant::now();
+        let mut counters = self.0.lock();
+        let mut count = KeyCount::default();
+        if let Some(counter) = counters.get(keyspace) {
+            let last = *counter.progress.borrow();
+            if last.next_start.is_none_or(|next_start| now < next_start) {
+                return counter.progress.clone();
+            }
+            count = last.count;
+        }
+        let (sender, progress) = watch::channel(Progress { count, started: now, next_start: None });
+        let mut task = JoinSet::new();
+        task.spawn(run(frontend.clone(), keyspace.to_owned(), sender));
+        counters.insert(keyspace.to_owned(), Counter { progress: progress.clone(), _task: task });
+        progress
+    }
+}
+
+async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<Progress>) {
+    let result = Box::pin(count_keys(&frontend, &keyspace, &progress)).await;
+    let mut last = *progress.borrow();
+    let took = last.started.elapsed();
+    let pause = match result {
+        Ok(count) => {
+            last.count = count;
+            if took < SHORT_COUNT { Duration::ZERO } else { took * PAUSE_FACTOR }
+        }
+        Err(error) => {
+            tracing::debug!(%keyspace, %error, "cannot count the keys; INFO reports the last count");
+            took.max(PAUSE_AFTER_FAILURE)
+        }
+    };
+    last.next_start = Some(Instant::now() + pause);
+    progress.send_replace(last);
+}
+
+/// It scans as the node, because several users share the result.
+async fn count_keys(
+    frontend: &Frontend,
+    keyspace: &str,
+    progress: &watch::Sender<Progress>,
+) -> Result<KeyCount, ClientError> {
+    let keyspace = frontend.forwarder.client(&frontend.router.table())?.keyspace(keyspace);
+    let mut entries = keyspace.scan().keys_only().await?;
+    let now_ms = super::expired_until_ms(frontend);
+    let mut count = KeyCount::default();
+    while let Some(entry) = entries.next().await? {
+        consume_budget().await;
+        match entry.expires_ms {
+            Some(expires_ms) if expires_ms <= now_ms => continue,
+            Some(expires_ms) => {
+                count.expires += 1;
+                count.ttl_ms_sum += u128::from(expires_ms.saturating_sub(frontend.access.now_ms()));
+            }
+            None => {}
+        }
+        count.keys += 1;
+        if count.keys.is_multiple_of(REPORT_KEYS) && count.keys > progress.borrow().count.keys {
+            progress.send_modify(|progress| progress.count = count);
+        }
+    }
+    Ok(count)
+}
