@@ -107,6 +107,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     let mut peer = Peer { client, share, input, parser, has_commands: false, was_large: false };
     let (mut reader, mut writer) = tokio::io::split(socket);
     let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
+    let mut drained = pin!(server.frontend.wait_for_drain());
     let mut is_flushed = true;
     let mut is_at_end = false;
     let mut is_stopping = false;
@@ -154,7 +155,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 event => tracking::deliver(client, event),
             },
             () = yield_now(), if can_run => {}
-            () = server.frontend.wait_for_drain(), if is_stopping => break,
+            () = &mut drained, if is_stopping => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
                 peer.close("stalled", Error::fixed(why));
