@@ -53,6 +53,7 @@ async fn grants_apply_and_a_revocation_ends_tracking() {
     for command in ["KEYS *", "DBSIZE", "RANDOMKEY", "FLUSHDB", "COPY secret app/b", "RENAME app/a b", "WATCH secret"] {
         app.expect(command, "-NOPERM");
     }
+    assert!(!app.call("INFO keyspace").contains("db0"), "the count includes keys that it may not read");
     let redirect = format!("CLIENT TRACKING ON REDIRECT {}", &operator.call("CLIENT ID")[1..]);
     app.expect(&redirect, "-ERR The client ID you want redirect to does not exist");
     assert_eq!(app.pipeline(&["RESET", "GET app/a"]), ["+RESET", "-NOAUTH Authentication required."]);

@@ -114,8 +114,8 @@ impl Generator {
         let mut commands: Vec<String> =
             (0..count * (1 + usize::from(kind < 25))).map(|_| self.command(templates)).collect();
         if kind >= 70 {
-            // One write after `WATCH`: Kvorum does not notice a key that is created and deleted again.
-            let before = [self.command("WATCH key key? | UNWATCH"), self.command(TEMPLATES), "MULTI".to_owned()];
+            let watch = self.command("WATCH key key? | UNWATCH");
+            let before = [watch, self.command(TEMPLATES), self.command(TEMPLATES), "MULTI".to_owned()];
             let after = [self.command("PING | PING | PING | PING | PING | PING | MULTI | WATCH a")];
             commands =
                 [&before[..], &commands, &after, &[self.command("EXEC | EXEC | EXEC | EXEC | DISCARD")]].concat();

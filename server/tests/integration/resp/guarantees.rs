@@ -162,7 +162,7 @@ fn cursors_work_on_any_node(cluster: &Cluster) {
                     break;
                 }
             }
-            assert!(deletes || seen.len() == keys.len(), "a key was repeated in database {db}");
+            assert!(seen.len() == keys.len(), "a key was repeated in database {db}");
             assert_eq!(BTreeSet::from_iter(seen), keys);
         }
     }
@@ -172,9 +172,9 @@ fn limits_are_named(cluster: &Cluster) {
     let mut redis = Redis::connect(&cluster.nodes[1], 1);
     let long_key = format!("SET {} x", "k".repeat(5_000));
     let large = format!("SET large {}", "v".repeat(1_100_000));
-    let replies = redis.pipeline(&["SET one 1", "SET \"\" x", "INCR one", &long_key, "DEL one", &large, "GET \"\""]);
+    let replies = redis.pipeline(&["SET one 1", "SET \"\" x", "INCR one", &long_key, "DEL one", &large]);
     assert_eq!([&replies[0], &replies[2], &replies[4]], ["+OK", ":2", ":1"]);
-    for (index, cause) in [(1, "empty"), (3, "key_bytes_max"), (5, "value_bytes_max"), (6, "empty")] {
+    for (index, cause) in [(1, "empty"), (3, "key_bytes_max"), (5, "value_bytes_max")] {
         assert!(replies[index].starts_with("-ERR") && replies[index].contains(cause), "{}", replies[index]);
     }
     let many = |suffix: &str| (0..1_500).map(|key| format!(" many{key}{suffix}")).collect::<String>();

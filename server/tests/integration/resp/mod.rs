@@ -4,6 +4,7 @@ mod access;
 mod bad_input;
 mod clients;
 mod differential;
+mod expectations;
 mod guarantees;
 mod tracking;
 
@@ -119,9 +120,18 @@ impl Redis {
     /// Repeats a command until its reply starts with `start`.
     #[track_caller]
     fn wait_for(&mut self, command: &str, start: &str) {
+        self.wait_until(command, |reply| reply.starts_with(start));
+    }
+
+    #[track_caller]
+    fn wait_until(&mut self, command: &str, is_expected: impl Fn(&str) -> bool) {
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
-        while !self.call(command).starts_with(start) {
-            assert!(tokio::time::Instant::now() < deadline, "{command} never gave {start}");
+        loop {
+            let reply = self.call(command);
+            if is_expected(&reply) {
+                return;
+            }
+            assert!(tokio::time::Instant::now() < deadline, "{command} still gives {reply:.300}");
             std::thread::park_timeout(Duration::from_millis(10));
         }
     }

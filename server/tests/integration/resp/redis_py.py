@@ -37,6 +37,8 @@ for protocol in (2, 3):
 
 cached = redis.Redis.from_url(first, protocol=3, cache_config=CacheConfig())
 assert cached.get("name") == b"ada" and cached.get_cache().size == 1
+for number in range(20):
+    assert cached.set("own", number) and cached.get("own") == str(number).encode()
 redis.Redis.from_url(second).set("name", "grace")
 deadline = time.monotonic() + 60
 while cached.get("name") != b"grace":
