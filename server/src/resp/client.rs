@@ -208,7 +208,6 @@ impl Client {
                 let nothing = Entries::new();
                 let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
                 let result = run(&mut view, &args);
-
                 if !view.reads.is_empty() {
                     return Step::Alone(Command { spec, args });
                 }

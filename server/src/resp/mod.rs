@@ -90,7 +90,7 @@ fn expired_until_ms(frontend: &Frontend) -> u64 {
     if frontend.node.time_doubt().is_none() { frontend.access.now_ms() } else { 0 }
 }
 
-/// Serves connections until `stop` is set, and then lets each finish the command that it runs.
+/// Serves connections until `stop` is set, and then lets each finish the commands that have arrived.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
     context: Arc<ServerContext>,

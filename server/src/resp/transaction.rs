@@ -25,7 +25,7 @@ pub enum Watch {
     Present(Version),
     /// Without an id, which needs feature version 5, a key that is created and deleted again goes unnoticed.
     Absent(Option<WatchId>),
-    /// It changed while `WATCH` ran.
+    /// It changed while `WATCH` ran, or `WATCH` failed.
     Broken,
 }
 

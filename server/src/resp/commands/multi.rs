@@ -55,22 +55,35 @@ pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
     let keys = Vec::from_iter(keys);
     check_count(client.watches.len() + keys.len())?;
-    let entries = client.store.read_each(db, &keys, Some(ReadLevel::Linearizable)).await?;
+    match start_watches(&mut client.store, db, &keys).await {
+        Ok(watches) => {
+            client.watches.extend(keys.into_iter().map(|key| (db, key)).zip(watches));
+            Ok(OK)
+        }
+        // A pipeline goes on after the error, and its `EXEC` must not commit unguarded.
+        Err(error) if error.code == Code::TryAgain => {
+            client.watches.extend(keys.into_iter().map(|key| ((db, key), Watch::Broken)));
+            Err(error)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns one watch for each key.
+async fn start_watches(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Watch>> {
+    let entries = store.read_each(db, keys, Some(ReadLevel::Linearizable)).await?;
     let mut absent = Vec::new();
     for (key, entry) in keys.iter().zip(&entries) {
         if entry.is_none() {
             absent.push(key.clone());
         }
     }
-    let absent_watch = watch_absent(&mut client.store, db, &absent).await?;
-    for (key, entry) in keys.into_iter().zip(entries) {
-        let watch = match entry {
-            Some(entry) => Watch::Present(entry.version),
-            None => absent_watch,
-        };
-        client.watches.insert((db, key), watch);
-    }
-    Ok(OK)
+    let absent_watch = watch_absent(store, db, &absent).await?;
+    let watches = entries.into_iter().map(|entry| match entry {
+        Some(entry) => Watch::Present(entry.version),
+        None => absent_watch,
+    });
+    Ok(watches.collect())
 }
 
 async fn watch_absent(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Watch> {

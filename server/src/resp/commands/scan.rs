@@ -24,7 +24,6 @@ use kvorum_api::{
     limits::TXN_OPERATIONS_MAX,
     proto,
 };
-
 use std::collections::BTreeSet;
 use tokio::task::coop::consume_budget;
 
@@ -114,9 +113,8 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let mut found = Vec::new();
     if wants_strings {
         let after = key_of_cursor(store, client.db, pattern, cursor).await?;
-        let mut keys =
-            Keys::open(store, client.db, pattern, ScanRequest { after, limit: count, ..ScanRequest::default() })
-                .await?;
+        let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
+        let mut keys = Keys::open(store, client.db, pattern, request).await?;
         found = keys.matching(pattern).await?;
         if keys.rows == count {
             next = store.server.cursors.insert(&keys.last);
