@@ -104,8 +104,8 @@ impl Caller {
         let (user, password) = decoded.split_once(':').unwrap_or_default();
         let (_, policy) = self.access.policy();
         let hash = policy.rules.users.get(user).map(|user| user.password_hash.clone()).unwrap_or_default();
-        let source = (self.connection, self.remote.map(|remote| remote.ip()));
-        let denial = match self.access.passwords.verify(source, &hash, password.as_bytes()).await {
+        let host = self.remote.map(|remote| remote.ip());
+        let denial = match self.access.passwords.verify(self.connection, host, &hash, password.as_bytes()).await {
             Ok(true) => return Ok(Credential::Password { user: user.to_owned(), hash }),
             Ok(false) if self.access.is_stale() => return Err(Denial::Stale),
             Ok(false) => unauthenticated("wrong user name or password: check both, or have an administrator set it"),

@@ -306,6 +306,9 @@ impl Authorizer<'_> {
             Credential::Node(forwarded_for) => forwarded_for.as_ref(),
             _ => self.principal.name.as_ref(),
         };
-        name.filter(|_| AccessChange::check_supported(&self.current.map).is_ok()).cloned()
+        match name {
+            Some(name) if AccessChange::check_supported(&self.current.map).is_ok() => Some(name.clone()),
+            _ => None,
+        }
     }
 }

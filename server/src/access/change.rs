@@ -74,7 +74,14 @@ fn check_keyspace_name(name: &str) -> Result<(), AdminError> {
 /// There are too many, or one has no action, a bad keyspace name, or a prefix where none applies.
 pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
     check_count("grants in a role or token", grants.len(), ACCESS_LIST_MAX)?;
-    grants.iter().try_for_each(|grant| match (Permission::of(grant), grant.prefix.len()) {
+    for grant in grants {
+        check_grant(grant)?;
+    }
+    Ok(())
+}
+
+fn check_grant(grant: &Grant) -> Result<(), AdminError> {
+    match (Permission::of(grant), grant.prefix.len()) {
         (None, _) => Err(invalid("action", "is missing: write read, write, admin or monitor")),
         (Some(Permission::Monitor), bytes) if bytes > 0 || !grant.keyspace.is_empty() => {
             Err(invalid("action", "monitor applies to the whole cluster: leave out the keyspace and the prefix"))
@@ -83,7 +90,7 @@ pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
         (_, 1..) if grant.keyspace.is_empty() => Err(invalid("prefix", "needs a keyspace: name one")),
         (_, bytes) if bytes > KEY_BYTES_MAX => Err(invalid("prefix", format!("use at most {KEY_BYTES_MAX} bytes"))),
         _ => check_keyspace_name(&grant.keyspace),
-    })
+    }
 }
 
 /// Refuses edits that make the rows grow beyond their total size.
@@ -205,7 +212,10 @@ impl Rules {
         self.users.insert(name.to_owned(), User { description, password_hash: String::new() });
         check_count("users", self.users.len(), ACCESS_ROWS_MAX)?;
         self.set_password(name, password_hash)?;
-        roles.iter().try_for_each(|role| self.assign(name, role))
+        for role in roles {
+            self.assign(name, role)?;
+        }
+        Ok(())
     }
 
     /// Adds a token.

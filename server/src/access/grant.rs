@@ -175,9 +175,7 @@ mod tests {
 
         #[test]
         fn prefix_scan_needs_no_more_than_its_prefix(prefix in key()) {
-            let mut end = prefix.clone();
-            while end.pop_if(|byte| *byte == 0xff).is_some() {}
-            end.last_mut().into_iter().for_each(|byte| *byte += 1);
+            let end = kvorum_api::prefix_end(&prefix).unwrap_or_default();
             prop_assert_eq!(Need::read_range("k", &prefix, &end).prefix, &prefix[..]);
         }
 

@@ -73,7 +73,8 @@ impl Passwords {
     /// Whether `password` matches `hash`, which is empty if there is no such user or password.
     pub(super) async fn verify(
         &self,
-        (connection, host): (u64, Option<IpAddr>),
+        connection: u64,
+        host: Option<IpAddr>,
         hash: &str,
         password: &[u8],
     ) -> Result<bool, Denial> {

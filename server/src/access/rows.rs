@@ -116,9 +116,15 @@ impl Rules {
         if self.enabled {
             put(1, b"", Kind::Enabled(true));
         }
-        self.users.iter().for_each(|(name, user)| put(2, name.as_bytes(), Kind::User(user.clone())));
-        self.roles.iter().for_each(|(name, role)| put(3, name.as_bytes(), Kind::Role(role.clone())));
-        self.tokens.iter().for_each(|(id, token)| put(4, id.as_bytes(), Kind::Token(token.clone())));
+        for (name, user) in &self.users {
+            put(2, name.as_bytes(), Kind::User(user.clone()));
+        }
+        for (name, role) in &self.roles {
+            put(3, name.as_bytes(), Kind::Role(role.clone()));
+        }
+        for (id, token) in &self.tokens {
+            put(4, id.as_bytes(), Kind::Token(token.clone()));
+        }
         for (keyspace, bytes_max) in &self.quotas {
             let quota = KeyspaceQuota { keyspace: keyspace.clone(), bytes_max: *bytes_max, bytes: 0 };
             put(5, keyspace.as_bytes(), Kind::Quota(quota));

@@ -65,5 +65,6 @@ pub(super) fn admin_token_expiry(text: &str, keys: &[ClusterKey]) -> Option<u64>
     let (expires_ms, proof) = text.strip_prefix("kvkey_")?.split_once('_')?;
     let expires_ms = expires_ms.parse::<u64>().ok()?;
     let proof = BASE64.decode(proof).ok()?;
-    keys.iter().any(|key| key.verify(PURPOSE, &[&expires_ms.to_be_bytes()], &proof)).then_some(expires_ms)
+    let is_proven = keys.iter().any(|key| key.verify(PURPOSE, &[&expires_ms.to_be_bytes()], &proof));
+    if is_proven { Some(expires_ms) } else { None }
 }

@@ -105,7 +105,9 @@ shard_by = "hash:4"
         let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.spec.clone()));
         let bootstrap = BootstrapConfig { nodes: vec![node], keyspaces: keyspaces.collect() };
         let mut map = ClusterMap::default();
-        plan_bootstrap(&bootstrap, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
+        for edit in plan_bootstrap(&bootstrap, 0).unwrap().edits {
+            map.apply(edit);
+        }
         map
     }
 

@@ -4,7 +4,7 @@
 //!   fields.rs defaults ◀── node.toml ◀── KV__SECTION__FIELD      the rightmost wins
 //! ```
 //!
-//! **Invariant.** Nothing is silently ignored: an unknown section, field or variable is rejected, with the nearest
+//! **Invariant.** Nothing is silently ignored: an unknown section, field or variable is refused, with the nearest
 //! known name as a suggestion.
 
 use super::fields::{self, ALIASES, FIELDS, LISTS};

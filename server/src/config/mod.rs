@@ -386,7 +386,9 @@ impl Config {
         for (section, value) in tables.into_iter().flatten() {
             let [ours, theirs] = tables.map(|table| table.get(section));
             let Some(fields) = value.as_table() else {
-                changed.extend((ours != theirs).then(|| section.clone()));
+                if ours != theirs {
+                    changed.insert(section.clone());
+                }
                 continue;
             };
             let differs = |name: &&String| ours.and_then(|it| it.get(*name)) != theirs.and_then(|it| it.get(*name));
@@ -446,7 +448,7 @@ impl Config {
             return invalid(field, "must be at most half of raft.election_min".into());
         }
         if self.leaderless.tombstone_retention < 4 * raft.clock_offset_max {
-            // Otherwise a write from a slow clock could fall below the GC watermark and be rejected.
+            // Otherwise a write from a slow clock could fall below the GC watermark and be refused.
             let problem = "must be at least four times raft.clock_offset_max";
             return invalid("leaderless.tombstone_retention", problem.into());
         }
@@ -674,7 +676,10 @@ impl<'a> Reader<'a> {
 
     /// An empty string is `None`.
     fn optional_address(&self, section: &str, name: &str) -> Result<Option<SocketAddr>, ConfigError> {
-        (!self.text(section, name).is_empty()).then(|| self.address(section, name)).transpose()
+        if self.text(section, name).is_empty() {
+            return Ok(None);
+        }
+        self.address(section, name).map(Some)
     }
 
     fn address(&self, section: &str, name: &str) -> Result<SocketAddr, ConfigError> {

@@ -1,4 +1,4 @@
-//! Free disk space monitor: rejects new data below a low-water mark, and deletes a ballast file when the disk is nearly
+//! Free disk space monitor: refuses new data below a low-water mark, and deletes a ballast file when the disk is nearly
 //! full.
 //!
 //! ```text
@@ -52,7 +52,7 @@ pub struct DiskMonitor {
 pub struct DiskReport {
     /// Bytes free for this process.
     pub free: u64,
-    /// Why new data is rejected; `None` if there is enough space.
+    /// Why new data is refused; `None` if there is enough space.
     pub full: Option<String>,
     /// Bytes that followers may write to catch up with deletes.
     pub reserve: u64,

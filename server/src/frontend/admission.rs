@@ -1,6 +1,6 @@
 //! Admission control: limits the number and total size of requests in flight.
 //!
-//! **Invariant.** A permit is acquired before work starts and released on drop. Requests over a limit are rejected,
+//! **Invariant.** A permit is acquired before work starts and released on drop. Requests over a limit are refused,
 //! never queued, so that the client sees the overload and can try another node.
 
 use crate::config::Config;

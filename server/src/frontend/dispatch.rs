@@ -1,6 +1,6 @@
 //! Request dispatch: validates a call, routes it to its shard and runs it. Shared by unary and streamed calls.
 //!
-//! **Invariant.** A call rejected here has had no effect, and the error names another node to try if there is one.
+//! **Invariant.** A call refused here has had no effect, and the error names another node to try if there is one.
 
 use super::{
     Deadline, Frontend, ResolvedRequest,
@@ -138,7 +138,7 @@ impl Frontend {
         }
     }
 
-    /// Returns the local replica of a shard. A client with an older epoch is rejected so that it refreshes its map. A
+    /// Returns the local replica of a shard. A client with an older epoch is refused so that it refreshes its map. A
     /// newer epoch is accepted, and the replica checks the key against its own range.
     fn local_replica<'a>(
         &self,

@@ -153,7 +153,7 @@ impl ResolvedRequest {
             stamp: self.stamp,
             trace: self.trace.clone(),
             session: self.session.as_ref().map(|token| token.of_shard(route.row.shard)),
-            epoch: (epoch > 0).then_some(epoch),
+            epoch: if epoch == 0 { None } else { Some(epoch) },
             ack: WriteAck::default(),
             keys: None,
         }

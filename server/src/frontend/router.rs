@@ -212,7 +212,7 @@ impl RoutingTable {
         let row = self.map.shards.get(&shard)?;
         let keyspace = self.keyspaces.get(&self.map.keyspaces.get(&row.keyspace)?.name)?;
         // A dropped keyspace may share its name with a live one.
-        (keyspace.row.id == row.keyspace).then(|| keyspace.shard_of(&row.range.start))
+        if keyspace.row.id == row.keyspace { Some(keyspace.shard_of(&row.range.start)) } else { None }
     }
 }
 
@@ -349,7 +349,9 @@ pub(crate) mod tests {
         row.mode = Mode::Ap;
         row.read_level = ReadLevel::Session;
         let id = row.id;
-        map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.preferred_leader = NO_NODE);
+        for row in map.shards.values_mut().filter(|row| row.keyspace == id) {
+            row.preferred_leader = NO_NODE;
+        }
     }
 
     fn table(map: ClusterMap) -> Arc<RoutingTable> {

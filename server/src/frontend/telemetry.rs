@@ -184,7 +184,8 @@ impl Telemetry {
 impl Sampler {
     fn sample(&self, caller: &Caller, op: Op, request: &ResolvedRequest) -> Option<(Span, String)> {
         let parent = match TraceContext::parse(request.trace.as_bytes()) {
-            Some(parent) => Some(parent).filter(|parent| parent.is_sampled)?,
+            Some(parent) if parent.is_sampled => parent,
+            Some(_) => return None,
             // The node that forwarded it has decided.
             None if is_node(caller) || self.one_in == 0 => return None,
             None if !self.seen.fetch_add(1, Relaxed).is_multiple_of(self.one_in) => return None,
@@ -195,7 +196,7 @@ impl Sampler {
         };
         if self.traces.admit().is_none() {
             let unsampled = TraceContext { is_sampled: false, ..parent };
-            return (parent.span_id != 0).then(|| (Span::default(), unsampled.to_string()));
+            return if parent.span_id == 0 { None } else { Some((Span::default(), unsampled.to_string())) };
         }
         let mut span = Span::under(op.as_str(), Kind::Server, parent);
         span.text("db.system.name", "kvorum");

@@ -1,4 +1,4 @@
-//! Frontend tests for AP keyspaces: what reaches the replica, and what is rejected.
+//! Frontend tests for AP keyspaces: what reaches the replica, and what is refused.
 
 use super::{kv::KvService, stream::tests as stream};
 use crate::frontend::{
@@ -100,7 +100,7 @@ async fn node_without_replica_redirects_to_one() {
     assert_eq!((metadata["leader"].as_str(), metadata["leader_address"].as_str()), ("3", "127.0.0.1:7103"));
 }
 
-/// Writes that depend on the current value are rejected before they reach a replica.
+/// Writes that depend on the current value are refused before they reach a replica.
 #[tokio::test]
 async fn writes_that_need_consensus_are_rejected_by_field() {
     let fixture = fixture();

@@ -51,7 +51,7 @@ impl JoinRequest {
             peer: request.peer,
             zone: request.zone,
         };
-        key.verify(PURPOSE, &joiner.parts(&directory), &request.proof).then_some(joiner)
+        if key.verify(PURPOSE, &joiner.parts(&directory), &request.proof) { Some(joiner) } else { None }
     }
 
     fn parts<'a>(&'a self, directory: &'a [u8; 16]) -> [&'a [u8]; 4] {

@@ -10,7 +10,7 @@
 //! including what other runnable tasks add; there is no timer.
 //!
 //! **Invariant.** Every waiting caller gets a response or a connection error. A dropped call leaves no state behind,
-//! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are rejected.
+//! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are refused.
 
 use super::inbound::{ENVELOPES_BYTES_PER_FRAME, fits_frame};
 use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics};

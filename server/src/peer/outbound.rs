@@ -68,7 +68,7 @@ impl PeerConnection {
     pub(super) fn new(node: NodeId, address: String, dialler: Arc<Dialler>, lane: Lane) -> Self {
         let calls = Arc::new(CallQueue::new(lane != Lane::Control));
         let mut task = JoinSet::new();
-        task.spawn(run(Arc::clone(&calls), (node, address), dialler, lane));
+        task.spawn(run(Arc::clone(&calls), node, address, dialler, lane));
         PeerConnection { calls, _task: task }
     }
 
@@ -133,7 +133,7 @@ enum CloseReason {
     Misdialled(LaneFrame),
 }
 
-async fn run(calls: Arc<CallQueue>, (node, mapped): (NodeId, String), dialler: Arc<Dialler>, lane: Lane) {
+async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, dialler: Arc<Dialler>, lane: Lane) {
     let Dialler { addresses, tls, on_refused } = &*dialler;
     let mut backoff = BACKOFF;
     let mut resolvers = BTreeMap::<String, Resolver>::new();
@@ -153,7 +153,9 @@ async fn run(calls: Arc<CallQueue>, (node, mapped): (NodeId, String), dialler: A
             Err(why) if why.is_refused() => {
                 redials = 0;
                 if responded_at.take_if(|at| at == address).is_some() {
-                    on_refused.get().iter().for_each(|report| report(node));
+                    if let Some(report) = on_refused.get() {
+                        report(node);
+                    }
                 }
                 why
             }
@@ -230,7 +232,7 @@ async fn dial(tls: &PeerTls, address: SocketAddr, protocol: Protocol) -> Result<
 /// Returns `None` if the peer does not support raw TCP lanes.
 async fn connect_raw(tls: &PeerTls, address: SocketAddr) -> Result<Option<Connection<PeerInfo>>, LinkError> {
     let mut connection = dial(tls, address, Protocol::Lane).await?;
-    Ok(tcp::handshake(&mut connection).await.then_some(connection))
+    if tcp::handshake(&mut connection).await { Ok(Some(connection)) } else { Ok(None) }
 }
 
 async fn connect_grpc(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {

@@ -1,6 +1,6 @@
 //! The `Peer` gRPC service: envelopes from other nodes, and join requests.
 //!
-//! **Invariant.** Every envelope gets an envelope in response, even a rejected or malformed one. No input can stop the
+//! **Invariant.** Every envelope gets an envelope in response, even a refused or malformed one. No input can stop the
 //! node.
 //!
 //! Envelopes are opaque here; their codec is in `consensus`.

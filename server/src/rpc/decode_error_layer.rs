@@ -1,4 +1,4 @@
-//! Middleware for requests that tonic rejects before a handler runs: invalid protobuf, or messages over the size limit.
+//! Middleware for requests that tonic refuses before a handler runs: invalid protobuf, or messages over the size limit.
 //!
 //! Tonic reports these with misleading codes (`INTERNAL`, `OUT_OF_RANGE`) and without an effect. This layer converts
 //! them to the standard error format.

@@ -153,7 +153,7 @@ impl Server {
         Ok(Server { context, join_handler: Arc::new(join_handler), _gossip: gossip, _tasks: tasks })
     }
 
-    /// Keeps the gRPC health status current. Returns the reason when the node must stop: its peers rejected it, or its
+    /// Keeps the gRPC health status current. Returns the reason when the node must stop: its peers refused it, or its
     /// build is too old.
     pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
         let mut drift_checked = false;

@@ -234,7 +234,9 @@ fn new_token(
         {
             return Err(invalid("scope", format!("user {user:?} lacks {need}: grant it first")).into());
         }
-    } else if let Some(parent) = parent.filter(|_| request.scope.is_empty()) {
+    } else if request.scope.is_empty()
+        && let Some(parent) = parent
+    {
         row.description.scope.clone_from(&parent.description.scope);
     } else {
         for grant in &request.scope {

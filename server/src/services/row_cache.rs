@@ -15,7 +15,12 @@ pub async fn follow_policies(engine: Arc<dyn Engine>, blocking: Blocking, mut ma
             maps.borrow_and_update().keyspaces.values().map(|row| (row.id, policy_of(row))).collect();
         let engine = engine.clone();
         // Switching a keyspace off visits every entry.
-        blocking.run(move || engine.row_cache().iter().for_each(|cache| cache.set_policies(&policies))).await;
+        let apply = move || {
+            if let Some(cache) = engine.row_cache() {
+                cache.set_policies(&policies);
+            }
+        };
+        blocking.run(apply).await;
         if maps.changed().await.is_err() {
             return;
         }

@@ -7,7 +7,7 @@
 //! The producer is paced by its channel, so a slow reader costs one queued message and one pinned snapshot, both
 //! released at the deadline. The first page is small, to return the first row quickly.
 //!
-//! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are rejected unless the
+//! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are refused unless the
 //! request allows a full scan, which reads every shard and filters the rows.
 //!
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
@@ -91,7 +91,7 @@ struct ScanProducer {
 /// Admits a scan, opens its first shard, and spawns the producer task.
 ///
 /// # Errors
-/// The request is rejected, or the first shard cannot be read at the requested level.
+/// The request is refused, or the first shard cannot be read at the requested level.
 pub async fn open(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
     let started = Instant::now();
     let stream = start(frontend, caller, request).await;

@@ -91,7 +91,7 @@ pub struct ClientTls {
 }
 
 struct State {
-    loaded: Loaded,
+    loaded: Certificates,
     /// The chains of the open connections that have one, and the times of their handshakes.
     sessions: Sessions<(Vec<CertificateDer<'static>>, UnixTime)>,
     clients: ClientCertificates,
@@ -100,20 +100,20 @@ struct State {
 /// The node's certificate and the CA bundle.
 type Source = (PemIdentity, Option<PemFile>);
 
-struct Loaded {
+struct Certificates {
     source: Source,
     verifier: Arc<dyn ClientCertVerifier>,
     config: Arc<ServerConfig>,
     /// For HTTP/1.1 and the Redis protocol, which negotiate no application protocol.
     adapter_config: Arc<ServerConfig>,
     expiries: Vec<Expiry>,
-    /// Why kvctl and the libraries reject the certificate. More lenient clients, such as curl, may not.
+    /// Why kvctl and the libraries refuse the certificate. More lenient clients, such as curl, may not.
     flaw: Option<String>,
-    /// Why some clients may reject it.
+    /// Why some clients may refuse it.
     doubts: Vec<String>,
 }
 
-impl Loaded {
+impl Certificates {
     fn new(source: Source, address: &str) -> Result<Self, TlsError> {
         let own = source.0.parse()?;
         let roots = source.1.as_ref().map(PemFile::roots).transpose()?.map(Arc::new);
@@ -136,10 +136,12 @@ impl Loaded {
         let flaw = verify(&leaf, &[], &RootCertStore::empty()).filter(|why| !is_of_other_ca(why));
         let mut doubts = Vec::new();
         doubts.extend(doubt_of_name(&leaf, address));
-        if let Some(roots) = roots.filter(|_| flaw.is_none()) {
+        if flaw.is_none()
+            && let Some(roots) = roots
+        {
             doubts.extend(doubt_of_issuer(&leaf, &own.key.cert[1..], &roots));
         }
-        Ok(Loaded {
+        Ok(Certificates {
             expiries: source.0.expiries(&own, source.1.as_ref(), ["client", "client_ca"]),
             flaw: flaw.map(|why| format!("the certificate {}", problem(&why))),
             doubts,
@@ -160,7 +162,7 @@ impl Loaded {
     }
 }
 
-/// Why a client that trusts `roots` would reject the chain, whatever host it asked for.
+/// Why a client that trusts `roots` would refuse the chain, whatever host it asked for.
 fn verify(
     leaf: &ParsedCertificate<'_>,
     rest: &[CertificateDer<'_>],
@@ -208,7 +210,7 @@ impl ClientTls {
     /// # Errors
     /// A file is unreadable or malformed, the certificate is not valid now, or the key does not match it.
     pub fn load(files: CertificateFiles, ca: Option<PathBuf>, address: String) -> Result<Self, TlsError> {
-        let loaded = Loaded::new(read(&files, ca.as_ref())?, &address)?;
+        let loaded = Certificates::new(read(&files, ca.as_ref())?, &address)?;
         loaded.log_problems();
         let state = State { loaded, sessions: Sessions::new(), clients: ClientCertificates::default() };
         Ok(ClientTls { files, ca, address, state: Mutex::new(state) })
@@ -223,7 +225,7 @@ impl ClientTls {
         if source == self.state.lock().loaded.source {
             return Ok(());
         }
-        let loaded = Loaded::new(source, &self.address)?;
+        let loaded = Certificates::new(source, &self.address)?;
         let mut state = self.state.lock();
         if let (Some(flaw), None) = (&loaded.flaw, &state.loaded.flaw) {
             return Err(loaded.source.0.chain.invalid(flaw));
@@ -256,7 +258,7 @@ impl ClientTls {
     async fn accept(
         &self,
         start: StartHandshake<Buffered>,
-        config_of: fn(&Loaded) -> &Arc<ServerConfig>,
+        config_of: fn(&Certificates) -> &Arc<ServerConfig>,
     ) -> io::Result<Connection<TlsIdentity>> {
         let config = config_of(&self.state.lock().loaded).clone();
         let stream = handshake::finish(start, config.clone()).await?;

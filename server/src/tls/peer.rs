@@ -221,7 +221,7 @@ impl PeerTls {
     /// Secures a new connection to the peer or client port of another node. The caller sets the time limit.
     ///
     /// # Errors
-    /// The connection failed, or one end rejected the other.
+    /// The connection failed, or one end refused the other.
     pub async fn connect(&self, socket: TcpStream, protocol: Protocol) -> Result<Connection<PeerInfo>, ConnectError> {
         let remote = socket.peer_addr()?;
         socket.set_nodelay(true)?;
@@ -238,7 +238,7 @@ impl PeerTls {
     /// As [`PeerTls::connect`] for gRPC, but the other end need not have an id yet.
     ///
     /// # Errors
-    /// The connection failed, or one end rejected the other.
+    /// The connection failed, or one end refused the other.
     pub async fn connect_to_any(&self, socket: TcpStream) -> Result<Connection<PeerInfo>, ConnectError> {
         let remote = socket.peer_addr()?;
         socket.set_nodelay(true)?;

@@ -51,8 +51,10 @@ pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<Ve
     if context.get_u64() != checksum(keyspace, key, &context) {
         return Err(refuse("belongs to another key, or is corrupt"));
     }
-    let seen = VersionVector::decode_from(&mut context).filter(|_| context.is_empty());
-    seen.ok_or_else(|| refuse("has an unknown format"))
+    match VersionVector::decode_from(&mut context) {
+        Some(seen) if context.is_empty() => Ok(seen),
+        _ => Err(refuse("has an unknown format")),
+    }
 }
 
 #[cfg(test)]

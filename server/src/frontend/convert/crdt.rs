@@ -6,7 +6,7 @@
 //! | `counter` | increment | resets the observed increments |
 //! | `set` | add and remove | removes every observed element |
 //!
-//! **Invariant.** An unsupported operation is rejected with an error that names the supported ones.
+//! **Invariant.** An unsupported operation is refused with an error that names the supported ones.
 
 use super::{causal_context, malformed};
 use bytes::Bytes;

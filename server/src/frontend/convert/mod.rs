@@ -9,7 +9,7 @@
 //!
 //! Unary and streamed calls share the same validation and response code.
 //!
-//! **Invariant.** A converted request is within its limits and unambiguous; anything else is rejected with the name of
+//! **Invariant.** A converted request is within its limits and unambiguous; anything else is refused with the name of
 //! the field.
 
 pub mod causal_context;

@@ -35,7 +35,7 @@ pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
         shard: receipt.shard.0,
         epoch: receipt.epoch,
         version: receipt.version.map(version),
-        position: (receipt.mode == Mode::Cp).then(|| position(receipt.position)),
+        position: if receipt.mode == Mode::Cp { Some(position(receipt.position)) } else { None },
         // Round up, because this is an upper bound.
         staleness_ms: receipt.staleness.map(|staleness| staleness.as_nanos().div_ceil(1_000_000) as u64),
         session_token: wire_receipt.session_token().encode(),

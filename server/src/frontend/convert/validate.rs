@@ -190,7 +190,7 @@ pub fn batch(
             fix: "send several batches",
         });
     }
-    // Previous values are known only at apply time, too late to reject the batch, so assume the largest size.
+    // Previous values are known only at apply time, too late to refuse the batch, so assume the largest size.
     let returning_previous = operations.iter().filter(|operation| returns_previous(operation)).count();
     if !is_single && returning_previous * limits.value_bytes_max > limits::BATCH_PREVIOUS_BYTES_MAX {
         return Err(Refused::OverLimit {

@@ -170,7 +170,7 @@ impl Exchange {
         }
     }
 
-    /// Routes the calls of a frame. Rejected calls and those that complete without waiting are answered immediately;
+    /// Routes the calls of a frame. Refused calls and those that complete without waiting are answered immediately;
     /// the rest are returned.
     fn start_calls(&mut self, request: Request) -> Vec<Work> {
         metrics::stream_frame("in");

@@ -49,7 +49,7 @@ pub struct JoinGrant {
 /// Why joining failed.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// A member rejected the request permanently.
+    /// A member refused the request permanently.
     #[error("{address} rejected the join request: {why}")]
     Refused { address: String, why: String },
     /// No member accepted the request in time.
@@ -64,7 +64,7 @@ pub enum JoinError {
 /// Tries each address in turn, with backoff between rounds, until the join succeeds or the time limit expires.
 ///
 /// # Errors
-/// A permanent rejection, or the last failure of each address.
+/// A permanent refusal, or the last failure of each address.
 pub async fn request_join(
     addresses: &[String],
     joiner: &JoinRequest,

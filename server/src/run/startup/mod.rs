@@ -215,7 +215,7 @@ async fn resume_member(
     }
 }
 
-/// Rejects `--join` on an initial member unless it names a node of the same cluster; the flag would otherwise be
+/// Refuses `--join` on an initial member unless it names a node of the same cluster; the flag would otherwise be
 /// silently ignored.
 fn refuse_other_cluster(
     config: &Config,

@@ -166,7 +166,9 @@ fn best_transferee(frontend: &Frontend, table: &RoutingTable, shard: ShardId) ->
     let preferred = table.map.shards.get(&shard).map(|row| row.preferred_leader);
     let leader = frontend.node.replicator(shard).and_then(|replica| replica.status().leader).or(preferred);
     let mut leader_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-    table.map.shards.values().for_each(|row| *leader_counts.entry(row.preferred_leader).or_default() += 1);
+    for row in table.map.shards.values() {
+        *leader_counts.entry(row.preferred_leader).or_default() += 1;
+    }
     let members = table.map.replicas_of(shard).iter().filter(|replica| replica.state == ReplicaState::Member);
     let others = members.map(|replica| replica.node).filter(|node| Some(*node) != leader);
     let candidates = others.filter(|node| *node == frontend.id || frontend.node.liveness().is_alive(*node));

@@ -67,9 +67,9 @@ async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<Sh
         Some((table.keyspace(&table.keyspace_of(shard)?.name).ok()?.clone(), table.route_to(shard)?.clone()))
     };
     let table = call.frontend().router.table();
-    let found = match find_in(&table).filter(|_| AccessChange::check_supported(&table.map).is_ok()) {
-        Some(found) => Some(found),
-        None => find_in(&*newest_table(call).await?),
+    let found = match find_in(&table) {
+        Some(found) if AccessChange::check_supported(&table.map).is_ok() => Some(found),
+        _ => find_in(&*newest_table(call).await?),
     };
     let what = format!("shard {shard}: its keyspace was dropped");
     found.ok_or_else(|| AdminError::NotFound { what }.into())

@@ -66,21 +66,21 @@ impl EventLog {
 
 /// What the other nodes have recorded.
 #[derive(Default)]
-pub struct Collected {
+pub struct Collection {
     pub records: Vec<EventRecord>,
     /// The nodes that gave no records: they did not answer, or run an older build.
     pub unanswered: Vec<u64>,
 }
 
 /// Asks every node of `map` but `me` for its matching records.
-pub async fn collect(client: &Client, map: &ClusterMap, me: NodeId, filter: &ListEventsRequest) -> Collected {
+pub async fn collect(client: &Client, map: &ClusterMap, me: NodeId, filter: &ListEventsRequest) -> Collection {
     let others: Vec<&NodeRow> = map.nodes.values().filter(|row| row.node != me).collect();
     let mut calls = Vec::new();
     for row in &others {
         calls.push(timeout(NODE_TIMEOUT, Box::pin(client.event_records(&row.client, filter.clone(), NODE_TIMEOUT))));
     }
     let answers = join_all(calls).await;
-    let mut collected = Collected::default();
+    let mut collected = Collection::default();
     for (row, answer) in others.iter().zip(answers) {
         match answer {
             Ok(Ok(records)) => collected.records.extend(records),

@@ -40,17 +40,17 @@ pub trait Shards: Sync {
 
 /// Values that counted as null because they could not be read.
 #[derive(Debug, Default)]
-pub struct Skipped {
+pub struct UnreadableValues {
     /// Rows whose value is not JSON.
     pub not_json: u64,
     /// A column, its type, and how many of its values have another type.
     pub mismatches: Vec<(String, ValueType, u64)>,
 }
 
-impl Skipped {
-    fn new(plan: &Plan, profile: &Profile, kinds: &[ValueType]) -> Skipped {
+impl UnreadableValues {
+    fn new(plan: &Plan, profile: &Profile, kinds: &[ValueType]) -> UnreadableValues {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };
-        Skipped { not_json, mismatches: plan.mismatches(profile, kinds) }
+        UnreadableValues { not_json, mismatches: plan.mismatches(profile, kinds) }
     }
 }
 
@@ -64,7 +64,7 @@ pub struct AggregateResult {
     /// For each shard: its receipt, how it answered, and its live rows.
     pub shards: Vec<(Receipt, ShardStats, u64)>,
     /// What could not be read.
-    pub skipped: Skipped,
+    pub skipped: UnreadableValues,
     /// The types of the plan's columns.
     pub kinds: Vec<ValueType>,
     /// Accounts for the rows until they are sent.
@@ -82,7 +82,9 @@ async fn scatter(
 
 fn total_profile(outputs: &BTreeMap<usize, ShardOutput>) -> Profile {
     let mut profile = Profile::default();
-    outputs.values().for_each(|output| profile.add(&output.profile));
+    for output in outputs.values() {
+        profile.add(&output.profile);
+    }
     profile
 }
 
@@ -176,7 +178,7 @@ fn merge(
         answer,
         estimates,
         shards,
-        skipped: Skipped::new(plan, profile, &kinds),
+        skipped: UnreadableValues::new(plan, profile, &kinds),
         kinds,
         _memory: memory,
     })
@@ -231,8 +233,8 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
 
     /// What could not be read among the rows examined so far.
     #[must_use]
-    pub fn skipped(&self) -> Skipped {
-        Skipped::new(&self.task.plan, &self.examined, &self.kinds)
+    pub fn skipped(&self) -> UnreadableValues {
+        UnreadableValues::new(&self.task.plan, &self.examined, &self.kinds)
     }
 }
 

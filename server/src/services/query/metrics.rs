@@ -63,5 +63,7 @@ pub fn take_readings(queries: &super::Queries) {
         counter!("kv_query_gpu_uploaded_bytes_total").absolute(device.uploaded_bytes);
         counter!("kv_query_gpu_evictions_total").absolute(device.evictions);
     }
-    queries.mirrors.statuses().iter().for_each(|(shard, status)| mirror(*shard, status));
+    for (shard, status) in queries.mirrors.statuses().iter() {
+        mirror(*shard, status);
+    }
 }

@@ -245,7 +245,9 @@ impl Mirror {
             let sharding = self.spec.sharding;
             let load = move |table: &mut Table| {
                 let rows = snapshot.next(PAGE_BYTES, PAGE_ROWS);
-                rows.iter().flatten().for_each(|row| put(table, user_key(sharding, &row.key), &row.entry));
+                for row in rows.iter().flatten() {
+                    put(table, user_key(sharding, &row.key), &row.entry);
+                }
                 (snapshot, rows.map(|rows| rows.is_empty()))
             };
             let is_end;
@@ -331,7 +333,9 @@ impl Follower<'_> {
         }
         self.caught_up = started;
         let behind_since = self.mirror.status.lock().behind_since.take();
-        behind_since.into_iter().for_each(|since| metrics::mirror_caught_up(since.elapsed()));
+        if let Some(since) = behind_since {
+            metrics::mirror_caught_up(since.elapsed());
+        }
         Ok(self.point.next_seq > before)
     }
 

@@ -79,7 +79,9 @@ impl Mirrors {
                 }
             }
         }
-        previous.values().for_each(|(_, task)| task.abort());
+        for (_, task) in previous.values() {
+            task.abort();
+        }
         has_columnar
     }
 }

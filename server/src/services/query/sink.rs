@@ -104,7 +104,9 @@ impl Fold {
             }
         };
         explain.executor.clone_into(&mut self.stats.executor);
-        explain.fallbacks.into_iter().for_each(|fallback| note(&mut self.stats.fallbacks, fallback));
+        for fallback in explain.fallbacks {
+            note(&mut self.stats.fallbacks, fallback);
+        }
         self.merger.push(partial, &self.limits)
     }
 
@@ -179,14 +181,19 @@ impl Page {
     }
 
     fn decode(&mut self, entries: &[proto::Entry]) -> View {
-        entries.iter().for_each(|entry| self.batch.push(&entry.key, &entry.value));
+        for entry in entries {
+            self.batch.push(&entry.key, &entry.value);
+        }
         self.batch.take()
     }
 
     fn matching(&self, view: &View) -> Result<Vec<usize>, QueryError> {
         let kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
         let bound = self.task.plan.bind(&kinds)?;
-        view.chunks(&kinds).first().map_or(Ok(Vec::new()), |chunk| bound.program.matching(chunk))
+        match view.chunks(&kinds).first() {
+            Some(chunk) => bound.program.matching(chunk),
+            None => Ok(Vec::new()),
+        }
     }
 }
 

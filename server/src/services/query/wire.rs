@@ -2,7 +2,7 @@
 
 use super::{
     QueryFailure,
-    coordinator::{AggregateResult, Skipped},
+    coordinator::{AggregateResult, UnreadableValues},
     mirror::{MirrorState, MirrorStatus},
     shard::{Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
 };
@@ -57,7 +57,7 @@ fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::Shard
     proto::ShardReport { receipt: Some(receipt), source, source_reason, executor, fallbacks, rows, micros, rounds }
 }
 
-pub fn summary(skipped: &Skipped) -> proto::QuerySummary {
+pub fn summary(skipped: &UnreadableValues) -> proto::QuerySummary {
     let mismatch = |(column, kind, values): &(String, ValueType, u64)| proto::TypeMismatch {
         column: column.clone(),
         r#type: kind.word().to_owned(),

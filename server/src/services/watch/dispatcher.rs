@@ -80,16 +80,23 @@ pub(super) struct Registration {
     filter: KeyFilter,
 }
 
+/// The replica that a subscription follows.
+pub(super) struct LocalReplica<'a> {
+    pub shard: ShardId,
+    pub sharding: Sharding,
+    pub replicator: &'a Arc<dyn Replicator>,
+}
+
 impl Dispatchers {
     /// Has `control` woken whenever a change matches `filter`.
     pub(super) async fn register(
         &self,
         frontend: &Arc<Frontend>,
-        (shard, sharding): (ShardId, Sharding),
-        replicator: &Arc<dyn Replicator>,
+        replica: LocalReplica<'_>,
         filter: KeyFilter,
         control: Arc<Control>,
     ) -> Result<Registration, ReadError> {
+        let LocalReplica { shard, sharding, replicator } = replica;
         let subscription = replicator.subscribe().await?;
         let mut all = self.0.lock();
         let is_usable = |found: &&Arc<Dispatcher>| {
@@ -136,7 +143,10 @@ impl Dispatcher {
             };
             let mut failure = self.examine(&mut subscription).err();
             if is_check && failure.is_none() {
-                let has_changelog = frontend.router.table().keyspace_of(shard).map_or(Ok(()), check_changelog);
+                let has_changelog = match frontend.router.table().keyspace_of(shard) {
+                    Some(keyspace) => check_changelog(keyspace),
+                    None => Ok(()),
+                };
                 failure = has_changelog.and(feed_check.run(&*self.replicator, shard)).err();
                 // The replica stays until the purge, but the name may be another keyspace's by now.
                 if maps.borrow().drop_of(shard).is_some() {
@@ -153,7 +163,9 @@ impl Dispatcher {
             let mut dispatchers = all.0.lock();
             let mut state = self.state.lock();
             if failure.is_some() || unreported > 0 {
-                state.members.values().for_each(|member| member.control.wake());
+                for member in state.members.values() {
+                    member.control.wake();
+                }
                 reported_seq = subscription.next_seq();
             }
             state.failure = failure;
@@ -228,7 +240,9 @@ impl State {
         if index.get_mut(&filter.key).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
             index.remove(&filter.key);
         }
-        if let Some(count) = self.prefix_lengths.get_mut(&filter.key.len()).filter(|_| filter.is_prefix) {
+        if filter.is_prefix
+            && let Some(count) = self.prefix_lengths.get_mut(&filter.key.len())
+        {
             *count -= 1;
             if *count == 0 {
                 self.prefix_lengths.remove(&filter.key.len());
@@ -270,7 +284,9 @@ impl Registration {
         let member = &state.members[&self.id];
         let gap = member.gap.as_deref().filter(|(from, _)| watch.next_seq() >= *from).map(|(_, end)| end);
         let point = if watch.next_seq() >= member.unmatched_from { Some(&state.examined) } else { gap };
-        point.into_iter().for_each(|point| watch.skip_to(point));
+        if let Some(point) = point {
+            watch.skip_to(point);
+        }
         Ok(())
     }
 

@@ -1,6 +1,9 @@
 //! One subscription of a watch stream: opens a watch on the local replica, and sends its updates within the window.
 
-use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
+use super::{
+    STALL_MAX, Updates, Watches,
+    dispatcher::{LocalReplica, Registration},
+};
 use crate::{
     access::Share,
     error::Error,
@@ -247,9 +250,8 @@ async fn open(
     if row.mode == Mode::Cp {
         pass_first_barrier(&*replicator, &start, &keys).await?;
     }
-    let place = (shard, row.sharding);
-    let registration =
-        watches.dispatchers.register(frontend, place, &replicator, filter.clone(), control.clone()).await?;
+    let replica = LocalReplica { shard, sharding: row.sharding, replicator: &replicator };
+    let registration = watches.dispatchers.register(frontend, replica, filter.clone(), control.clone()).await?;
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
     let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let mut follower = Box::new(Follower {
@@ -416,7 +418,7 @@ impl Follower {
             let level = if self.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
             let context = RequestContext { keys: Some(self.keys.clone()), ..barrier_context() };
             let replicator = self.registration.replicator().clone();
-            self.barrier.spawn(async move { replicator.read_barrier(level, context).await.is_ok().then_some(mark) });
+            self.barrier.spawn(async move { replicator.read_barrier(level, context).await.ok().map(|_| mark) });
         }
     }
 

@@ -76,7 +76,7 @@ pub async fn complete(
     tokio::select! {
         biased;
         error = Box::pin(probe::serve(listener, tls.clone(), own.clone())) => Err(error),
-        settings = Box::pin(discover((config, options), directory, (number, &own), &tls)) => settings,
+        settings = Box::pin(discover(config, options, directory, number, &own, &tls)) => settings,
     }
 }
 
@@ -96,9 +96,11 @@ fn probe_tls(config: &Config, options: &Options) -> Result<PeerTls, Fatal> {
 
 /// Probes until this node is an initial member or has been admitted.
 async fn discover(
-    (mut config, mut options): (Config, Options),
+    mut config: Config,
+    mut options: Options,
     directory: &DataDirectory,
-    (number, own): (u128, &ProbeReply),
+    number: u128,
+    own: &ProbeReply,
     tls: &PeerTls,
 ) -> Result<(Config, Options), Fatal> {
     let mut backoff = BACKOFF;

@@ -34,7 +34,9 @@ pub fn series<'a>(page: &'a str, name: &'a str) -> impl Iterator<Item = Series<'
 /// The sum of a metric for each value of a label.
 pub fn sums(page: &str, name: &str, label: &str) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
-    series(page, name).for_each(|it| *sums.entry(it.label(label).to_owned()).or_default() += it.value as u64);
+    for it in series(page, name) {
+        *sums.entry(it.label(label).to_owned()).or_default() += it.value as u64;
+    }
     sums
 }
 

@@ -57,7 +57,7 @@ pub(super) async fn cluster_sample(context: &ServerContext, details: bool) -> pr
         let id = node.description.as_ref().map(|description| description.id);
         let shards = keyspaces.iter().flat_map(|keyspace| &keyspace.shards);
         node.leaders = shards.filter(|shard| shard.leader == id).count() as u64;
-        if let Some(status) = node.status.as_mut().filter(|_| !details) {
+        if !details && let Some(status) = &mut node.status {
             status.replicas = Vec::new();
             status.workers = Vec::new();
         }
