@@ -152,10 +152,10 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, dialler: Arc<D
         let why = match connect(&calls, tls, address, resolvers.entry(address.clone()).or_default()).await {
             Err(why) if why.is_refused() => {
                 redials = 0;
-                if responded_at.take_if(|at| at == address).is_some() {
-                    if let Some(report) = on_refused.get() {
-                        report(node);
-                    }
+                if responded_at.take_if(|at| at == address).is_some()
+                    && let Some(report) = on_refused.get()
+                {
+                    report(node);
                 }
                 why
             }
