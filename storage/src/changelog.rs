@@ -118,7 +118,8 @@ impl Change {
     }
 
     /// Approximate memory use.
-    fn memory_bytes(&self) -> usize {
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.encoded_bytes_max()
     }
 

@@ -119,7 +119,7 @@ impl Subscription {
     }
 
     /// Continues at another change, which may be ahead of this replica.
-    pub(crate) fn seek(&mut self, next_seq: u64) {
+    pub fn seek(&mut self, next_seq: u64) {
         self.reader.seek(next_seq);
     }
 

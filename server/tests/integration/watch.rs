@@ -80,7 +80,7 @@ fn metric(cluster: &Cluster, name: &str) -> f64 {
 
 #[tokio::test]
 async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
-    let (cluster, keyspace) = start(1, "", &[]).await;
+    let (mut cluster, keyspace) = start(1, "", &[]).await;
     let mut watch = keyspace.watch("a").previous().await.unwrap();
     let start = watch.cursor().to_string();
     for (key, text) in [("a", "1"), ("ab", "another key"), ("a", "2")] {
@@ -105,6 +105,12 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
         (metric(&cluster, "kv_server_watch_subscriptions") == 0.0).then_some(())
     })
     .await;
+
+    let (recent, _) = events(&cluster, &["a", "--from", &start, "--count", "1"]).await;
+    assert_eq!(recent[0]["value"], json!({ "utf8": "1" }), "recent changes are still in memory");
+    cluster.node(1).kill();
+    cluster.node(1).start();
+    cluster.node(1).ready().await;
 
     let (replayed, hints) = events(&cluster, &["a", "--from", &start, "--prev", "--count", "2"]).await;
     assert_eq!((&replayed[0]["value"], &replayed[0]["value_not_kept"]), (&Value::Null, &json!(true)));

@@ -5,13 +5,16 @@
 //!
 //! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
 
-use super::subscription::{Control, check_changelog};
+use super::{
+    retention::{RETENTION_MAX, Retention},
+    subscription::{Control, check_changelog},
+};
 use crate::frontend::Frontend;
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator,
-    feed::{Changes, FeedError, Point, ShardWatch, Subscription, TRAILING_MAX},
+    feed::{Changes, FeedError, Point, ShardWatch, Subscription, TRAILING_MAX, WatchSpec},
 };
 use parking_lot::Mutex;
 use std::{
@@ -56,6 +59,9 @@ struct State {
     index: [BTreeMap<Bytes, BTreeSet<u64>>; 2],
     /// How many prefixes there are of each length.
     prefix_lengths: BTreeMap<usize, usize>,
+    /// The members that want values, and when one of them last left.
+    value_watchers: usize,
+    value_watcher_left: Option<Instant>,
 }
 
 struct Member {
@@ -78,6 +84,7 @@ pub(super) struct Registration {
     dispatcher: Arc<Dispatcher>,
     id: u64,
     filter: KeyFilter,
+    wants_values: bool,
 }
 
 /// The replica that a subscription follows.
@@ -88,15 +95,16 @@ pub(super) struct LocalReplica<'a> {
 }
 
 impl Dispatchers {
-    /// Has `control` woken whenever a change matches `filter`.
+    /// Has `control` woken whenever a change matches the filter of `spec`.
     pub(super) async fn register(
         &self,
         frontend: &Arc<Frontend>,
         replica: LocalReplica<'_>,
-        filter: KeyFilter,
+        spec: &WatchSpec,
         control: Arc<Control>,
     ) -> Result<Registration, ReadError> {
         let LocalReplica { shard, sharding, replicator } = replica;
+        let retention = Retention::new(replicator.subscribe().await?);
         let subscription = replicator.subscribe().await?;
         let mut all = self.0.lock();
         let is_usable = |found: &&Arc<Dispatcher>| {
@@ -109,6 +117,7 @@ impl Dispatchers {
                 Arc::new(Dispatcher { replicator: replicator.clone(), sharding, state: Mutex::new(state) });
             frontend.tasks.spawn(dispatcher.clone().run(
                 subscription,
+                retention,
                 frontend.clone(),
                 shard,
                 Dispatchers(self.0.clone()),
@@ -116,8 +125,11 @@ impl Dispatchers {
             all.insert(shard, dispatcher.clone());
             dispatcher
         });
-        let id = dispatcher.state.lock().insert(&filter, control);
-        Ok(Registration { dispatcher, id, filter })
+        let mut state = dispatcher.state.lock();
+        let id = state.insert(&spec.filter, control);
+        state.value_watchers += usize::from(spec.wants_values);
+        drop(state);
+        Ok(Registration { dispatcher, id, filter: spec.filter.clone(), wants_values: spec.wants_values })
     }
 }
 
@@ -125,6 +137,7 @@ impl Dispatcher {
     async fn run(
         self: Arc<Self>,
         mut subscription: Subscription,
+        mut retention: Retention,
         frontend: Arc<Frontend>,
         shard: ShardId,
         all: Dispatchers,
@@ -132,6 +145,9 @@ impl Dispatcher {
         let mut feed_check = FeedCheck { started: Instant::now(), cut_off_since: None, was_connected: false };
         let mut reported_seq = subscription.next_seq();
         let mut reported_at = Instant::now();
+        // Most of the rings' budget stays free for the readers that are behind.
+        let node_bytes_max = frontend.limits.watch_buffer as usize / 4;
+        let mut retained_bytes_max = node_bytes_max / all.0.lock().len().max(1);
         let mut checks = interval(CHECK_EVERY);
         let mut maps = frontend.node.watch_map();
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -141,7 +157,8 @@ impl Dispatcher {
                 _ = checks.tick() => true,
                 Ok(()) = maps.changed() => true,
             };
-            let mut failure = self.examine(&mut subscription).err();
+            let mut failure = self.examine(&mut subscription, &mut retention).err();
+            retention.trim(retained_bytes_max, subscription.next_seq());
             if is_check && failure.is_none() {
                 let has_changelog = match frontend.router.table().keyspace_of(shard) {
                     Some(keyspace) => check_changelog(keyspace),
@@ -169,7 +186,8 @@ impl Dispatcher {
                 reported_seq = subscription.next_seq();
             }
             state.failure = failure;
-            if state.failure.is_some() || state.members.is_empty() {
+            retained_bytes_max = node_bytes_max / dispatchers.len().max(1);
+            if state.failure.is_some() || state.members.is_empty() && !state.retains_changes() {
                 if dispatchers.get(&shard).is_some_and(|found| Arc::ptr_eq(found, &self)) {
                     dispatchers.remove(&shard);
                 }
@@ -178,13 +196,22 @@ impl Dispatcher {
         }
     }
 
-    fn examine(&self, subscription: &mut Subscription) -> Result<(), ReadError> {
+    fn examine(&self, subscription: &mut Subscription, retention: &mut Retention) -> Result<(), ReadError> {
         match subscription.read_live(READ_BYTES) {
-            Ok(changes) => self.state.lock().examine(&changes, self.sharding),
+            Ok(changes) => {
+                let mut state = self.state.lock();
+                state.examine(&changes, self.sharding);
+                if state.retains_changes() {
+                    retention.add(&changes);
+                } else {
+                    retention.trim(0, changes.end.next_seq);
+                }
+            }
             Err(FeedError::Unavailable(error)) => return Err(error),
             // The missed changes may match anything: every member reads them itself.
             Err(FeedError::Behind | FeedError::Truncated(_)) => {
                 let head = subscription.skip_to_head();
+                retention.trim(0, head.next_seq);
                 let mut state = self.state.lock();
                 for member in state.members.values_mut() {
                     member.unmatched_from = head.next_seq;
@@ -224,6 +251,11 @@ impl FeedCheck {
 }
 
 impl State {
+    /// Whether a watcher of values may come back for what it missed.
+    fn retains_changes(&self) -> bool {
+        self.value_watchers > 0 || self.value_watcher_left.is_some_and(|left| left.elapsed() < RETENTION_MAX)
+    }
+
     fn insert(&mut self, filter: &KeyFilter, control: Arc<Control>) -> u64 {
         self.next_id += 1;
         self.members.insert(self.next_id, Member { control, unmatched_from: self.examined.next_seq, gap: None });
@@ -303,6 +335,11 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.dispatcher.state.lock().remove(self.id, &self.filter);
+        let mut state = self.dispatcher.state.lock();
+        state.remove(self.id, &self.filter);
+        if self.wants_values {
+            state.value_watchers -= 1;
+            state.value_watcher_left = Some(Instant::now());
+        }
     }
 }

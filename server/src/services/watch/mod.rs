@@ -11,6 +11,7 @@
 
 mod client;
 mod dispatcher;
+mod retention;
 mod subscription;
 
 pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_as_node};

@@ -251,8 +251,8 @@ async fn open(
         pass_first_barrier(&*replicator, &start, &keys).await?;
     }
     let replica = LocalReplica { shard, sharding: row.sharding, replicator: &replicator };
-    let registration = watches.dispatchers.register(frontend, replica, filter.clone(), control.clone()).await?;
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
+    let registration = watches.dispatchers.register(frontend, replica, &spec, control.clone()).await?;
     let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let mut follower = Box::new(Follower {
         id,
