@@ -150,6 +150,8 @@ pub const FIELDS: &[Field] = &[
         "availability zone, at most 64 bytes; the replicas of a shard are spread over zones"),
     field("http", "hosts", Kind::Texts, Some("[]"),
         "further host names by which browsers and proxies may address the HTTP listener"),
+    field("http", "idle_timeout", Kind::Duration, Some("75s"),
+        "how long a connection may take to send the head of its next request; keep it above a proxy's idle timeout"),
     field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
         "the keyspaces of the Redis databases 0, 1, and so on"),
     field("limits", "memory", Kind::Size, None,

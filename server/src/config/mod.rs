@@ -59,6 +59,7 @@ pub struct Config {
     pub node: Node,
     /// Further names that the `Host` header of an HTTP request may have.
     pub http_hosts: Vec<String>,
+    pub http_idle_timeout: Duration,
     /// Keyspace names, by Redis database number; never empty.
     pub redis_databases: Vec<String>,
     pub limits: Limits,
@@ -308,6 +309,7 @@ impl Config {
             keyspaces: cluster::keyspaces(&effective)?,
             node,
             http_hosts: read.texts("http", "hosts"),
+            http_idle_timeout: read.duration("http", "idle_timeout"),
             redis_databases: read.texts("redis", "databases"),
             limits: limits(&read),
             storage: storage(&read),
@@ -416,6 +418,9 @@ impl Config {
         if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| cluster::is_keyspace_name(name)) {
             let problem = "must list keyspace names, each 1 to 64 characters of a-z 0-9 -, such as [\"default\"]";
             return Err(ConfigError::invalid("redis.databases", problem));
+        }
+        if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&self.http_idle_timeout) {
+            return Err(ConfigError::invalid("http.idle_timeout", "must be from 1s to 1d"));
         }
         match self.http_hosts.iter().find(|host| host.is_empty() || host.contains(['/', '*', ' '])) {
             Some(host) => Err(ConfigError::invalid("http.hosts", format!("has {host:?}: write plain host names"))),

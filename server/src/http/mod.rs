@@ -49,8 +49,6 @@ use socket::Socket;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
-/// For the request line and headers, from the end of the previous response. So it also closes idle connections.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Keep a browser from rendering, caching or embedding a response, whatever it holds. The console has its own policy.
@@ -107,6 +105,7 @@ async fn stopped(stop: &mut Receiver<bool>) {
 }
 
 async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConnection>, mut stop: Receiver<bool>) {
+    let idle_timeout = server.context.config.http_idle_timeout;
     let client = Arc::new(connection.info.clone());
     let service = service_fn(move |request| {
         let server = server.clone();
@@ -115,7 +114,9 @@ async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConn
     });
     let mut builder = http1::Builder::new();
     // Without `writev`, hyper would copy a response out of the buffer that the budget counts.
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX).writev(true);
+    builder.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX).writev(true);
+    // It runs from the end of the previous response, so it also closes idle connections.
+    builder.header_read_timeout(idle_timeout);
     let mut http = builder.serve_connection(TokioIo::new(Socket::new(connection)), service);
     let mut stopping = pin!(stopped(&mut stop));
     tokio::select! {

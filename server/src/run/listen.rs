@@ -163,7 +163,7 @@ pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
     let ListenerContext { context, tls, stop } = with;
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
-    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 1);
+    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 0);
     let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
     let services = AccessLayer(context.frontend.access.clone()).layer(grpc::routes(&context).prepare());
     http::serve(incoming, context.clone(), LocalGrpc::new(services), &context.config, stop).await;
