@@ -3,7 +3,11 @@
 //! **Invariant.** A slow handshake delays no other. It ends at its deadline, or earlier if newer ones need its place.
 
 use crate::connection::Connection;
-use futures::{Stream, stream};
+use futures::{
+    Stream,
+    future::{self, OptionFuture},
+    stream,
+};
 use metrics::counter;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
@@ -71,11 +75,26 @@ impl Acceptor {
         I: Send + 'static,
         F: Future<Output = io::Result<Connection<I>>> + Send + 'static,
     {
+        self.handshakes_until(future::pending(), handshake)
+    }
+
+    /// As [`Acceptor::handshakes`]. At `stop` the port closes, and the stream ends after the connections that had
+    /// reached it: their clients could not tell whether a request was read.
+    pub fn handshakes_until<I, F>(
+        self,
+        stop: impl Future<Output = ()>,
+        handshake: impl Fn(TcpStream) -> F,
+    ) -> impl Stream<Item = Connection<I>>
+    where
+        I: Send + 'static,
+        F: Future<Output = io::Result<Connection<I>>> + Send + 'static,
+    {
         // Below the cap of the port, so that unfinished handshakes leave room for a new connection.
         let limit = (self.connections_max * 3 / 4).clamp(1, HANDSHAKES_MAX);
         let pending = Handshakes { port: self.port, limit, last: 0, tasks: JoinSet::new(), by_age: BTreeMap::new() };
-        let state = (self, pending, handshake, Throttle::default());
-        stream::unfold(state, |(acceptor, mut pending, handshake, warnings)| async move {
+        let watched_bytes = self.watched_bytes;
+        let state = (Some(self), Box::pin(stop), pending, handshake, Throttle::default());
+        stream::unfold(state, move |(mut acceptor, mut stop, mut pending, handshake, warnings)| async move {
             let connection = loop {
                 tokio::select! {
                     biased;
@@ -84,19 +103,20 @@ impl Acceptor {
                         pending.by_age.remove(&number);
                         match outcome {
                             Ok(connection) => break connection,
-                            Err(why) => report_failure(acceptor.port, remote, &why, &warnings),
+                            Err(why) => report_failure(pending.port, remote, &why, &warnings),
                         }
                     }
-                    (socket, remote, slot) = acceptor.next() => {
+                    Some((socket, remote, slot)) = OptionFuture::from(acceptor.as_ref().map(Acceptor::next)) => {
                         let shaking = Box::pin(handshake(socket));
-                        let watched_bytes = acceptor.watched_bytes;
                         pending.add(remote, async move {
                             Ok(timeout(HANDSHAKE_TIMEOUT, shaking).await??.accepted(slot, watched_bytes))
                         });
                     }
+                    () = &mut stop, if acceptor.is_some() => acceptor = None,
+                    else => return None,
                 }
             };
-            Some((connection, (acceptor, pending, handshake, warnings)))
+            Some((connection, (acceptor, stop, pending, handshake, warnings)))
         })
     }
 

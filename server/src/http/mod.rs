@@ -47,9 +47,12 @@ use request::Request;
 use routes::Handler;
 use socket::Socket;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
-use tokio::{sync::watch::Receiver, task::JoinSet};
+use tokio::{sync::watch::Receiver, task::JoinSet, time::sleep};
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
+/// How long a stopping node keeps an idle connection. A client that is using it gets `Connection: close` with its next
+/// response. Closing at once could cut off a request on its way, and leave its outcome unknown.
+const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// Keep a browser from rendering, caching or embedding a response, whatever it holds. The console has its own policy.
 const BROWSER_HEADERS: [(HeaderName, &str); 4] = [
@@ -71,27 +74,27 @@ struct Server {
     stop: Receiver<bool>,
 }
 
-/// Serves the connections of `incoming` until `stop` is set, then finishes the requests in flight.
+/// Serves the connections of `incoming` until it ends or `stop` is set, then finishes the requests in flight.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
     context: Arc<ServerContext>,
     admin: LocalGrpc,
     config: &Config,
-    mut stop: Receiver<bool>,
+    stop: Receiver<bool>,
 ) {
     let bytes_max = config.limits.request_bytes_in_flight_max;
     let requests = Budget::new(bytes_max);
     let responses = Budget::new(bytes_max);
     let origins = OriginCheck::new(config);
     let server = Arc::new(Server { context, admin, origins, requests, responses, stop: stop.clone() });
-    let mut incoming = Box::pin(incoming);
+    let mut incoming = Box::pin(incoming.take_until(grace_ended(stop)));
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            () = stopped(&mut stop) => break,
             Some(_) = connections.join_next() => {}
-            Some(connection) = incoming.next() => {
-                connections.spawn(serve_connection(server.clone(), connection, stop.clone()).boxed());
+            connection = incoming.next() => {
+                let Some(connection) = connection else { break };
+                connections.spawn(serve_connection(server.clone(), connection).boxed());
             }
         }
     }
@@ -104,7 +107,13 @@ async fn stopped(stop: &mut Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);
 }
 
-async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConnection>, mut stop: Receiver<bool>) {
+async fn grace_ended(mut stop: Receiver<bool>) {
+    stopped(&mut stop).await;
+    sleep(STOP_GRACE).await;
+}
+
+async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConnection>) {
+    let mut stopping = pin!(grace_ended(server.stop.clone()));
     let idle_timeout = server.context.config.http_idle_timeout;
     let client = Arc::new(connection.info.clone());
     let service = service_fn(move |request| {
@@ -118,7 +127,6 @@ async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConn
     // It runs from the end of the previous response, so it also closes idle connections.
     builder.header_read_timeout(idle_timeout);
     let mut http = builder.serve_connection(TokioIo::new(Socket::new(connection)), service);
-    let mut stopping = pin!(stopped(&mut stop));
     tokio::select! {
         biased;
         ended = &mut http => {
@@ -160,6 +168,9 @@ impl Server {
         };
         for (name, value) in BROWSER_HEADERS {
             head.headers.entry(name).or_insert(HeaderValue::from_static(value));
+        }
+        if *self.stop.borrow() {
+            head.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         // A challenge for a password would make the browser open its own dialog over the page.
         if is_from_script && head.status == hyper::StatusCode::UNAUTHORIZED {

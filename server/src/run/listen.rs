@@ -27,6 +27,8 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout_at},
 };
 use tonic::transport::Server;
 use tonic_health::server::HealthReporter;
@@ -55,6 +57,21 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum HTTP/2 streams on one peer connection; each lane uses one.
 const PEER_STREAMS_MAX: u32 = 16;
+
+/// Listeners that stop together.
+#[derive(Default)]
+pub struct ListenerGroup {
+    pub stop: watch::Sender<bool>,
+    pub tasks: JoinSet<Result<(), ListenError>>,
+}
+
+impl ListenerGroup {
+    /// Tells them to stop, and returns whether they have ended by `deadline`.
+    pub async fn stop_by(&mut self, deadline: Instant) -> bool {
+        self.stop.send_replace(true);
+        timeout_at(deadline, async { while self.tasks.join_next().await.is_some() {} }).await.is_ok()
+    }
+}
 
 /// The bound TCP ports of this node.
 pub struct Listeners {
@@ -164,7 +181,8 @@ pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
     let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 0);
-    let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
+    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
+    let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let services = AccessLayer(context.frontend.access.clone()).layer(grpc::routes(&context).prepare());
     http::serve(incoming, context.clone(), LocalGrpc::new(services), &context.config, stop).await;
 }

@@ -3,7 +3,8 @@
 //! ```text
 //!   lock directory ─▶ bind ports ─▶ resolve identity (may join) ─▶ server ─▶ listeners
 //!                                                                 │
-//!   first signal:  readiness off ─▶ finish requests ─▶ transfer leadership ─▶ close listeners ─▶ flush, stop
+//!   first signal:  close HTTP and Redis ─▶ readiness off ─▶ finish requests ─▶ transfer leadership
+//!                  ─▶ close the other listeners ─▶ flush, stop
 //!   second signal: exit immediately
 //! ```
 //!
@@ -26,7 +27,7 @@ use crate::{
 };
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
-use listen::{ListenError, ListenerContext, Listeners};
+use listen::{ListenError, ListenerContext, ListenerGroup, Listeners};
 use metrics_exporter_prometheus::PrometheusHandle;
 use server::{Host, Server};
 use startup::{
@@ -39,8 +40,6 @@ use std::{
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
-    sync::watch,
-    task::JoinSet,
     time::timeout,
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
@@ -80,25 +79,27 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let host = Host { directory: &directory, disk, gossip_port, clock, recorder: recorder.clone() };
     let server = Server::build(config.clone(), startup, host).await?;
     let health = unready_health().await;
-    let (stop, stopped) = watch::channel(false);
-    let mut listener_tasks = JoinSet::new();
-    let with = ListenerContext { context: server.context(), tls: tls.clone(), stop: stopped };
-    listener_tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
+    let mut ports = ListenerGroup::default();
+    let mut adapter_ports = ListenerGroup::default();
+    let with = ListenerContext { context: server.context(), tls: tls.clone(), stop: ports.stop.subscribe() };
+    ports.tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
     let discovery = DiscoveryService::of_member(&config, &identity, with.context.frontend.node.clone());
-    listener_tasks.spawn(listen::serve_peers(listeners.peer, with.clone(), discovery, server.join_handler.clone()));
+    ports.tasks.spawn(listen::serve_peers(listeners.peer, with.clone(), discovery, server.join_handler.clone()));
+    let for_adapters = ListenerContext { stop: adapter_ports.stop.subscribe(), ..with.clone() };
     if let Some(listener) = listeners.redis {
-        listener_tasks.spawn(listen::serve_redis(listener, with.clone()).map(Ok));
+        adapter_ports.tasks.spawn(listen::serve_redis(listener, for_adapters.clone()).map(Ok));
     }
     if let Some(listener) = listeners.http {
-        listener_tasks.spawn(listen::serve_http(listener, with.clone()).map(Ok));
+        adapter_ports.tasks.spawn(listen::serve_http(listener, for_adapters.clone()).map(Ok));
     }
-    listener_tasks.spawn(listen::serve_admin(listeners.admin, with));
+    ports.tasks.spawn(listen::serve_admin(listeners.admin, with));
 
     // Signals take priority: a requested stop is graceful even if the node has also failed.
     let failure = tokio::select! {
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => None,
-        Some(result) = listener_tasks.join_next() => Some(listener_exit_reason(result)),
+        Some(result) = ports.tasks.join_next() => Some(listener_exit_reason(result)),
+        Some(result) = adapter_ports.tasks.join_next() => Some(listener_exit_reason(result)),
         why = reload::follow_credentials(key_file, tls, hangups) => Some(why),
         why = server.monitor(&health, &recorder) => Some(why),
     };
@@ -111,7 +112,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     tokio::select! {
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped immediately by a second signal")),
-        () = server.shutdown(&health, &stop, listener_tasks) => Ok(()),
+        () = server.shutdown(&health, adapter_ports, ports) => Ok(()),
     }
 }
 

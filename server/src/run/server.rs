@@ -9,6 +9,7 @@
 //!
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
+use super::listen::ListenerGroup;
 use crate::{
     access::Access,
     config::{self, Config},
@@ -187,15 +188,12 @@ impl Server {
     }
 
     /// Graceful shutdown: finishes requests, transfers leadership, stops the listeners and then the node.
-    pub async fn shutdown(
-        &self,
-        health: &HealthReporter,
-        stop: &watch::Sender<bool>,
-        mut listeners: JoinSet<Result<(), super::listen::ListenError>>,
-    ) {
+    pub async fn shutdown(&self, health: &HealthReporter, mut adapter_ports: ListenerGroup, mut ports: ListenerGroup) {
         let drain_timeout = self.context.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;
         tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
+        // HTTP and Redis clients take DRAINING for an error, so they are sent away while the node still serves.
+        adapter_ports.stop_by(Instant::now() + drain_timeout / 4).await;
         self.context.frontend.drain();
         self.context.frontend.gossip.announce();
         let reasons = self.context.readiness.check(&self.context.frontend.node.status());
@@ -209,9 +207,8 @@ impl Server {
             self.context.frontend.node.drain(transfer_timeout).await;
         }
         self.finish_requests(deadline).await;
-        stop.send_replace(true);
-        let stopped = async { while listeners.join_next().await.is_some() {} };
-        if timeout(deadline.duration_since(Instant::now()), stopped).await.is_err() {
+        let have_ports_ended = ports.stop_by(deadline).await;
+        if !adapter_ports.stop_by(deadline).await || !have_ports_ended {
             tracing::warn!("requests were cut off: the drain took longer than limits.drain_timeout");
         }
         self.context.frontend.node.stop().await;
