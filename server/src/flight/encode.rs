@@ -70,26 +70,28 @@ impl Layout {
         for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
             fields.push(schema::Field { name: name.clone(), kind: ValueType::Text, origin: ColumnSource::Field });
         }
-        let declared = (!fields.is_empty()).then(|| Schema::new(fields.clone())).transpose().map_err(|_| invalid())?;
+        let declared = if fields.is_empty() { None } else { Some(Schema::new(fields.clone()).map_err(|_| invalid())?) };
         let mut clauses = Clauses::default();
         clauses.aggregates = NO_AGGREGATES;
         clauses.filter = &read.filter;
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
         let plan = Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?;
         let output = |(name, word): &(String, String)| {
-            let is_text = word == JSON || name == KEY_COLUMN;
-            let kind = ValueType::ALL
-                .into_iter()
-                .find(|kind| if is_text { *kind == ValueType::Text } else { kind.word() == word });
+            let kind = if word == JSON || name == KEY_COLUMN {
+                ValueType::Text
+            } else {
+                ValueType::ALL.into_iter().find(|kind| kind.word() == word)?
+            };
             let index = plan.names().position(|it| it == name)?;
             let is_declared = fields.iter().any(|it| it.name == *name);
-            Some(Output { name: name.clone(), index, kind: kind?, is_declared })
+            Some(Output { name: name.clone(), index, kind, is_declared })
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let fields = match read.raw {
-            true => raw_fields(),
-            false => outputs.iter().map(|it| Field::new(&it.name, data_type(it.kind), true)).collect(),
+        let fields = if read.raw {
+            raw_fields()
+        } else {
+            outputs.iter().map(|it| Field::new(&it.name, data_type(it.kind), true)).collect()
         };
         Ok(Layout { plan: Arc::new(plan), outputs, schema: Arc::new(arrow_schema::Schema::new(fields)) })
     }
@@ -139,18 +141,19 @@ impl Layout {
         let profile = view.profile();
         let mut mismatched = serde_json::Map::new();
         for output in &self.outputs {
-            match profile.column(output.index).mismatched(output.kind) {
-                0 => {}
-                count if output.is_declared => drop(mismatched.insert(output.name.clone(), count.into())),
-                _ => {
-                    return Err(QueryFailure::Invalid(format!(
-                        "`{}` has got values that are not {} since the read was planned: read again, or declare its \
-                         type in the schema",
-                        shown(&output.name),
-                        output.kind.word()
-                    )));
-                }
+            let count = profile.column(output.index).mismatched(output.kind);
+            if count == 0 {
+                continue;
             }
+            if !output.is_declared {
+                return Err(QueryFailure::Invalid(format!(
+                    "`{}` has got values that are not {} since the read was planned: read again, or declare its type \
+                     in the schema",
+                    shown(&output.name),
+                    output.kind.word()
+                )));
+            }
+            mismatched.insert(output.name.clone(), count.into());
         }
         let not_json = if self.plan.reads_json() { profile.not_json } else { 0 };
         if not_json == 0 && mismatched.is_empty() {
@@ -216,7 +219,9 @@ impl Batches {
                 return array(columns.next().expect("the chunk has every other column"), rows);
             }
             let mut keys = StringBuilder::with_capacity(rows.len(), 0);
-            rows.iter().for_each(|row| keys.append_value(self.view.key(0, *row, &mut scratch)));
+            for row in rows {
+                keys.append_value(self.view.key(0, *row, &mut scratch));
+            }
             Arc::new(keys.finish())
         });
         let message = self.layout.message(arrays.collect());
@@ -230,19 +235,26 @@ impl Batches {
         let has_keys = self.layout.outputs.len() > self.chunk.columns().len();
         let mut bytes = 0;
         let mut scratch = String::new();
-        let last = rows.iter().position(|row| {
-            bytes +=
-                8 * self.layout.outputs.len() + if has_keys { self.view.key(0, *row, &mut scratch).len() } else { 0 };
+        for (index, row) in rows.iter().enumerate() {
+            bytes += 8 * self.layout.outputs.len();
+            if has_keys {
+                bytes += self.view.key(0, *row, &mut scratch).len();
+            }
             bytes += texts.iter().filter_map(|column| text(column, *row)).map(str::len).sum::<usize>();
-            bytes >= BATCH_BYTES
-        });
-        last.map_or(rows.len(), |last| last + 1)
+            if bytes >= BATCH_BYTES {
+                return index + 1;
+            }
+        }
+        rows.len()
     }
 }
 
 fn text(column: &Column, row: usize) -> Option<&str> {
     let (dictionary, codes) = column.dictionary()?;
-    column.present().is_none_or(|present| present.contains(row)).then(|| dictionary.get(codes.get(row) as usize))
+    if column.present().is_some_and(|present| !present.contains(row)) {
+        return None;
+    }
+    Some(dictionary.get(codes.get(row) as usize))
 }
 
 fn array(column: &Column, rows: &[usize]) -> ArrayRef {
