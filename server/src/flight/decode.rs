@@ -21,6 +21,9 @@ const NAME_BYTES_MAX: usize = 1_024;
 /// The years 0 to 9999, in microseconds.
 const TIMESTAMPS: Range<i128> = -62_167_219_200_000_000..253_402_300_800_000_000;
 
+const SECOND_NANOS: i128 = 1_000_000_000;
+const DAY_NANOS: i128 = 86_400 * SECOND_NANOS;
+
 /// Why an upload cannot be stored.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum DecodeError {
@@ -32,6 +35,8 @@ pub enum DecodeError {
     SchemaTooLarge,
     #[error("has the column `{0}`, whose type cannot be stored: cast it to a number, boolean, timestamp or string")]
     Type(String),
+    #[error("has the column `{column}` of the extension type `{extension}`, which cannot be stored: make it a string")]
+    Extension { column: String, extension: String },
     #[error("has no column `{0}` of strings, binaries or integers: add it, or name the column of the keys with `key`")]
     NoKey(String),
     #[error("must have only the columns `key` and `value`, of strings or binaries, because the load is raw")]
@@ -50,6 +55,8 @@ type Result<T> = std::result::Result<T, DecodeError>;
 enum Kind {
     Null,
     Bool,
+    /// A boolean in a whole byte.
+    ByteBool,
     Integer {
         bytes: usize,
         is_signed: bool,
@@ -61,10 +68,20 @@ enum Kind {
         scale: usize,
     },
     /// A signed count of `nanos` since 1970.
-    Time {
+    Timestamp {
         bytes: usize,
         nanos: i128,
     },
+    /// A count of `nanos` since midnight.
+    TimeOfDay {
+        bytes: usize,
+        nanos: i128,
+    },
+    /// A signed 64-bit count of `nanos`.
+    Duration {
+        nanos: i128,
+    },
+    Uuid,
     /// Strings or binaries, with offsets of this size.
     Text {
         offset_bytes: usize,
@@ -92,8 +109,14 @@ impl Field {
         if *count > FIELDS_MAX || name.len() > NAME_BYTES_MAX {
             return Err(DecodeError::SchemaTooLarge);
         }
-        let kind = kind_of(&field).filter(|_| field.dictionary().is_none());
-        let kind = kind.ok_or_else(|| DecodeError::Type(shown(&name)))?;
+        if field.dictionary().is_some() {
+            return Err(DecodeError::Type(shown(&name)));
+        }
+        let kind = match extension_of(&field) {
+            None => kind_of(&field).ok_or_else(|| DecodeError::Type(shown(&name)))?,
+            Some(extension) => extension_kind(extension, &field)
+                .ok_or_else(|| DecodeError::Extension { column: shown(&name), extension: shown(extension) })?,
+        };
         let children = field.children().into_iter().flatten().map(|child| Field::new(child, count));
         let children: Vec<Field> = children.collect::<Result<_>>()?;
         match (kind, children.len()) {
@@ -104,6 +127,33 @@ impl Field {
 
     fn is_text(&self) -> bool {
         matches!(self.kind, Kind::Text { .. } | Kind::TextView)
+    }
+
+    fn can_be_key(&self) -> bool {
+        self.is_text() || matches!(self.kind, Kind::Integer { .. } | Kind::Uuid)
+    }
+}
+
+fn extension_of<'a>(field: &ipc::Field<'a>) -> Option<&'a str> {
+    field.custom_metadata()?.iter().find(|entry| entry.key() == Some("ARROW:extension:name"))?.value()
+}
+
+/// The storage of any other extension type would be a wrong value: pandas stores the month 2024-01 as 648.
+fn extension_kind(extension: &str, field: &ipc::Field<'_>) -> Option<Kind> {
+    match (extension, kind_of(field)) {
+        ("arrow.uuid", _) if field.type_as_fixed_size_binary()?.byteWidth() == 16 => Some(Kind::Uuid),
+        ("arrow.bool8", Some(Kind::Integer { bytes: 1, .. })) => Some(Kind::ByteBool),
+        ("arrow.json", text @ Some(Kind::Text { .. } | Kind::TextView)) => text,
+        _ => None,
+    }
+}
+
+fn nanos_of(unit: TimeUnit) -> i128 {
+    match unit {
+        TimeUnit::SECOND => SECOND_NANOS,
+        TimeUnit::MILLISECOND => 1_000_000,
+        TimeUnit::MICROSECOND => 1_000,
+        _ => 1,
     }
 }
 
@@ -126,15 +176,15 @@ fn kind_of(field: &ipc::Field<'_>) -> Option<Kind> {
             Kind::Decimal { scale: decimal.scale() as usize }
         }
         ipc::Type::Date => match field.type_as_date()?.unit() {
-            DateUnit::DAY => Kind::Time { bytes: 4, nanos: 86_400_000_000_000 },
-            _ => Kind::Time { bytes: 8, nanos: 1_000_000 },
+            DateUnit::DAY => Kind::Timestamp { bytes: 4, nanos: DAY_NANOS },
+            _ => Kind::Timestamp { bytes: 8, nanos: 1_000_000 },
         },
-        ipc::Type::Timestamp => match field.type_as_timestamp()?.unit() {
-            TimeUnit::SECOND => Kind::Time { bytes: 8, nanos: 1_000_000_000 },
-            TimeUnit::MILLISECOND => Kind::Time { bytes: 8, nanos: 1_000_000 },
-            TimeUnit::MICROSECOND => Kind::Time { bytes: 8, nanos: 1_000 },
-            _ => Kind::Time { bytes: 8, nanos: 1 },
-        },
+        ipc::Type::Timestamp => Kind::Timestamp { bytes: 8, nanos: nanos_of(field.type_as_timestamp()?.unit()) },
+        ipc::Type::Time => {
+            let time = field.type_as_time().filter(|it| [32, 64].contains(&it.bitWidth()))?;
+            Kind::TimeOfDay { bytes: time.bitWidth() as usize / 8, nanos: nanos_of(time.unit()) }
+        }
+        ipc::Type::Duration => Kind::Duration { nanos: nanos_of(field.type_as_duration()?.unit()) },
         ipc::Type::Utf8 | ipc::Type::Binary => Kind::Text { offset_bytes: 4 },
         ipc::Type::LargeUtf8 | ipc::Type::LargeBinary => Kind::Text { offset_bytes: 8 },
         ipc::Type::Utf8View | ipc::Type::BinaryView => Kind::TextView,
@@ -178,13 +228,13 @@ impl Upload {
         let fields: Vec<Field> = fields.collect::<Result<_>>()?;
         let find = |name: &str| fields.iter().position(|field| field.name == name);
         let key_name = load.key.as_deref().unwrap_or(if load.raw { "key" } else { KEY_COLUMN });
-        let key =
-            find(key_name).filter(|key| fields[*key].is_text() || matches!(fields[*key].kind, Kind::Integer { .. }));
+        let key = find(key_name).filter(|key| fields[*key].can_be_key());
         let key = key.ok_or_else(|| DecodeError::NoKey(shown(key_name)))?;
         let only_other = |name| find(name).filter(|index| fields.len() == 2 && *index != key);
-        let value = match load.raw {
-            true => Value::Raw(only_other("value").filter(|it| fields[*it].is_text()).ok_or(DecodeError::NotRaw)?),
-            false => only_other(VALUE_COLUMN).map_or(Value::Object, Value::Json),
+        let value = if load.raw {
+            Value::Raw(only_other("value").filter(|it| fields[*it].is_text()).ok_or(DecodeError::NotRaw)?)
+        } else {
+            only_other(VALUE_COLUMN).map_or(Value::Object, Value::Json)
         };
         Ok(Upload { fields, key, value, value_bytes_max })
     }
@@ -199,7 +249,7 @@ impl Upload {
         let slice = |buffer: &ipc::Buffer| {
             let start = usize::try_from(buffer.offset()).ok()?;
             let end = start.checked_add(usize::try_from(buffer.length()).ok()?)?;
-            (end <= body.len()).then(|| body.slice(start..end))
+            if end <= body.len() { Some(body.slice(start..end)) } else { None }
         };
         let mut parts = Parts {
             null_counts: &mut batch.nodes().into_iter().flatten().map(ipc::FieldNode::null_count),
@@ -217,6 +267,7 @@ impl Upload {
             (column, Kind::Integer { bytes, is_signed }) => {
                 Ok(column.integer(row, bytes, is_signed)?.to_string().into())
             }
+            (column, Kind::Uuid) => Ok(column.uuid(row)?.into()),
             (column, kind) => match column.text(row, kind)? {
                 text if text.len() > self.value_bytes_max.max(kvorum_api::limits::KEY_BYTES_MAX) => {
                     Err(DecodeError::TooLarge(self.value_bytes_max))
@@ -253,7 +304,8 @@ impl Parts<'_> {
             Kind::TextView => 1 + usize::try_from(self.view_buffers.next()?).ok()?,
             _ => 1,
         };
-        let validity = Some(self.buffers.next()?).filter(|_| has_nulls);
+        let bitmap = self.buffers.next()?;
+        let validity = if has_nulls { Some(bitmap) } else { None };
         let buffers = (0..count).map(|_| self.buffers.next()).collect::<Option<_>>()?;
         let children = field.children.iter().map(|child| self.column(child)).collect::<Option<_>>()?;
         Some(Column { validity, buffers, children })
@@ -274,7 +326,10 @@ fn bit(bitmap: &[u8], row: usize) -> Result<bool> {
 
 impl Column {
     fn is_null(&self, row: usize) -> Result<bool> {
-        self.validity.as_ref().map_or(Ok(false), |validity| bit(validity, row).map(|is_valid| !is_valid))
+        match &self.validity {
+            Some(validity) => Ok(!bit(validity, row)?),
+            None => Ok(false),
+        }
     }
 
     fn cell(&self, row: usize, bytes: usize) -> Result<&[u8]> {
@@ -288,9 +343,19 @@ impl Column {
         Ok(i128::from_le_bytes(wide))
     }
 
+    fn uuid(&self, row: usize) -> Result<String> {
+        let hex = format!("{:032x}", self.integer(row, 16, false)?.swap_bytes());
+        Ok([&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
+    }
+
     fn span(&self, row: usize, offset_bytes: usize) -> Result<Range<usize>> {
         let offset = |row| usize::try_from(self.integer(row, offset_bytes, true)?).map_err(|_| DecodeError::Corrupt);
-        Some(offset(row)?..offset(row + 1)?).filter(|span| span.start <= span.end).ok_or(DecodeError::Corrupt)
+        let start = offset(row)?;
+        let end = offset(row + 1)?;
+        if start > end {
+            return Err(DecodeError::Corrupt);
+        }
+        Ok(start..end)
     }
 
     fn text(&self, row: usize, kind: Kind) -> Result<&[u8]> {
@@ -303,6 +368,37 @@ impl Column {
         let stored = || self.buffers[1..].get(word(2))?.get(word(3)..)?.get(..word(0));
         view[4..].get(..word(0)).or_else(stored).ok_or(DecodeError::Corrupt)
     }
+}
+
+/// The digits after the seconds, with their point: none, six or nine.
+fn fraction(nanos: i128) -> String {
+    match nanos.rem_euclid(SECOND_NANOS) {
+        0 => String::new(),
+        rest if rest % 1_000 == 0 => format!(".{:06}", rest / 1_000),
+        rest => format!(".{rest:09}"),
+    }
+}
+
+fn timestamp_text(nanos: i128) -> Result<String> {
+    let micros = nanos.div_euclid(SECOND_NANOS) * 1_000_000;
+    if !TIMESTAMPS.contains(&micros) {
+        return Err(DecodeError::NotJson("a time outside the years 0 to 9999"));
+    }
+    Ok(format!("{}{}Z", timestamp::format(micros as i64).trim_end_matches('Z'), fraction(nanos)))
+}
+
+fn time_of_day_text(nanos: i128) -> Result<String> {
+    if !(0..=DAY_NANOS).contains(&nanos) {
+        return Err(DecodeError::NotJson("a time of day outside 00:00 to 24:00"));
+    }
+    let seconds = nanos / SECOND_NANOS;
+    Ok(format!("{:02}:{:02}:{:02}{}", seconds / 3_600, seconds / 60 % 60, seconds % 60, fraction(nanos)))
+}
+
+/// ISO 8601, in seconds only: its days are calendar days, whose length varies.
+fn duration_text(nanos: i128) -> String {
+    let sign = if nanos < 0 { "-" } else { "" };
+    format!("{sign}PT{}{}S", nanos.abs() / SECOND_NANOS, fraction(nanos.abs()))
 }
 
 struct Json {
@@ -322,7 +418,9 @@ impl Json {
     fn object<'a>(&mut self, members: impl Iterator<Item = (&'a Field, &'a Column)>, row: usize) -> Result<()> {
         self.out.push(b'{');
         for (index, (field, column)) in members.enumerate() {
-            self.out.extend((index > 0).then_some(b','));
+            if index > 0 {
+                self.out.push(b',');
+            }
             self.out.extend_from_slice(field.label.as_bytes());
             self.value(field, column, row)?;
         }
@@ -335,6 +433,7 @@ impl Json {
             Kind::Null => self.push("null"),
             _ if column.is_null(row)? => self.push("null"),
             Kind::Bool => self.push(bit(&column.buffers[0], row)?),
+            Kind::ByteBool => self.push(column.cell(row, 1)?[0] != 0),
             Kind::Integer { bytes, is_signed } => self.serialize(column.integer(row, bytes, is_signed)?),
             Kind::Float { bytes } => {
                 let bits = column.integer(row, bytes, false)?;
@@ -355,10 +454,14 @@ impl Json {
                 let point = if scale > 0 { "." } else { "" };
                 self.push(format_args!("{sign}{whole}{point}{fraction}"));
             }
-            Kind::Time { bytes, nanos } => match (column.integer(row, bytes, true)? * nanos).div_euclid(1_000) {
-                micros if TIMESTAMPS.contains(&micros) => self.serialize(timestamp::format(micros as i64)),
-                _ => return Err(DecodeError::NotJson("a time outside the years 0 to 9999")),
-            },
+            Kind::Timestamp { bytes, nanos } => {
+                self.serialize(timestamp_text(column.integer(row, bytes, true)? * nanos)?);
+            }
+            Kind::TimeOfDay { bytes, nanos } => {
+                self.serialize(time_of_day_text(column.integer(row, bytes, true)? * nanos)?);
+            }
+            Kind::Duration { nanos } => self.serialize(duration_text(column.integer(row, 8, true)? * nanos)),
+            Kind::Uuid => self.serialize(column.uuid(row)?),
             Kind::Text { .. } | Kind::TextView => match column.text(row, field.kind)? {
                 text if text.len() > self.bytes_max => return Err(DecodeError::TooLarge(self.bytes_max)),
                 text => {
@@ -368,7 +471,9 @@ impl Json {
             Kind::List { offset_bytes } => {
                 self.out.push(b'[');
                 for (index, item) in column.span(row, offset_bytes)?.enumerate() {
-                    self.out.extend((index > 0).then_some(b','));
+                    if index > 0 {
+                        self.out.push(b',');
+                    }
                     self.value(&field.children[0], &column.children[0], item)?;
                 }
                 self.out.push(b']');
@@ -388,12 +493,15 @@ mod tests {
 
     /// The schema, the header of a batch and its body.
     fn sample() -> [Vec<u8>; 3] {
-        let columns: [(&str, ArrayRef); 7] = [
+        let columns: [(&str, ArrayRef); 10] = [
             ("_key", Arc::new(StringArray::from(vec!["a", "b"]))),
             ("n", Arc::new(Int8Array::from(vec![Some(-3), None]))),
             ("x", Arc::new(Float32Array::from(vec![0.1, f32::NAN]))),
             ("d", Arc::new(Decimal128Array::from(vec![-5, 1_234]).with_precision_and_scale(9, 2).unwrap())),
             ("t", Arc::new(Date32Array::from(vec![0, 1]))),
+            ("at", Arc::new(TimestampNanosecondArray::from(vec![-1, 1_000]))),
+            ("time", Arc::new(Time32MillisecondArray::from(vec![34_200_000, 1]))),
+            ("took", Arc::new(DurationMillisecondArray::from(vec![300_000, -1_500]))),
             ("v", Arc::new(StringViewArray::from(vec!["\"", "longer than twelve bytes"]))),
             ("l", Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>([Some(vec![Some(1), None]), None]))),
         ];
@@ -415,8 +523,14 @@ mod tests {
     #[test]
     fn rows_become_json_objects() {
         let expected = [
-            r#"{"n":-3,"x":0.1,"d":-0.05,"t":"1970-01-01T00:00:00Z","v":"\"","l":[1,null]}"#,
-            r#"{"n":null,"x":null,"d":12.34,"t":"1970-01-02T00:00:00Z","v":"longer than twelve bytes","l":null}"#,
+            concat!(
+                r#"{"n":-3,"x":0.1,"d":-0.05,"t":"1970-01-01T00:00:00Z","at":"1969-12-31T23:59:59.999999999Z","#,
+                r#""time":"09:30:00","took":"PT300S","v":"\"","l":[1,null]}"#
+            ),
+            concat!(
+                r#"{"n":null,"x":null,"d":12.34,"t":"1970-01-02T00:00:00Z","at":"1970-01-01T00:00:00.000001Z","#,
+                r#""time":"00:00:00.001000","took":"-PT1.500000S","v":"longer than twelve bytes","l":null}"#
+            ),
         ];
         assert_eq!(values(sample()).unwrap(), expected);
     }
