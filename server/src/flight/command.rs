@@ -3,10 +3,10 @@
 //! **Invariant.** A ticket is only a request. It grants nothing, and is checked like any other input.
 
 use super::proto::FlightDescriptor;
-use crate::grpc::query::NO_AGGREGATES;
+use crate::services::query::NO_AGGREGATES;
 use bytes::Bytes;
 use kvorum_api::{
-    Refused,
+    Refused, prefix_end,
     proto::{self, read_level::Kind, shard_query_request::Job},
     units,
 };
@@ -109,7 +109,11 @@ impl Read {
             Some(_) if self.start.is_some() || self.end.is_some() => {
                 return Err(malformed("prefix", "excludes start and end: give a prefix or a range"));
             }
-            prefix => (bytes(prefix.as_ref()), prefix_end(&bytes(prefix.as_ref()))),
+            Some(prefix) => {
+                let start = bytes(Some(prefix));
+                let end = prefix_end(&start).map(Bytes::from).unwrap_or_default();
+                (start, end)
+            }
         };
         let keyspace = self.keyspace.clone();
         let session_token = bytes(self.session.as_ref());
@@ -130,20 +134,16 @@ impl Read {
     }
 }
 
-/// The first key after all that start with `prefix`; empty if there is none.
-fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bytes::new() };
-    [&prefix[..last], &[prefix[last] + 1]].concat().into()
-}
-
 fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
-    let parsed = match text.strip_prefix("bounded:") {
-        Some(bound) => {
-            units::duration(bound).ok().and_then(|it| Some((Kind::Bounded, it.as_millis().try_into().ok()?)))
-        }
-        None => Kind::from_str_name(&text.to_ascii_uppercase()).filter(|kind| *kind != Kind::Bounded).zip(Some(0)),
-    };
     let fix = "is unknown: write linearizable, session, bounded:<time>, local, one, quorum or all";
-    let (kind, staleness_ms_max) = parsed.ok_or_else(|| malformed("level", fix))?;
-    Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max })
+    let unknown = || malformed("level", fix);
+    if let Some(bound) = text.strip_prefix("bounded:") {
+        let staleness = units::duration(bound).map_err(|_| unknown())?;
+        let staleness_ms_max = staleness.as_millis().try_into().map_err(|_| unknown())?;
+        return Ok(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max });
+    }
+    match Kind::from_str_name(&text.to_ascii_uppercase()) {
+        None | Some(Kind::Bounded) => Err(unknown()),
+        Some(kind) => Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 }),
+    }
 }

@@ -9,8 +9,7 @@ use super::{
 };
 use crate::{
     frontend::convert::from_proto,
-    grpc::query::NO_AGGREGATES,
-    query::{QueryFailure, shard::ShardRunner},
+    services::query::{NO_AGGREGATES, QueryFailure, shard::ShardRunner},
 };
 use arrow_array::{
     ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,

@@ -7,14 +7,12 @@ use super::{
     encode::{Batches, Layout},
     proto::FlightData,
 };
-use crate::{
-    grpc::{admin::node_status::AdminContext, query::send},
-    query::{
-        Pool, QueryFailure,
-        coordinator::Shards as _,
-        dispatch::Prepared,
-        shard::{Job, Payload, Task},
-    },
+use crate::services::query::{
+    Pool, Queries, QueryFailure,
+    coordinator::Shards as _,
+    dispatch::PreparedQuery,
+    send,
+    shard::{Job, Payload, Task},
 };
 use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Profile, View};
@@ -25,14 +23,14 @@ use tokio::sync::mpsc::Sender;
 /// What a replica reads from storage at once, so that a page discards none of it.
 const PAGE_ROWS: u64 = 2_048;
 
-pub async fn get(context: Arc<AdminContext>, ticket: Ticket, sender: Sender<FlightData>) -> Result<(), QueryFailure> {
+pub async fn get(queries: Arc<Queries>, ticket: Ticket, sender: Sender<FlightData>) -> Result<(), QueryFailure> {
     let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
-    let prepared = Prepared::new(context.clone(), request).await?;
+    let prepared = PreparedQuery::new(queries.clone(), request).await?;
     let id = ShardId(ticket.shard);
     let gone =
         || malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
     let shard = prepared.shard(id).ok_or_else(gone)?;
-    let runner = &context.queries.runner;
+    let runner = &queries.runner;
     let layout = Layout::of(runner, &ticket).await?;
     let pool = runner.pool();
     send(&sender, layout.schema_message()).await;
@@ -43,7 +41,8 @@ pub async fn get(context: Arc<AdminContext>, ticket: Ticket, sender: Sender<Flig
         for segment in view.split(0) {
             let layout = layout.clone();
             let task = prepared.task.clone();
-            send_all(pool, pool.run(move || filtered(layout, segment, &task)).await?, &sender).await;
+            let batches = pool.run(move || filtered(layout, segment, &task)).await?;
+            send_all(pool, batches, &sender).await;
         }
         return Ok(());
     }
@@ -56,11 +55,16 @@ pub async fn get(context: Arc<AdminContext>, ticket: Ticket, sender: Sender<Flig
             return Err(QueryFailure::ShardUnavailable { shard: id, why: "its reply has no rows".to_owned() });
         };
         next = resume_after;
+        if entries.is_empty() {
+            continue;
+        }
         let layout = layout.clone();
-        match (entries.is_empty(), ticket.read.raw) {
-            (true, _) => {}
-            (false, true) => send(&sender, pool.run(move || layout.raw_message(&entries)).await).await,
-            (false, false) => send_all(pool, pool.run(move || decoded(layout, &entries)).await?, &sender).await,
+        if ticket.read.raw {
+            let message = pool.run(move || layout.raw_message(&entries)).await;
+            send(&sender, message).await;
+        } else {
+            let batches = pool.run(move || decoded(layout, &entries)).await?;
+            send_all(pool, batches, &sender).await;
         }
     }
     Ok(())
@@ -76,7 +80,9 @@ fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Batches, 
 
 fn decoded(layout: Arc<Layout>, entries: &[proto::Entry]) -> Result<Batches, QueryFailure> {
     let mut batch = Batch::new(&layout.plan);
-    entries.iter().for_each(|entry| batch.push(&entry.key, &entry.value));
+    for entry in entries {
+        batch.push(&entry.key, &entry.value);
+    }
     Batches::new(layout, batch.take(), (0..entries.len()).collect())
 }
 

@@ -18,17 +18,17 @@ mod plan;
 mod proto;
 mod put;
 
-use crate::grpc::{
-    REQUEST_BYTES_MAX,
-    access_layer::caller,
-    admin::node_status::AdminContext,
-    error,
-    query::{QueryService, Replies, send},
-    scan::need_of,
+use crate::{
+    access::Caller,
+    error::Error,
+    rpc::{self, FLIGHT_PATH, REQUEST_BYTES_MAX},
+    services::{
+        ServerContext,
+        query::{QueryCall, Replies, need_of, send},
+    },
 };
 use command::{Read, Ticket};
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
-use kvorum_api::Refused;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use proto::{FlightData, FlightDescriptor, FlightInfo, Opaque};
 use std::{
     convert::Infallible,
@@ -45,83 +45,75 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
-/// What the path of every method starts with.
-pub const PATH: &str = "/arrow.flight.protocol.FlightService/";
-
 /// Bytes of a descriptor or a ticket.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-type Reply<T> = Result<Response<Replies<T>>, Status>;
-
 /// Serves `arrow.flight.protocol.FlightService`.
 #[derive(Clone)]
-pub struct FlightService(pub Arc<AdminContext>);
-
-fn refused(refused: Refused) -> Status {
-    error::refused(&refused)
-}
+pub struct FlightService(pub Arc<ServerContext>);
 
 impl FlightService {
-    fn authorize(&self, extensions: &Extensions, read: &Read) -> Result<QueryService, Status> {
-        let queries = QueryService::new(self.0.clone());
-        queries.authorize(extensions, need_of(&read.scan().map_err(refused)?))?;
-        Ok(queries)
+    fn caller(&self, extensions: &Extensions) -> Arc<Caller> {
+        rpc::caller(&self.0.frontend.access, extensions)
     }
 
-    fn list(&self, request: Request<Opaque>) -> Reply<FlightInfo> {
+    fn list(&self, request: Request<Opaque>) -> Result<Replies<FlightInfo>, Error> {
         if !request.get_ref().bytes.is_empty() {
-            return Err(refused(command::malformed("criteria", "are not supported: leave them empty")));
+            return Err(command::malformed("criteria", "are not supported: leave them empty").into());
         }
-        let caller = caller(&self.0.frontend.access, request.extensions());
+        let caller = self.caller(request.extensions());
+        let authorizer = caller.authorizer()?;
         let table = self.0.frontend.router.table();
-        let session = caller.session()?;
-        let names = table.keyspaces().map(|keyspace| keyspace.row.name.clone()).filter(|name| session.sees(name));
-        let info = |name| {
-            let descriptor = FlightDescriptor { kind: FlightDescriptor::PATH, path: vec![name], ..Default::default() };
-            Ok(FlightInfo { descriptor: Some(descriptor), total_records: -1, total_bytes: -1, ..Default::default() })
-        };
-        Ok(Response::new(stream::iter(names.map(info).collect::<Vec<_>>()).boxed()))
+        let mut flights = Vec::new();
+        for keyspace in table.keyspaces().filter(|keyspace| authorizer.sees(&keyspace.row.name)) {
+            let path = vec![keyspace.row.name.clone()];
+            let descriptor = Some(FlightDescriptor { kind: FlightDescriptor::PATH, path, ..Default::default() });
+            flights.push(FlightInfo { descriptor, total_records: -1, total_bytes: -1, ..Default::default() });
+        }
+        Ok(stream::iter(flights).map(Ok).boxed())
     }
 
-    /// Plans a read, and replies with what `part` takes of the plan.
-    fn plan<T: Send + 'static>(
-        &self,
-        request: Request<FlightDescriptor>,
-        scheme: &'static str,
-        part: fn(FlightInfo) -> T,
-    ) -> Reply<T> {
+    /// Plans a read. The reply is a stream of one.
+    fn plan(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<FlightInfo>, Error> {
         let (metadata, extensions, descriptor) = request.into_parts();
-        let read: Read = command::parse(&descriptor).map_err(refused)?;
-        let queries = self.authorize(&extensions, &read)?;
-        let work = move |context, sender| async move {
-            let info = Box::pin(plan::plan(context, read, scheme)).await?;
-            send(&sender, part(FlightInfo { descriptor: Some(descriptor), ..info })).await;
+        let read: Read = command::parse(&descriptor)?;
+        let scan = read.scan()?;
+        let caller = self.caller(&extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = QueryCall { caller: &caller, name: "flight_plan", need: need_of(&scan), timeout };
+        self.0.queries.start(call, move |queries, sender| async move {
+            let info = Box::pin(plan::plan(queries, read, scheme)).await?;
+            send(&sender, FlightInfo { descriptor: Some(descriptor), ..info }).await;
             Ok(())
-        };
-        queries.run(Some("flight_plan"), &metadata, || None, work)
+        })
     }
 
-    fn get(&self, request: Request<Opaque>) -> Reply<FlightData> {
+    fn schema(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<Opaque>, Error> {
+        Ok(self.plan(request, scheme)?.map_ok(|info| Opaque { bytes: info.schema }).boxed())
+    }
+
+    fn get(&self, request: Request<Opaque>) -> Result<Replies<FlightData>, Error> {
         let (metadata, extensions, ticket) = request.into_parts();
-        let ticket = Ticket::parse(&ticket.bytes).map_err(refused)?;
-        let queries = self.authorize(&extensions, &ticket.read)?;
-        queries.run(Some("flight_get"), &metadata, || None, |context, sender| get::get(context, ticket, sender))
+        let ticket = Ticket::parse(&ticket.bytes)?;
+        let scan = ticket.read.scan()?;
+        let caller = self.caller(&extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = QueryCall { caller: &caller, name: "flight_get", need: need_of(&scan), timeout };
+        self.0.queries.start(call, move |queries, sender| get::get(queries, ticket, sender))
     }
 
     /// Replies once, at the end: a client that reads no replies while it sends could otherwise block itself.
     async fn put(self, request: Request<Streaming<FlightData>>) -> Result<Response<Opaque>, Status> {
-        let _permit = QueryService::new(self.0.clone()).admit("flight_put")?;
-        let loader = put::Loader::new(self.0.clone(), caller(&self.0.frontend.access, request.extensions()));
+        let loader = put::Loader::new(self.0.queries.clone(), self.caller(request.extensions()));
         let rows = loader.run(request.into_inner()).await?;
         Ok(Response::new(Opaque { bytes: serde_json::json!({ "rows": rows }).to_string().into() }))
     }
 
     async fn route(self, request: http::Request<Body>) -> http::Response<Body> {
         let scheme = if request.uri().scheme_str() == Some("https") { "grpc+tls" } else { "grpc+tcp" };
-        let schema = |info: FlightInfo| Opaque { bytes: info.schema };
-        match request.uri().path().strip_prefix(PATH).unwrap_or_default() {
-            "GetFlightInfo" => answer(request, move |request| self.plan(request, scheme, |info| info)).await,
-            "GetSchema" => answer(request, move |request| self.plan(request, scheme, schema)).await,
+        match request.uri().path().strip_prefix(FLIGHT_PATH).unwrap_or_default() {
+            "GetFlightInfo" => answer(request, move |request| self.plan(request, scheme)).await,
+            "GetSchema" => answer(request, move |request| self.schema(request, scheme)).await,
             "DoGet" => answer(request, move |request| self.get(request)).await,
             "ListFlights" => answer(request, move |request| self.list(request)).await,
             "DoPut" => {
@@ -140,14 +132,20 @@ impl FlightService {
 /// Serves a method with one request. On the wire, a single reply is a stream of one.
 fn answer<Q, R>(
     request: http::Request<Body>,
-    handle: impl Fn(Request<Q>) -> Reply<R> + Send + 'static,
+    handle: impl Fn(Request<Q>) -> Result<Replies<R>, Error> + Send + 'static,
 ) -> BoxFuture<'static, http::Response<Body>>
 where
     Q: prost::Message + Default + 'static,
     R: prost::Message + 'static,
 {
     let mut grpc = Grpc::new(ProstCodec::<R, Q>::default()).max_decoding_message_size(COMMAND_BYTES_MAX);
-    async move { grpc.server_streaming(service_fn(move |request| ready(handle(request))), request).await }.boxed()
+    let service = service_fn(move |request| {
+        ready(match handle(request) {
+            Ok(replies) => Ok(Response::new(replies.map_err(Status::from).boxed())),
+            Err(error) => Err(Status::from(error)),
+        })
+    });
+    async move { grpc.server_streaming(service, request).await }.boxed()
 }
 
 impl NamedService for FlightService {

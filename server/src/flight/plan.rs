@@ -9,11 +9,10 @@ use super::{
 };
 use crate::{
     frontend::{Frontend, router::ShardRoute},
-    grpc::admin::node_status::AdminContext,
-    query::{
-        QueryFailure,
+    services::query::{
+        Queries, QueryFailure,
         coordinator::{self, FilterCursor},
-        dispatch::Prepared,
+        dispatch::PreparedQuery,
     },
 };
 use kvorum_analytics::{
@@ -42,13 +41,13 @@ struct Counts {
 
 impl Counts {
     /// Takes a pass over the shards, unless every column is declared.
-    async fn of(context: &Arc<AdminContext>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
+    async fn of(queries: &Arc<Queries>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
         // Groups are the columns that a query counts the types of without preferring one.
         let quoted =
             names.iter().filter(|name| *name != KEY_COLUMN).map(|it| format!("\"{}\"", it.replace('"', "\"\"")));
         let mut request = read.query()?;
         request.group_by = quoted.collect::<Vec<_>>().join(",");
-        let prepared = Prepared::new(context.clone(), request).await?;
+        let prepared = PreparedQuery::new(queries.clone(), request).await?;
         let mut profile = coordinator::profile(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await?;
         profile.names.remove(ABSENT_FIELD);
         let named = prepared.task.plan.names().enumerate();
@@ -82,9 +81,9 @@ impl Counts {
 }
 
 /// The schema, and an endpoint for each shard within the bounds. `scheme` is that of the locations.
-pub async fn plan(context: Arc<AdminContext>, mut read: Read, scheme: &str) -> Result<FlightInfo, QueryFailure> {
-    let prepared = Prepared::new(context.clone(), read.query()?).await?;
-    let stored_schema = &prepared.entered.keyspace.row.options.schema;
+pub async fn plan(queries: Arc<Queries>, mut read: Read, scheme: &str) -> Result<FlightInfo, QueryFailure> {
+    let prepared = PreparedQuery::new(queries.clone(), read.query()?).await?;
+    let stored_schema = &prepared.resolved.keyspace.row.options.schema;
     let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
     if has_stored_schema {
         read.schema.clone_from(stored_schema);
@@ -95,16 +94,17 @@ pub async fn plan(context: Arc<AdminContext>, mut read: Read, scheme: &str) -> R
         Some(_) if read.raw => return Err(malformed("columns", "does not apply to a raw read: leave one out").into()),
         Some(names) => Some(checked(names)?),
         None if read.raw => Some(Vec::new()),
-        None => has_stored_schema.then(|| [&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
+        None if has_stored_schema => Some([&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
+        None => None,
     };
     let (counts, names) = match names {
-        Some(names) => (Counts::of(&context, &read, &names).await?, names),
-        None => discover(&context, &read, declared_names).await?,
+        Some(names) => (Counts::of(&queries, &read, &names).await?, names),
+        None => discover(&queries, &read, declared_names).await?,
     };
     let columns = names.iter().map(|name| (name.clone(), counts.type_of(name, declared.as_ref()).to_owned())).collect();
     let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns };
 
-    let runner = &context.queries.runner;
+    let runner = &queries.runner;
     let filter = &prepared.task.plan;
     let kinds = filter.resolve(&counts.profile_of(filter))?;
     coordinator::check_types(runner, filter, &kinds).await?;
@@ -122,7 +122,7 @@ pub async fn plan(context: Arc<AdminContext>, mut read: Read, scheme: &str) -> R
             let fix = "name fewer columns, or shorten the filter";
             return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix).into());
         }
-        let locations = locations(&context.frontend, route, index, scheme);
+        let locations = locations(&queries.frontend, route, index, scheme);
         endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
     }
     Ok(FlightInfo { schema: layout.schema_bytes(), descriptor: None, endpoints, total_records: -1, total_bytes: -1 })
@@ -147,13 +147,13 @@ fn checked(names: Vec<String>) -> Result<Vec<String>, Refused> {
 
 /// The key and every top-level field. Those of the first rows keep their order, and any others take a second pass.
 async fn discover(
-    context: &Arc<AdminContext>,
+    queries: &Arc<Queries>,
     read: &Read,
     declared: Vec<String>,
 ) -> Result<(Counts, Vec<String>), QueryFailure> {
     let mut names = vec![KEY_COLUMN.to_owned()];
     let mut counts = Counts::default();
-    let mut found = [first_fields(context, read).await?, declared.clone()].concat();
+    let mut found = [first_fields(queries, read).await?, declared.clone()].concat();
     for _ in 0..2 {
         let known = names.len();
         for name in found {
@@ -165,7 +165,7 @@ async fn discover(
             break;
         }
         names = checked(names)?;
-        counts = Counts::of(context, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
+        counts = Counts::of(queries, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
         found = counts.profile.names.iter().cloned().collect();
     }
     names.retain(|name| match name.as_str() {
@@ -177,14 +177,14 @@ async fn discover(
 }
 
 /// [`VALUE_COLUMN`], and the fields of the first page of rows.
-async fn first_fields(context: &Arc<AdminContext>, read: &Read) -> Result<Vec<String>, QueryFailure> {
+async fn first_fields(queries: &Arc<Queries>, read: &Read) -> Result<Vec<String>, QueryFailure> {
     const ROWS: u64 = 256;
     let mut request = read.query()?;
     let rows = request.rows.get_or_insert_default();
     rows.filter.clear();
     rows.scan.get_or_insert_default().limit = ROWS;
-    let prepared = Prepared::new(context.clone(), request).await?;
-    let runner = &context.queries.runner;
+    let prepared = PreparedQuery::new(queries.clone(), request).await?;
+    let runner = &queries.runner;
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
     let mut cursor = FilterCursor::open(runner, &shards, prepared.task.clone()).await?;
     let mut entries = Vec::new();
@@ -195,7 +195,9 @@ async fn first_fields(context: &Arc<AdminContext>, read: &Read) -> Result<Vec<St
     }
     let fields = move || {
         let mut table = Table::new(None, 0);
-        entries.iter().for_each(|entry| table.put(&entry.key, &entry.value, None));
+        for entry in &entries {
+            table.put(&entry.key, &entry.value, None);
+        }
         table.column_names().map(str::to_owned).collect()
     };
     Ok(runner.pool().run(fields).await)
