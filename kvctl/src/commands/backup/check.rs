@@ -172,7 +172,9 @@ impl KnownFiles {
             }
             // A store's listing may lag, so the file itself decides.
             read(destination, file).await?;
-            if let Some(tag) = listed.filter(|_| written.is_some()) {
+            if let Some(tag) = listed
+                && written.is_some()
+            {
                 self.add_written(file.path.clone(), tag);
             }
         }

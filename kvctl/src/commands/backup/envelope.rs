@@ -117,7 +117,8 @@ impl Envelope {
 /// What lies between the magic bytes and the checksum; `None` if either is wrong.
 pub fn checked(file: &[u8]) -> Option<&[u8]> {
     let (covered, checksum) = file.split_last_chunk::<CHECKSUM_BYTES>()?;
-    covered.strip_prefix(MAGIC).filter(|_| xxh3_128(covered).to_be_bytes() == *checksum)
+    let body = covered.strip_prefix(MAGIC)?;
+    if xxh3_128(covered).to_be_bytes() == *checksum { Some(body) } else { None }
 }
 
 /// The checksum at the end of a file, which its manifest repeats.

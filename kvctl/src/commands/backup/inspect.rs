@@ -81,9 +81,10 @@ pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<
         }
         [
             id.clone(),
-            match inventory.finished().next_back().is_some_and(|newest| newest.lineage != manifest.lineage) {
-                true => format!("{}, of an earlier cluster", manifest.kind()),
-                false => manifest.kind().to_owned(),
+            if inventory.finished().next_back().is_some_and(|newest| newest.lineage != manifest.lineage) {
+                format!("{}, of an earlier cluster", manifest.kind())
+            } else {
+                manifest.kind().to_owned()
             },
             keyspace_names(manifest),
             HumanCount(manifest.files().map(|file| file.rows).sum()).to_string(),
@@ -91,9 +92,10 @@ pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<
             times.join("\n"),
         ]
     });
-    match inventory.0.is_empty() {
-        true => output.line("no backups")?,
-        false => output.line(&table(["backup", "kind", "keyspaces", "rows", "size", "restores to"], rows))?,
+    if inventory.0.is_empty() {
+        output.line("no backups")?;
+    } else {
+        output.line(&table(["backup", "kind", "keyspaces", "rows", "size", "restores to"], rows))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -139,7 +141,9 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
     if problems.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    problems.iter().for_each(|problem| print_stderr(&format!("error: {problem}")));
+    for problem in &problems {
+        print_stderr(&format!("error: {problem}"));
+    }
     print_stderr("hint: put a good copy of each file back, or make a full backup with `kvctl backup create`");
     Ok(exit::LOCAL.into())
 }

@@ -86,7 +86,9 @@ impl Inventory {
     pub fn chain<'a>(&'a self, destination: &Destination, newest: &'a Manifest) -> Result<Vec<&'a Manifest>, Damage> {
         let mut chain = vec![newest];
         while let Some(parent) = chain.last().and_then(|manifest| manifest.parent.as_ref()) {
-            match self.0.get(parent).filter(|_| chain.len() <= self.0.len()) {
+            let is_cycle = chain.len() > self.0.len();
+            let state = if is_cycle { None } else { self.0.get(parent) };
+            match state {
                 Some(State::Finished(manifest)) => chain.push(manifest),
                 Some(State::Damaged(damage)) => return Err(damage.clone()),
                 Some(State::Unfinished) | None => return Err(destination.damage(&finished_path(parent), "is missing")),
@@ -116,8 +118,10 @@ async fn state(destination: &Destination, id: &str) -> anyhow::Result<Option<Sta
             Err(error) => return Ok(Some(State::Damaged(error.downcast()?))),
         }
     }
-    let is_empty = destination.files_in(id).await?.is_empty();
-    Ok((!is_empty).then(|| State::Damaged(destination.damage(&finished_path(id), "is missing"))))
+    if destination.files_in(id).await?.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(State::Damaged(destination.damage(&finished_path(id), "is missing"))))
 }
 
 #[cfg(test)]

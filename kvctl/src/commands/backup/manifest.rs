@@ -204,7 +204,7 @@ impl Manifest {
     pub fn keyspaces_at(&self, time_ms: u64, only: Option<&str>) -> Option<Vec<&KeyspaceBackup>> {
         let has = |windows: Vec<Window>| windows.iter().any(|(from, to)| (*from..=*to).contains(&time_ms));
         let selected = self.keyspaces.iter().filter(|it| only.is_none_or(|name| it.name == name) && has(it.windows()));
-        has(self.windows(only)).then(|| selected.collect())
+        if has(self.windows(only)) { Some(selected.collect()) } else { None }
     }
 
     /// The moment to which each keyspace is restored alone: the newest that it shares with the others. In a continuous

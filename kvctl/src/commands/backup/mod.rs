@@ -51,7 +51,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspace: bool) -> anyhow::Result<ExitCode> {
     let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT);
-    let only = has_keyspace.then(|| globals.keyspace.clone());
+    let only = if has_keyspace { Some(globals.keyspace.clone()) } else { None };
     let open = |location| Destination::open(location, timeout, false);
     match &command {
         Backup::Create(create) => {

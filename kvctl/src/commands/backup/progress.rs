@@ -33,7 +33,8 @@ impl Progress {
         let target = if output.quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
         let bar = ProgressBar::new_spinner();
         bar.set_draw_target(target);
-        let next_line = (!output.quiet && !io::stderr().is_terminal()).then(|| Instant::now() + LINE_INTERVAL);
+        let prints_lines = !output.quiet && !io::stderr().is_terminal();
+        let next_line = if prints_lines { Some(Instant::now() + LINE_INTERVAL) } else { None };
         let counts = Mutex::new(Counts { rows: 0, bytes: 0, next_bytes: Instant::now(), next_line });
         Progress { bar, verb, bytes_per_second, counts }
     }

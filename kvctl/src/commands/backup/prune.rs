@@ -72,7 +72,9 @@ pub async fn command(
         _ if ids.is_empty() && pruned.damaged.is_empty() => output.line("nothing to delete")?,
         _ => {
             let verb = if args.dry_run { "would delete" } else { "deleted" };
-            ids.iter().try_for_each(|id| output.line(&format!("{verb} backup {id}")))?;
+            for id in ids.iter() {
+                output.line(&format!("{verb} backup {id}"))?;
+            }
         }
     }
     for (id, damage) in &pruned.damaged {

@@ -95,7 +95,11 @@ impl Run {
         }
         let mut windows = Vec::with_capacity(self.copies.len());
         for copy in self.copies.values() {
-            windows.push(copy.window().await.map(|(from, to)| (from, Some(to).filter(|_| !copy.ends_after_scan))));
+            windows.push(match copy.window().await {
+                Some((from, _)) if copy.ends_after_scan => Some((from, None)),
+                Some((from, to)) => Some((from, Some(to))),
+                None => None,
+            });
         }
         if let Some(windows) = windows.into_iter().collect::<Option<Vec<_>>>() {
             let from = windows.iter().map(|window| window.0).max().unwrap_or(self.cluster_ms);
@@ -330,9 +334,14 @@ impl Run {
     async fn finish(&mut self, cut_ms: u64) -> anyhow::Result<()> {
         self.shared.progress.hide();
         self.collect(None).await?;
-        let dropped = self.manifest.keyspaces.iter_mut().filter_map(|keyspace| keyspace.dropped_ms.as_mut());
-        dropped.for_each(|dropped_ms| *dropped_ms = cut_ms.min(*dropped_ms));
-        if let Some(only) = self.manifest.only.as_ref().filter(|_| self.copies.is_empty()) {
+        for keyspace in &mut self.manifest.keyspaces {
+            if let Some(dropped_ms) = &mut keyspace.dropped_ms {
+                *dropped_ms = cut_ms.min(*dropped_ms);
+            }
+        }
+        if let Some(only) = &self.manifest.only
+            && self.copies.is_empty()
+        {
             anyhow::bail!("keyspace {only} was dropped during its backup");
         }
         for shard in self.manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
@@ -366,7 +375,8 @@ pub fn continued(parent: &Manifest) -> Manifest {
     let mut manifest = Manifest { id: String::new(), parent: Some(parent.id.clone()), ..parent.clone() };
     manifest.from_ms = parent.keyspaces.iter().filter_map(|it| it.dropped_ms).fold(parent.from_ms, u64::max);
     manifest.keyspaces.retain(|keyspace| keyspace.dropped_ms.is_none());
-    let shards = manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards);
-    shards.for_each(|shard| *shard = shard.continued());
+    for shard in manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
+        *shard = shard.continued();
+    }
     manifest
 }

@@ -34,8 +34,9 @@ type Variables = BTreeMap<String, String>;
 pub fn open(address: &str, timeout: Duration) -> Result<Arc<dyn ObjectStore>, Usage> {
     let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
     let is_bucket = !bucket.is_empty() && bucket.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
-    let Some(prefix) = Path::parse(prefix).ok().filter(|_| is_bucket) else {
-        return Err(Usage(format!("s3://{address} is not a destination: write s3://BUCKET/PREFIX")));
+    let prefix = match Path::parse(prefix) {
+        Ok(prefix) if is_bucket => prefix,
+        _ => return Err(Usage(format!("s3://{address} is not a destination: write s3://BUCKET/PREFIX"))),
     };
     let variables = variables();
     check_credentials(&variables).map_err(|fix| Usage(format!("there are no credentials for s3://{bucket}: {fix}")))?;

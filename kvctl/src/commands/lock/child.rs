@@ -42,7 +42,7 @@ impl Child {
         let is_on_terminal = io::stdin().is_terminal();
         let (inherited, orders) = io::pipe()?;
         fcntl_setfd(&inherited, FdFlags::empty())?;
-        let group = is_on_terminal.then(|| getpgrp().as_raw_nonzero().get());
+        let group = if is_on_terminal { Some(getpgrp().as_raw_nonzero().get()) } else { None };
         let setup = serde_json::to_string(&Setup { pipe: inherited.as_raw_fd(), grace, group })?;
         // This path still works after an upgrade has replaced the file.
         let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe()? };

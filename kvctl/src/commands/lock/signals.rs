@@ -9,10 +9,12 @@ pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub fn listen() -> io::Result<Self> {
-        let hangup = (!is_hangup_ignored()).then_some(Signal::HUP);
+        let mut signals = vec![Signal::INT, Signal::TERM, Signal::QUIT];
+        if !is_hangup_ignored() {
+            signals.push(Signal::HUP);
+        }
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        let signals = [Signal::INT, Signal::TERM, Signal::QUIT].into_iter().chain(hangup);
-        signals.map(listen).collect::<io::Result<_>>().map(Signals)
+        signals.into_iter().map(listen).collect::<io::Result<_>>().map(Signals)
     }
 
     pub async fn next(&mut self) -> Signal {

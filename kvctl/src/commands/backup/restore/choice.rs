@@ -123,8 +123,9 @@ impl<'a> Request<'a> {
         let place = &self.destination.name;
         let what = self.only.map_or_else(String::new, |only| format!(" of keyspace {only:?}"));
         let windows = || candidates.iter().flat_map(|manifest| manifest.windows(self.only));
-        let Some(at) = self.args.at.filter(|_| windows().next().is_some()) else {
-            return format!("{place} has no finished backup{what}: see `kvctl backup list`");
+        let at = match self.args.at {
+            Some(at) if windows().next().is_some() => at,
+            _ => return format!("{place} has no finished backup{what}: see `kvctl backup list`"),
         };
         let before = windows().filter(|(_, to)| *to < at).max_by_key(|(_, to)| *to);
         let after = windows().filter(|(from, _)| *from > at).min();
