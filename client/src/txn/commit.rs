@@ -112,8 +112,12 @@ impl CommitCall {
     }
 
     fn return_id(&self) {
-        let id = self.progress.lock().id.filter(|_| self.has_own_id());
-        self.transaction.inner.txn_ids.0.lock().extend(id);
+        let id = self.progress.lock().id;
+        if let Some(id) = id
+            && self.has_own_id()
+        {
+            self.transaction.inner.txn_ids.0.lock().push(id);
+        }
     }
 
     /// An id that the caller gave may have been sent before, so no failure proves that it had no effect.
@@ -123,11 +127,11 @@ impl CommitCall {
             failure.effect = Effect::Unknown;
         }
         let id = self.progress.lock().id;
-        match id.filter(|_| failure.effect == Effect::Unknown) {
-            Some(id) => {
+        match id {
+            Some(id) if failure.effect == Effect::Unknown => {
                 TxnError::Unknown(Box::new(UnknownCommit { call: CommitCall { is_repeat: true, ..self }, id, failure }))
             }
-            None => {
+            _ => {
                 self.return_id();
                 failure.into()
             }

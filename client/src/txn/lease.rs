@@ -276,7 +276,7 @@ impl LeaseKeeper {
     pub async fn extended_beyond(&self, known: Instant) -> Option<Instant> {
         let mut valid_until = self.valid_until.clone();
         let extended = *valid_until.wait_for(|until| *until > known).await.ok()?;
-        (!self.is_lost()).then_some(extended)
+        if self.is_lost() { None } else { Some(extended) }
     }
 
     /// Stops renewing the lease, which then counts as lost. For a keeper that is shared, and so cannot be dropped.

@@ -201,10 +201,15 @@ impl Transaction {
             let fix = "split the transaction; each part is atomic by itself";
             return Err(Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix });
         }
-        self.kinds().try_for_each(|kind| {
-            key_of(kind).map_or(Ok(()), |key| check_key(key))?;
-            if let Kind::Put(put) = kind { check_value(&put.value) } else { Ok(()) }
-        })
+        for kind in self.kinds() {
+            if let Some(key) = key_of(kind) {
+                check_key(key)?;
+            }
+            if let Kind::Put(put) = kind {
+                check_value(&put.value)?;
+            }
+        }
+        Ok(())
     }
 }
 
