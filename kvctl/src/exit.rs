@@ -97,7 +97,9 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>, is_verbose: bool) -> ExitCode 
         }
     }
     let id = client.and_then(ClientError::request_id).or(txn.and_then(TxnError::request_id));
-    if let Some(id) = id.filter(|_| failure.is_none_or(|failure| failure.reason != "REQUEST_ID_EXPIRED")) {
+    if let Some(id) = id
+        && failure.is_none_or(|failure| failure.reason != "REQUEST_ID_EXPIRED")
+    {
         print_stderr(&format!(
             "hint: it may have happened, or may still. Repeat the command with --request-id {id} within ten minutes: \
              it is applied at most once, and a duplicate returns the original outcome"
@@ -144,9 +146,8 @@ pub fn check_denied(reports: &[NodeReport]) -> Result<(), ClientError> {
 
 /// Writes lines on stderr, with other control characters escaped. A failure to write is ignored.
 pub fn print_stderr(lines: &str) {
-    let shown = |letter: char| match letter.is_control() && letter != '\n' {
-        true => letter.escape_default().to_string(),
-        false => letter.to_string(),
+    let shown = |letter: char| {
+        if letter.is_control() && letter != '\n' { letter.escape_default().to_string() } else { letter.to_string() }
     };
     let _ = writeln!(std::io::stderr().lock(), "{}", lines.chars().map(shown).collect::<String>());
 }

@@ -102,7 +102,8 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Box::pin(commands::cluster::run(&globals, &output, command, is_keyspace_given)).await
         }
         Command::Auth(auth) => {
-            commands::auth::run(&globals, &output, auth, is_keyspace_given.then_some(&globals.keyspace)).await
+            let keyspace = if is_keyspace_given { Some(&globals.keyspace) } else { None };
+            commands::auth::run(&globals, &output, auth, keyspace).await
         }
         Command::Quota(quota) => commands::auth::quota(&globals, &output, quota).await,
         Command::Audit(audit) => commands::audit::run(&output, audit),

@@ -96,7 +96,7 @@ fn parse(traceparent: &str) -> Option<SpanContext> {
     let span_id = SpanId::from_hex(span_id).ok()?;
     let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
     let context = SpanContext::new(trace_id, span_id, flags, true, TraceState::NONE);
-    (traceparent.len() == 55 && context.is_valid()).then_some(context)
+    if traceparent.len() == 55 && context.is_valid() { Some(context) } else { None }
 }
 
 async fn export(span: SpanData) -> anyhow::Result<()> {

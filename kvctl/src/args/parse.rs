@@ -34,9 +34,10 @@ pub fn operator(text: &str) -> Result<u64, String> {
 /// The name of a context or a certificate, which is safe as a file name.
 pub fn name(text: &str) -> Result<String, String> {
     let is_allowed = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
-    match is_allowed && (1..=64).contains(&text.len()) && !text.starts_with(['.', '-']) {
-        true => Ok(text.to_owned()),
-        false => Err("a name is 1 to 64 of a-z A-Z 0-9 . _ - @, and begins with neither . nor -".to_owned()),
+    if is_allowed && (1..=64).contains(&text.len()) && !text.starts_with(['.', '-']) {
+        Ok(text.to_owned())
+    } else {
+        Err("a name is 1 to 64 of a-z A-Z 0-9 . _ - @, and begins with neither . nor -".to_owned())
     }
 }
 
@@ -134,13 +135,12 @@ fn read_value(input: impl io::Read, name: &str) -> anyhow::Result<Bytes> {
     let mut value = Vec::new();
     let max = kvorum_api::limits::VALUE_BYTES_CEILING as u64;
     io::Read::read_to_end(&mut input.take(max + 1), &mut value).with_context(|| format!("cannot read {name}"))?;
-    match value.len() as u64 <= max {
-        true => Ok(value.into()),
-        false => Err(crate::exit::Usage(format!(
-            "{name} holds more than {max} bytes, the ceiling of the limit value_bytes_max: split the value"
-        ))
-        .into()),
+    if value.len() as u64 > max {
+        let problem =
+            format!("{name} holds more than {max} bytes, the ceiling of the limit value_bytes_max: split the value");
+        return Err(crate::exit::Usage(problem).into());
     }
+    Ok(value.into())
 }
 
 #[cfg(test)]

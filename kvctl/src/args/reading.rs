@@ -72,7 +72,10 @@ impl Reading {
             Format::Parquet => reader::Format::Parquet,
             Format::Chunks => reader::Format::Chunks,
         });
-        options.delimiter = self.delimiter.or((self.format == Some(Format::Tsv)).then_some(b'\t'));
+        options.delimiter = match self.delimiter {
+            None if self.format == Some(Format::Tsv) => Some(b'\t'),
+            given => given,
+        };
         options.encoding = self.encoding.clone();
         options.date_format = self.date_format.clone();
         options.no_header = self.no_header;
@@ -94,6 +97,6 @@ impl Reading {
             ("--decimal-comma", self.decimal_comma),
             ("--date-format", self.date_format.is_some()),
         ];
-        flags.into_iter().find_map(|(flag, is_given)| is_given.then_some(flag))
+        flags.into_iter().find(|(_, is_given)| *is_given).map(|(flag, _)| flag)
     }
 }

@@ -306,5 +306,5 @@ pub enum Audit {
 
 fn hash(text: &str) -> Result<String, String> {
     let is_hash = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hash.then(|| text.to_ascii_lowercase()).ok_or_else(|| "a hash is 64 hexadecimal digits".to_owned())
+    if is_hash { Ok(text.to_ascii_lowercase()) } else { Err("a hash is 64 hexadecimal digits".to_owned()) }
 }

@@ -40,7 +40,9 @@ struct Chain {
 pub fn run(output: &Output, Audit::Verify { file, head }: Audit) -> anyhow::Result<ExitCode> {
     let files = oldest_first(&file)?;
     let mut chain = Chain { wanted: head, ..Chain::default() };
-    files.iter().try_for_each(|path| chain.read(path, *path == file))?;
+    for path in &files {
+        chain.read(path, *path == file)?;
+    }
     if let Some(head) = chain.wanted {
         bail!(
             "no record has the hash {head}: the log was cut off or rewritten, or the file with that record was deleted"
@@ -69,7 +71,11 @@ fn oldest_first(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();
         let number = path.extension().and_then(|extension| extension.to_str()?.parse::<u64>().ok());
-        rotated.extend(number.filter(|_| path.file_stem() == file.file_name()).map(|number| (number, path)));
+        if let Some(number) = number
+            && path.file_stem() == file.file_name()
+        {
+            rotated.push((number, path));
+        }
     }
     rotated.sort();
     Ok(rotated.into_iter().rev().map(|(_, path)| path).chain([file.to_owned()]).collect())

@@ -52,14 +52,16 @@ pub async fn stats(globals: &Globals, output: &Output, is_keyspace_given: bool) 
         let rows = nodes.iter().flat_map(|node| node.keyspaces.iter().map(|stats| row(node, stats)));
         output.line(&table(header, rows))?;
     }
-    failures.iter().for_each(|failure| print_stderr(&format!("warning: a node is left out: {failure}")));
+    for failure in &failures {
+        print_stderr(&format!("warning: a node is left out: {failure}"));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The share of reads that did not reach the storage engine.
 fn hit_ratio(stats: &KeyspaceRowCache) -> Option<f64> {
     let hits = stats.hits + stats.negative_hits + stats.buffer_hits;
-    (hits + stats.misses > 0).then(|| hits as f64 / (hits + stats.misses) as f64)
+    if hits + stats.misses > 0 { Some(hits as f64 / (hits + stats.misses) as f64) } else { None }
 }
 
 fn row(node: &RowCacheStats, stats: &KeyspaceRowCache) -> [String; 10] {

@@ -65,15 +65,17 @@ fn update(context: &mut Context, globals: &Globals, matches: &ArgMatches) -> any
         return Err(Usage("a new context needs its nodes: give --endpoints".to_owned()).into());
     }
     let flags = &globals.credentials;
-    let path =
-        |flag, path: &Option<PathBuf>| path.as_deref().filter(|_| is_given(matches, flag)).map(absolute).transpose();
+    let path = |flag, path: &Option<PathBuf>| match path {
+        Some(path) if is_given(matches, flag) => absolute(path).map(Some),
+        _ => Ok(None),
+    };
     let given = Credentials {
         cacert: path("cacert", &flags.cacert)?,
         cert: path("cert", &flags.cert)?,
         key_file: path("key_file", &flags.key_file)?,
-        token: flags.token.clone().filter(|_| is_given(matches, "token")),
+        token: if is_given(matches, "token") { flags.token.clone() } else { None },
         token_file: path("token_file", &flags.token_file)?,
-        user: flags.user.clone().filter(|_| is_given(matches, "user")),
+        user: if is_given(matches, "user") { flags.user.clone() } else { None },
         password_file: path("password_file", &flags.password_file)?,
     };
     context.credentials = given.or(context.credentials.clone());

@@ -5,7 +5,7 @@
 use crate::{
     args::{Element, Globals, OutputFormat, SetCommand, parse},
     exit::{CONFLICT, NOT_FOUND, print_stderr},
-    output::{Output, bytes_json, escaped, receipt_json, single_json},
+    output::{Output, bytes_json, escaped, non_empty, receipt_json, single_json},
     session::KeyspaceAccess,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -58,10 +58,20 @@ pub fn print(output: &Output, key: &[u8], reply: &GetReply, wants_single: bool) 
         OutputFormat::Json => output.json(&document(key, reply, &context))?,
         OutputFormat::Table | OutputFormat::Raw if is_conflict => {
             print_stderr(&format!("error: {} values lie side by side under {}:", values.len(), escaped(key)));
-            values.iter().for_each(|value| print_stderr(&escaped(value)));
+            for value in values {
+                print_stderr(&escaped(value));
+            }
         }
-        OutputFormat::Table => values.iter().try_for_each(|value| output.line(&escaped(value)))?,
-        OutputFormat::Raw => values.iter().try_for_each(|value| output.raw(&[value, &b"\n"[..]].concat()))?,
+        OutputFormat::Table => {
+            for value in values {
+                output.line(&escaped(value))?;
+            }
+        }
+        OutputFormat::Raw => {
+            for value in values {
+                output.raw(&[value, &b"\n"[..]].concat())?;
+            }
+        }
     }
     if values.is_empty() && output.format != OutputFormat::Json {
         print_stderr(&format!("not found: {}", escaped(key)));
@@ -86,7 +96,7 @@ fn document(key: &[u8], reply: &GetReply, context: &str) -> Value {
         "key": bytes_json(key),
         "found": reply.entry.is_some(),
         "values": reply.values().iter().map(|value| bytes_json(value)).collect::<Vec<_>>(),
-        "context": (!context.is_empty()).then_some(context),
+        "context": non_empty(context),
         "version": reply.entry.as_ref().map(|entry| entry.version.to_string()),
         "receipt": receipt_json(&reply.receipt),
     })

@@ -97,16 +97,17 @@ fn bounds(given: [Option<OsString>; 3]) -> Result<[Bytes; 3], &'static str> {
 }
 
 fn progress(count: u64, is_dry_run: bool) -> String {
-    match is_dry_run {
-        true => format!("the list is incomplete after {count} keys"),
-        false => format!("stopped after at least {count} keys were deleted; run the command again for the rest"),
+    if is_dry_run {
+        format!("the list is incomplete after {count} keys")
+    } else {
+        format!("stopped after at least {count} keys were deleted; run the command again for the rest")
     }
 }
 
 /// The failure, if a request had no effect because replicas were unavailable.
 fn unavailable(outcome: &anyhow::Result<()>) -> Option<&Failure> {
     let failure = outcome.as_ref().err()?.downcast_ref::<ClientError>()?.failure()?;
-    (failure.kind == FailureKind::Unavailable && failure.effect == Effect::None).then_some(failure)
+    if failure.kind == FailureKind::Unavailable && failure.effect == Effect::None { Some(failure) } else { None }
 }
 
 impl Deleter {
@@ -146,7 +147,9 @@ impl Deleter {
             let page =
                 if self.count == 0 { page? } else { page.with_context(|| progress(self.count, self.is_dry_run))? };
             if self.lists_keys {
-                page.iter().try_for_each(|key| stdout.line(&escaped(key)))?;
+                for key in &page {
+                    stdout.line(&escaped(key))?;
+                }
             } else if !self.is_dry_run {
                 self.delete_all(&page, level).await.with_context(|| progress(self.count, false))?;
             }

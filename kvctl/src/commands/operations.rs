@@ -139,19 +139,23 @@ struct Conditions {
 
 impl Conditions {
     fn one(self) -> Result<Option<Condition>, String> {
-        let version = self.if_version.map(|version| parse::version(&version)).transpose()?;
-        let value = self.if_value.map(Text::bytes).transpose()?;
-        let given = [
-            self.if_absent.then_some(Condition::Absent),
-            self.if_present.then_some(Condition::Present),
-            version.map(Condition::Version),
-            value.map(Condition::Value),
-        ];
-        let mut given = given.into_iter().flatten();
-        match (given.next(), given.next()) {
-            (condition, None) => Ok(condition),
-            (_, Some(_)) => Err("give one of if_absent, if_present, if_version, if_value".to_owned()),
+        let mut given = Vec::new();
+        if self.if_absent {
+            given.push(Condition::Absent);
         }
+        if self.if_present {
+            given.push(Condition::Present);
+        }
+        if let Some(version) = self.if_version {
+            given.push(Condition::Version(parse::version(&version)?));
+        }
+        if let Some(value) = self.if_value {
+            given.push(Condition::Value(value.bytes()?));
+        }
+        if given.len() > 1 {
+            return Err("give one of if_absent, if_present, if_version, if_value".to_owned());
+        }
+        Ok(given.pop())
     }
 }
 
@@ -198,9 +202,8 @@ fn parse(text: &str) -> Result<Line, String> {
     if text.trim_start().starts_with('[') {
         return Err("an array: write one JSON object on each line".to_owned());
     }
-    let line = |keyspace, key: Bytes, action| match key.is_empty() {
-        true => Err(Refused::KeyEmpty.to_string()),
-        false => Ok(Line { number: 0, keyspace, key, action }),
+    let line = |keyspace, key: Bytes, action| {
+        if key.is_empty() { Err(Refused::KeyEmpty.to_string()) } else { Ok(Line { number: 0, keyspace, key, action }) }
     };
     match serde_json::from_str(text).map_err(json_problem)? {
         Fields::Put { keyspace, key, value, ttl, if_absent, if_present, if_version, if_value, prev } => {

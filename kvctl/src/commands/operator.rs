@@ -8,7 +8,7 @@ use crate::{
     client,
     exit::{Incomplete, NotFound, RolledBack},
     output::{
-        Output, dry_run,
+        Output, dry_run, non_empty,
         table::{table, text_or_dash},
     },
 };
@@ -168,7 +168,6 @@ pub fn format_task(task: &str, from: Option<u64>, to: Option<u64>) -> String {
 }
 
 pub fn operator_json(operator: &OperatorDescription) -> Value {
-    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     json!({
         "id": operator.id,
         "shard": operator.shard,
@@ -177,13 +176,13 @@ pub fn operator_json(operator: &OperatorDescription) -> Value {
         "from": operator.from_node,
         "to": operator.to_node,
         "origin": operator.origin,
-        "cause": text(&operator.cause),
+        "cause": non_empty(&operator.cause),
         "state": operator.state,
-        "failure": text(&operator.failure),
+        "failure": non_empty(&operator.failure),
         "created_ms": operator.created_ms,
         "ended_ms": operator.ended_ms,
         "age_ms": operator.age_ms,
-        "waits_for": text(&operator.waits_for),
+        "waits_for": non_empty(&operator.waits_for),
     })
 }
 

@@ -6,7 +6,7 @@ use crate::{
     args::{Globals, OutputFormat, Repair, RepairStart, RepairStatus, parse},
     client,
     exit::{Incomplete, print_stderr},
-    output::{Output, table::table},
+    output::{Output, non_empty, table::table},
 };
 use kvorum_api::{
     ShardId,
@@ -137,7 +137,7 @@ fn pair_json(pair: &ReplicaPair<'_>) -> Value {
         "compared_bytes": other.compared_bytes,
         "bytes": pair.replica.bytes,
         "sent_bytes": other.sent_bytes,
-        "failure": (!other.failure.is_empty()).then_some(&other.failure),
+        "failure": non_empty(&other.failure),
     })
 }
 

@@ -130,7 +130,10 @@ fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry)
     // Each sibling or set element gets its own line, with the key repeated.
     if !entry.values.is_empty() && format != OutputFormat::Json && parts != Parts::Keys {
         let alone = |value: &Bytes| Entry { value: value.clone(), values: Vec::new(), ..entry.clone() };
-        return entry.values.iter().try_for_each(|value| print(stdout, format, parts, &alone(value)));
+        for value in &entry.values {
+            print(stdout, format, parts, &alone(value))?;
+        }
+        return Ok(());
     }
     match (format, parts) {
         (OutputFormat::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
@@ -152,6 +155,8 @@ fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry)
 }
 
 fn line_of(stdout: &mut Stdout, parts: &[&[u8]]) -> anyhow::Result<()> {
-    parts.iter().try_for_each(|part| stdout.write(part))?;
+    for part in parts {
+        stdout.write(part)?;
+    }
     stdout.write(b"\n")
 }

@@ -36,9 +36,10 @@ pub async fn run(
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     match command {
         Shard::List => {
-            let keyspaces = match is_keyspace_given {
-                true => vec![find(&admin, &globals.keyspace).await?],
-                false => admin.keyspaces(&[]).await?,
+            let keyspaces = if is_keyspace_given {
+                vec![find(&admin, &globals.keyspace).await?]
+            } else {
+                admin.keyspaces(&[]).await?
             };
             list(&admin, output, &keyspaces).await
         }

@@ -7,7 +7,7 @@ use crate::{
     client,
     exit::{self, CONDITION_FAILED, UNAVAILABLE, Usage, print_stderr},
     output::{
-        Output, bytes_json, entry_json, escaped, status_word,
+        Output, bytes_json, entry_json, escaped, non_empty, non_zero, status_word,
         table::{or_dash, table},
     },
     session::KeyspaceAccess,
@@ -99,7 +99,9 @@ pub async fn put(
                 print_stderr(&format!("error: {}", failed.to_string().trim_start_matches("operation 1: ")));
             }
             let mut document = json!({ "status": status_word(failed.status) });
-            failed.current.iter().for_each(|entry| document["previous"] = entry_json(entry));
+            if let Some(entry) = &failed.current {
+                document["previous"] = entry_json(entry);
+            }
             return print_failure(output, &failed, document);
         }
     };
@@ -216,8 +218,12 @@ fn kept_json(entry: &Entry, is_forgotten: bool) -> Value {
 
 fn write_json(result: &TxnResult) -> Value {
     let mut document = json!({ "status": "applied" });
-    result.number.iter().for_each(|number| document["number"] = json!(number));
-    result.entry.iter().for_each(|entry| document["previous"] = kept_json(entry, result.value_forgotten));
+    if let Some(number) = result.number {
+        document["number"] = json!(number);
+    }
+    if let Some(entry) = &result.entry {
+        document["previous"] = kept_json(entry, result.value_forgotten);
+    }
     document
 }
 
@@ -237,7 +243,7 @@ fn result_json(line: &Line, result: &TxnResult) -> Value {
 fn committed_json(committed: &Committed, mut document: Value) -> Value {
     document["applied"] = json!(true);
     document["repeated"] = json!(committed.repeated);
-    document["transaction"] = json!(Some(&committed.id).filter(|id| !id.is_empty()));
+    document["transaction"] = json!(non_empty(&committed.id));
     document["version"] = json!(committed.version.map(|version| version.to_string()));
     document["request_id"] = json!(committed.request_id.map(|id| id.to_string()));
     document
@@ -249,9 +255,9 @@ fn failure_json(failed: &NotCommitted) -> Value {
 }
 
 async fn list(globals: &Globals, output: &Output, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
-    let keyspace = is_keyspace_given.then_some(globals.keyspace.as_str());
+    let keyspace = if is_keyspace_given { Some(globals.keyspace.as_str()) } else { None };
     let reply = client(globals, TIMEOUT_DEFAULT)?.transactions(keyspace).await?;
-    let primary = |pending: &PendingTransaction| Some(pending.primary_shard).filter(|shard| *shard != 0);
+    let primary = |pending: &PendingTransaction| non_zero(pending.primary_shard);
     if output.format == OutputFormat::Json {
         let document = |it: &PendingTransaction| {
             json!({
@@ -270,6 +276,8 @@ async fn list(globals: &Globals, output: &Output, is_keyspace_given: bool) -> an
         let header = ["TRANSACTION", "KEYSPACE", "SHARD", "STATE", "COORDINATOR", "PRIMARY SHARD", "LOCKS", "AGE"];
         output.line(&table(header, reply.transactions.iter().map(row)))?;
     }
-    reply.unreachable.iter().for_each(|why| print_stderr(&format!("warning: the list is incomplete: {why}")));
+    for why in &reply.unreachable {
+        print_stderr(&format!("warning: the list is incomplete: {why}"));
+    }
     Ok(if reply.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) })
 }

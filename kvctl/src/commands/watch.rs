@@ -47,7 +47,11 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
         return Err(Usage("-o raw prints only keys and values: use --prev with -o table or -o json".to_owned()).into());
     }
     let start = start_of(&args.from)?;
-    let note = |text: &str| (!output.quiet).then(|| print_stderr(text));
+    let note = |text: &str| {
+        if !output.quiet {
+            print_stderr(text);
+        }
+    };
     if args.initial && matches!(start, Start::Cursor(_)) {
         note("note: with a cursor, --initial prints only the initial rows that its watch had not printed yet");
     }

@@ -160,6 +160,16 @@ pub fn escaped(bytes: &[u8]) -> String {
     text
 }
 
+/// For JSON, where a text that the protocol leaves empty is null.
+pub fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
+/// For JSON, where a number that the protocol leaves at 0 is null.
+pub fn non_zero(number: u64) -> Option<u64> {
+    if number == 0 { None } else { Some(number) }
+}
+
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,5 +1,6 @@
 //! Formats a node's status as JSON and as text.
 
+use super::non_empty;
 use kvorum_api::proto::{NodeStatusReply, PeerStatus, ReplicaStatus, WorkerStatus};
 use kvorum_client::{Failure, NodeReport};
 use serde_json::{Value, json};
@@ -22,7 +23,7 @@ pub fn reached_json(address: &str, status: &NodeStatusReply) -> Value {
             "address": peer.address,
             "heard_ms_ago": peer.heard_ms_ago,
             "clock_offset_ms": peer.clock_offset_ms,
-            "refused": (!peer.refused.is_empty()).then_some(&peer.refused),
+            "refused": non_empty(&peer.refused),
         })
     };
     let journal = status.journal.as_ref().map(|journal| {
@@ -31,7 +32,7 @@ pub fn reached_json(address: &str, status: &NodeStatusReply) -> Value {
             "bytes": journal.bytes,
             "last_synced_batch": journal.last_synced_batch,
             "syncs": journal.syncs,
-            "poisoned": (!journal.poisoned.is_empty()).then_some(&journal.poisoned),
+            "poisoned": non_empty(&journal.poisoned),
         })
     });
     json!({
@@ -62,7 +63,7 @@ pub fn worker_json(worker: &WorkerStatus) -> Value {
         "name": worker.name,
         "state": worker.state,
         "runs": worker.runs,
-        "last_error": (!worker.last_error.is_empty()).then_some(&worker.last_error),
+        "last_error": non_empty(&worker.last_error),
         "last_error_ms_ago": worker.last_error_ms_ago,
     })
 }
@@ -91,7 +92,7 @@ pub fn replica_json(replica: &ReplicaStatus) -> Value {
         "leases": replica.leases,
         "behaviour": replica.behaviour,
         "bytes": replica.bytes,
-        "waits_for": (!replica.waits_for.is_empty()).then_some(&replica.waits_for),
+        "waits_for": non_empty(&replica.waits_for),
     })
 }
 

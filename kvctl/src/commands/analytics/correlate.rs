@@ -31,7 +31,9 @@ fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
     let named: Vec<(usize, &str)> = columns.iter().map(|(index, name)| (*index, name.as_str())).collect();
     let is_left_out = |name: &str| !correlate.columns.is_empty() && !named.iter().any(|it| it.1 == name);
     let is_first = |name: &str| dataset.names().first().is_some_and(|first| first == name);
-    dataset.warnings(|name| !is_left_out(name) || is_first(name)).iter().for_each(|warning| warn(warning));
+    for warning in dataset.warnings(|name| !is_left_out(name) || is_first(name)) {
+        warn(&warning);
+    }
     let mut series = Series::of_chunks(&dataset.store().chunks(), &named).map_err(usage)?;
     let (time, mut labels) = labels(dataset.store()).unwrap_or_default();
     let times = || labels.iter().filter(|label| !label.is_missing());
@@ -70,7 +72,10 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     let mut has_warned = false;
     for first in starts {
         let (matrix, fallback) = computer.matrix(&series, first, window);
-        if let Some(reason) = fallback.filter(|_| !std::mem::replace(&mut has_warned, true)) {
+        if let Some(reason) = fallback
+            && !has_warned
+        {
+            has_warned = true;
             print_stderr(&format!("warning: fell back to the CPU from cuda: {reason}"));
         }
         let label = labels.get(first + window - 1 + shift).cloned().unwrap_or(Value::I64((first + window) as i64));
@@ -120,7 +125,8 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
     for index in candidates.unwrap_or_else(|| (0..schema.len()).collect()) {
         dataset.adapt(index, Usage::Number, Some(ValueType::Text));
         let field = &dataset.store().schema().fields()[index];
-        match dataset.cause_of_text(&field.name).filter(|_| field.kind == ValueType::Text) {
+        let cause = if field.kind == ValueType::Text { dataset.cause_of_text(&field.name) } else { None };
+        match cause {
             Some(cause) if is_chosen => return Err(usage(format!("--columns: {cause}"))),
             // The first column usually names the rows.
             Some(cause) if index > 0 => warn(&format!("left out: {cause}")),

@@ -52,7 +52,9 @@ pub fn run(
     if flags.distribution.is_some() {
         return Err(usage("--distribution chooses among replicas, and a file has none: leave it out"));
     }
-    flags.keep.iter().try_for_each(|kept| overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE))?;
+    if let Some(kept) = &flags.keep {
+        overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE)?;
+    }
     let start = Instant::now();
     let (statement, mut dataset) = load(path, reading, request, flags.keep.is_some())?;
     let loaded = start.elapsed();
@@ -61,7 +63,9 @@ pub fn run(
     let checked = dataset.check(&statement);
     let columns = statement.columns().map_err(usage)?;
     let is_used = |name: &str| flags.keep.is_some() || columns.iter().any(|column| column.eq_ignore_ascii_case(name));
-    dataset.warnings(is_used).iter().for_each(|warning| warn(warning));
+    for warning in dataset.warnings(is_used) {
+        warn(&warning);
+    }
     checked.map_err(usage)?;
     if let Some(path) = &flags.keep {
         keep(&kept, path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -76,7 +80,9 @@ pub fn run(
     print(globals, output, flags.form, &outcome.answer)?;
     warn_of_estimates(&outcome.estimates, "--memory-max");
     if flags.executor == Kernel::Cuda {
-        outcome.explain.fallbacks.iter().for_each(|why| warn(&format!("fell back to the CPU from {why}")));
+        for why in &outcome.explain.fallbacks {
+            warn(&format!("fell back to the CPU from {why}"));
+        }
     }
     if flags.explain {
         print_stderr(&explanation(&outcome.explain, dataset.store().chunks().len(), loaded));
@@ -96,7 +102,8 @@ fn load(path: &Path, reading: &Reading, request: Request<'_>, needs_all: bool) -
     };
     let statement = statement.map_err(usage)?;
     let columns = statement.columns().map_err(usage)?;
-    Ok((statement, read(path, reading, Some(&columns[..]).filter(|_| !needs_all))?))
+    let wanted = if needs_all { None } else { Some(&columns[..]) };
+    Ok((statement, read(path, reading, wanted)?))
 }
 
 fn choice(kernel: Kernel) -> KernelChoice {

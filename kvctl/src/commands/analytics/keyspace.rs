@@ -30,7 +30,8 @@ const STAR_ROWS: u64 = 1_000;
 const STAR_COLUMNS_MAX: usize = 500;
 
 pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> anyhow::Result<()> {
-    match reading.file_flag().or(others.iter().find_map(|(flag, is_given)| is_given.then_some(*flag))) {
+    let other = others.iter().find(|(_, is_given)| *is_given).map(|(flag, _)| *flag);
+    match reading.file_flag().or(other) {
         Some(flag) => Err(usage(format!("{flag} is for files (--from, or FROM 'FILE'), not for a keyspace"))),
         None => Ok(()),
     }
@@ -38,13 +39,17 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
 
 /// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
 async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Result<Vec<String>> {
-    let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
+    let mut scan = access.scan();
+    if let Some(level) = globals.level {
+        scan = scan.level(level);
+    }
     let mut stream = scan.limit(STAR_ROWS).await?;
     let mut names = Vec::<(String, bool)>::new();
     while let Some(entry) = stream.next().await? {
         let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
             Some(index) => names[index].1 |= json.starts_with('{'),
-            None => names.extend((names.len() <= STAR_COLUMNS_MAX).then(|| (name.to_owned(), json.starts_with('{')))),
+            None if names.len() <= STAR_COLUMNS_MAX => names.push((name.to_owned(), json.starts_with('{'))),
+            None => {}
         };
         // A value that is no object has no fields.
         let _ = for_each_field(String::from_utf8_lossy(&entry.value).trim(), note);
@@ -72,7 +77,11 @@ pub async fn run(
         Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
         Request::Clauses(it) => {
             let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
-            it.limit.into_iter().fold(request.having(it.having).order_by(it.order_by), query::Aggregate::limit)
+            let request = request.having(it.having).order_by(it.order_by);
+            match it.limit {
+                Some(limit) => request.limit(limit),
+                None => request,
+            }
         }
     };
     let mut request = request
@@ -150,9 +159,12 @@ fn warn_of_fallbacks(shards: &[ShardReport]) {
 fn explanation(shards: &[ShardReport]) -> String {
     let row = |shard: &ShardReport| {
         let mut notes: Vec<String> = shard.fallbacks.iter().map(|why| format!("fell back from {why}")).collect();
-        notes.extend((!shard.source_reason.is_empty()).then(|| escaped(shard.source_reason.as_bytes())));
-        notes
-            .extend((shard.rounds > 1).then(|| format!("ran again in round {} with other column types", shard.rounds)));
+        if !shard.source_reason.is_empty() {
+            notes.push(escaped(shard.source_reason.as_bytes()));
+        }
+        if shard.rounds > 1 {
+            notes.push(format!("ran again in round {} with other column types", shard.rounds));
+        }
         [
             shard.receipt.shard.to_string(),
             shard.receipt.node.to_string(),
@@ -217,7 +229,10 @@ fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str
 pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> anyhow::Result<Input> {
     let access = KeyspaceAccess::open(globals)?;
     let wanted: Vec<&str> = wanted.iter().map(|name| name.trim()).collect();
-    let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
+    let mut scan = access.scan();
+    if let Some(level) = globals.level {
+        scan = scan.level(level);
+    }
     let mut stream = scan.select(wanted.iter().copied()).await?;
     let mut keys = Vec::new();
     let mut fields = BTreeMap::new();
@@ -235,13 +250,16 @@ pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> an
         }
     }
     access.save_session()?;
-    stream.receipts().iter().for_each(|receipt| output.receipt(receipt));
+    for receipt in stream.receipts() {
+        output.receipt(receipt);
+    }
     skipped.not_json += stream.skipped().not_json;
     warn_of_skipped(&skipped);
     let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;
-    let names: Vec<String> = match wanted.is_empty() {
-        true => fields.iter().filter(|(_, field)| is_numeric(field)).map(|(name, _)| name.clone()).collect(),
-        false => wanted.iter().map(|name| (*name).to_owned()).collect(),
+    let names: Vec<String> = if wanted.is_empty() {
+        fields.iter().filter(|(_, field)| is_numeric(field)).map(|(name, _)| name.clone()).collect()
+    } else {
+        wanted.iter().map(|name| (*name).to_owned()).collect()
     };
     let mut order: Vec<usize> = (0..keys.len()).collect();
     order.sort_by_key(|row| &keys[*row]);

@@ -72,7 +72,7 @@ pub async fn command(
         _ if ids.is_empty() && pruned.damaged.is_empty() => output.line("nothing to delete")?,
         _ => {
             let verb = if args.dry_run { "would delete" } else { "deleted" };
-            for id in ids.iter() {
+            for id in ids {
                 output.line(&format!("{verb} backup {id}"))?;
             }
         }

@@ -137,11 +137,15 @@ fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue
     let files = [(key.clone(), issued.key), (certificate.clone(), issued.certificate)];
     if *renew {
         keep_old_certificate(&certificate)?;
-        files.iter().try_for_each(|(path, text)| contexts::replace(path, text))?;
+        for (path, text) in &files {
+            contexts::replace(path, text)?;
+        }
     } else if hosts.is_empty() {
         create_all(&files, "pass --renew to replace a user's certificate")?;
     } else {
-        files.iter().try_for_each(|(path, text)| contexts::replace(path, text))?;
+        for (path, text) in &files {
+            contexts::replace(path, text)?;
+        }
         let ca = dir.join(name).join("ca.pem");
         if !ca.exists() {
             create_all(&[(ca, authority.certificate)], "remove it")?;

@@ -131,9 +131,10 @@ impl HealthSnapshot {
             |status: &NodeStatusReply| status.replicas.iter().filter(|replica| replica.shard != 0).count() as u64;
         self.nodes.iter().flatten().find_map(|node| {
             let held = held(self.statuses.get(&node.id)?);
-            let why =
-                || format!("node {} has {held} of the {} replicas that the map places there", node.id, node.replicas);
-            (held < node.replicas).then(why)
+            if held >= node.replicas {
+                return None;
+            }
+            Some(format!("node {} has {held} of the {} replicas that the map places there", node.id, node.replicas))
         })
     }
 }
@@ -144,9 +145,10 @@ fn pending_repair(shard: u64, replicas: &[(u64, &ReplicaStatus)]) -> Option<Stri
         let mut others = replica.reconciling.iter().flat_map(|reconciling| &reconciling.others);
         let needs_full_repair = |other: &ApartStatus| other.doubted || other.compared_bytes.is_some();
         let lagging = others.find(|other| needs_full_repair(other) || other.owed_keys > LAG_MAX)?;
-        let what = match needs_full_repair(lagging) {
-            true => "has an unfinished full repair with".to_owned(),
-            false => format!("has {} hinted keys for", lagging.owed_keys),
+        let what = if needs_full_repair(lagging) {
+            "has an unfinished full repair with".to_owned()
+        } else {
+            format!("has {} hinted keys for", lagging.owed_keys)
         };
         Some(format!("shard {shard}: node {node} {what} node {}", lagging.node))
     })

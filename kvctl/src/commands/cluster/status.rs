@@ -63,7 +63,9 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     }
     if reports.len() >= REPLICAS_SAFE as usize {
         // The status is already printed. If listing fails, only this warning is lost.
-        client.admin().keyspaces(&[]).await.unwrap_or_default().iter().for_each(warn_of_few_replicas);
+        for keyspace in client.admin().keyspaces(&[]).await.unwrap_or_default() {
+            warn_of_few_replicas(&keyspace);
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -136,7 +138,7 @@ fn node_row(address: &str, status: &NodeStatusReply) -> [String; 12] {
     // AP replicas have no leader to measure staleness against.
     let following = || open().filter(|replica| replica.role != "replica");
     let is_unknown = following().any(|replica| replica.staleness_ms.is_none());
-    let stalest = following().filter_map(|replica| replica.staleness_ms).max();
+    let stalest = if is_unknown { None } else { following().filter_map(|replica| replica.staleness_ms).max() };
     [
         status.node.to_string(),
         address.to_owned(),
@@ -144,7 +146,7 @@ fn node_row(address: &str, status: &NodeStatusReply) -> [String; 12] {
         status.replicas.len().to_string(),
         leader_count(status).to_string(),
         open().count().to_string(),
-        if following().count() == 0 { "-".to_owned() } else { staleness_text(stalest.filter(|_| !is_unknown)) },
+        if following().count() == 0 { "-".to_owned() } else { staleness_text(stalest) },
         status.map_revision.to_string(),
         journal_text(status),
         status.start_count.to_string(),

@@ -35,7 +35,8 @@ pub fn next_step(set: &StatefulSet, health: &NodeHealth) -> Step {
     let is_wanted = |pod: &&Pod| pod.ordinal < set.replicas && pod.state != PodState::Terminating;
     let (outdated, updated): (Vec<&Pod>, Vec<&Pod>) =
         set.pods.iter().filter(is_wanted).partition(|pod| pod.is_outdated);
-    let unproven = updated.first().copied().filter(|_| updated.iter().all(|pod| pod.state != PodState::Ready));
+    let is_proven = updated.iter().any(|pod| pod.state == PodState::Ready);
+    let unproven = if is_proven { None } else { updated.first().copied() };
     let wait_for = |pod: &Pod| Step::Wait(format!("{} has the new template and is not ready", pod.name));
     let Some(highest) = outdated.first() else { return unproven.map_or(Step::Done, wait_for) };
     let stopped: Vec<Pod> = outdated.iter().copied().filter(|pod| pod.state == PodState::Stopped).cloned().collect();

@@ -115,8 +115,10 @@ impl Progress<'_> {
             self.output.line(&summary(self.done.len(), "applied"))?;
         }
         warn_unconfirmed(&self.aftermath.unconfirmed_nodes);
-        for note in self.aftermath.notes.iter().filter(|_| !self.output.quiet) {
-            print_stderr(note);
+        if !self.output.quiet {
+            for note in &self.aftermath.notes {
+                print_stderr(note);
+            }
         }
         print_kept(&plan.kept, self.output);
         Ok(())

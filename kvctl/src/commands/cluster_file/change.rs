@@ -5,7 +5,10 @@ use super::{
     settings::{Settings, size_text},
     yaml::{flow, quoted},
 };
-use crate::commands::{auth::print::grants_text, keyspace::drops};
+use crate::{
+    commands::{auth::print::grants_text, keyspace::drops},
+    output::non_zero,
+};
 use kvorum_client::{
     Client, ClientError,
     admin::{DropOptions, KeyspaceDescription},
@@ -103,8 +106,7 @@ impl Change {
     }
 
     pub fn json(&self) -> Value {
-        let quota =
-            |from: &u64, to: &u64| json!({ "from": (*from > 0).then_some(from), "to": (*to > 0).then_some(to) });
+        let quota = |from: &u64, to: &u64| json!({ "from": non_zero(*from), "to": non_zero(*to) });
         let (action, mut document) = match &self.action {
             Action::CreateKeyspace(_, values) => {
                 ("create_keyspace", json!({ "settings": Value::from_iter(values.clone()) }))

@@ -108,11 +108,8 @@ async fn copy(
     let target = if output.quiet || is_stdout { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let bar = ProgressBar::with_draw_target(None, target);
     let interrupted = async {
-        match is_stdout {
-            // With stdout there is nothing to save, so the default signal handling applies.
-            true => std::future::pending().await,
-            false => tokio::signal::ctrl_c().await,
-        }
+        // With stdout there is nothing to save, so the default signal handling applies.
+        if is_stdout { std::future::pending().await } else { tokio::signal::ctrl_c().await }
     };
     tokio::pin!(interrupted);
     let mut rows = 0_u64;

@@ -211,7 +211,9 @@ mod tests {
         let from = checkpoint.rows;
         let writer = PartWriter::open(path, Sidecar::beside(path, "resume"), checkpoint).unwrap();
         let mut sink = Sink::File(Box::new(writer));
-        (from..to).for_each(|number| sink.push(&entry(number)).unwrap());
+        for number in from..to {
+            sink.push(&entry(number)).unwrap();
+        }
         if is_complete {
             sink.finish().unwrap();
         }
@@ -235,10 +237,11 @@ mod tests {
             assert_eq!(sidecar.read::<ExportCheckpoint>().unwrap(), None, "a complete export has no checkpoint");
             let mut text = String::new();
             let bytes = std::fs::read(&twice).unwrap();
-            match name.ends_with("gz") {
-                true => MultiGzDecoder::new(&bytes[..]).read_to_string(&mut text).unwrap(),
-                false => (&bytes[..]).read_to_string(&mut text).unwrap(),
-            };
+            if name.ends_with("gz") {
+                MultiGzDecoder::new(&bytes[..]).read_to_string(&mut text).unwrap();
+            } else {
+                (&bytes[..]).read_to_string(&mut text).unwrap();
+            }
             assert_eq!(text.lines().count() as u64, 3 * PART_ROWS + 5);
         }
     }

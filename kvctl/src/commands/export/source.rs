@@ -42,10 +42,10 @@ pub struct Source<'a> {
 /// The level that reads a majority, if the keyspace's own level does not.
 fn raised_level(keyspace: &KeyspaceDescription) -> Option<ReadLevel> {
     let own = keyspace.wish.as_ref()?.read_level.as_str();
-    if is_leaderless(keyspace) {
-        matches!(own, "session" | "one").then_some(ReadLevel::Quorum)
-    } else {
-        matches!(own, "session" | "local" | "bounded").then_some(ReadLevel::Linearizable)
+    match own {
+        "session" | "one" if is_leaderless(keyspace) => Some(ReadLevel::Quorum),
+        "session" | "local" | "bounded" if !is_leaderless(keyspace) => Some(ReadLevel::Linearizable),
+        _ => None,
     }
 }
 

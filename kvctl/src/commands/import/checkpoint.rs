@@ -94,13 +94,17 @@ impl Checkpointer {
     pub fn read(&self, chunk: &mut Chunk, rows: u64, checksum: u32) {
         let mut state = self.state.lock();
         let number = state.window.read(rows, checksum, chunk.rows.len(), chunk.bad.len() as u64);
-        chunk.rows.iter_mut().for_each(|row| row.chunk = number);
+        for row in &mut chunk.rows {
+            row.chunk = number;
+        }
     }
 
     /// Records that these rows have an outcome.
     pub fn complete(&self, rows: &[Row], rejected: bool) {
         let mut state = self.state.lock();
-        rows.iter().for_each(|row| state.window.complete(row.chunk, rejected));
+        for row in rows {
+            state.window.complete(row.chunk, rejected);
+        }
     }
 
     /// The position up to which every row has an outcome.
@@ -145,7 +149,10 @@ impl Checkpointer {
 
     /// Removes the checkpoint after a complete import.
     pub fn remove(&self) -> anyhow::Result<()> {
-        self.sidecar.as_ref().map_or(Ok(()), |(sidecar, _)| sidecar.remove())
+        match &self.sidecar {
+            Some((sidecar, _)) => sidecar.remove(),
+            None => Ok(()),
+        }
     }
 }
 

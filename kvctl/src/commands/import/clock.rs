@@ -18,7 +18,7 @@ impl Clock {
         let (cluster_ms, at) = self.1.get_or_try_init(|| read_cluster_time(&self.0)).await?;
         let elapsed_ms = u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let remaining_ms = expires_ms.saturating_sub(cluster_ms.saturating_add(elapsed_ms));
-        Ok((remaining_ms > 0).then(|| Duration::from_millis(remaining_ms)))
+        Ok(if remaining_ms > 0 { Some(Duration::from_millis(remaining_ms)) } else { None })
     }
 }
 

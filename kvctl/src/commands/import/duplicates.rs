@@ -42,7 +42,9 @@ impl Duplicates {
 
     /// The keys that were added, less the distinct ones.
     pub fn count(mut self) -> io::Result<u64> {
-        self.error.take().map_or(Ok(()), Err)?;
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
         self.hashes.sort_unstable();
         let mut runs: Vec<Box<dyn Iterator<Item = io::Result<[u8; HASH_BYTES]>>>> = Vec::new();
         if let Some(file) = &self.runs {
@@ -82,7 +84,9 @@ mod tests {
     fn repeats_are_counted_within_and_across_runs() {
         for (keys, distinct) in [(0, 1), (10, 7), (2 * RUN_HASHES + 5, RUN_HASHES + 1_000)] {
             let mut duplicates = Duplicates::default();
-            (0..keys).for_each(|key| duplicates.add(&(key % distinct).to_be_bytes()));
+            for key in 0..keys {
+                duplicates.add(&(key % distinct).to_be_bytes());
+            }
             assert!(duplicates.hashes.capacity() <= RUN_HASHES);
             assert_eq!(duplicates.count().unwrap(), keys.saturating_sub(distinct) as u64);
         }

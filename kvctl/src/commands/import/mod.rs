@@ -49,7 +49,9 @@ use workers::{ImportContext, Lanes, WriteMode};
 const CHUNKS_WAITING_MAX: usize = 2;
 
 pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::Result<ExitCode> {
-    import.errors.iter().try_for_each(|path| overwrite::check("--errors", path, &import.file, b"{\"line\":"))?;
+    if let Some(path) = &import.errors {
+        overwrite::check("--errors", path, &import.file, b"{\"line\":")?;
+    }
     let mut rows = Rows::open(&import)?;
     let file_bytes = rows.reader.bytes_total();
     if import.resume && file_bytes.is_none() {
@@ -78,10 +80,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     };
     let mut lanes = Lanes::start(&context, import.concurrency);
     let is_interrupted = feed(parsed, &mut lanes, &report).await?;
-    let sent = match is_interrupted {
-        true => stop(lanes).await?,
-        false => lanes.finish().await,
-    };
+    let sent = if is_interrupted { stop(lanes).await? } else { lanes.finish().await };
     let read = reader.await?;
     let summary = report.finish()?;
     summary.print(output)?;
@@ -130,7 +129,9 @@ fn write_mode(
             globals.keyspace
         )));
     }
-    if let Some(described) = described.filter(|_| rule != MergeRule::Lww) {
+    if let Some(described) = described
+        && rule != MergeRule::Lww
+    {
         return Ok(WriteMode::crdt(client.keyspace(&globals.keyspace), described, import.ack));
     }
     match described.map(is_leaderless) {

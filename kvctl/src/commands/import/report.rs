@@ -98,7 +98,9 @@ impl Report {
     pub fn stored(&self, rows: &[Row]) {
         let bytes: usize = rows.iter().map(Row::bytes).sum();
         let mut duplicates = self.duplicates.lock();
-        rows.iter().for_each(|row| duplicates.add(&row.key));
+        for row in rows {
+            duplicates.add(&row.key);
+        }
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let imported = self.imported.fetch_add(rows.len() as u64, Ordering::Relaxed) + rows.len() as u64;
         self.bar.set_message(format!("{} rows", HumanCount(imported)));
@@ -132,7 +134,10 @@ impl Report {
             let rest = rejections.count - SHOWN_MAX;
             print_stderr(&format!("and {rest} more rejected rows: --errors FILE writes all of them"));
         }
-        let flushed = rejections.file.as_mut().map_or(Ok(()), BufWriter::flush);
+        let flushed = match &mut rejections.file {
+            Some(file) => file.flush(),
+            None => Ok(()),
+        };
         if let Some(error) = rejections.file_error.take().or(flushed.err()) {
             print_stderr(&format!("warning: the file of rejected rows is not complete: {error}"));
         }

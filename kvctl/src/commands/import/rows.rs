@@ -114,7 +114,7 @@ impl Rows {
         let template = import.key.as_deref().map(Template::parse).transpose().map_err(Usage)?;
         let mut options = import.reading.options()?;
         let path = import.file.clone();
-        options.row_bytes_max = template.is_none().then_some(LINE_BYTES_MAX);
+        options.row_bytes_max = if template.is_none() { Some(LINE_BYTES_MAX) } else { None };
         let mut reader = Reader::open(&path, &options).map_err(|error| read_error(error, &path, false))?;
         let conversions = [
             ("--null", !options.nulls.is_empty()),
@@ -134,16 +134,22 @@ impl Rows {
         }
         let names = reader.columns().to_vec();
         let mut places = BTreeMap::new();
-        for column in template.iter().flat_map(Template::columns).filter(|_| is_delimited) {
-            let Some(place) = find(names.iter().map(String::as_str).zip(0..), column) else {
-                let name = super::name_of(&path);
-                let there = listed(names.iter().map(String::as_str));
-                return Err(Usage(format!("--key: unknown column {column:?}: {name} has {there}")).into());
-            };
-            places.insert(column.to_owned(), place);
+        if let Some(template) = &template
+            && is_delimited
+        {
+            for column in template.columns() {
+                let Some(place) = find(names.iter().map(String::as_str).zip(0..), column) else {
+                    let name = super::name_of(&path);
+                    let there = listed(names.iter().map(String::as_str));
+                    return Err(Usage(format!("--key: unknown column {column:?}: {name} has {there}")).into());
+                };
+                places.insert(column.to_owned(), place);
+            }
         }
         let (types, warnings) = reader.infer_types().map_err(|error| read_error(error, &path, true))?;
-        warnings.iter().for_each(|warning| warn(&warning.message));
+        for warning in &warnings {
+            warn(&warning.message);
+        }
         let columns = names.into_iter().map(|name| format!("{}:", serde_json::Value::from(name))).zip(types).collect();
         let encoder = Encoder { template, places, columns, nulls: options.nulls, rule: MergeRule::Lww };
         Ok(Rows { reader, path, encoder, error: None })
@@ -172,8 +178,13 @@ impl Rows {
         if chunk.len() > 0 {
             return Ok(Some(chunk));
         }
-        self.reader.warnings().iter().for_each(|warning| warn(&warning.message));
-        self.error.take().map_or(Ok(None), |error| Err(read_error(error, &self.path, false)))
+        for warning in self.reader.warnings() {
+            warn(&warning.message);
+        }
+        match self.error.take() {
+            Some(error) => Err(read_error(error, &self.path, false)),
+            None => Ok(None),
+        }
     }
 }
 
@@ -247,7 +258,9 @@ impl Encoder {
     fn value_of(&self, cells: &Cells) -> Bytes {
         let mut value = vec![b'{'];
         for ((label, column), cell) in self.columns.iter().zip(cells.iter()).filter(|(it, cell)| !it.1.omits(cell)) {
-            value.extend((value.len() > 1).then_some(b','));
+            if value.len() > 1 {
+                value.push(b',');
+            }
             value.extend_from_slice(label.as_bytes());
             column.write_json(cell, &mut value);
         }
@@ -260,12 +273,20 @@ impl Encoder {
 fn key_of_object(template: &Template, text: &str) -> Result<String, String> {
     let mut fields = Vec::new();
     let is_named = |name: &str| template.columns().any(|column| column.trim().eq_ignore_ascii_case(name.trim()));
-    let collect = |name: &str, json| fields.extend(is_named(name).then(|| (name.to_owned(), json)));
+    let collect = |name: &str, json| {
+        if is_named(name) {
+            fields.push((name.to_owned(), json));
+        }
+    };
     for_each_field(text, collect).map_err(|error| error.to_string())?;
     template.render(|name| {
         let Some(json) = find(fields.iter().rev().map(|(name, json)| (name.as_str(), *json)), name) else {
             let mut known = std::collections::BTreeSet::new();
-            let _ = for_each_field(text, |name, _| known.extend((known.len() < 100).then(|| name.to_owned())));
+            let _ = for_each_field(text, |name, _| {
+                if known.len() < 100 {
+                    known.insert(name.to_owned());
+                }
+            });
             return Err(format!("no field {name:?}: the row has {}", listed(known.iter().map(String::as_str))));
         };
         match json.as_bytes().first() {

@@ -8,6 +8,7 @@ use crate::{
     output::{
         Output, bytes_json, escaped,
         node_status::{position_text, replica_json},
+        non_empty, non_zero,
         table::{or_dash, staleness_text, table, text_or_dash},
     },
     shard_status::ShardStatuses,
@@ -48,14 +49,17 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         let lost = statuses.lost_updates(&keyspace);
         output.line(&format!("\nlost updates: at least {lost}, replaced by writes that had not seen them"))?;
     }
-    let differences = keyspace.shards.iter().flat_map(|shard| {
-        let differences = statuses.differences(&keyspace, shard);
-        (!differences.is_empty()).then(|| format!("! shard {}: {}", shard.id, differences.join("; ")))
-    });
-    let differences: Vec<String> = differences.collect();
-    match differences.is_empty() {
-        true => output.line("\nstatus: matches the spec")?,
-        false => output.line(&format!("\nstatus: differs from the spec\n{}", differences.join("\n")))?,
+    let mut differences = Vec::new();
+    for shard in &keyspace.shards {
+        let of_shard = statuses.differences(&keyspace, shard);
+        if !of_shard.is_empty() {
+            differences.push(format!("! shard {}: {}", shard.id, of_shard.join("; ")));
+        }
+    }
+    if differences.is_empty() {
+        output.line("\nstatus: matches the spec")?;
+    } else {
+        output.line(&format!("\nstatus: differs from the spec\n{}", differences.join("\n")))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -167,7 +171,7 @@ fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &Shar
         shard.replicas.iter().map(node_text).collect::<Vec<_>>().join(","),
         statuses.bytes(shard.id).map_or_else(|| "-".to_owned(), parse::bytes),
         shown.map_or_else(|| "-".to_owned(), position_text),
-        staleness_text(staleness.filter(|_| !is_unknown)),
+        staleness_text(if is_unknown { None } else { staleness }),
         // AP replicas report no epoch, so use the map's.
         shown.map(|replica| replica.epoch).filter(|epoch| *epoch > 0).unwrap_or(shard.epoch).to_string(),
         shown.map_or_else(|| "-".to_owned(), |replica| text_or_dash(&replica.changes)),
@@ -219,14 +223,16 @@ pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStat
             "replicas": spec.replicas,
             "read_level": level_text(&spec),
             "write_ack": write_ack(&spec),
-            "merge": (!spec.merge.is_empty()).then_some(&spec.merge),
+            "merge": non_empty(&spec.merge),
             "interval_ms": spec.interval_ms,
             "value_bytes_max": spec.value_bytes_max,
-            "changes": (!spec.changes.is_empty()).then_some(&spec.changes),
+            "changes": non_empty(&spec.changes),
             "leases": spec.leases,
         },
-        "lost_updates": statuses.filter(|_| is_last_writer_wins(keyspace))
-            .map(|statuses| statuses.lost_updates(keyspace)),
+        "lost_updates": match statuses {
+            Some(statuses) if is_last_writer_wins(keyspace) => Some(statuses.lost_updates(keyspace)),
+            _ => None,
+        },
         "shards": keyspace.shards.iter().map(shard).collect::<Vec<_>>(),
     })
 }
@@ -240,7 +246,7 @@ fn shard_json(shard: &ShardDescription) -> Value {
         "incarnation": shard.incarnation,
         "state": shard.state,
         "leader": shard.leader,
-        "leader_wish": (shard.leader_wish > 0).then_some(shard.leader_wish),
+        "leader_wish": non_zero(shard.leader_wish),
         "nodes": shard.replicas.iter().map(|replica| replica.node).collect::<Vec<_>>(),
         "replicas": shard.replicas.iter().map(replica_of).collect::<Vec<_>>(),
     })

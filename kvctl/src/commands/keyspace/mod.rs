@@ -71,11 +71,10 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
     find(admin, name).await.map_err(|error| {
         let client = error.downcast_ref::<ClientError>();
         let is_unknown = client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "NOT_FOUND");
-        match is_unknown || error.is::<NotFound>() {
-            true => {
-                Usage(format!("unknown keyspace {name}: choose one with -k NAME; see `kvctl keyspace list`")).into()
-            }
-            false => error,
+        if is_unknown || error.is::<NotFound>() {
+            Usage(format!("unknown keyspace {name}: choose one with -k NAME; see `kvctl keyspace list`")).into()
+        } else {
+            error
         }
     })
 }

@@ -86,7 +86,9 @@ fn check_mode(create: &Create) -> Result<(), String> {
             create.mode
         ));
     };
-    if let Some(ack) = create.flags.write_ack.filter(|_| mode == Mode::Cp) {
+    if let Some(ack) = create.flags.write_ack
+        && mode == Mode::Cp
+    {
         return Err(format!(
             "--write-ack {ack}: a cp keyspace acknowledges what a majority has made durable, always: leave it out, or \
              use --mode ap"

@@ -40,7 +40,7 @@ pub struct Top {
 
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = kvorum_api::units::duration(text).map_err(|error| error.to_string())?;
-    (interval >= INTERVAL_MIN).then_some(interval).ok_or_else(|| format!("write at least {INTERVAL_MIN:?}"))
+    if interval >= INTERVAL_MIN { Ok(interval) } else { Err(format!("write at least {INTERVAL_MIN:?}")) }
 }
 
 pub async fn run(globals: &Globals, output: &Output, top: Top) -> anyhow::Result<ExitCode> {

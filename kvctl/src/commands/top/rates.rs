@@ -52,7 +52,9 @@ impl Snapshot {
 
 fn add(sums: &mut Vec<f64>, values: impl ExactSizeIterator<Item = f64>) {
     sums.resize(sums.len().max(values.len()), 0.0);
-    sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
+    for (sum, value) in sums.iter_mut().zip(values) {
+        *sum += value;
+    }
 }
 
 impl Rates {
@@ -91,7 +93,9 @@ impl Rates {
         self.cpu += other.cpu;
         self.forwarded = [0, 1].map(|kind| self.forwarded[kind] + other.forwarded[kind]);
         add(&mut self.latency, other.latency.into_iter());
-        other.keyspaces.into_iter().for_each(|(name, rate)| *self.keyspaces.entry(name).or_default() += rate);
+        for (name, rate) in other.keyspaces {
+            *self.keyspaces.entry(name).or_default() += rate;
+        }
         self
     }
 }

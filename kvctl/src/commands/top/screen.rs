@@ -138,9 +138,10 @@ impl Screen {
         let visible = usize::from(area.height.saturating_sub(FRAME_LINES));
         let offset = self.offsets[index].min(rows.len().saturating_sub(visible));
         self.offsets[index] = offset;
-        let mut block = block(match rows.len() > visible {
-            true => format!("{title}, {} to {} of {}", offset + 1, offset + visible, rows.len()),
-            false => title.to_owned(),
+        let mut block = block(if rows.len() > visible {
+            format!("{title}, {} to {} of {}", offset + 1, offset + visible, rows.len())
+        } else {
+            title.to_owned()
         });
         if index == self.focus {
             block = block.border_style(Color::Blue);

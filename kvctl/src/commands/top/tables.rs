@@ -165,8 +165,8 @@ pub fn keyspaces(snapshot: &Snapshot) -> Section<9> {
             keyspace.shards.len().to_string(),
             keyspace.replicas.to_string(),
             bytes(keyspace.bytes),
-            or_dash(is_ap.then(|| pending_hints(keyspace))),
-            or_dash(is_ap.then(|| full_repairs(keyspace))),
+            or_dash(if is_ap { Some(pending_hints(keyspace)) } else { None }),
+            or_dash(if is_ap { Some(full_repairs(keyspace)) } else { None }),
         ];
         (level, cells)
     };
@@ -206,8 +206,11 @@ pub fn text(snapshot: &Snapshot) -> String {
         format!("{}: {}\n{}  {}", verdict(snapshot).1, summary(snapshot), throughput(snapshot), latency(snapshot));
     let mut moves = moves(snapshot);
     moves.rows.retain(|(level, _)| *level == Level::Degraded);
-    let moves = (!moves.rows.is_empty()).then(|| moves.text());
-    [head, nodes(snapshot).text(), keyspaces(snapshot).text()].into_iter().chain(moves).collect::<Vec<_>>().join("\n\n")
+    let mut parts = vec![head, nodes(snapshot).text(), keyspaces(snapshot).text()];
+    if !moves.rows.is_empty() {
+        parts.push(moves.text());
+    }
+    parts.join("\n\n")
 }
 
 pub fn json(snapshot: &Snapshot) -> Value {

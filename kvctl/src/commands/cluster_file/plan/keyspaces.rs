@@ -118,9 +118,9 @@ impl Listed<'_> {
             }
         }
         // Without a mirror the cluster forgets the schema, so one that stays in the file could never match.
-        if after["columnar"] == false {
+        if after["columnar"] == false && after["schema"] != "" {
             let is_new = |setting: &&Setting| setting.name == "schema" && !changed.contains(setting);
-            let schema = given.iter().find(is_new).filter(|_| after["schema"] != "").cloned();
+            let schema = given.iter().find(is_new).cloned();
             changed.extend(schema);
         }
         self.check_rules(&wanted, &changed, after, plan);
