@@ -109,7 +109,7 @@ pub fn restore_target(keyspace: &str) -> Option<&str> {
     let (target, checksum) = keyspace.strip_prefix("restoring-")?.rsplit_once('-')?;
     // The checksum is that of the whole name, which cannot be checked if the name was cut.
     let is_cut = target.len() == RESTORE_NAME_BYTES_MAX && is_hex(checksum, 8);
-    (is_cut || checksum == format!("{:08x}", crc32fast::hash(target.as_bytes()))).then_some(target)
+    if is_cut || checksum == format!("{:08x}", crc32fast::hash(target.as_bytes())) { Some(target) } else { None }
 }
 
 /// Whether a keyspace holds the progress of a restore, and never gets a name of its own.

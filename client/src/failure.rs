@@ -212,7 +212,9 @@ impl Failure {
             return failures.swap_remove(0);
         }
         let mut log = AttemptLog::default();
-        failures.iter().for_each(|failure| log.record(failure, false));
+        for failure in &failures {
+            log.record(failure, false);
+        }
         let mut failure = Self::not_sent("UNAVAILABLE", log.explain(timeout), None);
         failure.set_attempts(log.lines());
         failure
@@ -269,7 +271,7 @@ impl Failure {
             leader: leader.map(|(id, address)| Box::new(LeaderHint { node: NodeId(id), address: address.to_owned() })),
             node: Some(node.into()),
             details: Some(Box::new(Details { status: Some((code, metadata.clone())), attempts: None })),
-            foreign: field_value("field").filter(|_| reason == MALFORMED).and_then(foreign_of),
+            foreign: if reason == MALFORMED { field_value("field").and_then(foreign_of) } else { None },
         }
     }
 

@@ -132,7 +132,8 @@ impl Admin {
             reply => reply?,
         };
         self.inner().pool.cache.evict(name);
-        let undrop_within = (reply.undrop_within_ms > 0).then(|| Duration::from_millis(reply.undrop_within_ms));
+        let undrop_within =
+            if reply.undrop_within_ms > 0 { Some(Duration::from_millis(reply.undrop_within_ms)) } else { None };
         Ok(DropOutcome { id: reply.id, undrop_within, skipped: reply.skipped })
     }
 

@@ -168,15 +168,20 @@ impl Admin {
         };
         let answers = broadcast(self.inner(), self.timeout(), send).await;
         let mut seen = BTreeSet::new();
-        let read = |(_, answer): (_, Result<proto::RowCacheStatsReply, Failure>)| match answer {
-            // One node may be known under two addresses.
-            Ok(reply) => seen.insert(reply.node).then(|| {
-                let keyspaces = reply.keyspaces.into_iter().map(KeyspaceRowCache::read).collect();
-                Ok(RowCacheStats { node: NodeId(reply.node), bytes_max: reply.bytes_max, keyspaces })
-            }),
-            Err(failure) => Some(Err(needs_upgrade(failure).without_effect())),
-        };
-        answers.into_iter().filter_map(read).collect()
+        let mut stats = Vec::new();
+        for (_, answer) in answers {
+            match answer {
+                // One node may be known under two addresses.
+                Ok(reply) if seen.contains(&reply.node) => {}
+                Ok(reply) => {
+                    seen.insert(reply.node);
+                    let keyspaces = reply.keyspaces.into_iter().map(KeyspaceRowCache::read).collect();
+                    stats.push(Ok(RowCacheStats { node: NodeId(reply.node), bytes_max: reply.bytes_max, keyspaces }));
+                }
+                Err(failure) => stats.push(Err(needs_upgrade(failure).without_effect())),
+            }
+        }
+        stats
     }
 }
 

@@ -136,6 +136,7 @@ impl FlushQueue {
 
     fn queue_of(&mut self, partition: Partition) -> &mut PartitionQueue {
         // Writes that are stored strictly in order need one queue.
-        self.queues.entry(partition.filter(|_| self.concurrency > 1)).or_default()
+        let partition = if self.concurrency > 1 { partition } else { None };
+        self.queues.entry(partition).or_default()
     }
 }

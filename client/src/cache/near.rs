@@ -147,7 +147,7 @@ impl Backend for KeyspaceBackend {
     fn partition(&self, key: &[u8]) -> Option<u64> {
         let shard_of = |map: &KeyspaceMap| {
             let shard = map.shard_of(&map.sharding.placement_key(&Bytes::copy_from_slice(key)))?;
-            (map.shard_count() > 1).then_some(shard.id.0)
+            if map.shard_count() > 1 { Some(shard.id.0) } else { None }
         };
         self.keyspace.read_context().inner.pool.cache.read(self.keyspace.name(), shard_of)?
     }

@@ -95,7 +95,10 @@ impl CacheOptions {
         require(self.loads_max > 0, "loads_max", "must be at least 1")?;
         let can_refresh = !self.refresh_ahead || self.strategy != Strategy::CacheAside;
         require(can_refresh, "refresh_ahead", "needs a strategy that loads, and cache-aside does not")?;
-        self.write_behind().map_or(Ok(()), |options| options.check())
+        match self.write_behind() {
+            Some(options) => options.check(),
+            None => Ok(()),
+        }
     }
 }
 

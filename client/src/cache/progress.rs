@@ -72,6 +72,10 @@ impl Progress {
     pub(super) fn of_entry(&self, before: &Snapshot, slot: Option<Slot>) -> Option<u64> {
         let Some(Slot(slot)) = slot else { return Some(before.of_all) };
         let of_partition = self.of_partitions[usize::from(slot)].load(Ordering::Acquire);
-        (self.changes.load(Ordering::Acquire) == before.changes).then_some(of_partition.max(before.of_all))
+        if self.changes.load(Ordering::Acquire) == before.changes {
+            Some(of_partition.max(before.of_all))
+        } else {
+            None
+        }
     }
 }

@@ -237,7 +237,11 @@ impl Table {
 
     /// As [`Table::invalidate`], for a write of this process: later readers must not join a load from before it.
     pub(super) fn invalidate_own(&self, state: &mut State, key: &[u8], version: Option<Version>) -> bool {
-        state.fills.get_mut(key).into_iter().flatten().for_each(|fill| fill.load = None);
+        if let Some(fills) = state.fills.get_mut(key) {
+            for fill in fills {
+                fill.load = None;
+            }
+        }
         self.invalidate(state, key, version)
     }
 
@@ -318,7 +322,7 @@ impl Table {
             filled_at,
             expires_at: record.ttl.map_or(u64::MAX, |ttl| filled_at.saturating_add(nanos(ttl))),
             slot: self.progress.slot(fill.partition),
-            had_hit: self.options.refresh_ahead.then(Arc::default),
+            had_hit: if self.options.refresh_ahead { Some(Arc::default()) } else { None },
         }
     }
 }

@@ -48,7 +48,7 @@ impl Script {
         let value = record.value.clone().unwrap_or_default();
         self.log.push(format!("{}={}", key.escape_ascii(), value.escape_ascii()));
         let version = Version { stamp: Stamp(self.log.len() as u64), ..Version::default() };
-        let version = (!self.has_no_versions).then_some(version);
+        let version = if self.has_no_versions { None } else { Some(version) };
         self.rows.insert(key.clone(), record.version(version));
         self.send(Invalidation::Key(key, version));
         version
@@ -66,7 +66,9 @@ impl Scripted {
 
     fn release_events(&self) {
         let mut script = self.0.lock();
-        script.held.take().into_iter().flatten().for_each(|event| script.send(event));
+        for event in script.held.take().unwrap_or_default() {
+            script.send(event);
+        }
     }
 
     fn log(&self) -> Vec<String> {
@@ -124,7 +126,7 @@ impl Backend for Scripted {
     }
 
     fn partition(&self, key: &[u8]) -> Option<u64> {
-        self.0.lock().is_partitioned.then(|| key[0].into())
+        if self.0.lock().is_partitioned { Some(key[0].into()) } else { None }
     }
 
     async fn subscribe(&self) -> Result<Subscription, BackendError> {
@@ -445,7 +447,9 @@ async fn full_buffer_applies_back_pressure_and_an_outage_hands_everything_back()
 
     backend.0.lock().is_down = true;
     let began = Instant::now();
-    join_all((0..4).map(put)).await.into_iter().for_each(Result::unwrap);
+    for result in join_all((0..4).map(put)).await {
+        result.unwrap();
+    }
     assert!(put(4).await.unwrap_err().to_string().contains("buffer_bytes_max is 4000"));
     assert!(matches!(cache.flush().await, Err(CacheError::Unflushed { count: 4, .. })));
     assert!(began.elapsed() < ms(1_100), "the batch waited for each write in turn");

@@ -160,7 +160,9 @@ impl Flusher {
         let (jobs, replacements) = state.buffer.start_batch();
         state.stats.coalesced_writes += replacements;
         drop(state);
-        jobs.into_iter().for_each(|job| queue.push(job));
+        for job in jobs {
+            queue.push(job);
+        }
         self.writes_ended.notify_waiters();
         None
     }

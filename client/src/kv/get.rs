@@ -153,7 +153,7 @@ impl Get {
     pub(crate) fn finish(&self, response: GetResponse) -> Result<GetReply, ClientError> {
         let response = response.inspect_err(|error| self.context.on_failure(&error.failure));
         let response = response.map_err(|error| Failure { effect: Effect::None, ..error.failure })?;
-        let served_at = (!response.may_be_forwarded).then_some(&*response.node);
+        let served_at = if response.may_be_forwarded { None } else { Some(&*response.node) };
         let (mut delivered, entry, context) = response.reply;
         self.context.on_response(&self.target, &mut delivered, served_at);
         Ok(GetReply { entry, receipt: delivered.receipt, context })

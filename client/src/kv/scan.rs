@@ -145,7 +145,7 @@ impl Scan {
         }
         let mut stream = ScanStream {
             cursor: Cursor::begin(self, sharding),
-            remaining: (self.request.limit > 0).then_some(self.request.limit),
+            remaining: if self.request.limit > 0 { Some(self.request.limit) } else { None },
             request: self.request.clone(),
             context: self.context.clone(),
             sharding,

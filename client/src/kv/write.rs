@@ -341,14 +341,17 @@ fn check_batch(operations: &[proto::Operation]) -> Result<(), Refused> {
             fix: "split the batch; each part is atomic by itself",
         });
     }
-    operations.iter().try_for_each(|operation| match &operation.kind {
-        Some(Kind::Put(put)) => check_put(put),
-        Some(Kind::Delete(delete)) => check_key(&delete.key),
-        Some(Kind::Increment(increment)) => check_key(&increment.key),
-        Some(Kind::Add(proto::Add { key, element }) | Kind::Remove(proto::Remove { key, element })) => {
-            check_key(key)?;
-            check_value(element)
+    for operation in operations {
+        match &operation.kind {
+            Some(Kind::Put(put)) => check_put(put)?,
+            Some(Kind::Delete(delete)) => check_key(&delete.key)?,
+            Some(Kind::Increment(increment)) => check_key(&increment.key)?,
+            Some(Kind::Add(proto::Add { key, element }) | Kind::Remove(proto::Remove { key, element })) => {
+                check_key(key)?;
+                check_value(element)?;
+            }
+            None => {}
         }
-        None => Ok(()),
-    })
+    }
+    Ok(())
 }

@@ -56,7 +56,10 @@ pub(super) fn header(
     let uses_own = reading.level.is_none()
         && maps.mode(&reading.keyspace) == Some(Mode::Cp)
         && reading.implicit_session.keyspace() == sending.shard_route.as_ref().map(|aim| aim.keyspace);
-    let memory = reading.session.as_ref().or(uses_own.then_some(&reading.implicit_session));
+    let memory = match &reading.session {
+        None if uses_own => Some(&reading.implicit_session),
+        session => session.as_ref(),
+    };
     let token = memory.map(|memory| memory.token_for(None)).unwrap_or_default();
     (Some(reading.inner.header(&reading.keyspace, 0, token)), Some(level_to_proto(reading.level_sent(sending.elapsed))))
 }
@@ -204,7 +207,9 @@ impl QueryRequest for proto::ShardQueryRequest {
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
         let header = self.rows.as_mut().and_then(|rows| rows.scan.as_mut()?.header.as_mut());
-        header.into_iter().for_each(|header| header.epoch = sending.epoch());
+        if let Some(header) = header {
+            header.epoch = sending.epoch();
+        }
     }
 
     async fn open(

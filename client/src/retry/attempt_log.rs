@@ -204,7 +204,9 @@ mod tests {
 
     fn log_of(failures: &[Failure]) -> AttemptLog {
         let mut log = AttemptLog::default();
-        failures.iter().for_each(|failure| log.record(failure, false));
+        for failure in failures {
+            log.record(failure, false);
+        }
         log
     }
 

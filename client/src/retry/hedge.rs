@@ -42,7 +42,7 @@ pub(crate) struct HedgeBudget(AtomicU32);
 
 impl HedgeBudget {
     fn earn(&self) {
-        let more = |credit: u32| (credit < CREDIT_MAX).then_some(credit + 1);
+        let more = |credit: u32| if credit < CREDIT_MAX { Some(credit + 1) } else { None };
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
@@ -149,7 +149,9 @@ async fn hedge(
         Either::Left((Ok(response), _)) => Ok(response),
         Either::Right((Ok(response), _)) => {
             // The slow response is dropped, so record its latency so far.
-            hedge.avoided_node().iter().for_each(|slow| pool.record_overtaken(slow, started.elapsed()));
+            if let Some(slow) = hedge.avoided_node() {
+                pool.record_overtaken(slow, started.elapsed());
+            }
             Ok(response)
         }
         Either::Left((Err(_), second)) => second.await,
@@ -170,7 +172,9 @@ mod tests {
             budget.try_spend()
         });
         assert_eq!(spent.count(), 500);
-        (0..10_000).for_each(|_| budget.earn());
+        for _ in 0..10_000 {
+            budget.earn();
+        }
         assert_eq!((0..100).filter(|_| budget.try_spend()).count(), 10, "the credit is capped");
     }
 }

@@ -190,7 +190,9 @@ impl InflightWrites {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         // Waiters may now belong to another shard, so they must be routed again.
-        state.windows.values_mut().for_each(|window| window.waiting.retain(|waiter| *waiter.keyspace != *keyspace));
+        for window in state.windows.values_mut() {
+            window.waiting.retain(|waiter| *waiter.keyspace != *keyspace);
+        }
         for (sequence, assignment) in &mut state.open {
             if let Assignment::Shard { keyspace: of, shard } = assignment
                 && **of == *keyspace
@@ -298,7 +300,9 @@ impl State {
 
     fn advance_all(&mut self) {
         let shards: Vec<ShardId> = self.windows.keys().copied().collect();
-        shards.into_iter().for_each(|shard| self.advance(shard));
+        for shard in shards {
+            self.advance(shard);
+        }
     }
 
     fn abandon(&mut self, shard: ShardId, sequence: u64) {
@@ -449,7 +453,9 @@ mod tests {
         let tracker = InflightWrites::with_window_max(4);
         let orders: Arc<str> = "orders".into();
         let held = tracker.open_in(&orders, A).unwrap();
-        (0..3).for_each(|_| tracker.open_in(&orders, A).unwrap().complete());
+        for _ in 0..3 {
+            tracker.open_in(&orders, A).unwrap().complete();
+        }
         assert!(tracker.open_in(&orders, B).is_ok(), "another shard");
         let WindowFull(first) = tracker.open_in(&orders, A).unwrap_err();
         let WindowFull(second) = tracker.open_in(&orders, A).unwrap_err();
@@ -546,7 +552,7 @@ mod tests {
                     4 if !open.is_empty() => drop(open.swap_remove(at)),
                     5 => {
                         tracker.unassign("orders");
-                        open.iter_mut().for_each(|(_, shard)| *shard = None);
+                        for (_, shard) in &mut open { *shard = None; }
                     }
                     _ => {}
                 }

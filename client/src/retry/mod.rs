@@ -69,7 +69,10 @@ pub(crate) struct Attempt {
 impl Attempt {
     /// The epoch to send. A non-zero epoch requests a redirect instead of forwarding.
     pub(crate) fn epoch(&self) -> u64 {
-        self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
+        match &self.shard_route {
+            Some(shard_route) if !self.may_forward => shard_route.epoch,
+            _ => 0,
+        }
     }
 
     /// `sent_at` is `None` if the time since then is not the node's latency.
@@ -172,7 +175,7 @@ pub(crate) struct CallResponse<T> {
 impl<T> CallResponse<T> {
     /// The address of the node that served the request, if that is known.
     pub(crate) fn served_at(&self) -> Option<Address> {
-        (!self.may_be_forwarded).then(|| self.node.clone())
+        if self.may_be_forwarded { None } else { Some(self.node.clone()) }
     }
 }
 
@@ -365,7 +368,9 @@ async fn try_node<C: Call>(
     if state.is_unrouted && inner.pool.cache.can_route(call.keyspace()) {
         return Ok(None);
     }
-    if let Some(unknown) = state.unknown_keyspace.as_ref().filter(|_| !inner.pool.cache.can_route(call.keyspace())) {
+    if let Some(unknown) = &state.unknown_keyspace
+        && !inner.pool.cache.can_route(call.keyspace())
+    {
         return Err(unknown.clone());
     }
     call.admit(inner, address, deadline).await?;

@@ -42,7 +42,9 @@ impl RequestId {
 
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.client.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        for byte in self.client {
+            write!(f, "{byte:02x}")?;
+        }
         write!(f, ".{}.{}", self.sequence, self.first_sent.0)
     }
 }

@@ -192,7 +192,7 @@ impl RetryState {
     }
 
     pub(crate) fn pause(&mut self, pause: Duration, address: &Address, failure: &Failure) {
-        self.throttled_by = failure.is(QUOTA_EXCEEDED).then(|| address.clone());
+        self.throttled_by = if failure.is(QUOTA_EXCEEDED) { Some(address.clone()) } else { None };
         self.requested_pause = self.requested_pause.max(pause);
         // A leader that is cut off lets every read time out, and only the other replicas can name its successor.
         if !failure.is(DEADLINE_EXCEEDED) {
@@ -223,7 +223,10 @@ impl RetryState {
     pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
         let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
         let is_tls = self.has_only_tls_errors();
-        let last = self.first_tls.filter(|_| is_tls).or(self.last).unwrap_or_else(no_nodes);
+        let last = match self.first_tls {
+            Some(first_tls) if is_tls => first_tls,
+            _ => self.last.unwrap_or_else(no_nodes),
+        };
         // Detected locally, so independent of the node.
         let is_local = last.is(CLIENT_OVERLOADED) || last.is_foreign_token();
         let is_unsent = self.sent == 0 && !is_tls && !is_local && !last.is_access_refusal();
@@ -296,7 +299,9 @@ mod tests {
     fn tls_is_the_cause_only_if_it_fails_with_every_node() {
         let cause = |others: &[Failure]| {
             let mut state = RetryState::default();
-            others.iter().for_each(|other| state.record(other, RetryPolicy::WithSameId));
+            for other in others {
+                state.record(other, RetryPolicy::WithSameId);
+            }
             state.record(&Failure::tls("expired".to_owned(), Some("n2")), RetryPolicy::WithSameId);
             let failure = state.into_failure(Duration::from_secs(1), true).failure;
             (failure.kind, failure.effect)

@@ -140,7 +140,9 @@ impl WriteCall {
     }
 
     pub(crate) fn complete(&self) {
-        self.ticket.get().into_iter().for_each(Ticket::complete);
+        if let Some(ticket) = self.ticket.get() {
+            ticket.complete();
+        }
     }
 
     /// The request id for a unary call.
@@ -245,7 +247,9 @@ impl Call for WriteCall {
                     timeout_at(deadline, wait.ticket()).await.map_err(too_far)?
                 }
             };
-            ticket.into_iter().for_each(|ticket| drop(self.ticket.set(ticket)));
+            if let Some(ticket) = ticket {
+                drop(self.ticket.set(ticket));
+            }
         }
         Ok(())
     }

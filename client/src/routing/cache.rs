@@ -84,9 +84,9 @@ impl RoutingCache {
     /// As [`RoutingCache::route`], and assigns the write's ticket to the shard.
     pub(crate) fn route_write(&self, keyspace: &Arc<str>, target: &Target, ticket: &Ticket) -> Option<ShardRoute> {
         let known = self.known.lock();
-        let route = find_route(&known, keyspace, target);
-        route.iter().for_each(|route| ticket.assign(keyspace, route.shard));
-        route
+        let route = find_route(&known, keyspace, target)?;
+        ticket.assign(keyspace, route.shard);
+        Some(route)
     }
 
     /// Checks the keyspace id of a response. Returns `false`, and evicts the map, if it was of a dropped keyspace.

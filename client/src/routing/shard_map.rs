@@ -70,7 +70,10 @@ impl KeyspaceMap {
             sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
             read_level: parse_level(&keyspace.read_level),
             revision: known.map_or(revision, |known| known.revision.max(revision)),
-            shards_revision: known.filter(|_| keeps).map_or(revision, |known| known.shards_revision),
+            shards_revision: match known {
+                Some(known) if keeps => known.shards_revision,
+                _ => revision,
+            },
             shards,
         }
     }

@@ -97,7 +97,7 @@ impl Batcher {
             .filter(|queued| belongs(queued) && queued.is_write())
             .map(|queued| queued.shard)
             .collect();
-        let first_written = first.is_write().then_some(first.shard);
+        let first_written = if first.is_write() { Some(first.shard) } else { None };
         let (shards, lowest_unanswered) = select_shards(first_written, &watermarks(&written));
         let mut batch =
             Batch { keyspace: keyspace.clone(), session_token, lowest_unanswered, calls: vec![], replies: vec![] };

@@ -270,7 +270,9 @@ mod tests {
         let (mut breaker, now) = breaker();
         breaker.record_latency(Duration::from_millis(50), now);
         assert_eq!(breaker.latency(now), Some(Duration::from_millis(50)));
-        (0..3).for_each(|_| breaker.record_failure(BreakerFailure::TimedOut, now, now));
+        for _ in 0..3 {
+            breaker.record_failure(BreakerFailure::TimedOut, now, now);
+        }
         let health = breaker.health(now);
         breaker.record_latency(Duration::from_millis(1), now);
         assert_eq!(breaker.health(now), health);

@@ -327,6 +327,8 @@ impl Connection {
 impl Drop for Connection {
     /// The watches subscribe again, through the connection that replaced this one.
     fn drop(&mut self) {
-        self.watches.get_mut().iter().for_each(|watches| watches.close());
+        if let Some(watches) = self.watches.get_mut() {
+            watches.close();
+        }
     }
 }

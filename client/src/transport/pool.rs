@@ -159,7 +159,9 @@ impl ConnectionPool {
     ) -> Result<(), Refused> {
         let mut known = self.known.lock();
         let channels = replace(known.channels.clone())?;
-        self.endpoints.iter().try_for_each(|address| channels.check(address))?;
+        for address in &self.endpoints {
+            channels.check(address)?;
+        }
         self.credential_changes.fetch_add(1, Ordering::Release);
         known.channels = channels;
         known.nodes.clear();
@@ -186,9 +188,9 @@ impl ConnectionPool {
         let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
         match (known.routing, shard_route) {
             (Routing::Endpoints, _) => true,
-            (Routing::Auto, Some(shard_route)) => match shard_route.leader.filter(|_| needs_leader) {
-                Some(leader) => is_unreachable(&leader),
-                None => shard_route.replicas.iter().all(is_unreachable),
+            (Routing::Auto, Some(shard_route)) => match &shard_route.leader {
+                Some(leader) if needs_leader => is_unreachable(leader),
+                _ => shard_route.replicas.iter().all(is_unreachable),
             },
             (Routing::Auto | Routing::Direct, _) => false,
         }
@@ -206,7 +208,7 @@ impl ConnectionPool {
     /// Records the leader after a response that only the leader can give. `responder` is the node it came from, or
     /// `None` if that node may have forwarded the request.
     pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, responder: Option<&str>, served_by: NodeId) {
-        let advertised = responder.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
+        let advertised = if responder.is_none() { self.known.lock().members.get(&served_by).cloned() } else { None };
         if let Some(leader) = responder.or(advertised.as_deref()) {
             self.cache.update_leader(keyspace, target, leader);
         }
@@ -234,8 +236,11 @@ impl ConnectionPool {
         session: Option<&'a Arc<SessionState>>,
         implicit: &'a Arc<SessionState>,
     ) -> Option<&'a SessionState> {
-        let is_session = || self.cache.default_level(keyspace) == Some(ReadLevel::Session);
-        session.or_else(|| is_session().then_some(implicit)).map(|session_state| &**session_state)
+        match session {
+            Some(session) => Some(session.as_ref()),
+            None if self.cache.default_level(keyspace) == Some(ReadLevel::Session) => Some(implicit.as_ref()),
+            None => None,
+        }
     }
 
     /// Updates the clock, the session and the routing cache from a response. Returns `false` if the cached map was of a
@@ -430,7 +435,9 @@ impl ConnectionPool {
     /// Records the failure of an attempt that had less than the usual time. One of these does not open the breaker.
     pub(crate) fn record_cut_short(&self, address: &str, failure: &Failure, sent_at: Instant) {
         let node = self.known.lock().nodes.get(address).cloned();
-        if let Some(node) = node.filter(|_| failure.breaker_failure().is_some()) {
+        if let Some(node) = node
+            && failure.breaker_failure().is_some()
+        {
             node.record_failure(BreakerFailure::Broken, sent_at);
             self.may_forward.store(true, Ordering::Relaxed);
         }
@@ -439,7 +446,9 @@ impl ConnectionPool {
     /// Another node responded first, while the one at `address` had been waiting for `latency`.
     pub(crate) fn record_overtaken(&self, address: &str, latency: Duration) {
         let node = self.known.lock().nodes.get(address).cloned();
-        node.iter().for_each(|node| node.record_overtaken(latency));
+        if let Some(node) = node {
+            node.record_overtaken(latency);
+        }
     }
 
     pub(crate) fn health(&self, address: &str) -> Health {
@@ -460,7 +469,9 @@ impl ConnectionPool {
     /// Requires a new handshake with this node, to refresh the map.
     pub(crate) fn reset_handshake(&self, address: &str) {
         let node = self.known.lock().nodes.get(address).cloned();
-        node.iter().for_each(|node| node.reset_handshake());
+        if let Some(node) = node {
+            node.reset_handshake();
+        }
     }
 
     /// Another node named this one as leader: shortens its cooldown and probes it if due. It may not be among the
@@ -474,7 +485,9 @@ impl ConnectionPool {
 
     /// Requires new handshakes with all nodes, to refresh stamps and leaders.
     pub(crate) fn reset_handshakes(&self) {
-        self.known.lock().nodes.values().for_each(|node| node.reset_handshake());
+        for node in self.known.lock().nodes.values() {
+            node.reset_handshake();
+        }
     }
 
     /// The nodes to try, in order. Also starts any probes that are due.
@@ -482,7 +495,7 @@ impl ConnectionPool {
         let shard_route = self.cache.route(keyspace, target);
         let nodes = self.known.lock();
         let is_direct = nodes.routing != Routing::Endpoints;
-        let shard_route = shard_route.filter(|_| is_direct);
+        let shard_route = if is_direct { shard_route } else { None };
         let rotation =
             if is_direct && route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
         let inputs = SelectionInputs {
@@ -496,7 +509,9 @@ impl ConnectionPool {
         let to_probe: Vec<Arc<Connection>> = candidates.filter(|node| node.try_start_probe()).cloned().collect();
         let round = order(route, &inputs, |address| node_stats(&nodes, address));
         drop(nodes);
-        to_probe.into_iter().for_each(|node| self.probe(node, keyspace));
+        for node in to_probe {
+            self.probe(node, keyspace);
+        }
         round
     }
 
@@ -535,7 +550,10 @@ impl ConnectionPool {
     fn await_as_probe(&self, node: Arc<Connection>, handshake: Handshake) {
         self.spawn(async move {
             // An error from the server itself shows that it is up.
-            node.record_probe(handshake.await.err().and_then(|failure| failure.breaker_failure()).map_or(Ok(()), Err));
+            match handshake.await.err().and_then(|failure| failure.breaker_failure()) {
+                Some(failure) => node.record_probe(Err(failure)),
+                None => node.record_probe(Ok(())),
+            }
         });
     }
 
@@ -625,9 +643,9 @@ fn node_stats(known: &PoolState, address: &str) -> NodeStats {
 /// `host:port`, with or without `http://`.
 fn address_of(text: &str) -> Result<String, Refused> {
     let address = text.trim().strip_prefix("http://").unwrap_or(text.trim()).trim_end_matches('/');
-    let port = address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then(|| port.parse::<u16>()));
-    match port {
-        Some(Ok(port)) if port > 0 && !address.contains('/') => Ok(address.to_owned()),
+    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && is_port(port) && !address.contains('/') => Ok(address.to_owned()),
         _ => Err(malformed(format!("{text:?} is not host:port, such as 127.0.0.1:7101"))),
     }
 }

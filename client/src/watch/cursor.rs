@@ -107,7 +107,10 @@ impl Scope {
             return Err(CursorError::Foreign(what));
         }
         let recovered = self.shards.iter().zip(&other.shards).find(|(now, then)| now.incarnation > then.incarnation);
-        recovered.map_or(Ok(()), |(shard, _)| Err(CursorError::Recovered(shard.id)))
+        match recovered {
+            Some((shard, _)) => Err(CursorError::Recovered(shard.id)),
+            None => Ok(()),
+        }
     }
 }
 
@@ -143,8 +146,10 @@ impl FromStr for Cursor {
     type Err = CursorError;
 
     fn from_str(text: &str) -> Result<Self, CursorError> {
-        let bytes = (text.len() <= TEXT_BYTES_MAX).then(|| URL_SAFE_NO_PAD.decode(text.trim()).ok());
-        let bytes = bytes.flatten().ok_or(CursorError::Damaged)?;
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(CursorError::Damaged);
+        }
+        let bytes = URL_SAFE_NO_PAD.decode(text.trim()).map_err(|_| CursorError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_be_bytes() == **sum);
         let body = match checked.and_then(|(body, _)| body.split_first()) {
             Some((&FORMAT, body)) => Body::decode(body).map_err(|_| CursorError::Damaged)?,

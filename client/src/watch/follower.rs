@@ -173,12 +173,16 @@ impl Follower {
                     Err(Interruption::Unavailable(failure)) => {
                         inner.pool.record_failure(&address, &failure, request);
                         inner.pool.reset_handshake(&address);
-                        if let (Retry::Later(pause), true) = (failure.retry, failure.is(QUOTA_EXCEEDED)) {
+                        if let Retry::Later(pause) = failure.retry
+                            && failure.is(QUOTA_EXCEEDED)
+                        {
                             retry.pause(pause, &address, &failure);
                         }
                         // A replica's error is more useful than that of a node that is down or holds no replica.
                         let is_vague = failure.breaker_failure().is_some() || failure.is(crate::failure::NOT_LEADER);
-                        reason = reason.filter(|_| is_vague).or(Some(*failure));
+                        if reason.is_none() || !is_vague {
+                            reason = Some(*failure);
+                        }
                     }
                     Err(interruption) => return Err(interruption),
                 }
@@ -187,8 +191,10 @@ impl Follower {
             let have_all_answered = replicas.iter().all(|address| oldest.contains_key(address));
             let is_decided = !oldest.is_empty() && (have_all_answered && retry.rounds > 1 || !wait_for_all);
             if !is_decided && retry.back_off(inner, deadline).await {
-                // A map that was learned again may name a replica that reaches further back.
-                oldest.keys().for_each(|address| inner.pool.reset_handshake(address));
+                // A refreshed map may list a replica with an older changelog.
+                for address in oldest.keys() {
+                    inner.pool.reset_handshake(address);
+                }
                 continue;
             }
             let unknown = || Failure::not_sent("UNAVAILABLE", "no node is known".to_owned(), None);
@@ -229,10 +235,10 @@ impl Follower {
             .map_err(classify)?;
         if !update.truncated {
             // The newest mark may have been lost with the last subscription.
-            Some(*self.marks.borrow_and_update())
-                .filter(|mark| *mark > 0)
-                .into_iter()
-                .for_each(|mark| subscription.mark(mark));
+            let mark = *self.marks.borrow_and_update();
+            if mark > 0 {
+                subscription.mark(mark);
+            }
             self.position = update.position.clone();
             self.subscription = Some(subscription);
         }

@@ -184,7 +184,10 @@ impl WatchStream {
             let next = move |mut follower: Follower| async move { Some(((shard, follower.next().await), follower)) };
             self.shards.push(stream::unfold(follower, next).boxed());
         }
-        truncated.map_or(Ok(()), |shard| Err(WatchError::Truncated { shard, oldest: self.cursor() }))
+        match truncated {
+            Some(shard) => Err(WatchError::Truncated { shard, oldest: self.cursor() }),
+            None => Ok(()),
+        }
     }
 
     /// Resumes after everything that was returned so far. It advances also while no change matches.
@@ -266,7 +269,7 @@ impl WatchStream {
             kind,
             key,
             version,
-            entry: image(event.has_value.then_some(entry), has_entry, self.with_values),
+            entry: image(if event.has_value { Some(entry) } else { None }, has_entry, self.with_values),
             previous: image(previous, !event.previous_absent, self.with_previous),
             is_initial: event.initial,
             principal: event.principal,
@@ -280,7 +283,9 @@ impl WatchStream {
         let position = self.cursor.position_mut(shard);
         if position.snapshot_after.is_some() && end.snapshot_after.is_none() {
             self.shards_in_snapshot -= 1;
-            self.notices.extend((self.shards_in_snapshot == 0).then_some(Event::SnapshotDone));
+            if self.shards_in_snapshot == 0 {
+                self.notices.push_back(Event::SnapshotDone);
+            }
         }
         *position = end;
         let (confirmed, reported) = &mut self.confirmed;
