@@ -27,7 +27,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::Stream;
-use kvorum_api::{Effect, KeyspaceId, PlacementRange, ReadLevel, Receipt, Refused, Sharding, limits, proto};
+use kvorum_api::{
+    Effect, KeyspaceId, PlacementRange, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
+};
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 use tonic::{Streaming, metadata::MetadataValue};
@@ -47,7 +49,7 @@ impl Scan {
     /// Only keys that begin with `prefix`.
     pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
         let prefix = prefix.into_bytes();
-        self.request.end = after_prefix(&prefix);
+        self.request.end = prefix_end(&prefix).map(Bytes::from).unwrap_or_default();
         self.request.start = prefix;
         self
     }
@@ -164,14 +166,6 @@ impl Scan {
     fn is_bounded(&self) -> bool {
         !self.request.start.is_empty() || !self.request.end.is_empty()
     }
-}
-
-/// The first key after all that begin with `prefix`; empty if there is none.
-pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
 }
 
 fn check_bound(field: &'static str, key: &[u8]) -> Result<(), Refused> {
@@ -531,7 +525,7 @@ mod tests {
             rest in prop::collection::vec(any::<u8>(), 0..3),
             other in prop::collection::vec(250_u8.., 0..4),
         ) {
-            let end = after_prefix(&prefix);
+            let end = prefix_end(&prefix).unwrap_or_default();
             let inside = |key: &[u8]| key >= &prefix[..] && (end.is_empty() || key < &end[..]);
             prop_assert!(inside(&[prefix.clone(), rest].concat()));
             prop_assert_eq!(inside(&other), other.starts_with(&prefix));

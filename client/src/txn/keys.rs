@@ -2,10 +2,10 @@
 
 use crate::{
     Cp, IntoBytes, Keyspace, Session,
-    kv::{scan::after_prefix, session::SessionState, write::WriteContext},
+    kv::{session::SessionState, write::WriteContext},
 };
 use bytes::Bytes;
-use kvorum_api::proto;
+use kvorum_api::{prefix_end, proto};
 use std::{
     ops::{Range, RangeFrom, RangeFull},
     sync::Arc,
@@ -68,7 +68,7 @@ impl KeyRange {
     /// The keys that start with `prefix`.
     pub fn prefix(prefix: impl IntoBytes) -> Self {
         let start = prefix.into_bytes();
-        KeyRange { end: after_prefix(&start), start }
+        KeyRange { end: prefix_end(&start).map(Bytes::from).unwrap_or_default(), start }
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
