@@ -7,7 +7,7 @@
 //! **Invariant.** At most one read in twenty is hedged, so an overloaded cluster gets little extra work.
 
 use super::{
-    FailedAttempt,
+    CallTime, FailedAttempt,
     direct::{DirectCall, DirectSender},
     resume, run_rounds,
     state::CallFailure,
@@ -110,7 +110,7 @@ impl StartedGet {
 
     async fn retry(self, get: &Get, failure: Option<Failure>) -> GetResponse {
         let inner = &get.context.inner;
-        let time = (self.started, get.context.timeout);
+        let time = CallTime { started_at: self.started, time_limit: get.context.timeout };
         let first = pin!(async {
             match (self.direct, failure) {
                 (Some(direct), Some(failure)) => {

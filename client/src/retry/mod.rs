@@ -220,7 +220,14 @@ pub(crate) async fn run<C: Call>(
     let direct = sender.send(call, time_limit);
     let started_at = sender.now;
     drop(sender);
-    resume(inner, call, direct, (started_at, time_limit)).await
+    resume(inner, call, direct, CallTime { started_at, time_limit }).await
+}
+
+/// When a call began, and how long all its attempts may take.
+#[derive(Clone, Copy)]
+struct CallTime {
+    started_at: Instant,
+    time_limit: Duration,
 }
 
 /// As [`run`], for a call whose first attempt may be in flight.
@@ -228,7 +235,7 @@ async fn resume<C: Call>(
     inner: &Inner,
     call: &C,
     direct: Option<DirectCall>,
-    time: (Instant, Duration),
+    time: CallTime,
 ) -> Result<CallResponse<C::Reply>, CallFailure> {
     let failed = match direct {
         Some(mut direct) => match direct.response(call).await {
@@ -262,8 +269,9 @@ async fn run_rounds<C: Call>(
     inner: &Inner,
     call: &C,
     mut failed: Option<FailedAttempt>,
-    (started_at, time_limit): (Instant, Duration),
+    time: CallTime,
 ) -> Result<CallResponse<C::Reply>, CallFailure> {
+    let CallTime { started_at, time_limit } = time;
     let deadline = started_at + time_limit;
     let mut state = RetryState::new(&inner.options, started_at, time_limit);
     if let Some(failed) = &failed {

@@ -96,7 +96,10 @@ fn lease_from(lease: proto::Lease) -> Result<Lease, Failure> {
 }
 
 /// A lease, and when the request that granted or renewed it was sent.
-type Renewal = (Lease, Instant);
+struct Renewal {
+    lease: Lease,
+    sent: Instant,
+}
 
 impl Keyspace<Cp> {
     /// Grants a lease of 1 second to 1 day. Attach keys with [`crate::Write::lease`].
@@ -114,7 +117,7 @@ impl Keyspace<Cp> {
     /// # Errors
     /// After an unknown effect a lease without keys may exist, until its time to live has passed.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<Lease, ClientError> {
-        Ok(self.grant(ttl).await?.0)
+        Ok(self.grant(ttl).await?.lease)
     }
 
     /// Grants a lease and keeps it alive in the background.
@@ -127,7 +130,7 @@ impl Keyspace<Cp> {
     /// # Errors
     /// The failure's reason is `LEASE_NOT_FOUND` if the lease has ended.
     pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<Lease, ClientError> {
-        Ok(self.renew(id).await?.0)
+        Ok(self.renew(id).await?.lease)
     }
 
     /// Restarts a lease's time to live now, and from then on in the background.
@@ -173,7 +176,7 @@ impl Keyspace<Cp> {
             reply.map(|reply| reply.map(|lease| (lease, sent)))
         };
         let (lease, sent) = self.lease_call(RetryPolicy::WithSameId, send).await?;
-        Ok((lease_from(lease)?, sent))
+        Ok(Renewal { lease: lease_from(lease)?, sent })
     }
 
     async fn renew(&self, id: LeaseId) -> Result<Renewal, Failure> {
@@ -184,7 +187,7 @@ impl Keyspace<Cp> {
             reply.map(|reply| reply.map(|lease| (lease, sent)))
         };
         let (lease, sent) = self.lease_call(RetryPolicy::WithSameId, send).await?;
-        Ok((lease_from(lease)?, sent))
+        Ok(Renewal { lease: lease_from(lease)?, sent })
     }
 
     fn lease_request(&self, id: LeaseId) -> proto::LeaseRequest {
@@ -215,11 +218,12 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    fn start(keyspace: Keyspace<Cp>, (lease, sent): Renewal) -> Self {
-        let (sender, valid_until) = watch::channel(valid_until(&lease, sent));
+    fn start(keyspace: Keyspace<Cp>, first: Renewal) -> Self {
+        let lease = first.lease.clone();
+        let (sender, valid_until) = watch::channel(valid_until(&lease, first.sent));
         let mut tasks = JoinSet::new();
         let context = keyspace.read_context();
-        let renew = Box::pin(keep_alive(keyspace.clone(), (lease.clone(), sent), sender));
+        let renew = Box::pin(keep_alive(keyspace.clone(), first, sender));
         let renewal = tasks.spawn(async move {
             tokio::select! {
                 biased;
@@ -299,7 +303,8 @@ fn valid_until(lease: &Lease, sent: Instant) -> Instant {
 }
 
 /// Returns when the lease is lost.
-async fn keep_alive(keyspace: Keyspace<Cp>, (lease, mut sent): Renewal, valid: watch::Sender<Instant>) {
+async fn keep_alive(keyspace: Keyspace<Cp>, first: Renewal, valid: watch::Sender<Instant>) {
+    let Renewal { lease, mut sent } = first;
     let pause = keyspace.read_context().inner.options.backoff_min.min(lease.ttl / 10);
     // A node that hangs must leave time for another.
     let keyspace = keyspace.with_timeout(lease.ttl / 4);
@@ -308,7 +313,7 @@ async fn keep_alive(keyspace: Keyspace<Cp>, (lease, mut sent): Renewal, valid: w
             sleep_until(sent + lease.ttl / 3).await;
             loop {
                 match keyspace.renew(lease.id).await {
-                    Ok((_, sent)) => return Some(sent),
+                    Ok(renewal) => return Some(renewal.sent),
                     Err(failure) if failure.retry == Retry::Never && failure.effect == Effect::None => return None,
                     Err(_) => sleep(pause).await,
                 }

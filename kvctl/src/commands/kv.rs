@@ -75,7 +75,7 @@ pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result
         write = write.return_previous();
     }
     if let Some(lease) = put.lease {
-        return super::txn::put(globals, output, &access, (write.lease(lease), put.prev)).await;
+        return super::txn::put(globals, output, &access, write.lease(lease), put.prev).await;
     }
     print_write(output, put.prev, &access, send_with_request_id(globals, write).await)
 }

@@ -90,7 +90,8 @@ pub async fn put(
     globals: &Globals,
     output: &Output,
     access: &KeyspaceAccess,
-    (transaction, wants_previous): (Transaction, bool),
+    transaction: Transaction,
+    wants_previous: bool,
 ) -> anyhow::Result<ExitCode> {
     let committed = match send(globals, access, transaction).await? {
         Ok(committed) => committed,

@@ -1,8 +1,8 @@
 //! `aggregate --from` and `query` over a file: computed in this process.
 
-use super::{print::print, read, usage, warn, warn_of_estimates};
+use super::{Job, print::print, read, usage, warn, warn_of_estimates};
 use crate::{
-    args::{Execution, Globals, Kernel, Reading},
+    args::{Globals, Kernel, Reading},
     exit::print_stderr,
     output::Output,
     overwrite,
@@ -43,12 +43,8 @@ pub enum Request<'a> {
     Sql(&'a str, bool),
 }
 
-pub fn run(
-    (globals, output): (&Globals, &Output),
-    (path, reading): (&Path, &Reading),
-    request: Request<'_>,
-    flags: &Execution,
-) -> anyhow::Result<()> {
+pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>) -> anyhow::Result<()> {
+    let Job { request, reading, flags } = job;
     if flags.distribution.is_some() {
         return Err(usage("--distribution chooses among replicas, and a file has none: leave it out"));
     }

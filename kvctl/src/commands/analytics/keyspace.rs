@@ -1,8 +1,8 @@
 //! `aggregate`, `query` and `correlate` over a keyspace, whose rows are its JSON values.
 
-use super::{correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
+use super::{Job, correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
 use crate::{
-    args::{Distribution, Execution, Globals, Kernel, OutputFormat, Reading},
+    args::{Distribution, Globals, Kernel, OutputFormat, Reading},
     exit::print_stderr,
     output::{
         Output, escaped, receipt_json,
@@ -61,12 +61,8 @@ async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Res
     }
 }
 
-pub async fn run(
-    (globals, output): (&Globals, &Output),
-    reading: &Reading,
-    request: Request<'_>,
-    flags: &Execution,
-) -> anyhow::Result<()> {
+pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> anyhow::Result<()> {
+    let Job { request, reading, flags } = job;
     let threads = ("--threads", flags.threads.is_some());
     let keep = ("--keep", flags.keep.is_some());
     refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;

@@ -24,6 +24,13 @@ use kvorum_analytics::{
 };
 use std::{path::Path, process::ExitCode};
 
+/// A query with the flags of its command.
+struct Job<'a> {
+    request: Request<'a>,
+    reading: &'a Reading,
+    flags: &'a Execution,
+}
+
 pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) -> anyhow::Result<ExitCode> {
     let mut clauses = Clauses::default();
     clauses.aggregates = &flags.aggregates;
@@ -36,7 +43,9 @@ pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) ->
     ] {
         *clause = not_blank(flag, text.as_deref())?;
     }
-    run(globals, output, (flags.from.as_deref(), &flags.reading), Request::Clauses(clauses), &flags.execution).await
+    let request = Request::Clauses(clauses);
+    let job = Job { request, reading: &flags.reading, flags: &flags.execution };
+    run(globals, output, flags.from.as_deref(), job).await
 }
 
 pub async fn query(
@@ -58,27 +67,21 @@ pub async fn query(
         _ => None,
     };
     let request = Request::Sql(&flags.statement, outline.has_wildcard);
-    run(&globals, output, (path, &flags.reading), request, &flags.execution).await
+    let job = Job { request, reading: &flags.reading, flags: &flags.execution };
+    run(&globals, output, path, job).await
 }
 
-async fn run(
-    globals: &Globals,
-    output: &Output,
-    (path, reading): (Option<&Path>, &Reading),
-    request: Request<'_>,
-    flags: &Execution,
-) -> anyhow::Result<ExitCode> {
-    if flags.form.is_some() && globals.output == OutputFormat::Json {
+async fn run(globals: &Globals, output: &Output, path: Option<&Path>, job: Job<'_>) -> anyhow::Result<ExitCode> {
+    if job.flags.form.is_some() && globals.output == OutputFormat::Json {
         return Err(usage("--as and -o json ask for two forms at once: leave one out"));
     }
     match path {
         Some(path) => std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().stack_size(file::STACK_BYTES);
-            let running =
-                thread.spawn_scoped(scope, || file::run((globals, output), (path, reading), request, flags))?;
+            let running = thread.spawn_scoped(scope, || file::run(globals, output, path, job))?;
             running.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?,
-        None => keyspace::run((globals, output), reading, request, flags).await?,
+        None => keyspace::run(globals, output, job).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

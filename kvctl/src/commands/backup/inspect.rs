@@ -20,7 +20,8 @@ use std::{collections::BTreeSet, process::ExitCode};
 const NAMES_SHOWN_MAX: usize = 4;
 const FILES_AT_ONCE: usize = 4;
 
-pub fn window_text((from, to): Window) -> String {
+pub fn window_text(window: Window) -> String {
+    let (from, to) = window;
     if from == to { time_text(to) } else { format!("{} to {}", time_text(from), time_text(to)) }
 }
 

@@ -65,7 +65,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
         Backup::Restore(restore) => {
             let cluster = Cluster::new(globals, timeout)?;
             let destination = open(&restore.location)?;
-            Box::pin(restore::restore((&cluster, &destination), output, restore, only.as_deref())).await
+            Box::pin(restore::restore(&cluster, &destination, output, restore, only.as_deref())).await
         }
     }
 }

@@ -103,9 +103,9 @@ impl Screen {
         frame.render_widget(Line::from(vec![verdict, Span::raw(" "), Span::raw(summary)]), head);
         frame.render_widget(Line::raw(" q quit   Tab next table   Up, Down scroll").dim(), foot);
         self.draw_plots(frame, plots);
-        self.draw_table(frame, nodes_area, (0, "Nodes"), nodes);
-        self.draw_table(frame, keyspaces_area, (1, "Keyspaces"), keyspaces);
-        self.draw_table(frame, moves_area, (2, "Moves"), moves);
+        self.draw_table(frame, nodes_area, 0, "Nodes", nodes);
+        self.draw_table(frame, keyspaces_area, 1, "Keyspaces", keyspaces);
+        self.draw_table(frame, moves_area, 2, "Moves", moves);
     }
 
     fn draw_plots(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -132,7 +132,8 @@ impl Screen {
         &mut self,
         frame: &mut Frame<'_>,
         area: Rect,
-        (index, title): (usize, &str),
+        index: usize,
+        title: &str,
         Section { header, rows }: Section<N>,
     ) {
         let visible = usize::from(area.height.saturating_sub(FRAME_LINES));

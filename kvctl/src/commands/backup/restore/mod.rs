@@ -54,7 +54,8 @@ struct Restore<'a> {
 }
 
 pub async fn restore(
-    (cluster, destination): (&Cluster, &Destination),
+    cluster: &Cluster,
+    destination: &Destination,
     output: &Output,
     args: &RestoreBackup,
     only: Option<&str>,
