@@ -8,7 +8,7 @@ use crate::{
     failure::{Failure, REQUEST_ID_EXPIRED},
     kv::{
         reply::{level_to_proto, unexpected_response},
-        scan::Opened,
+        scan::OpenScan,
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
@@ -162,7 +162,7 @@ impl Client {
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let call = ForwardedScan { header, target: Target::Placement(placement), level, request, skips_leased };
-        let CallResponse { reply: Opened { first, messages, .. }, node, .. } =
+        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
             header.run(&self.inner, &call, within).await?;
         Ok((first, ForwardedRows { messages, node }))
     }
@@ -341,7 +341,7 @@ struct ForwardedScan<'a> {
 }
 
 impl Call for ForwardedScan<'_> {
-    type Reply = Opened;
+    type Reply = OpenScan;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace

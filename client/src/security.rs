@@ -109,20 +109,20 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-pub(crate) type Connecting = BoxFuture<'static, io::Result<Box<dyn Io>>>;
+pub(crate) type ConnectFuture = BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
 /// For `kvd` only: opens a connection to `host:port`.
 #[doc(hidden)]
 #[derive(Clone)]
-pub struct Connector(Arc<dyn Fn(String) -> Connecting + Send + Sync>);
+pub struct Connector(Arc<dyn Fn(String) -> ConnectFuture + Send + Sync>);
 
 impl Connector {
     #[must_use]
-    pub fn new(connect: impl Fn(String) -> Connecting + Send + Sync + 'static) -> Self {
+    pub fn new(connect: impl Fn(String) -> ConnectFuture + Send + Sync + 'static) -> Self {
         Connector(Arc::new(connect))
     }
 
-    pub fn connect(&self, address: String) -> Connecting {
+    pub fn connect(&self, address: String) -> ConnectFuture {
         (self.0)(address)
     }
 }

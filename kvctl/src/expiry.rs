@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use x509_parser::pem::Pem;
 
 /// A certificate that expires soon, or has expired.
-pub struct Expiring {
+pub struct ExpiryWarning {
     pub message: String,
     pub fix: String,
     pub has_expired: bool,
@@ -31,13 +31,13 @@ pub fn warn(credentials: &Credentials, quiet: bool) {
 }
 
 /// The certificates that expire `within` that time. A file that cannot be used is reported when it is loaded.
-pub fn expiring(credentials: &Credentials, within: Duration) -> Vec<Expiring> {
+pub fn expiring(credentials: &Credentials, within: Duration) -> Vec<ExpiryWarning> {
     let now_s = OffsetDateTime::now_utc().unix_timestamp();
     let mut found = Vec::new();
     let mut check = |subject: String, validity: Option<Validity>, fix: &str| {
         let Some(Validity { from_s, until_s }) = validity else { return };
         if until_s - now_s < i64::try_from(within.as_secs()).unwrap_or(i64::MAX) {
-            found.push(Expiring {
+            found.push(ExpiryWarning {
                 message: format!("{subject} {}", expiry_text(until_s - now_s)),
                 fix: fix.to_owned(),
                 has_expired: until_s < now_s,

@@ -92,15 +92,15 @@ impl Op {
 
 /// The operations of one event loop that want to be polled. Its descriptor is readable while there are any.
 #[pyclass(frozen, module = "kvorum._native")]
-pub struct Wakeups(Arc<Woken>);
+pub struct Wakeups(Arc<WakeupQueue>);
 
-struct Woken {
+struct WakeupQueue {
     tokens: Mutex<BTreeSet<u64>>,
     /// Holds one byte exactly while there are tokens, so it never blocks.
     pipe: (PipeReader, PipeWriter),
 }
 
-struct Wakeup(Arc<Woken>, u64);
+struct Wakeup(Arc<WakeupQueue>, u64);
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
@@ -115,7 +115,7 @@ impl Wake for Wakeup {
 impl Wakeups {
     #[new]
     fn new() -> io::Result<Self> {
-        Ok(Wakeups(Arc::new(Woken { tokens: Mutex::default(), pipe: io::pipe()? })))
+        Ok(Wakeups(Arc::new(WakeupQueue { tokens: Mutex::default(), pipe: io::pipe()? })))
     }
 
     fn fileno(&self) -> RawFd {

@@ -1,6 +1,6 @@
 //! The task that applies the backend's invalidations, sends progress marks, and subscribes again after a gap.
 
-use super::{Backend, Invalidation, Subscription, shared::Shared};
+use super::{Backend, Invalidation, Subscription, shared::CacheCore};
 use futures::{FutureExt as _, StreamExt as _};
 use kvorum_api::backoff::Backoff;
 use std::{
@@ -48,7 +48,7 @@ impl Activity {
     }
 }
 
-pub(super) async fn run<B: Backend>(shared: Arc<Shared<B>>, mut subscription: Subscription) {
+pub(super) async fn run<B: Backend>(shared: Arc<CacheCore<B>>, mut subscription: Subscription) {
     loop {
         // A panic in the backend's stream or its marks counts as the end of the subscription.
         drop(AssertUnwindSafe(follow(&shared, subscription)).catch_unwind().await);
@@ -61,7 +61,7 @@ pub(super) async fn run<B: Backend>(shared: Arc<Shared<B>>, mut subscription: Su
 }
 
 /// Returns when the subscription ends.
-async fn follow<B: Backend>(shared: &Arc<Shared<B>>, Subscription { mut events, mark }: Subscription) {
+async fn follow<B: Backend>(shared: &Arc<CacheCore<B>>, Subscription { mut events, mark }: Subscription) {
     let apply = async {
         while let Some(event) = events.next().await {
             apply(shared, event);
@@ -75,7 +75,7 @@ async fn follow<B: Backend>(shared: &Arc<Shared<B>>, Subscription { mut events, 
     }
 }
 
-fn apply<B: Backend>(shared: &Arc<Shared<B>>, event: Invalidation) {
+fn apply<B: Backend>(shared: &Arc<CacheCore<B>>, event: Invalidation) {
     match event {
         Invalidation::Key(key, version) => {
             let was_hot = shared.table.invalidate(&mut shared.table.lock(), &key, version);
@@ -90,7 +90,7 @@ fn apply<B: Backend>(shared: &Arc<Shared<B>>, event: Invalidation) {
 }
 
 /// Never returns.
-async fn send_marks<B: Backend>(shared: &Shared<B>, mut mark: impl FnMut()) {
+async fn send_marks<B: Backend>(shared: &CacheCore<B>, mut mark: impl FnMut()) {
     let options = &shared.table.options;
     loop {
         shared.activity.until_read().await;
@@ -108,7 +108,7 @@ async fn send_marks<B: Backend>(shared: &Shared<B>, mut mark: impl FnMut()) {
     }
 }
 
-async fn subscribe_again<B: Backend>(shared: &Shared<B>) -> Subscription {
+async fn subscribe_again<B: Backend>(shared: &CacheCore<B>) -> Subscription {
     let mut backoff = BACKOFF;
     loop {
         sleep(backoff.next_delay()).await;

@@ -53,7 +53,7 @@ pub use write_buffer::FailedWrite;
 use crate::IntoBytes;
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Version};
-use shared::Shared;
+use shared::CacheCore;
 use std::{fmt, sync::Arc, time::Duration};
 use table::{Miss, Table};
 use tokio::{task::coop::consume_budget, time::Instant};
@@ -154,7 +154,7 @@ pub struct Cache<B: Backend> {
 
 /// Held by the handles alone, not by the tasks.
 struct Owner<B: Backend> {
-    shared: Arc<Shared<B>>,
+    shared: Arc<CacheCore<B>>,
     flusher: Option<Arc<Flusher>>,
 }
 
@@ -186,7 +186,7 @@ impl<B: Backend> Cache<B> {
         let subscription = backend.subscribe().await?;
         let table = Arc::new(Table::new(options, hash_seed));
         let flusher = table.options.write_behind().map(|options| Arc::new(Flusher::new(table.clone(), options)));
-        let shared = Arc::new(Shared::new(backend, table));
+        let shared = Arc::new(CacheCore::new(backend, table));
         shared.spawn(invalidator::run(shared.clone(), subscription));
         if let Some(flusher) = &flusher {
             shared.spawn(flusher.clone().run(shared.clone()));

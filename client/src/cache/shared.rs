@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-pub(super) struct Shared<B> {
+pub(super) struct CacheCore<B> {
     pub(super) backend: B,
     pub(super) table: Arc<Table>,
     pub(super) activity: Activity,
@@ -25,7 +25,7 @@ pub(super) struct Shared<B> {
 }
 
 /// An acknowledged write whose value can still be cached.
-pub(super) struct Written {
+pub(super) struct PendingFill {
     fill: Fill,
     /// `None` = only a load shows what the key holds.
     record: Option<Record>,
@@ -46,9 +46,9 @@ impl Drop for InvalidateOnDrop<'_> {
     }
 }
 
-impl<B: Backend> Shared<B> {
+impl<B: Backend> CacheCore<B> {
     pub(super) fn new(backend: B, table: Arc<Table>) -> Self {
-        Shared { backend, table, activity: Activity::default(), tasks: Mutex::new(Some(JoinSet::new())) }
+        CacheCore { backend, table, activity: Activity::default(), tasks: Mutex::new(Some(JoinSet::new())) }
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -90,7 +90,7 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Sends a write, and invalidates what is older. `time_left` is given for a buffered write.
-    pub(super) async fn store(&self, write: Write, time_left: Option<Duration>) -> Result<Written, BackendError> {
+    pub(super) async fn store(&self, write: Write, time_left: Option<Duration>) -> Result<PendingFill, BackendError> {
         let Write { key, value, ttl, partition } = write;
         let fill = self.table.begin_write(key.clone(), partition);
         let mut guard = InvalidateOnDrop { table: &self.table, key: Some(&key) };
@@ -109,11 +109,11 @@ impl<B: Backend> Shared<B> {
         };
         let was_hot = fill.invalidate_others(record.as_ref().and_then(|record| record.version));
         guard.key = None;
-        Ok(Written { fill, record, was_hot })
+        Ok(PendingFill { fill, record, was_hot })
     }
 
     /// Caches what a write has left under its key.
-    pub(super) fn cache_written(self: &Arc<Self>, Written { fill, record, .. }: Written) {
+    pub(super) fn cache_written(self: &Arc<Self>, PendingFill { fill, record, .. }: PendingFill) {
         match record {
             Some(record) => drop(fill.insert(&record)),
             None => self.refresh(fill.key()),

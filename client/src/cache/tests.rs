@@ -56,9 +56,9 @@ impl Script {
 }
 
 #[derive(Clone, Default)]
-struct Scripted(Arc<Mutex<Script>>);
+struct FakeBackend(Arc<Mutex<Script>>);
 
-impl Scripted {
+impl FakeBackend {
     /// A write by another process.
     fn set(&self, key: &str, value: &str) {
         self.0.lock().apply(key.into_bytes(), Record::new(Some(value.into_bytes())));
@@ -101,7 +101,7 @@ impl Scripted {
     }
 }
 
-impl Backend for Scripted {
+impl Backend for FakeBackend {
     async fn load(&self, key: Bytes) -> Result<Record, BackendError> {
         assert_ne!(key, "panic");
         if self.partition(&key) == Some(DEAD) {
@@ -152,12 +152,12 @@ async fn fail_after<T>(delay: Duration) -> Result<T, BackendError> {
     Err(BackendError::unavailable("the partition is down"))
 }
 
-async fn open_with(options: CacheOptions) -> (Scripted, Cache<Scripted>) {
-    let backend = Scripted::default();
+async fn open_with(options: CacheOptions) -> (FakeBackend, Cache<FakeBackend>) {
+    let backend = FakeBackend::default();
     (backend.clone(), Cache::new(backend, options).await.unwrap())
 }
 
-async fn open(strategy: Strategy) -> (Scripted, Cache<Scripted>) {
+async fn open(strategy: Strategy) -> (FakeBackend, Cache<FakeBackend>) {
     open_with(CacheOptions::new(strategy, BOUND)).await
 }
 
@@ -167,7 +167,7 @@ fn manual() -> WriteBehind {
 }
 
 /// The value, empty if absent, and its source.
-async fn read(cache: &Cache<Scripted>, key: &str) -> (String, Source) {
+async fn read(cache: &Cache<FakeBackend>, key: &str) -> (String, Source) {
     let reply = cache.get(key).await.unwrap();
     assert!(reply.staleness < BOUND);
     (reply.value.unwrap_or_default().escape_ascii().to_string(), reply.source)
@@ -577,7 +577,7 @@ async fn bad_options_and_levels_are_refused_by_name() {
         (options(Strategy::WriteBehind(manual().flush_concurrency(0))), "flush_concurrency"),
         (options(Strategy::WriteBehind(manual().flush_interval(Duration::MAX))), "flush_interval"),
     ] {
-        assert!(Cache::new(Scripted::default(), options).await.unwrap_err().to_string().contains(name), "{name}");
+        assert!(Cache::new(FakeBackend::default(), options).await.unwrap_err().to_string().contains(name), "{name}");
     }
     let (_backend, cache) = open(Strategy::CacheAside).await;
     assert!(matches!(cache.get("a").await, Err(CacheError::CacheAside)));

@@ -3,7 +3,7 @@
 use super::{
     Backend, BackendError, CacheError, FailedWrite, WriteBehind,
     flush_queue::{FlushQueue, Job, Step},
-    shared::{Shared, Written},
+    shared::{CacheCore, PendingFill},
     table::Table,
     write_buffer::Write,
 };
@@ -27,7 +27,7 @@ pub(super) struct Flusher {
 
 /// How the attempt of a job ended.
 enum Outcome {
-    Stored(Written),
+    Stored(PendingFill),
     Retry(BackendError, Duration),
     Failed(BackendError),
 }
@@ -98,7 +98,7 @@ impl Flusher {
     }
 
     /// The flush task. However it ends, even unpolled, the pending writes are handed back.
-    pub(super) fn run<B: Backend>(self: Arc<Self>, shared: Arc<Shared<B>>) -> impl Future<Output = ()> + Send {
+    pub(super) fn run<B: Backend>(self: Arc<Self>, shared: Arc<CacheCore<B>>) -> impl Future<Output = ()> + Send {
         let guard = CloseOnDrop(self);
         async move {
             let guard = guard;
@@ -106,7 +106,7 @@ impl Flusher {
         }
     }
 
-    async fn flush_for_ever<B: Backend>(&self, shared: &Arc<Shared<B>>) {
+    async fn flush_for_ever<B: Backend>(&self, shared: &Arc<CacheCore<B>>) {
         let mut queue = FlushQueue::new(self.options.flush_concurrency, self.options.flush_timeout);
         let mut attempts = FuturesUnordered::new();
         // A write that pauses before a retry leaves its room to others.
@@ -174,7 +174,7 @@ impl Flusher {
         }
     }
 
-    async fn attempt<B: Backend>(&self, shared: &Arc<Shared<B>>, mut job: Job) -> (Job, Outcome) {
+    async fn attempt<B: Backend>(&self, shared: &Arc<CacheCore<B>>, mut job: Job) -> (Job, Outcome) {
         loop {
             let Some(write) = self.table.lock().buffer.set_sent(&job.key, true) else {
                 return (job, Outcome::Failed(BackendError::refused(CacheError::Stopped)));

@@ -59,7 +59,7 @@ struct Batch {
 }
 
 /// A write of a batch that was started.
-struct Flushing {
+struct BatchWrite {
     write: Write,
     /// Its place among all writes that were flushed, from 1.
     number: u64,
@@ -68,7 +68,7 @@ struct Flushing {
     is_sent: bool,
 }
 
-impl Flushing {
+impl BatchWrite {
     fn job(&self) -> Job {
         Job::new(self.write.key.clone(), self.write.partition, self.due_at)
     }
@@ -82,8 +82,8 @@ pub(super) struct WriteBuffer {
     /// Whether a caller waits for `collecting` to be flushed.
     is_urgent: bool,
     /// Writes before their first attempt.
-    waiting: BTreeMap<Bytes, Flushing>,
-    attempted: BTreeMap<Bytes, Flushing>,
+    waiting: BTreeMap<Bytes, BatchWrite>,
+    attempted: BTreeMap<Bytes, BatchWrite>,
     /// The keys of `waiting` and `attempted`, by the number of their write.
     unfinished: BTreeMap<u64, Bytes>,
     last_number: u64,
@@ -187,7 +187,7 @@ impl WriteBuffer {
                 replacements += 1;
                 continue;
             }
-            let flushing = Flushing { write, number: self.last_number, due_at, is_sent: false };
+            let flushing = BatchWrite { write, number: self.last_number, due_at, is_sent: false };
             if !self.attempted.contains_key(&key) {
                 jobs.push(flushing.job());
             }
@@ -210,13 +210,13 @@ impl WriteBuffer {
 
     /// Ends the oldest write of a key. Returns the job for its next one, if that is waiting.
     pub(super) fn finish(&mut self, key: &[u8], error: Option<BackendError>) -> Option<Job> {
-        let Flushing { write, number, .. } = self.attempted.remove(key).or_else(|| self.waiting.remove(key))?;
+        let BatchWrite { write, number, .. } = self.attempted.remove(key).or_else(|| self.waiting.remove(key))?;
         self.unfinished.remove(&number);
         self.pending_bytes.remove(write.partition, write.bytes());
         if let Some(error) = error {
             self.keep_failed(write, error);
         }
-        self.waiting.get(key).map(Flushing::job)
+        self.waiting.get(key).map(BatchWrite::job)
     }
 
     fn keep_failed(&mut self, write: Write, error: BackendError) {

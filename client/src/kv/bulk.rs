@@ -138,7 +138,7 @@ struct ShardQueue {
 }
 
 /// A request that was taken from its queue.
-struct Started {
+struct ActiveRequest {
     index: usize,
     shard: Option<ShardId>,
     at: Instant,
@@ -184,7 +184,7 @@ pub(super) async fn run<R: BulkRequest>(context: &ReadContext, requests: &[R]) -
 }
 
 /// Sends a request, and waits for room if the client is at an in-flight limit.
-async fn send<R: BulkRequest>(request: &R, started: Started) -> (Started, Result<R::Reply, ClientError>) {
+async fn send<R: BulkRequest>(request: &R, started: ActiveRequest) -> (ActiveRequest, Result<R::Reply, ClientError>) {
     let mut backoff = ROOM_BACKOFF;
     let mut left = started.time_limit;
     loop {
@@ -244,7 +244,7 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
     }
 
     /// Takes the requests that have room now, and fails those whose shard has stalled for too long.
-    fn start_requests(&mut self) -> Vec<Started> {
+    fn start_requests(&mut self) -> Vec<ActiveRequest> {
         self.route_once_known();
         self.queues.retain(|_, queue| !queue.waiting.is_empty() || queue.in_flight.requests > 0);
         let window = Window::of_call(&self.context.inner.options);
@@ -282,7 +282,7 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
                     queue.in_flight.add(bytes);
                     self.in_flight.add(bytes);
                     self.last_served = *shard;
-                    started.push(Started { index, shard: *shard, at: Instant::now(), time_limit });
+                    started.push(ActiveRequest { index, shard: *shard, at: Instant::now(), time_limit });
                 }
             }
         }
@@ -292,7 +292,7 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
         started
     }
 
-    fn finish(&mut self, started: &Started, result: Result<R::Reply, ClientError>) {
+    fn finish(&mut self, started: &ActiveRequest, result: Result<R::Reply, ClientError>) {
         let bytes = self.requests[started.index].bytes();
         let error = result.as_ref().err();
         self.in_flight.remove(bytes);

@@ -361,7 +361,7 @@ impl ScanStream {
             }
         };
         let served_at = response.served_at();
-        let Opened { first, messages, skips_leased } = response.reply;
+        let OpenScan { first, messages, skips_leased } = response.reply;
         self.may_have_leased |= !skips_leased;
         self.open = Some(OpenShard { node: response.node, served_at, messages, target: call.target });
         match first {
@@ -455,14 +455,14 @@ pub(crate) struct ShardScan {
 }
 
 /// A scan that a node has started.
-pub(crate) struct Opened {
+pub(crate) struct OpenScan {
     pub(crate) first: Option<proto::ScanReply>,
     pub(crate) messages: Streaming<proto::ScanReply>,
     skips_leased: bool,
 }
 
 impl Call for ShardScan {
-    type Reply = Opened;
+    type Reply = OpenScan;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.context.keyspace
@@ -500,7 +500,7 @@ pub(crate) async fn open(
     attempt: &Attempt,
     request: proto::ScanRequest,
     skips_leased: bool,
-) -> Result<Opened, Failure> {
+) -> Result<OpenScan, Failure> {
     let mut request = tonic::Request::new(request);
     if skips_leased {
         request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
@@ -510,7 +510,7 @@ pub(crate) async fn open(
     let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
     let (metadata, mut messages, _) = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_parts();
     let first = messages.message().await.map_err(to_failure)?;
-    Ok(Opened { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
+    Ok(OpenScan { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
 }
 
 #[cfg(test)]

@@ -118,7 +118,7 @@ impl Client {
         let mut contention = Contention::default();
         let mut reservation = None;
         loop {
-            let txn = Txn(Arc::new(Shared { client: self.clone(), reservation, state: Mutex::default() }));
+            let txn = Txn(Arc::new(TxnInner { client: self.clone(), reservation, state: Mutex::default() }));
             let outcome = tokio::select! {
                 biased;
                 outcome = body(txn.clone()) => outcome,
@@ -222,10 +222,10 @@ impl Reservation {
 ///
 /// Every key and every scan counts as one of the transaction's 1,000 operations.
 #[derive(Clone, Debug)]
-pub struct Txn(Arc<Shared>);
+pub struct Txn(Arc<TxnInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct TxnInner {
     client: Client,
     reservation: Option<Reservation>,
     state: Mutex<State>,

@@ -6,7 +6,7 @@
 use super::{
     LeaseId, LeaseKeeper, TxnError,
     lease::LEASE_NOT_FOUND,
-    lock_queue::{Claim, Held, Queue, Survey, is_transient, next_change},
+    lock_queue::{Claim, Ownership, Queue, Survey, is_transient, next_change},
 };
 use crate::{Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, retry::state::backoff, watch::WatchStream};
 use bytes::Bytes;
@@ -107,7 +107,7 @@ impl LockRequest {
         }
     }
 
-    fn hold(&self, held: Held, mut lease: OwnedLease) -> Lock {
+    fn hold(&self, held: Ownership, mut lease: OwnedLease) -> Lock {
         let queue = self.queue.clone();
         let interval = self.read_interval();
         lease.keeper.give_up_after(async move {
@@ -143,7 +143,7 @@ struct Acquisition<'a> {
 
 impl Acquisition<'_> {
     /// Keeps its current lease in `slot`, so that the caller can end it after an error or a cancellation.
-    async fn run(&mut self, slot: &mut Option<OwnedLease>) -> Result<Held, TxnError> {
+    async fn run(&mut self, slot: &mut Option<OwnedLease>) -> Result<Ownership, TxnError> {
         let LockRequest { queue, ttl, wait, .. } = self.request;
         // A client that polls costs no write while the lock is held.
         if wait.is_zero() && queue.leader().await?.is_some() {
@@ -168,7 +168,7 @@ impl Acquisition<'_> {
     }
 
     /// `None` if the lock's keys changed in such a way that it must start again.
-    async fn with_lease(&mut self, lease: LeaseId) -> Result<Option<Held>, TxnError> {
+    async fn with_lease(&mut self, lease: LeaseId) -> Result<Option<Ownership>, TxnError> {
         let LockRequest { queue, value, .. } = self.request;
         let mut may_have_claim = false;
         let ticket = loop {
@@ -214,7 +214,7 @@ impl Acquisition<'_> {
     }
 
     /// Waits until no lower ticket is left, and takes the lock. Each waiter watches only its nearest predecessor.
-    async fn take_turn(&self, ticket: u64, lease: LeaseId) -> Result<Option<Held>, TxnError> {
+    async fn take_turn(&self, ticket: u64, lease: LeaseId) -> Result<Option<Ownership>, TxnError> {
         let queue = &self.request.queue;
         while let Some((before, version)) = queue.predecessor(ticket).await? {
             let gone = queue.until_changed(before, version, self.request.read_interval());

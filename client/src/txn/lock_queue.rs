@@ -83,7 +83,7 @@ impl Survey {
 
 /// A ticket that holds the lock, and the version of its queue key.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held {
+pub(super) struct Ownership {
     pub(super) ticket: u64,
     pub(super) version: Version,
 }
@@ -213,7 +213,7 @@ impl Queue {
         value: &Bytes,
         lease: LeaseId,
         now: Stamp,
-    ) -> Result<Option<Held>, TxnError> {
+    ) -> Result<Option<Ownership>, TxnError> {
         let ticket = microseconds(now).max(survey.last_ticket() + 1);
         let counter =
             |suffix, seen: Counter| Put::new(self.key(suffix), ticket.to_string()).condition(seen.is_unchanged());
@@ -229,7 +229,7 @@ impl Queue {
         match outcome {
             Ok(committed) => {
                 let version = committed.version.ok_or_else(|| unexpected_response("a node"))?;
-                Ok(Some(Held { ticket, version }))
+                Ok(Some(Ownership { ticket, version }))
             }
             Err(TxnError::NotCommitted(_)) => Ok(None),
             Err(error) => Err(error),
@@ -276,7 +276,7 @@ impl Queue {
     }
 
     /// Records `ticket` as the holder; `None` if its key is gone or a later ticket has held the lock. Safe to repeat.
-    pub(super) async fn take_over(&self, ticket: u64) -> Result<Option<Held>, TxnError> {
+    pub(super) async fn take_over(&self, ticket: u64) -> Result<Option<Ownership>, TxnError> {
         let holder = self.counter("holder").await?;
         if holder.value > ticket {
             return Ok(None);
@@ -289,7 +289,7 @@ impl Queue {
             Ok(committed) => {
                 let entry = committed.results.first().and_then(|result| result.entry.as_ref());
                 let version = entry.ok_or_else(|| unexpected_response("a node"))?.version;
-                Ok(Some(Held { ticket, version }))
+                Ok(Some(Ownership { ticket, version }))
             }
             Err(TxnError::NotCommitted(_)) => Ok(None),
             Err(error) => Err(error),

@@ -27,7 +27,7 @@ const CUT_OFF_REPEAT_MAX: Duration = Duration::from_secs(10);
 
 /// What all followers of one watch share.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct WatchContext {
     pub(super) inner: Arc<Inner>,
     pub(super) keyspace: KeyspaceId,
     /// How long a shard may be unreachable before that is reported.
@@ -50,7 +50,7 @@ pub(super) enum Interruption {
 
 #[derive(Debug)]
 pub(super) struct Follower {
-    shared: Arc<Shared>,
+    shared: Arc<WatchContext>,
     shard: ShardScope,
     /// After the last update that was handed on; `None` before the first.
     pub(super) position: Option<proto::ShardPosition>,
@@ -72,7 +72,7 @@ struct CutOff {
 
 impl Follower {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<WatchContext>,
         shard: ShardScope,
         position: Option<proto::ShardPosition>,
         marks: watch::Receiver<u64>,
@@ -206,7 +206,7 @@ impl Follower {
     }
 
     async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
-        let Shared { inner, request, .. } = &*self.shared;
+        let WatchContext { inner, request, .. } = &*self.shared;
         let within = inner.options.attempt_timeout;
         let target = Target::Placement(self.shard.start.clone());
         let is_suspect = inner.pool.health(address) >= Health::Failed

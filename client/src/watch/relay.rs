@@ -2,7 +2,7 @@
 
 use super::{
     cursor::ShardScope,
-    follower::{Follower, Interruption, Shared},
+    follower::{Follower, Interruption, WatchContext},
 };
 use crate::{
     client::Client,
@@ -30,7 +30,7 @@ impl ShardRelay {
     ) -> Self {
         let shard = ShardScope { id: ShardId(request.shard), incarnation: request.incarnation, start: placement };
         let position = request.from.clone();
-        let shared = Arc::new(Shared { inner: client.inner.clone(), keyspace, timeout, request });
+        let shared = Arc::new(WatchContext { inner: client.inner.clone(), keyspace, timeout, request });
         ShardRelay(Follower::new(shared, shard, position, marks))
     }
 

@@ -5,7 +5,7 @@
 use super::{
     Change, ChangeKind, Cursor, Event, Image, Start, Watch, WatchError,
     cursor::{Scope, ShardScope},
-    follower::{Follower, Interruption, Shared},
+    follower::{Follower, Interruption, WatchContext},
 };
 use crate::{
     ClientError, Entry, Failure,
@@ -368,7 +368,7 @@ fn position_of(position: Option<&proto::ShardPosition>) -> Result<WatchPosition,
     position.and_then(WatchPosition::from_proto).ok_or_else(damaged)
 }
 
-fn shared_of(watch: &Watch, scope: &Scope) -> Shared {
+fn shared_of(watch: &Watch, scope: &Scope) -> WatchContext {
     let request = proto::ShardSubscribe {
         keyspace: watch.reading.keyspace.to_string(),
         key: watch.filter.key.clone(),
@@ -380,7 +380,12 @@ fn shared_of(watch: &Watch, scope: &Scope) -> Shared {
             .clamp(*WINDOW_BYTES.start(), *WINDOW_BYTES.end()),
         ..Default::default()
     };
-    Shared { inner: watch.reading.inner.clone(), keyspace: scope.keyspace, timeout: watch.reading.timeout, request }
+    WatchContext {
+        inner: watch.reading.inner.clone(),
+        keyspace: scope.keyspace,
+        timeout: watch.reading.timeout,
+        request,
+    }
 }
 
 /// Checks the request, and finds the shards that it covers.

@@ -43,10 +43,10 @@ struct Listing(BTreeMap<String, ObjectMeta>);
 
 /// What a run knows about the files of its chain. The default is that of a full backup.
 #[derive(Default)]
-pub struct KnownFiles(Mutex<Known>);
+pub struct KnownFiles(Mutex<FileIndex>);
 
 #[derive(Default)]
-struct Known {
+struct FileIndex {
     /// Of the files that are not in `written`.
     base: ChainDigest,
     /// The tags of the files that the run has written into its current directory or the next, by path.
@@ -64,7 +64,7 @@ pub async fn chain(
     purpose: Purpose,
 ) -> anyhow::Result<KnownFiles> {
     let manifests = inventory.chain(destination, newest)?;
-    let mut known = Known::default();
+    let mut known = FileIndex::default();
     let mut suspects = Vec::new();
     let mut others = Vec::new();
     let listings = stream::iter(&manifests).map(|manifest| Listing::read(destination, &manifest.id));

@@ -9,7 +9,7 @@ use super::{
     RETRY_PAUSE,
     check::KnownFiles,
     connections::Connections,
-    destination::{Destination, Written},
+    destination::{Destination, FileSummary},
     manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
     progress::Progress,
 };
@@ -40,7 +40,7 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// What the copies of one backup share.
-pub struct Shared {
+pub struct CopyContext {
     pub connections: Arc<Connections>,
     pub destination: Arc<Destination>,
     pub files: KnownFiles,
@@ -72,7 +72,7 @@ impl Outage {
 }
 
 pub struct ShardCopy {
-    shared: Arc<Shared>,
+    shared: Arc<CopyContext>,
     pub outage: parking_lot::Mutex<Option<Outage>>,
     /// As of the last catalog.
     pub route: parking_lot::Mutex<proto::Shard>,
@@ -120,7 +120,13 @@ struct Buffer {
 }
 
 impl ShardCopy {
-    pub fn new(shared: Arc<Shared>, route: proto::Shard, is_ap: bool, directory: &str, backup: ShardBackup) -> Self {
+    pub fn new(
+        shared: Arc<CopyContext>,
+        route: proto::Shard,
+        is_ap: bool,
+        directory: &str,
+        backup: ShardBackup,
+    ) -> Self {
         let state = State { directory: Some(directory.to_owned()), backup, buffer: None, first_ms: None };
         let ends_after_scan = is_ap && !shared.is_continuous;
         let may_pause = shared.has_many_shards && !is_ap;
@@ -266,7 +272,7 @@ struct ReadPage<'a> {
 
 /// Passes on the pages and then the failure of a stream, so that the node scans on while a file is written.
 async fn read_ahead<'a>(
-    shared: &'a Shared,
+    shared: &'a CopyContext,
     mut pages: BackupPages,
     sender: mpsc::Sender<Result<ReadPage<'a>, Failure>>,
 ) -> std::convert::Infallible {
@@ -284,7 +290,7 @@ async fn read_ahead<'a>(
 }
 
 impl State {
-    async fn add(&mut self, page: proto::BackupPage, shared: &Shared) -> anyhow::Result<()> {
+    async fn add(&mut self, page: proto::BackupPage, shared: &CopyContext) -> anyhow::Result<()> {
         let kind = match Kind::try_from(page.kind) {
             Ok(Kind::ScanStart) => FileKind::ScanStart,
             Ok(Kind::Scan) => FileKind::Scan,
@@ -329,11 +335,11 @@ impl State {
         self.first_ms.get_or_insert(time_ms);
     }
 
-    async fn flush(&mut self, shared: &Shared) -> anyhow::Result<()> {
+    async fn flush(&mut self, shared: &CopyContext) -> anyhow::Result<()> {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
         let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let Written { bytes, checksum, tag } = shared.destination.put(&path, buffer.pages.clone()).await?;
+        let FileSummary { bytes, checksum, tag } = shared.destination.put(&path, buffer.pages.clone()).await?;
         shared.files.add_written(path.clone(), tag);
         let Buffer { kind, after_ms, rows, .. } = *buffer;
         self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum });

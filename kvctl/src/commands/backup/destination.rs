@@ -47,7 +47,7 @@ pub struct Damage {
 }
 
 /// A file that was stored.
-pub struct Written {
+pub struct FileSummary {
     pub bytes: u64,
     pub checksum: String,
     /// As [`tag_of`] gives it for a listed file.
@@ -151,14 +151,14 @@ impl Destination {
     }
 
     /// Writes a file whole or not at all. Its content is the parts, one after the other.
-    pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<Written> {
+    pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
         let envelope = self.envelope.clone();
         let name = path.to_owned();
         let file = spawn_blocking(move || envelope.pack(&name, &parts)).await??;
         let bytes = file.len() as u64;
         let checksum = envelope::checksum(&file);
         let tag = self.put_stored(path, file.into()).await?;
-        Ok(Written { bytes, checksum, tag })
+        Ok(FileSummary { bytes, checksum, tag })
     }
 
     /// Writes bytes without an envelope, and returns their tag.

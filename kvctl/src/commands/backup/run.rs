@@ -3,7 +3,7 @@
 //! **Invariant.** A single backup is finished at a time that every shard has resolved and none has a gap at.
 
 use super::{
-    copy::{Outage, ShardCopy, Shared},
+    copy::{CopyContext, Outage, ShardCopy},
     inventory::{new_id, successor},
     manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
@@ -38,7 +38,7 @@ const RESUMES_AT_ONCE: usize = 12;
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct Run {
-    shared: Arc<Shared>,
+    shared: Arc<CopyContext>,
     /// As last saved.
     pub manifest: Manifest,
     /// By shard id.
@@ -65,7 +65,7 @@ pub struct Run {
 
 impl Run {
     /// Starts copying into the directory of `manifest`, from where its shards are.
-    pub async fn start(shared: Shared, manifest: Manifest, catalog: proto::BackupCatalog) -> anyhow::Result<Self> {
+    pub async fn start(shared: CopyContext, manifest: Manifest, catalog: proto::BackupCatalog) -> anyhow::Result<Self> {
         let mut run = Run {
             shared: Arc::new(shared),
             manifest,

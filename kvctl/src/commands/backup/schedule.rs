@@ -3,7 +3,7 @@
 use super::{
     base::{self, Base, Request, is_full_due, warn_of_full_backup},
     connections::Connections,
-    copy::{READ_AHEAD_BYTES, Shared},
+    copy::{CopyContext, READ_AHEAD_BYTES},
     destination::{Damage, Destination},
     inspect, interruption,
     inventory::Inventory,
@@ -42,7 +42,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Signals this close together count as one, since some programs signal both a child and its process group.
 const SIGNAL_GAP_MIN: Duration = Duration::from_secs(1);
 
-type Interrupted = futures::future::Shared<BoxFuture<'static, ()>>;
+type Interruption = futures::future::Shared<BoxFuture<'static, ()>>;
 
 struct Schedule<'a> {
     connections: Arc<Connections>,
@@ -50,7 +50,7 @@ struct Schedule<'a> {
     output: &'a Output,
     args: &'a CreateBackup,
     only: Option<String>,
-    interrupted: Interrupted,
+    interrupted: Interruption,
     retries: Retries,
     has_warned_of_encryption: bool,
     /// The cluster's time at the last good backup, and when that was.
@@ -87,7 +87,7 @@ pub async fn create(
 }
 
 /// Ends a command that was interrupted and still waits for its destination, or that is interrupted again.
-async fn abandon(interrupted: Interrupted) -> anyhow::Result<ExitCode> {
+async fn abandon(interrupted: Interruption) -> anyhow::Result<ExitCode> {
     interrupted.await;
     sleep(SIGNAL_GAP_MIN).await;
     let _ = timeout(STOP_TIMEOUT, interruption()?).await;
@@ -262,7 +262,7 @@ impl Schedule<'_> {
         manifest.is_continuous = self.args.continuous;
         let selected = catalog.keyspaces.iter().filter(|it| self.only.as_ref().is_none_or(|only| it.name == *only));
         let shards: usize = selected.map(|keyspace| keyspace.shards.len()).sum();
-        let shared = Shared {
+        let shared = CopyContext {
             connections: self.connections.clone(),
             destination: self.destination.clone(),
             files,

@@ -22,7 +22,7 @@ pub struct Authority {
 }
 
 /// A certificate and its key, in PEM.
-pub struct Issued {
+pub struct KeyAndCertificate {
     pub certificate: String,
     pub key: String,
     pub expires_ms: u64,
@@ -64,7 +64,7 @@ impl Authority {
     }
 
     /// With `hosts`, a certificate for a server only, so that a node's key cannot sign in as a user; else for a client.
-    pub fn issue(&self, name: &str, hosts: &[String], ttl: Duration) -> anyhow::Result<Issued> {
+    pub fn issue(&self, name: &str, hosts: &[String], ttl: Duration) -> anyhow::Result<KeyAndCertificate> {
         if ttl > self.expires - OffsetDateTime::now_utc() {
             let text = format!("--ttl is beyond {}, when the CA expires: give a shorter one", self.expires.date());
             return Err(Usage(text).into());
@@ -79,7 +79,7 @@ impl Authority {
             _ => vec![ExtendedKeyUsagePurpose::ServerAuth],
         };
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Issued { certificate, key: key.serialize_pem(), expires_ms: unix_ms(params.not_after) })
+        Ok(KeyAndCertificate { certificate, key: key.serialize_pem(), expires_ms: unix_ms(params.not_after) })
     }
 }
 

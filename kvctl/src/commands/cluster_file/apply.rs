@@ -3,7 +3,7 @@
 //! **Invariant.** Only keyspaces and users that were confirmed are removed. Exit code 2 means that nothing was changed.
 
 use super::{
-    Comparison, Planned,
+    Comparison, PlanContext,
     change::{Aftermath, Change},
     changes_json, print_kept, print_warnings, summary,
 };
@@ -26,7 +26,7 @@ struct Progress<'a> {
     comparison: Comparison<'a>,
     output: &'a Output,
     /// Its changes are those that remain.
-    planned: Planned,
+    planned: PlanContext,
     done: Vec<Change>,
     aftermath: Aftermath,
 }
@@ -126,7 +126,7 @@ impl Progress<'_> {
 
     /// Also waits for the keyspaces that an earlier apply created and did not see become ready.
     async fn wait_until_ready(self) -> anyhow::Result<()> {
-        let Planned { state, client, .. } = self.planned;
+        let PlanContext { state, client, .. } = self.planned;
         let mut waiting = self.aftermath.created;
         for (name, keyspace) in state.keyspaces {
             let is_listed = self.comparison.file.keyspaces.as_ref().is_some_and(|listed| listed.contains_key(&name));

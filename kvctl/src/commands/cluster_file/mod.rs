@@ -78,7 +78,7 @@ struct Comparison<'a> {
 }
 
 /// A plan without problems, the state that it starts from, and the client that read that.
-struct Planned {
+struct PlanContext {
     plan: Plan,
     state: State,
     client: Client,
@@ -104,7 +104,7 @@ impl<'a> Comparison<'a> {
         Ok(Comparison { globals, timeout, file_name, file, is_pruning: flags.prune })
     }
 
-    async fn plan(&self) -> anyhow::Result<Planned> {
+    async fn plan(&self) -> anyhow::Result<PlanContext> {
         let mut client = client(self.globals, self.timeout)?;
         let caller = state::caller(&client).await?;
         let mut tokens = BTreeMap::new();
@@ -126,7 +126,7 @@ impl<'a> Comparison<'a> {
         if !plan.problems.is_empty() {
             return Err(plan.problems.into_error(&self.file_name));
         }
-        Ok(Planned { plan, state, client })
+        Ok(PlanContext { plan, state, client })
     }
 }
 
@@ -139,7 +139,7 @@ pub async fn run(globals: &Globals, output: &Output, command: ClusterFileCommand
 }
 
 async fn diff(globals: &Globals, output: &Output, args: Diff) -> anyhow::Result<ExitCode> {
-    let Planned { plan, .. } = Comparison::open(globals, &args.plan, TIMEOUT_DEFAULT)?.plan().await?;
+    let PlanContext { plan, .. } = Comparison::open(globals, &args.plan, TIMEOUT_DEFAULT)?.plan().await?;
     if output.format == OutputFormat::Json {
         output.json(&json!({ "changes": changes_json(&plan.changes), "kept": changes_json(&plan.kept) }))?;
     } else {

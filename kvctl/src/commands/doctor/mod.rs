@@ -6,7 +6,7 @@ use crate::{
     args::{Globals, OutputFormat, parse},
     client,
     exit::{CONDITION_FAILED, print_stderr},
-    expiry::{Expiring, expiring},
+    expiry::{ExpiryWarning, expiring},
     output::{Output, escaped},
 };
 use clap::Args;
@@ -48,7 +48,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     let facts = facts(&client).await?;
     let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
     let mut findings = checks::check(&facts, thresholds);
-    for Expiring { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
+    for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
     }

@@ -30,7 +30,7 @@ pub struct LockArgs {
     /// The lock; its keys start with NAME/
     name: OsString,
     #[command(flatten)]
-    pub holding: Holding,
+    pub holding: HoldFlags,
 }
 
 #[derive(Debug, Args)]
@@ -43,11 +43,11 @@ pub struct Elect {
     #[arg(long, conflicts_with_all = ["value", "ttl", "wait", "command"])]
     observe: bool,
     #[command(flatten)]
-    pub holding: Holding,
+    pub holding: HoldFlags,
 }
 
 #[derive(Debug, Args)]
-pub struct Holding {
+pub struct HoldFlags {
     /// Time to live of the lease: how long a holder that died blocks the others [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     ttl: Option<Duration>,
@@ -60,7 +60,7 @@ pub struct Holding {
     pub command: Vec<OsString>,
 }
 
-impl Holding {
+impl HoldFlags {
     /// The default timeout of a request: no longer than `--wait`, but enough for an election.
     fn timeout(&self) -> Duration {
         match self.wait {
@@ -78,7 +78,7 @@ pub async fn lock(globals: &Globals, output: &Output, args: LockArgs) -> anyhow:
 pub async fn elect(globals: &Globals, output: &Output, args: Elect) -> anyhow::Result<ExitCode> {
     let keyspace = client(globals, args.holding.timeout())?.keyspace(&globals.keyspace);
     let name = parse::key(args.name);
-    let Holding { ttl, wait, command } = &args.holding;
+    let HoldFlags { ttl, wait, command } = &args.holding;
     match args.value {
         Some(value) => hold(output, keyspace.elect(name, parse::key(value)), args.holding).await,
         None if ttl.is_some() || wait.is_some() || !command.is_empty() => {
@@ -118,7 +118,7 @@ fn print_leader(output: &Output, leader: Option<&Leader>) -> anyhow::Result<()> 
     stdout.flush()
 }
 
-async fn hold(output: &Output, request: LockRequest, holding: Holding) -> anyhow::Result<ExitCode> {
+async fn hold(output: &Output, request: LockRequest, holding: HoldFlags) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen()?;
     let ttl = holding.ttl.unwrap_or(TTL_DEFAULT);
     let request = request.ttl(ttl).wait(holding.wait.unwrap_or(Duration::MAX));

@@ -45,7 +45,7 @@ pub struct ObjectLock<'a> {
     uses_conditions: AtomicBool,
 }
 
-struct Found {
+struct LockContent {
     text: Bytes,
     version: UpdateVersion,
 }
@@ -176,20 +176,20 @@ impl<'a> ObjectLock<'a> {
         Ok(Claim::Unconfirmed(if is_late { HELD_FOR } else { CLAIM_TIME_MAX }))
     }
 
-    fn is_own(&self, found: &Found) -> bool {
+    fn is_own(&self, found: &LockContent) -> bool {
         found.text.starts_with(self.holder.as_bytes())
     }
 
-    async fn read_retried(&self) -> anyhow::Result<Option<Found>> {
+    async fn read_retried(&self) -> anyhow::Result<Option<LockContent>> {
         self.destination.retried(Action::Lock, "", || self.read()).await
     }
 
-    async fn read(&self) -> object_store::Result<Option<Found>> {
+    async fn read(&self) -> object_store::Result<Option<LockContent>> {
         let read = async {
             let found = self.destination.store.get(&Path::from(NAME)).await?;
             let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
             let text = found.bytes().await?;
-            Ok::<_, Error>(Found { text, version })
+            Ok::<_, Error>(LockContent { text, version })
         };
         match limited(read).await {
             Err(Error::NotFound { .. }) => Ok(None),

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 const TOKENS_SHOWN: usize = 20;
 
 #[derive(Default)]
-pub struct Restored {
+pub struct AccessReport {
     pub users: u32,
     pub roles: u32,
     /// How many of the backup's unexpired tokens the cluster has now.
@@ -26,7 +26,7 @@ pub struct Restored {
 
 /// In the cluster that was backed up, a token that an existing user lacks has been revoked. So such tokens are restored
 /// only into another cluster.
-pub async fn restore(cluster: &Cluster, manifest: &Manifest, is_other_cluster: bool) -> anyhow::Result<Restored> {
+pub async fn restore(cluster: &Cluster, manifest: &Manifest, is_other_cluster: bool) -> anyhow::Result<AccessReport> {
     let request = proto::RestoreAccessRequest { access: manifest.access.iter().map(|row| row.0.clone()).collect() };
     let reply = if is_other_cluster {
         cluster.backups.restore_access_with_tokens(request).await
@@ -42,7 +42,7 @@ pub async fn restore(cluster: &Cluster, manifest: &Manifest, is_other_cluster: b
     }
     let catalog = cluster.backups.catalog().await?;
     let present: BTreeSet<String> = catalog.access.iter().filter_map(|row| token_of(row)).map(|it| it.id).collect();
-    let mut restored = Restored { users: reply.users, roles: reply.roles, ..Restored::default() };
+    let mut restored = AccessReport { users: reply.users, roles: reply.roles, ..AccessReport::default() };
     for token in manifest.access.iter().filter_map(|row| token_of(&row.0)) {
         if token.expires_ms <= catalog.time_ms {
             continue;

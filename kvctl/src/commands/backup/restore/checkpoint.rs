@@ -24,7 +24,7 @@ const VALUE_BYTES_MAX: u64 = 4 << 20;
 
 /// Fields may be added with a default. A row that cannot be read means that the restore starts again.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub struct Saved {
+pub struct RestoreState {
     /// The run that wrote it.
     pub run: u64,
     /// The arguments that say what is restored, and under which name.
@@ -54,7 +54,7 @@ impl SavedKeyspace {
     }
 }
 
-impl Saved {
+impl RestoreState {
     pub fn rows(&self) -> u64 {
         self.keyspaces.values().flat_map(|keyspace| &keyspace.shards).map(|shard| shard.rows).sum()
     }
@@ -65,7 +65,7 @@ pub struct Checkpoint<'a> {
     keyspace: proto::KeyspaceDescription,
     /// Of the row; `None` until it is written.
     version: Mutex<Option<Version>>,
-    pub saved: Mutex<Saved>,
+    pub saved: Mutex<RestoreState>,
 }
 
 pub fn target_of(request: Request<'_>) -> String {
@@ -93,7 +93,7 @@ impl<'a> Checkpoint<'a> {
         let mut checkpoint = Checkpoint { cluster, keyspace, version: Mutex::new(None), saved: Mutex::default() };
         match checkpoint.read().await {
             Ok(Some((saved, version))) => {
-                *checkpoint.saved.get_mut() = Saved { run: new_run(), ..saved };
+                *checkpoint.saved.get_mut() = RestoreState { run: new_run(), ..saved };
                 *checkpoint.version.get_mut() = Some(version);
             }
             Ok(None) => {}
@@ -106,15 +106,15 @@ impl<'a> Checkpoint<'a> {
         Ok(Some(checkpoint))
     }
 
-    pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: Saved) -> anyhow::Result<Self> {
+    pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: RestoreState) -> anyhow::Result<Self> {
         let spec = proto::KeyspaceWish { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
         let settings = proto::BackupSettings { spec: Some(spec), options: None };
         let keyspace = temporary::create(cluster, &name_of(request), settings).await?;
-        let saved = Mutex::new(Saved { run: new_run(), ..saved });
+        let saved = Mutex::new(RestoreState { run: new_run(), ..saved });
         Ok(Checkpoint { cluster, keyspace, version: Mutex::new(None), saved })
     }
 
-    async fn read(&self) -> Result<Option<(Saved, Version)>, ClientError> {
+    async fn read(&self) -> Result<Option<(RestoreState, Version)>, ClientError> {
         let keyspace = self.cluster.client.keyspace(&self.keyspace.name);
         let reply = keyspace.get(KEY).timeout(self.cluster.timeout).await?;
         Ok(reply.entry.map(|entry| (serde_json::from_slice(&entry.value).unwrap_or_default(), entry.version)))

@@ -29,7 +29,7 @@ use crate::{
     exit::{self, Usage, print_stderr},
     output::{Output, escaped},
 };
-use checkpoint::{Checkpoint, Saved, SavedKeyspace};
+use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
 use kvorum_api::proto::{self, KeyspaceDescription};
@@ -114,13 +114,13 @@ impl<'a> Restore<'a> {
             note(output, "dropping what an interrupted restore to the same name has loaded");
             earlier.remove().await?;
         }
-        let saved = Saved {
+        let saved = RestoreState {
             target: checkpoint::target_of(request),
             selection: checkpoint::selection_of(request),
             backup: chosen.chain[0].id.clone(),
             time_ms: chosen.time_ms,
             is_other_cluster: !chosen.chain[0].is_of(&catalog),
-            ..Saved::default()
+            ..RestoreState::default()
         };
         let checkpoint = Checkpoint::create(cluster, request, saved).await?;
         Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes })
@@ -233,9 +233,9 @@ impl<'a> Restore<'a> {
     }
 
     /// Users come first, so that a client that finds the data can use it.
-    async fn publish(&self) -> anyhow::Result<access::Restored> {
+    async fn publish(&self) -> anyhow::Result<access::AccessReport> {
         let manifest = self.choice.chain[0];
-        let mut restored = access::Restored::default();
+        let mut restored = access::AccessReport::default();
         if self.request.only.is_none() && self.request.args.name.is_none() && !manifest.access.is_empty() {
             let is_other_cluster = self.checkpoint.saved.lock().is_other_cluster;
             restored = access::restore(self.cluster, manifest, is_other_cluster).await?;
@@ -257,7 +257,7 @@ impl<'a> Restore<'a> {
         Ok(restored)
     }
 
-    fn report(&self, inventory: &Inventory, access: &access::Restored) -> anyhow::Result<ExitCode> {
+    fn report(&self, inventory: &Inventory, access: &access::AccessReport) -> anyhow::Result<ExitCode> {
         let names: Vec<&str> = self.choice.keyspaces.iter().map(|(_, name)| *name).collect();
         let id = &self.choice.chain[0].id;
         let time = time_text(self.choice.time_ms);

@@ -20,7 +20,7 @@ const DEFAULT_KEYSPACE: &str = "default";
 const RESTORING_PREFIX: &str = "restoring-";
 
 /// A keyspace of the file.
-struct Listed<'a> {
+struct FileKeyspace<'a> {
     name: &'a str,
     entry: &'a KeyspaceEntry,
     state: &'a State,
@@ -28,7 +28,7 @@ struct Listed<'a> {
 
 pub fn create_and_alter(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
     for (name, entry) in file.keyspaces.iter().flatten() {
-        let listed = Listed { name, entry, state };
+        let listed = FileKeyspace { name, entry, state };
         if state.access.is_none() && !state.caller.grants.contains(&Permission::Admin.on(name, "")) {
             let user = quoted(&state.caller.user);
             plan.problems.deny(entry.line, format!("keyspace {}: user {user} lacks admin on it", quoted(name)));
@@ -51,7 +51,7 @@ pub fn create_and_alter(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
     }
 }
 
-impl Listed<'_> {
+impl FileKeyspace<'_> {
     fn create(&self, plan: &mut Plan) {
         let mut given = self.entry.settings.clone();
         let Some(wanted) = self.parse(&mut given, plan) else { return };
