@@ -385,6 +385,21 @@ impl Failure {
         self.is("UNIMPLEMENTED") || self.is("DENIED") && self.message.contains("lacks admin on the cluster")
     }
 
+    /// For `kvctl` only: whether a batch was refused because it spans shards. On the wire only the message shows that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_cross_shard_batch(&self) -> bool {
+        self.is(MALFORMED) && self.message.contains("different shards")
+    }
+
+    /// For `kvctl` only: whether a read had its quorum, and failed to repair a stale replica. On the wire only the
+    /// message tells that from a missing quorum.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_failed_read_repair(&self) -> bool {
+        self.message.contains("read repair")
+    }
+
     /// Whether the attempt timed out with no other information.
     pub(crate) fn is_timeout(&self) -> bool {
         self.is(NO_ANSWER) || self.is(DEADLINE_EXCEEDED)

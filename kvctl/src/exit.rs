@@ -128,7 +128,7 @@ fn hint(failure: &Failure) -> Option<String> {
         ("UNKNOWN_KEYSPACE", ..) => Some("choose one with -k NAME, or set KVCTL_KEYSPACE".to_owned()),
         ("QUOTA_EXCEEDED", Some("requests_per_second"), Retry::Later(pause)) => Some(format!("retry after {pause:?}")),
         ("REQUEST_ID_EXPIRED", ..) => Some("read the keys to learn whether the first request was applied".to_owned()),
-        ("MALFORMED", ..) if failure.message.contains("different shards") => {
+        _ if failure.is_cross_shard_batch() => {
             Some("`kvctl txn` applies the same file atomically across shards".to_owned())
         }
         _ => None,

@@ -99,12 +99,20 @@ pub struct NotCommitted {
     pub request_id: Option<RequestId>,
 }
 
+impl NotCommitted {
+    /// For `kvctl` only: the message without the operation's number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn problem(&self) -> String {
+        match &self.current {
+            Some(entry) => format!("{}: the key holds version {}", self.status.problem(), entry.version),
+            None => format!("{}: the key is absent", self.status.problem()),
+        }
+    }
+}
+
 impl fmt::Display for NotCommitted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "operation {}: {}", self.operation + 1, self.status.problem())?;
-        match &self.current {
-            Some(entry) => write!(f, ": the key holds version {}", entry.version),
-            None => f.write_str(": the key is absent"),
-        }
+        write!(f, "operation {}: {}", self.operation + 1, self.problem())
     }
 }

@@ -128,8 +128,8 @@ impl Deleter {
     /// the range once the keys that one replica lists are deleted.
     async fn pass_at_quorum(&mut self) -> anyhow::Result<()> {
         let outcome = self.pass(ReadLevel::Quorum).await;
-        // The reason is the same as without a quorum, when nothing may be deleted.
-        let is_unrepaired = unavailable(&outcome).is_some_and(|failure| failure.message.contains("read repair"));
+        // Without a quorum nothing may be deleted.
+        let is_unrepaired = unavailable(&outcome).is_some_and(Failure::is_failed_read_repair);
         if !is_unrepaired || self.is_dry_run {
             return outcome;
         }

@@ -15,7 +15,7 @@ use crate::{
 use clap::Args;
 use kvorum_api::limits;
 use kvorum_client::{
-    Entry,
+    Client, ClientError, Entry, Refused,
     txn::{Committed, KeyspaceRef, NotCommitted, PendingTransaction, Transaction, TxnError, TxnResult},
 };
 use serde_json::{Value, json};
@@ -56,7 +56,11 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
             Action::Check(condition) => transaction.check(keyspace, &line.key, condition),
         };
     }
-    match send(globals, &access, transaction).await.map_err(|error| with_line(error, &lines))? {
+    let outcome = match send(globals, &access, transaction).await {
+        Ok(outcome) => outcome,
+        Err(error) => return Err(with_line(error, &access.client, globals, &lines).await),
+    };
+    match outcome {
         Ok(committed) => print_results(output, &lines, &committed),
         Err(failed) => {
             let mut failure = failure_json(&failed);
@@ -76,13 +80,23 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
 }
 
 /// Names the line of an unknown keyspace, which -k would not correct.
-fn with_line(error: anyhow::Error, lines: &[Line]) -> anyhow::Error {
-    let text = error.to_string();
-    let is_named = |name: &String| text.starts_with(&format!("unknown keyspace {name:?}"));
-    match lines.iter().find(|line| line.keyspace.as_ref().is_some_and(is_named)) {
-        Some(line) => Usage(format!("line {}: {text}", line.number)).into(),
-        None => error,
+async fn with_line(error: anyhow::Error, client: &Client, globals: &Globals, lines: &[Line]) -> anyhow::Error {
+    let failure = error.downcast_ref::<ClientError>().and_then(ClientError::failure);
+    if failure.is_none_or(|failure| failure.reason != "UNKNOWN_KEYSPACE") {
+        return error;
     }
+    let Ok(keyspaces) = client.admin().keyspaces(&[]).await else { return error };
+    let known: Vec<&str> = keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
+    let unknown: Vec<&Line> = lines.iter().filter(|line| !known.contains(&line.keyspace_or(globals))).collect();
+    let Some(line) = unknown.iter().find(|line| line.keyspace.is_some()) else { return error };
+    let name = line.keyspace_or(globals);
+    let problem = if unknown.iter().all(|other| other.keyspace_or(globals) == name) {
+        error.to_string()
+    } else {
+        // The node may have named another one.
+        Refused::UnknownKeyspace { name: name.to_owned(), known: known.join(", ") }.to_string()
+    };
+    Usage(format!("line {}: {problem}", line.number)).into()
 }
 
 /// Sends a put with a lease, and prints what `put` prints.
@@ -97,7 +111,7 @@ pub async fn put(
         Ok(committed) => committed,
         Err(failed) => {
             if output.format != OutputFormat::Json {
-                print_stderr(&format!("error: {}", failed.to_string().trim_start_matches("operation 1: ")));
+                print_stderr(&format!("error: {}", failed.problem()));
             }
             let mut document = json!({ "status": status_word(failed.status) });
             if let Some(entry) = &failed.current {
