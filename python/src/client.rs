@@ -52,10 +52,19 @@ impl Client {
             "endpoints" => Routing::Endpoints,
             other => return Err(invalid(format!("{other:?} is not a routing: write auto, direct or endpoints"))),
         };
-        let security = settings.ca.into_iter().fold(Security::default(), |it, ca| it.ca_pem(ca.0));
-        let security = settings.identity.into_iter().fold(security, |it, (chain, key)| it.identity_pem(chain.0, key.0));
-        let security = settings.token.into_iter().fold(security, Security::token);
-        let security = settings.login.into_iter().fold(security, |it, (user, password)| it.password(user, password));
+        let mut security = Security::default();
+        if let Some(ca) = settings.ca {
+            security = security.ca_pem(ca.0);
+        }
+        if let Some((chain, key)) = settings.identity {
+            security = security.identity_pem(chain.0, key.0);
+        }
+        if let Some(token) = settings.token {
+            security = security.token(token);
+        }
+        if let Some((user, password)) = settings.login {
+            security = security.password(user, password);
+        }
         let endpoints = settings.endpoints;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
@@ -76,10 +85,13 @@ impl Client {
         ack: Option<&str>,
         timeout: Option<Seconds>,
     ) -> PyResult<Keyspace> {
-        let handle = self.0.get()?.keyspace(name);
-        let level = level.map(convert::level).transpose()?;
-        let handle = level.into_iter().fold(handle, kvorum_client::Keyspace::with_level);
-        let handle = timeout.into_iter().fold(handle, |handle, timeout| handle.with_timeout(timeout.0));
+        let mut handle = self.0.get()?.keyspace(name);
+        if let Some(level) = level {
+            handle = handle.with_level(convert::level(level)?);
+        }
+        if let Some(timeout) = timeout {
+            handle = handle.with_timeout(timeout.0);
+        }
         let unknown = || invalid("ack is one, local_quorum, quorum or all");
         Ok(Keyspace::new(handle, ack.map(|word| WriteAck::parse(word).ok_or_else(unknown)).transpose()?))
     }
@@ -89,9 +101,10 @@ impl Client {
         let Spec { mode, shard_by, shards, replicas, merge, changes, columnar } = spec;
         let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
         Ok(Op::new(async move {
-            match columnar {
-                true => drop(admin.create_keyspace_with(&name, spec, KeyspaceOptions::default().columnar(true)).await?),
-                false => drop(admin.create_keyspace(&name, spec).await?),
+            if columnar {
+                admin.create_keyspace_with(&name, spec, KeyspaceOptions::default().columnar(true)).await?;
+            } else {
+                admin.create_keyspace(&name, spec).await?;
             }
             Ok(NONE)
         }))

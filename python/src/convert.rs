@@ -132,12 +132,22 @@ pub fn ttl(Seconds(ttl): Seconds) -> PyResult<Duration> {
 }
 
 pub fn put(key: Data, value: Data, lifetime: Option<Seconds>, test: Option<Test>) -> PyResult<Put> {
-    let put = lifetime.map(ttl).transpose()?.into_iter().fold(Put::new(key.0, value.0), Put::ttl);
-    Ok(test.map(condition).transpose()?.into_iter().fold(put, Put::condition))
+    let mut put = Put::new(key.0, value.0);
+    if let Some(lifetime) = lifetime {
+        put = put.ttl(ttl(lifetime)?);
+    }
+    if let Some(test) = test {
+        put = put.condition(condition(test)?);
+    }
+    Ok(put)
 }
 
 pub fn delete(key: Data, test: Option<Test>) -> PyResult<Delete> {
-    Ok(test.map(condition).transpose()?.into_iter().fold(Delete::new(key.0), Delete::condition))
+    let mut delete = Delete::new(key.0);
+    if let Some(test) = test {
+        delete = delete.condition(condition(test)?);
+    }
+    Ok(delete)
 }
 
 pub fn request_id(text: Option<&str>) -> PyResult<Option<RequestId>> {

@@ -12,8 +12,8 @@ use crate::{
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::ready};
 use kvorum_client::{
     Ap, ClientError, Cp, Effect, Put, Scan, Session, Write, WriteAck, Written,
-    query::{Aggregate, Value},
-    watch::{Change, Event, Start, Watch},
+    query::Value,
+    watch::{Change, Event, Start},
 };
 use pyo3::prelude::*;
 
@@ -56,7 +56,10 @@ impl Keyspace {
     }
 
     fn acked<O>(&self, write: Write<O, Ap>) -> Write<O, Ap> {
-        self.ack.into_iter().fold(write, Write::ack)
+        match self.ack {
+            Some(ack) => write.ack(ack),
+            None => write,
+        }
     }
 }
 
@@ -102,11 +105,23 @@ impl Keyspace {
         let handle = self.handle()?;
         let ttl = ttl.map(convert::ttl).transpose()?;
         if let Some(ack) = self.ack(test.is_some() || id.is_some())? {
-            return Ok(version(ttl.into_iter().fold(handle.leaderless().put(key.0, value.0).ack(ack), Write::ttl)));
+            let mut put = handle.leaderless().put(key.0, value.0).ack(ack);
+            if let Some(ttl) = ttl {
+                put = put.ttl(ttl);
+            }
+            return Ok(version(put));
         }
-        let put = ttl.into_iter().fold(handle.put(key.0, value.0), Write::ttl);
-        let put = test.map(convert::condition).transpose()?.into_iter().fold(put, |put, it| put.condition(it));
-        Ok(version(convert::request_id(id)?.into_iter().fold(put, Write::request_id)))
+        let mut put = handle.put(key.0, value.0);
+        if let Some(ttl) = ttl {
+            put = put.ttl(ttl);
+        }
+        if let Some(test) = test {
+            put = put.condition(convert::condition(test)?);
+        }
+        if let Some(id) = convert::request_id(id)? {
+            put = put.request_id(id);
+        }
+        Ok(version(put))
     }
 
     fn delete(&self, key: Data, test: Option<Test>, id: Option<&str>) -> PyResult<Op> {
@@ -114,17 +129,23 @@ impl Keyspace {
         if let Some(ack) = self.ack(test.is_some() || id.is_some())? {
             return Ok(version(handle.leaderless().delete(key.0).ack(ack)));
         }
-        let condition = test.map(convert::condition).transpose()?;
-        let delete = condition.into_iter().fold(handle.delete(key.0), |delete, it| delete.condition(it));
-        Ok(version(convert::request_id(id)?.into_iter().fold(delete, Write::request_id)))
+        let mut delete = handle.delete(key.0);
+        if let Some(test) = test {
+            delete = delete.condition(convert::condition(test)?);
+        }
+        if let Some(id) = convert::request_id(id)? {
+            delete = delete.request_id(id);
+        }
+        Ok(version(delete))
     }
 
     fn increment(&self, key: Data, by: i64, id: Option<&str>) -> PyResult<Op> {
         let handle = self.handle()?;
         let id = convert::request_id(id)?;
-        let increment = match self.ack(id.is_some())? {
-            Some(ack) => handle.counters().increment(key.0, by).ack(ack).into_future(),
-            None => id.into_iter().fold(handle.increment(key.0, by), Write::request_id).into_future(),
+        let increment = match (self.ack(id.is_some())?, id) {
+            (Some(ack), _) => handle.counters().increment(key.0, by).ack(ack).into_future(),
+            (None, Some(id)) => handle.increment(key.0, by).request_id(id).into_future(),
+            (None, None) => handle.increment(key.0, by).into_future(),
         };
         Ok(Op::new(async move { Ok(increment.await?.number) }))
     }
@@ -145,7 +166,11 @@ impl Keyspace {
         let mut keys = Vec::with_capacity(count);
         let mut puts = Vec::with_capacity(count);
         for (key, value) in pairs {
-            puts.push(ttl.into_iter().fold(Put::new(&key.0, value.0), Put::ttl));
+            let mut put = Put::new(&key.0, value.0);
+            if let Some(ttl) = ttl {
+                put = put.ttl(ttl);
+            }
+            puts.push(put);
             keys.push(key);
         }
         Ok(Op::new(async move {
@@ -180,19 +205,20 @@ impl Keyspace {
         let mut scan = self.handle()?.scan().full_scan().limit(limit);
         let setters: [fn(Scan, bytes::Bytes) -> Scan; 4] = [Scan::prefix, Scan::start, Scan::end, Scan::after];
         for (set, bound) in setters.into_iter().zip([prefix, start, end, after]) {
-            scan = bound.into_iter().fold(scan, |scan, bound| set(scan, bound.0));
+            if let Some(bound) = bound {
+                scan = set(scan, bound.0);
+            }
         }
-        scan = if reverse { scan.reverse() } else { scan };
-        scan = if keys_only { scan.keys_only() } else { scan };
-        let entries = match filter.is_empty() && select.is_empty() {
-            true => scan.into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed(),
-            false => scan
-                .filter(filter)
-                .select(select)
-                .into_future()
-                .map_ok(|it| it.into_stream())
-                .try_flatten_stream()
-                .boxed(),
+        if reverse {
+            scan = scan.reverse();
+        }
+        if keys_only {
+            scan = scan.keys_only();
+        }
+        let entries = if filter.is_empty() && select.is_empty() {
+            scan.into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed()
+        } else {
+            scan.filter(filter).select(select).into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed()
         };
         Ok(Stream::new(entries.map_ok(convert::entry)))
     }
@@ -200,11 +226,18 @@ impl Keyspace {
     /// The stream, and the cursor of its start. `flags` are `is_prefix`, `initial`, `previous` and `keys_only`.
     fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
         let handle = self.handle()?;
-        let [is_prefix, flags @ ..] = flags;
+        let [is_prefix, initial, previous, keys_only] = flags;
         let watch = if is_prefix { handle.watch_prefix(key.0) } else { handle.watch(key.0) };
-        let watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
-        let setters = [Watch::initial, Watch::previous, Watch::keys_only].into_iter().zip(flags);
-        let watch = setters.fold(watch, |watch, (set, is_set)| if is_set { set(watch) } else { watch });
+        let mut watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
+        if initial {
+            watch = watch.initial();
+        }
+        if previous {
+            watch = watch.previous();
+        }
+        if keys_only {
+            watch = watch.keys_only();
+        }
         Ok(Op::new(async move {
             let events = watch.await?;
             let cursor = events.cursor().to_string();
@@ -217,10 +250,17 @@ impl Keyspace {
             Query::Statement(text, star) => self.handle()?.query(text).star_columns(star),
             Query::Clauses([aggregates, filter, groups, having, order], limit) => {
                 let query = self.handle()?.aggregate(aggregates).filter(filter).group_by(groups);
-                limit.into_iter().fold(query.having(having).order_by(order), Aggregate::limit)
+                let query = query.having(having).order_by(order);
+                match limit {
+                    Some(limit) => query.limit(limit),
+                    None => query,
+                }
             }
         };
-        let query = timeout.into_iter().fold(query.schema(schema), |query, timeout| query.timeout(timeout.0));
+        let mut query = query.schema(schema);
+        if let Some(timeout) = timeout {
+            query = query.timeout(timeout.0);
+        }
         Ok(Op::new(async move {
             let answer = query.await?;
             let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();

@@ -43,12 +43,18 @@ impl<T> Owned<T> {
     }
 
     pub fn get(&self) -> PyResult<&T> {
-        self.value.as_ref().filter(|_| self.is_ours()).ok_or_else(inherited)
+        match &self.value {
+            Some(value) if self.is_ours() => Ok(value),
+            _ => Err(inherited()),
+        }
     }
 
     pub fn get_mut(&mut self) -> PyResult<(&mut T, &Handle)> {
         let is_ours = self.is_ours();
-        self.value.as_mut().filter(|_| is_ours).zip(Some(&self.runtime)).ok_or_else(inherited)
+        match &mut self.value {
+            Some(value) if is_ours => Ok((value, &self.runtime)),
+            _ => Err(inherited()),
+        }
     }
 }
 

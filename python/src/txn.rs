@@ -117,9 +117,13 @@ impl Transaction {
     }
 
     fn commit(&self, timeout: Option<Seconds>, id: Option<&str>) -> PyResult<Op> {
-        let transaction = self.0.get()?.lock().clone().expect("a step puts it back");
-        let transaction = timeout.into_iter().fold(transaction, |it, timeout| it.timeout(timeout.0));
-        let transaction = convert::request_id(id)?.into_iter().fold(transaction, txn::Transaction::request_id);
+        let mut transaction = self.0.get()?.lock().clone().expect("a step puts it back");
+        if let Some(timeout) = timeout {
+            transaction = transaction.timeout(timeout.0);
+        }
+        if let Some(id) = convert::request_id(id)? {
+            transaction = transaction.request_id(id);
+        }
         Ok(Op::new(async move { Ok(committed(transaction.await?)) }))
     }
 }
