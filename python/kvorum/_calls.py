@@ -158,16 +158,28 @@ class Client:
 
 
 class Keyspace:
-    def __init__(self, client: Client, name: str, handle: _native.Keyspace, level: str | None, ack: Ack | None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        handle: _native.Keyspace,
+        level: str | None,
+        ack: Ack | None,
+        timeout: Seconds | None = None,
+    ) -> None:
         self.name = name
-        self._client, self._handle, self._level, self._ack = client, handle, level, ack
+        self._client = client
+        self._handle = handle
+        self._level = level
+        self._ack = ack
+        self._timeout = timeout
 
     def __repr__(self) -> str:
         return f"<kvorum keyspace {self.name}>"
 
     def session(self, token: bytes | None = None) -> Self:
         """A handle whose reads reflect its earlier reads and writes, on any replica. `token` resumes a session."""
-        return type(self)(self._client, self.name, self._handle.session(token), "session", self._ack)
+        return type(self)(self._client, self.name, self._handle.session(token), "session", self._ack, self._timeout)
 
     @property
     def session_token(self) -> bytes | None:
@@ -334,6 +346,12 @@ class Keyspace:
         clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
         return self._handle.query((clauses, limit), schema, timeout)
 
+    def _flight_settings(self) -> Settings:
+        """The client's settings, with this handle's timeout and all the nodes that it knows as endpoints."""
+        settings = self._client._settings
+        timeout = settings.timeout if self._timeout is None else self._timeout
+        return dataclasses.replace(settings, endpoints=self._handle.node_addresses().wait(), timeout=timeout)
+
     def _dataset(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> Dataset:
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
 
@@ -346,7 +364,7 @@ class Keyspace:
         _check_names(rows, Selection.__annotations__)
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
         command.update(keyspace=self.name, level=self._level, session=self.session_token)
-        return plan(self._client._settings, command | {"columns": None if columns is None else _listed(columns)})
+        return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:
         """Reads `dataset(...)` into an Arrow table, the shards in parallel."""
@@ -368,13 +386,13 @@ class Keyspace:
         """Stores each row of a table or frame as a JSON object, and returns the number of rows. Not atomic.
 
         `key` names the column of the keys, by default `_key`. With `raw`, the columns `key` and `value` are stored
-        as they are.
+        as they are. Of two rows with one key the later is kept, and a `DuplicateKeyWarning` counts the others.
         """
         import_pyarrow()
         from .flight import load
 
         command = {"keyspace": self.name, "key": key, "raw": raw, "ack": self._ack or ""}
-        return load(self._client._settings, command, data, ttl)
+        return load(self._flight_settings(), command, data, ttl)
 
 
 class Transaction:

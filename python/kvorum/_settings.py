@@ -14,6 +14,10 @@ Seconds: TypeAlias = float | timedelta
 File: TypeAlias = str | os.PathLike[str]
 
 
+def seconds(time: Seconds) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
 @dataclass(frozen=True)
 class Settings:
     """Holds the contents of the files, so that it works on the workers of other machines too."""
@@ -41,8 +45,9 @@ def settings(
 ) -> Settings:
     """Connects to a cluster through any of `endpoints`: `host:port` in a list, or separated by commas.
 
-    `timeout` bounds each call with all its retries. With `routing="endpoints"` no other address is used, as behind a
-    load balancer. `ca` switches TLS on; it, `certificate` and `key` are paths of PEM files.
+    `timeout` bounds each call with all its retries; for scans, bulk reads and loads it bounds the wait for an answer.
+    With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
+    `certificate` and `key` are paths of PEM files.
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")

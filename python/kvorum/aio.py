@@ -128,7 +128,7 @@ class Txn(_calls.Txn):
 
 
 class Keyspace(_calls.Keyspace):
-    """A handle to a keyspace, CP or AP. The calls over Arrow Flight run in a thread, which cancelling does not stop."""
+    """A handle to a keyspace, CP or AP. The calls over Arrow Flight run in a thread."""
 
     get = awaitable(_calls.Keyspace._get)
     entry = awaitable(_calls.Keyspace._entry)
@@ -180,7 +180,7 @@ class Client(_calls.Client):
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
     ) -> Keyspace:
         """A handle whose reads have `level`, such as "local" or "bounded:200ms", and whose AP writes have `ack`."""
-        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack)
+        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack, timeout)
 
     def transaction(self) -> Transaction:
         """Starts a one-shot transaction over any CP keyspaces."""

@@ -186,7 +186,7 @@ class Client(_calls.Client):
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
     ) -> Keyspace:
         """A handle whose reads have `level`, such as "local" or "bounded:200ms", and whose AP writes have `ack`."""
-        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack)
+        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack, timeout)
 
     def transaction(self) -> Transaction:
         """Starts a one-shot transaction over any CP keyspaces."""

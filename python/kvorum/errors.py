@@ -106,3 +106,7 @@ class Incomplete(OutcomeUnknown):
 
 class DataWarning(UserWarning):
     """Some values counted as null because they could not be read, or a result is an estimate."""
+
+
+class DuplicateKeyWarning(UserWarning):
+    """Rows of a load replaced earlier rows of that load, which had the same key."""

@@ -82,6 +82,11 @@ impl Keyspace {
         self.session.as_ref().map(|session| Ok(Data(session.get()?.token()))).transpose()
     }
 
+    fn node_addresses(&self) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(handle.node_addresses().await) }))
+    }
+
     fn get(&self, key: Data) -> PyResult<Op> {
         let get = self.handle()?.get(key.0);
         Ok(Op::new(async move { Ok(get.await?.entry.map(|entry| Data(entry.value))) }))

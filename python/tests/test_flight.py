@@ -3,8 +3,10 @@
 import json
 import os
 import time
-from collections.abc import Callable
-from datetime import UTC, date, datetime
+import uuid
+from collections.abc import Callable, Iterator
+from datetime import UTC, date, datetime, timedelta
+from datetime import time as time_of_day
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -138,7 +140,8 @@ def test_load_stores_json_or_bytes_and_the_last_duplicate_wins(client: Client, s
     expected = {"id": "load/a", "small": 255, "x": 1e300, "price": -0.05, "day": "2013-07-04T00:00:00Z"}
     expected |= {"at": "2013-07-04T10:00:00.000005Z", "kind": 'é"\n', "nested": {"list": [True, None]}}
     for data in (pa.table(columns), polars.DataFrame(pa.table(columns))):
-        assert store.load(data, key="id", ttl=3_600) == 3
+        with pytest.warns(kvorum.DuplicateKeyWarning, match="^1 of 3 rows replaced"):
+            assert store.load(data, key="id", ttl=3_600) == 3
         entry = store.entry("load/a")
         assert entry is not None and entry.expires is not None and json.loads(entry.value) == expected
         store.delete("load/a")
@@ -148,11 +151,41 @@ def test_load_stores_json_or_bytes_and_the_last_duplicate_wins(client: Client, s
     assert leaderless.to_arrow(raw=True)["value"].to_pylist() == [b"\x00"] * 200
 
 
+def test_load_counts_keys_that_repeat_across_batches(store: Keyspace) -> None:
+    part = pa.table({"key": [f"repeated/{number}" for number in range(10)], "value": ["v"] * 10})
+    with pytest.warns(kvorum.DuplicateKeyWarning, match="^13 of 23 rows replaced"):
+        assert store.load(pa.concat_tables([part, part, part.slice(7)]), raw=True) == 23
+
+
+def test_types_that_json_lacks_are_stored_as_text(store: Keyspace) -> None:
+    months = pandas.PeriodIndex(["2024-01", None], freq="M")
+    identifier = "00112233-4455-6677-8899-aabbccddeeff"
+    columns = {
+        "period": (months, "2024-01"),
+        "category": (pandas.Categorical(months), "2024-01"),
+        "bin": (pandas.cut([1, 99], [0, 5]), "(0, 5]"),
+        "time": ([time_of_day(9, 30), None], "09:30:00"),
+        "duration": ([timedelta(minutes=5), None], "PT300S"),
+        "uuid": ([uuid.UUID(identifier), None], identifier),
+        "nanos": ([pandas.Timestamp(1, tz="UTC"), None], "1970-01-01T00:00:00.000000001Z"),
+    }
+    frame = pandas.DataFrame({"_key": ["types/a", "types/b"]} | {name: it[0] for name, it in columns.items()})
+    assert store.load(frame) == 2
+    stored = [json.loads(entry.value) for entry in store.scan("types/")]
+    assert stored == [{name: it[1] for name, it in columns.items()}, dict.fromkeys(columns)]
+    keys = pa.array([uuid.UUID(identifier).bytes], pa.uuid())
+    store.load(pa.table({"_key": keys, "flag": pa.array([2], pa.int8()).cast(pa.bool8())}))
+    assert store.get(identifier) == b'{"flag":true}'
+
+
 def test_failed_load_says_what_was_stored(client: Client, store: Keyspace) -> None:
+    month = pa.array(pandas.period_range("2024-01", periods=1, freq="M").array)
+    nested_month = pa.StructArray.from_arrays([month], ["month"])
     refusals: list[tuple[str, dict[str, Any]]] = [
         ("no column `_key`", {"a": [1]}),
         ("key is null", {"_key": ["refused/a", None]}),
-        ("`time`, whose type", {"_key": ["refused/a"], "time": pa.array([1], pa.time32("s"))}),
+        ("`span`, whose type", {"_key": ["refused/a"], "span": [pa.MonthDayNano([1, 0, 0])]}),
+        ("`month` of the extension type `pandas.period`", {"_key": ["refused/a"], "nested": nested_month}),
         ("not UTF-8", {"_key": ["refused/a"], "bytes": [b"\xff"]}),
         ("infinite", {"_key": ["refused/a"], "x": [float("inf")]}),
         ("value_bytes_max", {"_key": ["refused/a"], "text": ["x" * (2 << 20)]}),
@@ -161,11 +194,20 @@ def test_failed_load_says_what_was_stored(client: Client, store: Keyspace) -> No
     for text, columns in refusals:
         with pytest.raises(kvorum.InvalidRequest, match=f"{text}.*no row was stored"):
             store.load(columns)
-    with pytest.raises(kvorum.InvalidRequest, match="nowhere"):
+    with pytest.raises(kvorum.InvalidRequest, match="nowhere") as refusal:
         client.keyspace("nowhere").load({"_key": ["a"]})
+    assert refusal.value.reason == "UNKNOWN_KEYSPACE"
     with pytest.raises(kvorum.OutcomeUnknown, match="the first 1 rows are stored"):
         store.load(pa.concat_tables([pa.table({"_key": ["refused/b"]}), pa.table({"_key": [""]})]))
     assert [entry.key for entry in store.scan("refused/")] == [b"refused/b"]
+
+    def broken_source() -> Iterator[pa.RecordBatch]:
+        yield pa.record_batch({"_key": ["broken/a"]})
+        raise OSError("the file is gone")
+
+    with pytest.raises(kvorum.OutcomeUnknown, match="the file is gone"):
+        store.load(pa.RecordBatchReader.from_batches(pa.schema({"_key": pa.string()}), broken_source()))
+    assert store.get("broken/a") == b"{}"
 
 
 def test_bad_requests_are_refused_with_their_cause(endpoints: list[str], flights: Keyspace) -> None:

@@ -1,4 +1,4 @@
-"""Reads while a node is dead. It stays dead, so this file runs last."""
+"""Reads and loads while a node is dead. It stays dead, so this file runs last."""
 
 import os
 import signal
@@ -20,8 +20,14 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
     replicated = flights.dataset(["dest"])
     unreplicated = kvorum.connect(endpoints[0], timeout=1).keyspace(name).dataset()
     assert endpoints[2] in [shard.addresses[0] for shard in unreplicated.shards]
+    seeded = kvorum.connect(endpoints[2], timeout=30).keyspace(create().name)
+    seeded.put("0", "{}")
 
     os.kill(int(os.environ["KVORUM_TEST_LAST_NODE_PID"]), signal.SIGKILL)
     assert replicated.to_arrow().num_rows == 5_027
+    # A write that reaches a dead leader has an unknown outcome, so this waits for the election.
+    assert seeded.get("absent") is None
+    assert seeded.load({"_key": range(100)}) == 100
+    assert seeded.to_arrow().num_rows == 100
     with pytest.raises(kvorum.Unavailable):
         unreplicated.to_arrow()

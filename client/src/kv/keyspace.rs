@@ -11,7 +11,11 @@ use super::{
     session::{Session, SessionState},
     write::{Batch, Identity, Write, WriteContext},
 };
-use crate::{client::Inner, options::finite};
+use crate::{
+    client::Inner,
+    options::finite,
+    routing::{refresh::refresh_briefly, selector::Health},
+};
 use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
@@ -100,6 +104,16 @@ impl<M> Keyspace<M> {
     #[must_use]
     pub fn value_bytes_max(&self) -> Option<u64> {
         self.inner.pool.cache.value_bytes_max(&self.name)
+    }
+
+    /// For the Python package only: the nodes that this client may send requests to, those that have failed last.
+    #[doc(hidden)]
+    pub async fn node_addresses(&self) -> Vec<String> {
+        refresh_briefly(&self.inner, &self.name).await;
+        let pool = &self.inner.pool;
+        let mut addresses = pool.routable_addresses();
+        addresses.sort_by_cached_key(|address| pool.health(address).max(Health::Slow));
+        addresses.iter().map(ToString::to_string).collect()
     }
 
     /// Reads one key.

@@ -1,4 +1,4 @@
-//! Periodic refresh of the shard map and the list of nodes, for watches and kept leases.
+//! Periodic refresh of the shard map and the list of nodes, for watches, kept leases and Arrow Flight.
 //!
 //! Gets and writes learn of a move from a redirect. A watch or a lease can stay with one node while all others are
 //! replaced, and would know no live address when that one stops.
@@ -14,13 +14,15 @@ use std::{
 use tokio::{
     runtime::{Handle, Id},
     task::{AbortHandle, JoinSet},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 /// A large map costs more to send, so the interval grows by its minimum for each this many shards.
 const SHARDS_PER_INTERVAL: usize = 64;
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+const BRIEF_WAIT: Duration = Duration::from_millis(250);
 
 /// What the refreshes of one client share, so that many watches cost no more than one.
 #[derive(Debug, Default)]
@@ -97,6 +99,13 @@ pub(crate) async fn keep_map_fresh(inner: Arc<Inner>, keyspace: Arc<str>) {
         if let Some(addresses) = inner.refreshes.try_begin(&keyspace, interval, inner.pool.routable_addresses()) {
             Box::pin(refresh(&inner, &keyspace, addresses)).await;
         }
+    }
+}
+
+/// Refreshes the map if that is due, for a caller that can also do without.
+pub(crate) async fn refresh_briefly(inner: &Inner, keyspace: &Arc<str>) {
+    if let Some(addresses) = inner.refreshes.try_begin(keyspace, INTERVAL_MIN, inner.pool.routable_addresses()) {
+        let _ = timeout(BRIEF_WAIT, Box::pin(refresh(inner, keyspace, addresses))).await;
     }
 }
 
