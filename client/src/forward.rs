@@ -158,7 +158,8 @@ impl Client {
         &self,
         header: &Header,
         (placement, level): (Bytes, ReadLevel),
-        (request, skips_leased): (proto::ScanRequest, bool),
+        request: proto::ScanRequest,
+        skips_leased: bool,
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let call = ForwardedScan { header, target: Target::Placement(placement), level, request, skips_leased };

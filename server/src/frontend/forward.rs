@@ -163,7 +163,7 @@ impl Forwarder {
         let (header, _span) = header(resolved, Some(route.row.shard));
         let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
         let start = route.row.range.start.clone();
-        let opened = client.forward_scan(&header, (start, level), (message, request.skips_leased), within).await;
+        let opened = client.forward_scan(&header, (start, level), message, request.skips_leased, within).await;
         opened.map_err(|failure| Error::forwarded(&failure))
     }
 
