@@ -85,18 +85,22 @@ pub struct Record {
 }
 
 impl Record {
-    /// A record without the staleness and session fields.
-    #[must_use]
-    pub fn new(
-        (client, key, op): (u64, Key, Invocation),
-        (invoked, completed): (u64, u64),
-        at: (Duration, Duration),
-        (result, receipt): (Completion, Option<Receipt>),
-    ) -> Self {
-        let staleness = None;
-        let session_version = None;
-        let session = None;
-        Record { client, key, op, invoked, completed, at, result, staleness, session_version, receipt, session }
+    /// A record for tests, whose logical times are also its simulated times in milliseconds.
+    #[cfg(test)]
+    pub(super) fn example(client: u64, key: Key, op: Invocation, ticks: (u64, u64), result: Completion) -> Self {
+        Record {
+            client,
+            key,
+            op,
+            invoked: ticks.0,
+            completed: ticks.1,
+            at: (Duration::from_millis(ticks.0), Duration::from_millis(ticks.1)),
+            result,
+            staleness: None,
+            session_version: None,
+            receipt: None,
+            session: None,
+        }
     }
 
     /// The version written, if the write is known to be applied.
@@ -192,9 +196,8 @@ mod tests {
     }
 
     fn record(ticks: (u64, u64), op: Invocation, result: Completion) -> Record {
-        let at = (Duration::from_millis(ticks.0), Duration::from_millis(ticks.1));
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(b"k") };
-        Record::new((1, key, op), ticks, at, (result, None))
+        Record::example(1, key, op, ticks, result)
     }
 
     fn put(ticks: (u64, u64), value: &'static str, stamp: u64) -> Record {

@@ -181,9 +181,8 @@ mod tests {
     use kvorum_api::{Actor, KeyspaceId, Stamp, Version};
 
     fn record(client: u64, ticks: (u64, u64), name: &'static str, op: Invocation, result: Completion) -> Record {
-        let at = (Duration::from_millis(ticks.0), Duration::from_millis(ticks.1));
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(name.as_bytes()) };
-        Record::new((client, key, op), ticks, at, (result, None))
+        Record::example(client, key, op, ticks, result)
     }
 
     fn version(stamp: u64) -> Version {

@@ -189,13 +189,19 @@ impl Client {
             let invoked = self.ctx.tick();
             let began_at = self.ctx.began.elapsed();
             if let (Attempt::Decided(result, receipt), _) = self.read(key, ReadLevel::Linearizable).await {
-                let completed = self.ctx.tick();
-                let at = (began_at, self.ctx.began.elapsed());
-                let client = self.id;
-                let key = key.clone();
-                let receipt = Some(*receipt);
-                let result = (result, receipt);
-                return Ok(Record::new((client, key, op), (invoked, completed), at, result));
+                return Ok(Record {
+                    client: self.id,
+                    key: key.clone(),
+                    op,
+                    invoked,
+                    completed: self.ctx.tick(),
+                    at: (began_at, self.ctx.began.elapsed()),
+                    result,
+                    staleness: None,
+                    session_version: None,
+                    receipt: Some(*receipt),
+                    session: None,
+                });
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -325,8 +331,19 @@ impl Client {
         let completed = self.ctx.tick();
         let at = (began_at, self.ctx.began.elapsed());
         let session = self.sessions.get(&key.keyspace).map(|session| session.name.clone());
-        let record = Record::new((self.id, key, op), (invoked, completed), at, (result, receipt));
-        let record = Record { staleness, session_version, session, ..record };
+        let record = Record {
+            client: self.id,
+            key,
+            op,
+            invoked,
+            completed,
+            at,
+            result,
+            staleness,
+            session_version,
+            receipt,
+            session,
+        };
         self.update_session(&record);
         // Values with a TTL expire, so their versions cannot be checked.
         if !matches!(record.op, Invocation::Lend(_)) {

@@ -73,8 +73,7 @@ mod tests {
 
     fn record(at_ms: (u64, u64), op: Invocation, result: Completion) -> Record {
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(b"k") };
-        let at = (Duration::from_millis(at_ms.0), Duration::from_millis(at_ms.1));
-        Record::new((1, key, op), at_ms, at, (result, None))
+        Record::example(1, key, op, at_ms, result)
     }
 
     fn put(at_ms: (u64, u64), stamp: u64) -> Record {
