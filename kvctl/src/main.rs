@@ -102,7 +102,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Box::pin(commands::cluster::run(&globals, &output, command, is_keyspace_given)).await
         }
         Command::Auth(auth) => {
-            let keyspace = if is_keyspace_given { Some(&globals.keyspace) } else { None };
+            let keyspace = if is_keyspace_given { Some(globals.keyspace.as_str()) } else { None };
             commands::auth::run(&globals, &output, auth, keyspace).await
         }
         Command::Quota(quota) => commands::auth::quota(&globals, &output, quota).await,
