@@ -21,7 +21,7 @@ pub use keyspace_drop::{DropOutcome, DropRequest};
 pub use kvorum_storage::txn::{
     Cause, Failure, PendingState, TxnId,
     lease::{Lease, LeaseId},
-    watch::{FEATURE_VERSION_MIN as WATCH_FEATURE_VERSION, WatchId},
+    watch::FEATURE_VERSION_MIN as WATCH_FEATURE_VERSION,
 };
 pub use leases::{LeaseInfo, Leases};
 
@@ -59,10 +59,13 @@ pub enum Action {
     /// The first rows of a range in key order; a limit of 0 returns all. Only in a read-only transaction.
     Scan(PlacementRange, u32),
     CheckRange(RangeCheck),
-    /// Fails unless the key is absent, and marks it for `CheckWatch`. Needs [`WATCH_FEATURE_VERSION`].
-    Watch(Bytes, WatchId),
-    /// Fails if the key may have been written since `Watch`, even if it is absent again.
-    CheckWatch(Bytes, WatchId),
+    /// Fails unless the key is absent, and returns the version of its marker. It and the next two need
+    /// [`WATCH_FEATURE_VERSION`].
+    Watch(Bytes),
+    /// Fails if the key may have been written since `Watch` returned this version, even if it is absent again.
+    CheckWatch(Bytes, Version),
+    /// Fails the key's watchers as a write would. The transaction must also delete the key, which locks it.
+    BreakWatches(Bytes),
 }
 
 /// What a scan has seen.

@@ -15,7 +15,7 @@ use kvorum_storage::{
     Condition, Operation,
     command::Previous,
     cp_shard::Row,
-    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Part, Span, Step, Table, fingerprint},
+    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Part, Span, Step, Table, fingerprint, watch},
 };
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -80,16 +80,22 @@ impl<'a> Shards<'a> {
         Ok(match action {
             Action::Get(key) => single(key, &Step::Get),
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
-            Action::Watch(key, watch) => {
+            Action::Watch(key) => {
                 let (shard, key) = self.place(key);
-                let marker = put(watch.row(&key.1), Bytes::new());
+                let marker = Step::Ensure(watch::marker(&key.1));
                 vec![(shard, Step::Check(key, Condition::Absent)), (shard, marker)]
             }
-            Action::CheckWatch(key, watch) => {
+            Action::CheckWatch(key, version) => {
                 let (shard, key) = self.place(key);
-                let marker = Step::Check(watch.row(&key.1), Condition::Present);
+                let marker = Step::Check(watch::marker(&key.1), Condition::Version(*version));
                 // The check of the key locks it until the transaction is decided.
                 vec![(shard, Step::Check(key, Condition::Absent)), (shard, marker)]
+            }
+            Action::BreakWatches(key) => {
+                let (shard, key) = self.place(key);
+                let Key(table, key) = watch::marker(&key.1);
+                let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
+                vec![(shard, Step::Write(table, delete))]
             }
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
@@ -178,6 +184,7 @@ pub(super) struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
+        check_watches_supported(map, request)?;
         let mut parts = Parts::new();
         let mut keyspaces = BTreeMap::new();
         let mut range_bytes = 0;
@@ -210,9 +217,20 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// An older replica would keep a marker after a write of its key.
+fn check_watches_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
+    let uses_marker =
+        |action: &Action| matches!(action, Action::Watch(_) | Action::CheckWatch(..) | Action::BreakWatches(_));
+    if map.feature_version.0 >= watch::FEATURE_VERSION_MIN || !request.actions.iter().any(|(_, it)| uses_marker(it)) {
+        return Ok(());
+    }
+    let problem = format!("watches of absent keys need feature version {}", watch::FEATURE_VERSION_MIN);
+    Err(Refused::Malformed { field: "cluster", problem })
+}
+
 fn check_shape(request: &Request) -> Result<(), Refused> {
     let has = |wanted: fn(&Action) -> bool| request.actions.iter().any(|(_, action)| wanted(action));
-    let writes = has(|action| matches!(action, Action::Write(..) | Action::Watch(..)));
+    let writes = has(|action| matches!(action, Action::Write(..) | Action::Watch(_) | Action::BreakWatches(_)));
     let (field, problem) = match request.id {
         _ if request.actions.is_empty() => ("operations", "is empty: a transaction has at least one"),
         Some(_) if !writes => ("request_id", "a read-only transaction is safe to repeat without one: leave it out"),

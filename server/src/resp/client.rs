@@ -260,8 +260,8 @@ impl Client {
         let args = &command.args;
         if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
             match self.store.caller.authorizer() {
-                // This may pass before the next command, which must not run outside its transaction then.
-                Err(Denial::Stale) if spec.name == "multi" => {}
+                // This may pass before the next command, which must not run outside its transaction or unguarded then.
+                Err(Denial::Stale) if matches!(spec.name, "multi" | "watch") => {}
                 authorizer => drop(authorizer?),
             }
         }

@@ -22,7 +22,7 @@ use kvorum_api::{
     frame::{Condition, Entry, Operation},
     proto::{self, operation_result::Status},
 };
-use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, WatchId};
+use kvorum_consensus::txn::WATCH_FEATURE_VERSION;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Keys that are read at once, which bounds the values in memory.
@@ -47,7 +47,9 @@ pub struct Commit {
     pub writes: Vec<(usize, Operation)>,
     pub checks: Vec<(Key, Condition)>,
     /// Absent keys that must not have been written since [`Store::watch_absent`].
-    pub watches: Vec<(Key, WatchId)>,
+    pub watches: Vec<(Key, Version)>,
+    /// Absent keys whose delete stands for a put and a delete, which their watchers must notice.
+    pub discarded: Vec<Key>,
     pub reservation: Option<Bytes>,
 }
 
@@ -199,8 +201,9 @@ impl Store {
 
     /// Applies the writes as a batch if they are in one shard, and else as a transaction.
     pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
-        let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.reservation.is_none();
+        let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
+            && commit.reservation.is_none()
             && let Some(db) = commit.writes.first().map(|(db, _)| *db)
             && commit.writes.iter().all(|(other, _)| *other == db)
         {
@@ -245,14 +248,17 @@ impl Store {
         // The watches come first, because a step sees the writes of those before it.
         let watch_count = commit.watches.len();
         let mut operations = Vec::new();
-        for ((db, key), id) in commit.watches {
-            operations.push(self.operation(db, Step::CheckWatch { key, id }));
+        for ((db, key), marker) in commit.watches {
+            operations.push(self.operation(db, Step::CheckWatch { key, marker }));
         }
         for (db, operation) in commit.writes {
             operations.push(self.operation(db, Step::Write { operation, lease: None }));
         }
         for ((db, key), condition) in commit.checks {
             operations.push(self.operation(db, Step::Check { key, condition }));
+        }
+        for (db, key) in commit.discarded {
+            operations.push(self.operation(db, Step::BreakWatches(key)));
         }
         let request = TxnRequest { operations, reservation: commit.reservation, ..TxnRequest::default() };
         let reply = match self.session.transact(&self.caller, request).await {
@@ -285,14 +291,16 @@ impl Store {
         self.server.frontend.node.map().feature_version.0 >= WATCH_FEATURE_VERSION
     }
 
-    /// Has the shards note any write to these keys from now on. `None` if one of them exists.
-    pub async fn watch_absent(&mut self, db: usize, keys: &[Bytes]) -> Result<Option<WatchId>> {
-        let id = WatchId(self.server.random());
-        let operations = keys.iter().map(|key| self.operation(db, Step::Watch { key: key.clone(), id })).collect();
+    /// Has the shards note any write to these keys from now on. Returns the version of each key's marker, or nothing if
+    /// one of the keys exists.
+    pub async fn watch_absent(&mut self, db: usize, keys: &[Bytes]) -> Result<Vec<Version>> {
+        let operations = keys.iter().map(|key| self.operation(db, Step::Watch(key.clone()))).collect();
         let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await;
         match reply.map_err(Error::from) {
-            Ok(reply) if reply.committed => Ok(Some(id)),
-            Ok(_) => Ok(None),
+            Ok(reply) => {
+                let markers = reply.results.into_iter().filter_map(|result| result.entry);
+                Ok(markers.map(|marker| from_proto::entry(marker).version).collect())
+            }
             // A marker that was written after all changes no key.
             Err(error) if error.code == Code::Unknown => Err(Error { code: Code::TryAgain, ..error }),
             Err(error) => Err(error),

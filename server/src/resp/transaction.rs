@@ -16,15 +16,15 @@ use crate::services::txn::{
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadLevel, Version, frame::Condition};
-use kvorum_consensus::txn::WatchId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
 pub enum Watch {
     Present(Version),
-    /// Without an id, which needs feature version 5, a key that is created and deleted again goes unnoticed.
-    Absent(Option<WatchId>),
+    /// With the version of its marker. Without one, before feature version 5, a key that is created and deleted again
+    /// goes unnoticed.
+    Absent(Option<Version>),
     /// It changed while `WATCH` ran, or `WATCH` failed.
     Broken,
 }
@@ -38,7 +38,7 @@ pub struct Evaluation {
     pub db: usize,
     reads: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Value>>,
-    discarded: BTreeMap<Key, Value>,
+    discarded: BTreeSet<Key>,
     lookups: Lookups,
 }
 
@@ -123,7 +123,10 @@ impl Transaction<'_> {
         if evaluation.writes.is_empty() && watches.is_empty() {
             return Ok(Attempt::Done(Some(evaluation)));
         }
-        let commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&stored) };
+        let mut commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&stored) };
+        if !self.store.can_watch_absent() {
+            commit.discarded.clear();
+        }
         match self.store.commit(commit).await? {
             Outcome::Committed(_) => {
                 // The commit has released it.
@@ -146,11 +149,11 @@ impl Transaction<'_> {
         })
     }
 
-    fn absent_watches(&self) -> Vec<(Key, WatchId)> {
+    fn absent_watches(&self) -> Vec<(Key, Version)> {
         let mut absent = Vec::new();
         for (key, watch) in self.watches.into_iter().flatten() {
-            if let Watch::Absent(Some(id)) = watch {
-                absent.push((key.clone(), *id));
+            if let Watch::Absent(Some(marker)) = watch {
+                absent.push((key.clone(), *marker));
             }
         }
         absent
@@ -235,15 +238,10 @@ impl Evaluation {
             return commit;
         }
         for (key, value) in &self.writes {
-            let mut condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
+            let condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
             let (db, name) = key;
-            // Deleting an absent key is no change, and those who watch it must see one.
-            if value.is_none()
-                && version_of(stored, key).is_none()
-                && let Some(discarded) = self.discarded.get(key)
-            {
-                commit.writes.push((*db, view::operation(name.clone(), Some(discarded.clone()), condition)));
-                condition = Condition::None;
+            if value.is_none() && self.discarded.contains(key) && version_of(stored, key).is_none() {
+                commit.discarded.push(key.clone());
             }
             commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition)));
         }

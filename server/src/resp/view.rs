@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Expiry,
     frame::{Condition, Entry, Operation},
-    limits::KEY_BYTES_MAX,
+    limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,8 +40,8 @@ pub struct View<'a> {
     pub reads: BTreeSet<Key>,
     /// `None` deletes.
     pub writes: BTreeMap<Key, Option<Value>>,
-    /// The last value of each key that was put and then deleted.
-    pub discarded: BTreeMap<Key, Value>,
+    /// The keys that were put and then deleted.
+    pub discarded: BTreeSet<Key>,
     pub lookups: Lookups,
     stored: &'a Entries,
     work_bytes: usize,
@@ -60,7 +60,7 @@ impl<'a> View<'a> {
             now_ms,
             reads: BTreeSet::new(),
             writes: BTreeMap::new(),
-            discarded: BTreeMap::new(),
+            discarded: BTreeSet::new(),
             lookups: Lookups::default(),
             stored,
             work_bytes: 0,
@@ -86,7 +86,9 @@ impl<'a> View<'a> {
         }
         let entry = self.stored.get(&key).and_then(Option::as_ref);
         self.reads.insert(key);
-        entry.map(|entry| Value { bytes: entry.value.clone(), expiry: entry.expires_ms.map(Expiry::At) })
+        // Another protocol's time to live can end later than any time that a write may name.
+        let expiry = entry?.expires_ms.map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
+        Some(Value { bytes: entry?.value.clone(), expiry })
     }
 
     pub fn unix_ms(&self, expiry: Expiry) -> i64 {
@@ -119,8 +121,8 @@ impl<'a> View<'a> {
     }
 
     fn delete(&mut self, key: Key) {
-        if let Some(Some(value)) = self.writes.insert(key.clone(), None) {
-            self.discarded.insert(key, value);
+        if let Some(Some(_)) = self.writes.insert(key.clone(), None) {
+            self.discarded.insert(key);
         }
     }
 

@@ -8,7 +8,7 @@
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
-//!             8 attach │ key │ lease
+//!             8 attach │ key │ lease    9 ensure │ key
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen
 //!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
@@ -99,6 +99,7 @@ tagged!(Step {
     6 => Scan { 0: span, 1: limit },
     7 => CheckSpan { 0: span, 1: fingerprint },
     8 => Attach { 0: key, 1: lease },
+    9 => Ensure { 0: key },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },

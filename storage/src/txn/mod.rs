@@ -94,6 +94,8 @@ pub enum Step {
     CheckSpan(Span, u128),
     /// Notes in the row that the step before has written which lease it is attached to.
     Attach(Key, u64),
+    /// Creates the row, empty, unless it exists, and returns its version. Needs feature version 5.
+    Ensure(Key),
 }
 
 /// What a step reads or writes.
@@ -110,6 +112,7 @@ impl Step {
                 Target::Row { table: *table, key, is_write: false }
             }
             Step::Touch(Key(table, key))
+            | Step::Ensure(Key(table, key))
             | Step::DeleteVersion(Key(table, key), _)
             | Step::Attach(Key(table, key), _) => Target::Row { table: *table, key, is_write: true },
             Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),

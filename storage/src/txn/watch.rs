@@ -1,10 +1,10 @@
 //! Watch markers: rows that prove that an absent key has not been written since. An absent key has no version to
-//! compare, so a key that was created and deleted again would look unchanged.
+//! compare, so its watchers compare that of its marker.
 //!
-//! A marker is an empty row of the lease table, under `w` · hash of the placement key u128 · watch id u64.
+//! A marker is an empty row of the lease table, under `w` · hash of the placement key u128.
 //!
-//! **Invariant.** Every write of a key removes its markers. A marker may also go for lack of room, so a missing one
-//! means only that the key may have changed.
+//! **Invariant.** Every write of a key removes its marker. A marker may also go for its age or for lack of room, so a
+//! missing or newer one means only that the key may have changed.
 
 use super::{Key, Table};
 use bytes::Bytes;
@@ -15,25 +15,19 @@ use xxhash_rust::xxh3::xxh3_128;
 /// The first feature version with watch markers.
 pub const FEATURE_VERSION_MIN: u32 = 5;
 
-/// Markers of one shard. Beyond this the oldest goes, which is how abandoned ones are removed.
+/// Markers of one shard. Beyond this the oldest goes.
 const MARKERS_MAX: usize = 10_000;
+/// Watchers do not remove markers, and a shard that has any pays for them in every write.
+const AGE_MS_MAX: u64 = 3_600_000;
+/// Old markers that one log entry removes, which keeps applying it short.
+const OLD_PER_ENTRY_MAX: usize = 16;
 
 const MARKER: u8 = b'w';
 
-/// Tells apart the watchers of one key; chosen at random.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WatchId(pub u64);
-
-impl WatchId {
-    /// Its marker for a placement key.
-    #[must_use]
-    pub fn row(self, key: &[u8]) -> Key {
-        Key(Table::Leases, [&prefix(key)[..], &self.0.to_be_bytes()].concat().into())
-    }
-}
-
-fn prefix(key: &[u8]) -> Bytes {
-    [&[MARKER][..], &xxh3_128(key).to_be_bytes()].concat().into()
+/// The marker of a placement key.
+#[must_use]
+pub fn marker(key: &[u8]) -> Key {
+    Key(Table::Leases, [&[MARKER][..], &xxh3_128(key).to_be_bytes()].concat().into())
 }
 
 /// Whether a row of the lease table is a marker.
@@ -53,6 +47,10 @@ impl Markers {
         self.versions.is_empty()
     }
 
+    pub(crate) fn contains(&self, row: &Bytes) -> bool {
+        self.versions.contains_key(row)
+    }
+
     /// `None` removes the marker.
     pub(crate) fn set(&mut self, row: Bytes, version: Option<Version>) {
         if let Some(earlier) = self.versions.remove(&row) {
@@ -64,17 +62,12 @@ impl Markers {
         }
     }
 
-    /// The rows of the markers of a placement key.
-    pub(crate) fn of_key(&self, key: &[u8]) -> Vec<Bytes> {
-        let prefix = prefix(key);
-        let rows = self.versions.range(prefix.clone()..).map(|(row, _)| row);
-        rows.take_while(|row| row.starts_with(&prefix)).cloned().collect()
-    }
-
-    /// The rows of the oldest markers, as far as there are too many.
-    pub(crate) fn excess(&self) -> Vec<Bytes> {
-        let count = self.versions.len().saturating_sub(MARKERS_MAX);
-        self.by_age.iter().take(count).map(|(_, row)| row.clone()).collect()
+    /// The rows of the oldest markers, as far as there are too many or they are too old at `time_ms`.
+    pub(crate) fn due(&self, time_ms: u64) -> Vec<Bytes> {
+        let is_old = |(version, _): &&(Version, Bytes)| version.stamp.ms() + AGE_MS_MAX <= time_ms;
+        let old = self.by_age.iter().take(OLD_PER_ENTRY_MAX).take_while(is_old).count();
+        let excess = self.versions.len().saturating_sub(MARKERS_MAX);
+        self.by_age.iter().take(old.max(excess)).map(|(_, row)| row.clone()).collect()
     }
 }
 
@@ -84,13 +77,15 @@ mod tests {
     use kvorum_api::Stamp;
 
     #[test]
-    fn oldest_marker_is_the_excess() {
+    fn oldest_markers_are_due_by_count_and_by_age() {
         let mut markers = Markers::default();
-        let row = |number: u64| WatchId(!number).row(b"key").1;
+        let row = |number: u64| marker(&number.to_be_bytes()).1;
         for number in 0..=MARKERS_MAX as u64 {
-            assert!(markers.excess().is_empty());
-            markers.set(row(number), Some(Version { stamp: Stamp(number), ..Version::default() }));
+            assert!(markers.due(0).is_empty());
+            markers.set(row(number), Some(Version { stamp: Stamp::from_ms(number), ..Version::default() }));
         }
-        assert_eq!(markers.excess(), [row(0)]);
+        assert_eq!(markers.due(0), [row(0)]);
+        assert_eq!(markers.due(AGE_MS_MAX + 1), [row(0), row(1)]);
+        assert_eq!(markers.due(2 * AGE_MS_MAX).len(), OLD_PER_ENTRY_MAX);
     }
 }

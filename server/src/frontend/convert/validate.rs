@@ -8,6 +8,9 @@ use kvorum_api::{
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
+/// The year 2001. A time to live just above `i64::MAX`, meant as "for ever", must not pass for a time in 1970.
+const EXPIRES_MS_MIN: u64 = 1_000_000_000_000;
+
 /// Validates a key and returns its placement key.
 ///
 /// # Errors
@@ -42,7 +45,9 @@ fn value(field: &'static str, value: Bytes, limits: &Limits) -> Result<Bytes, Re
 fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     match ttl_ms {
         Some(0) => Err(malformed("ttl_ms", "is 0: leave it out for an entry that never expires, or write at least 1")),
-        Some(actual) if matches!(Expiry::from_ttl_ms(actual), Expiry::At(1..=limits::EXPIRES_MS_MAX)) => Ok(ttl_ms),
+        Some(actual) if matches!(Expiry::from_ttl_ms(actual), Expiry::At(EXPIRES_MS_MIN..=limits::EXPIRES_MS_MAX)) => {
+            Ok(ttl_ms)
+        }
         Some(actual) if actual > limits::TTL_MS_MAX => Err(Refused::OverLimit {
             field: "ttl_ms",
             actual,

@@ -46,10 +46,6 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
 
 pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     let db = client.db;
-    let keyspace = client.store.keyspace(client.db).await?;
-    if keyspace.row.mode == Mode::Ap {
-        return Err(needs_cp("WATCH", &keyspace.row.name));
-    }
     let is_new = |key: &&Bytes| can_exist(key) && !client.watches.contains_key(&(db, (*key).clone()));
     // Copies, which do not keep the input buffer alive.
     let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
@@ -71,6 +67,10 @@ pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
 
 /// Returns one watch for each key.
 async fn start_watches(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Watch>> {
+    let keyspace = store.keyspace(db).await?;
+    if keyspace.row.mode == Mode::Ap {
+        return Err(needs_cp("WATCH", &keyspace.row.name));
+    }
     let entries = store.read_each(db, keys, Some(ReadLevel::Linearizable)).await?;
     let mut absent = Vec::new();
     for (key, entry) in keys.iter().zip(&entries) {
@@ -78,20 +78,16 @@ async fn start_watches(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<V
             absent.push(key.clone());
         }
     }
-    let absent_watch = watch_absent(store, db, &absent).await?;
-    let watches = entries.into_iter().map(|entry| match entry {
-        Some(entry) => Watch::Present(entry.version),
-        None => absent_watch,
-    });
-    Ok(watches.collect())
-}
-
-async fn watch_absent(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Watch> {
-    if keys.is_empty() || !store.can_watch_absent() {
-        return Ok(Watch::Absent(None));
+    let has_markers = !absent.is_empty() && store.can_watch_absent();
+    let markers = if has_markers { store.watch_absent(db, &absent).await? } else { Vec::new() };
+    let mut markers = markers.into_iter();
+    let mut watches = Vec::with_capacity(keys.len());
+    for entry in entries {
+        watches.push(match entry {
+            Some(entry) => Watch::Present(entry.version),
+            None if !has_markers => Watch::Absent(None),
+            None => markers.next().map_or(Watch::Broken, |marker| Watch::Absent(Some(marker))),
+        });
     }
-    match store.watch_absent(db, keys).await? {
-        Some(id) => Ok(Watch::Absent(Some(id))),
-        None => Ok(Watch::Broken),
-    }
+    Ok(watches)
 }

@@ -87,7 +87,7 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
             Some(operation::Kind::Add(_) | operation::Kind::Remove(_)) | None => None,
         },
         // Only the Redis protocol has them.
-        Step::Watch { .. } | Step::CheckWatch { .. } => None,
+        Step::Watch(_) | Step::BreakWatches(_) | Step::CheckWatch { .. } => None,
         Step::Get(key) => Some(Kind::Get(proto::TxnGet { key })),
         Step::Check { key, condition } => {
             Some(Kind::Check(proto::TxnCheck { key, condition: to_proto::condition(condition) }))

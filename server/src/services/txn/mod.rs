@@ -71,9 +71,9 @@ impl<'a> TxnCall<'a> {
     pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
-            // A watched key may be written too, and then counts once.
-            let watches = operations.iter().filter(|it| matches!(it.step, Step::CheckWatch { .. })).count();
-            check_count(watches.max(operations.len() - watches))?;
+            // Each of these comes with another operation on its key, and the key counts once.
+            let is_companion = |step: &Step| matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_));
+            check_count(operations.iter().filter(|operation| !is_companion(&operation.step)).count())?;
             let bytes = operations.iter().map(TxnOperation::bytes).sum();
             let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
             call.transact(request, &self.trace).await

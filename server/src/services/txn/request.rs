@@ -10,13 +10,13 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    PlacementRange, Refused, Stamp,
+    PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
     limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
 use kvorum_consensus::{
     metadata::KeyspaceRow,
-    txn::{Action, LeaseId, RangeCheck, WatchId},
+    txn::{Action, LeaseId, RangeCheck},
 };
 use std::slice;
 
@@ -59,16 +59,13 @@ pub enum Step {
         range: KeyRange,
         fingerprint: Bytes,
     },
-    /// Fails unless the key is absent, and marks it. The caller checks that the cluster has the feature version.
-    Watch {
-        key: Bytes,
-        id: WatchId,
-    },
-    /// Fails if the key may have been written since `Watch`, even if it is absent again.
+    /// This and the next two are those of [`Action`].
+    Watch(Bytes),
     CheckWatch {
         key: Bytes,
-        id: WatchId,
+        marker: Version,
     },
+    BreakWatches(Bytes),
 }
 
 impl Step {
@@ -100,9 +97,11 @@ impl TxnOperation {
     pub(super) fn need_to_read(&self) -> Need<'_> {
         match &self.step {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
-            Step::Get(key) | Step::Check { key, .. } | Step::Watch { key, .. } | Step::CheckWatch { key, .. } => {
-                Need::read(&self.keyspace, key)
-            }
+            Step::Get(key)
+            | Step::Check { key, .. }
+            | Step::Watch(key)
+            | Step::BreakWatches(key)
+            | Step::CheckWatch { key, .. } => Need::read(&self.keyspace, key),
             Step::Scan { range, .. } | Step::CheckRange { range, .. } => {
                 Need::read_range(&self.keyspace, &range.start, &range.end)
             }
@@ -114,9 +113,11 @@ impl TxnOperation {
         match &self.step {
             Step::Write { operation, .. } => operation_bytes(operation),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
-            Step::Get(key) | Step::Check { key, .. } | Step::Watch { key, .. } | Step::CheckWatch { key, .. } => {
-                key.len()
-            }
+            Step::Get(key)
+            | Step::Check { key, .. }
+            | Step::Watch(key)
+            | Step::BreakWatches(key)
+            | Step::CheckWatch { key, .. } => key.len(),
             Step::Scan { range, .. } | Step::CheckRange { range, .. } => range.start.len() + range.end.len(),
         }
     }
@@ -152,8 +153,9 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
         Step::Get(wanted) => Action::Get(key(wanted)?),
         Step::Check { key: wanted, condition } => Action::Check(key(wanted)?, validate::condition(condition, limits)?),
-        Step::Watch { key: wanted, id } => Action::Watch(key(wanted)?, id),
-        Step::CheckWatch { key: wanted, id } => Action::CheckWatch(key(wanted)?, id),
+        Step::Watch(wanted) => Action::Watch(key(wanted)?),
+        Step::BreakWatches(wanted) => Action::BreakWatches(key(wanted)?),
+        Step::CheckWatch { key: wanted, marker } => Action::CheckWatch(key(wanted)?, marker),
         Step::Scan { range: bounds, limit } => Action::Scan(range(bounds)?, limit),
         Step::CheckRange { range: bounds, fingerprint } => {
             Action::CheckRange(RangeCheck { range: range(bounds)?, fingerprint })
@@ -162,7 +164,11 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
     *bytes += match &action {
         Action::Write(operation, _) => validate::operation_bytes(operation),
         Action::Check(key, kvorum_storage::Condition::Value(value)) => key.len() + value.len(),
-        Action::Get(key) | Action::Check(key, _) | Action::Watch(key, _) | Action::CheckWatch(key, _) => key.len(),
+        Action::Get(key)
+        | Action::Check(key, _)
+        | Action::Watch(key)
+        | Action::BreakWatches(key)
+        | Action::CheckWatch(key, _) => key.len(),
         Action::Scan(..) | Action::CheckRange(_) => 0,
     };
     if *bytes > TXN_BYTES_MAX {
@@ -199,7 +205,11 @@ fn range(range: KeyRange) -> Result<PlacementRange, Refused> {
 pub(super) fn key_of(action: &Action) -> Bytes {
     match action {
         Action::Write(operation, _) => operation.key().clone(),
-        Action::Get(key) | Action::Check(key, _) | Action::Watch(key, _) | Action::CheckWatch(key, _) => key.clone(),
+        Action::Get(key)
+        | Action::Check(key, _)
+        | Action::Watch(key)
+        | Action::BreakWatches(key)
+        | Action::CheckWatch(key, _) => key.clone(),
         Action::Scan(..) | Action::CheckRange(_) => Bytes::new(),
     }
 }

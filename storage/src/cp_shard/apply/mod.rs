@@ -27,7 +27,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
     keys, planted,
-    txn::{Footprint, TxnId, table::TxnTable},
+    txn::{Footprint, TxnId, table::TxnTable, watch},
 };
 use bytes::Bytes;
 use dedup::DedupTable;
@@ -152,6 +152,9 @@ impl<'a> ApplyContext<'a> {
             outcomes.push(self.command(proposal, command)?);
         }
         self.dedup.end_entry(&mut self.overlay);
+        if self.has_markers {
+            self.remove_due_markers();
+        }
         Ok(outcomes)
     }
 
@@ -255,7 +258,7 @@ impl<'a> ApplyContext<'a> {
     fn change_row(&mut self, row: RowChange, author: Author<'_>, images: ChangeImages, is_last_of_batch: bool) {
         let RowChange { key, stored, was_expired, after, version } = row;
         if self.has_markers {
-            self.remove_markers_of(&key);
+            self.remove_marker_of(&key);
         }
         let data_key = keys::data_key(self.spec.keyspace, &key);
         match &after {
@@ -281,16 +284,24 @@ impl<'a> ApplyContext<'a> {
         self.record_change(pending, images, is_last_of_batch);
     }
 
-    fn remove_markers_of(&mut self, key: &[u8]) {
-        let rows = self.txns.read().markers.of_key(key);
-        self.remove_markers(rows);
+    fn remove_marker_of(&mut self, key: &[u8]) {
+        let row = watch::marker(key).1;
+        let exists = self.txns.read().markers.contains(&row);
+        if exists {
+            self.remove_marker(row);
+        }
     }
 
-    fn remove_markers(&mut self, rows: Vec<Bytes>) {
+    fn remove_due_markers(&mut self) {
+        let rows = self.txns.read().markers.due(self.state.logged_time_ms);
         for row in rows {
-            self.overlay.delete(ColumnFamily::Meta, keys::lease_key(self.spec.shard, &row));
-            self.txns.write().markers.set(row, None);
+            self.remove_marker(row);
         }
+    }
+
+    fn remove_marker(&mut self, row: Bytes) {
+        self.overlay.delete(ColumnFamily::Meta, keys::lease_key(self.spec.shard, &row));
+        self.txns.write().markers.set(row, None);
     }
 
     fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {

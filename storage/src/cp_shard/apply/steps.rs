@@ -143,6 +143,13 @@ impl Evaluator<'_, '_> {
                 let found = self.find(key)?.ok_or_else(|| failure(key, Cause::Condition, None))?;
                 self.stage(key.clone(), found.value, found.expires_ms, false);
             }
+            Step::Ensure(key) => match self.find(key)? {
+                Some(found) => result.found = Previous::VersionOnly(found.version),
+                None => {
+                    self.stage(key.clone(), Some(Bytes::new()), None, false);
+                    result.found = Previous::VersionOnly(Version::default());
+                }
+            },
             Step::DeleteVersion(key, version) => {
                 if self.find(key)?.is_some_and(|found| found.version == *version) {
                     self.stage(key.clone(), None, None, false);
@@ -187,7 +194,9 @@ impl Evaluator<'_, '_> {
 
     fn find(&mut self, key: &Key) -> Result<Option<Entry>, StorageError> {
         if let Some(intent) = self.staged.get(key) {
-            return Ok(entry_of(intent, Version::default()));
+            // A put may name a time of expiry that has passed.
+            let is_alive = |entry: &Entry| intent.has_ttl || !entry.is_expired_at(self.state.logged_time_ms);
+            return Ok(entry_of(intent, Version::default()).filter(is_alive));
         }
         let (column, row) = engine_key(self.spec, key);
         let stored = self.overlay.get(column, &row)?.map(Entry::decode).transpose()?;

@@ -307,12 +307,8 @@ impl TxnApply<'_, '_> {
             if after.is_some() || stored.is_some() && !was_expired {
                 rows.push(RowChange { key, stored, was_expired, after, version });
             } else if context.has_markers {
-                context.remove_markers_of(&key);
+                context.remove_marker_of(&key);
             }
-        }
-        if context.has_markers {
-            let excess = context.txns.read().markers.excess();
-            context.remove_markers(excess);
         }
         context.change_rows(rows, author, self.images);
         Ok(())

@@ -10,7 +10,7 @@ use crate::{
     entry::Entry,
     txn::{
         Cause, Commit, FinalOutcome, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
-        fingerprint, watch::WatchId,
+        fingerprint, watch::marker,
     },
 };
 use kvorum_api::{Actor, Expiry, MergeRule, PlacementRange, ShardId, Stamp, Version};
@@ -23,7 +23,7 @@ pub(super) const CASES: &[Case] = &[
     ("frozen_shard_only_finishes_transactions", frozen_shard_only_finishes_transactions),
     ("locked_entry_does_not_expire", locked_entry_does_not_expire),
     ("only_a_time_to_live_starts_again_at_the_commit", only_a_time_to_live_starts_again_at_the_commit),
-    ("every_write_removes_the_watch_markers_of_its_key", every_write_removes_the_watch_markers_of_its_key),
+    ("every_write_removes_the_watch_marker_of_its_key", every_write_removes_the_watch_marker_of_its_key),
     ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
     ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
     ("barrier_is_below_every_later_version", barrier_is_below_every_later_version),
@@ -209,30 +209,28 @@ fn only_a_time_to_live_starts_again_at_the_commit(fixture: &mut dyn Fixture) {
     assert!(replica.value("at").is_none() && replica.value("after").is_some());
 }
 
-fn every_write_removes_the_watch_markers_of_its_key(fixture: &mut dyn Fixture) {
+fn every_write_removes_the_watch_marker_of_its_key(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let mut sequence = 0;
     let mut transact = |replica: &mut TestReplica<'_>, steps: Vec<Step>| {
         sequence += 1;
         let txn = id(replica, sequence);
         let request = replica.id(1, sequence, sequence);
-        finished(commit(replica, txn, request, part(steps))).verdict.map(drop).map_err(|failure| failure.cause)
+        let outcome = finished(commit(replica, txn, request, part(steps)));
+        outcome.verdict.map(|_| outcome.version.unwrap()).map_err(|failure| failure.cause)
     };
-    let marker = |key: &str| WatchId(7).row(key.as_bytes());
-    for name in ["plain", "transient", "quiet"] {
-        let Key(table, key) = marker(name);
-        let condition = Condition::Always;
-        let put = Operation::Put { key, value: bytes(""), ttl_ms: None, condition, return_previous: false };
-        transact(&mut replica, vec![Step::Write(table, put)]).unwrap();
-    }
+    let ensure = |key: &str| Step::Ensure(marker(key.as_bytes()));
+    let first = transact(&mut replica, vec![ensure("plain"), ensure("transient"), ensure("quiet")]).unwrap();
     replica.engine.flush().unwrap();
     replica.lose_power();
     replica.write_ok(vec![put("plain", "1"), delete("plain"), delete("quiet"), put("other", "1")]);
     transact(&mut replica, vec![write(put("transient", "1")), write(delete("transient"))]).unwrap();
-    let check = |key: &str| vec![Step::Check(marker(key), Condition::Present)];
+    // A later watcher shares the marker that is left, and does not restore the others for the first.
+    transact(&mut replica, vec![ensure("plain"), ensure("quiet")]).unwrap();
+    let check = |key: &str| vec![Step::Check(marker(key.as_bytes()), Condition::Version(first))];
     assert_eq!(transact(&mut replica, check("plain")), Err(Cause::Condition));
     assert_eq!(transact(&mut replica, check("transient")), Err(Cause::Condition));
-    assert_eq!(transact(&mut replica, check("quiet")), Ok(()));
+    assert!(transact(&mut replica, check("quiet")).is_ok());
 }
 
 fn reservation_admits_only_its_holder(fixture: &mut dyn Fixture) {
