@@ -116,6 +116,14 @@ fn outcome_of_failure(status: Status) -> Result<Outcome> {
     }
 }
 
+/// A hit in a client's cache sends no command. So the invalidations of its other connections should leave before the
+/// reply to its write.
+async fn let_others_deliver(targets: &[Target]) {
+    if !targets.is_empty() {
+        tokio::task::yield_now().await;
+    }
+}
+
 impl Store {
     pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
         let caller = server.caller(&link);
@@ -240,6 +248,7 @@ impl Store {
             }
         }
         self.announce(&changes);
+        let_others_deliver(&targets).await;
         self.outcome_of(reply)
     }
 
@@ -283,6 +292,7 @@ impl Store {
             }
         }
         self.announce(&changes);
+        let_others_deliver(&targets).await;
         Ok(Outcome::Committed(results))
     }
 
@@ -346,10 +356,11 @@ impl Store {
         TxnOperation { keyspace: self.server.databases[db].clone(), step }
     }
 
-    /// Empty unless a connection of this node tracks keys.
+    /// Empty unless a connection of this node tracks one of their databases.
     fn targets(&self, writes: &[(usize, Operation)]) -> Vec<Target> {
         let mut targets = Vec::new();
-        if self.server.feeds.is_in_use() {
+        let mut databases = writes.chunk_by(|left, right| left.0 == right.0);
+        if databases.any(|writes| self.server.feeds.follows(writes[0].0)) {
             for (db, operation) in writes {
                 let is_counted_delete = matches!(operation, Operation::Delete { return_previous: true, .. });
                 targets.push(Target { db: *db, key: operation.key().clone(), is_counted_delete });

@@ -1,7 +1,7 @@
 //! One keys-only watch of each tracked keyspace, shared by all connections of the node.
 //!
-//! A write through this port is announced before its reply, so that a client never finds in its cache what it has just
-//! replaced. The watch then skips that change.
+//! A write through this port is announced before its reply, so that its invalidation precedes the next reply
+//! on every connection. The watch then skips that change.
 //!
 //! **Invariant.** While a [`Feed`] exists, every change is announced, or a gap after it.
 
@@ -24,8 +24,8 @@ use std::{
 use tokio::{sync::broadcast, task::JoinSet, time::sleep};
 
 /// A connection that is further behind misses notices, and so invalidates everything.
-const NOTICES_MAX: usize = 1_024;
-const NOTICE_BYTES: usize = 16 << 10;
+const NOTICES_MAX: usize = 8_192;
+const NOTICE_BYTES: usize = 4 << 10;
 /// Changes that are remembered as announced. An older one may be announced twice, which is harmless.
 const RECENT_MAX: usize = 16_384;
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
@@ -108,9 +108,9 @@ pub struct Feeds {
 }
 
 impl Feeds {
-    /// Whether any connection tracks keys.
-    pub fn is_in_use(&self) -> bool {
-        self.announcer.notices.receiver_count() > 0
+    /// Whether any connection tracks keys of a database.
+    pub fn follows(&self, db: usize) -> bool {
+        self.open.lock().get(&db).is_some_and(|feed| feed.strong_count() > 0)
     }
 
     /// Returns once no later change of the database is missed.

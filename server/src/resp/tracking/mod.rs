@@ -36,6 +36,8 @@ use tokio::sync::broadcast::{self, error::TryRecvError};
 pub const CHANNEL: &str = "__redis__:invalidate";
 /// Beyond this, a connection invalidates all its keys.
 const TRACKED_BYTES_MAX: usize = 16 << 20;
+/// Waiting invalidations are merged into messages of about so many keys, because an inbox holds few messages.
+const MESSAGE_KEYS: usize = 256;
 
 /// Which keys are tracked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -206,14 +208,20 @@ pub async fn next_event(tracking: &mut Option<Tracking>, inbox: &mut Option<Inbo
 
 /// Delivers what is waiting, so that it precedes the next reply. No key may be noted and still unread.
 pub fn deliver_waiting(client: &mut Client) {
+    let mut keys = Vec::new();
     for _ in 0..client.tracking.as_ref().map_or(0, |tracking| tracking.notices.len()) {
         let Some(tracking) = &mut client.tracking else { break };
         match tracking.notices.try_recv() {
-            Ok(notice) => deliver(client, Event::Notice(notice)),
+            Ok(Notice::Changes(db, changes)) => keys.extend(take_changed(client, db, &changes)),
+            Ok(gap) => deliver(client, Event::Notice(gap)),
             Err(TryRecvError::Lagged(_)) => deliver(client, Event::Lagged),
             Err(TryRecvError::Empty | TryRecvError::Closed) => break,
         }
+        if keys.len() >= MESSAGE_KEYS {
+            invalidate_keys(client, std::mem::take(&mut keys));
+        }
     }
+    invalidate_keys(client, keys);
     while let Some(inbox) = &mut client.inbox
         && let Ok(keys) = inbox.keys.try_recv()
     {
@@ -228,29 +236,40 @@ pub fn deliver(client: &mut Client, event: Event) {
             push(client, Reply::Null);
             client.is_closing = true;
         }
-        (Event::Notice(Notice::Changes(db, _) | Notice::Gap(db)), Some(it)) if !it.feeds.contains_key(&db) => {}
-        (Event::Notice(Notice::Changes(db, changes)), Some(tracking)) => {
-            let own = client.store.own_versions.as_ref();
-            let mut keys = Vec::new();
-            for Change { key, version } in changes.iter() {
-                let is_own = matches!((own, version), (Some(own), Some(version)) if own.contains(version));
-                if !is_own && tracking.take(db, key) {
-                    keys.push(key.clone());
-                }
-            }
-            if keys.is_empty() {
-                return;
-            }
-            // A key was noted even if its read was denied, and a policy may deny single keys of a prefix.
-            let authorizer = tracking.rights.as_ref().and_then(|rights| rights.caller.authorizer().ok());
-            let name = &client.store.server.databases[db];
-            keys.retain(|key| authorizer.as_ref().is_some_and(|it| it.allows(Need::read(name, key))));
-            drop(authorizer);
-            if !keys.is_empty() {
-                invalidate(client, Reply::Array(keys.into_iter().map(Reply::Bulk).collect()));
-            }
+        (Event::Notice(Notice::Changes(db, changes)), _) => {
+            let keys = take_changed(client, db, &changes);
+            invalidate_keys(client, keys);
         }
+        (Event::Notice(Notice::Gap(db)), Some(tracking)) if !tracking.feeds.contains_key(&db) => {}
         _ => invalidate_all(client),
+    }
+}
+
+/// The changed keys that the connection must invalidate.
+fn take_changed(client: &mut Client, db: usize, changes: &[Change]) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    let Some(tracking) = client.tracking.as_mut().filter(|tracking| tracking.feeds.contains_key(&db)) else {
+        return keys;
+    };
+    let own = client.store.own_versions.as_ref();
+    for Change { key, version } in changes {
+        let is_own = matches!((own, version), (Some(own), Some(version)) if own.contains(version));
+        if !is_own && tracking.take(db, key) {
+            keys.push(key.clone());
+        }
+    }
+    if !keys.is_empty() {
+        // A key was noted even if its read was denied, and a policy may deny single keys of a prefix.
+        let authorizer = tracking.rights.as_ref().and_then(|rights| rights.caller.authorizer().ok());
+        let name = &client.store.server.databases[db];
+        keys.retain(|key| authorizer.as_ref().is_some_and(|it| it.allows(Need::read(name, key))));
+    }
+    keys
+}
+
+fn invalidate_keys(client: &mut Client, keys: Vec<Bytes>) {
+    if !keys.is_empty() {
+        invalidate(client, Reply::Array(keys.into_iter().map(Reply::Bulk).collect()));
     }
 }
 
