@@ -29,6 +29,8 @@ pub struct KeyCount {
     /// The keys that expire.
     pub expires: u64,
     ttl_ms_sum: u128,
+    /// False until a count has read the whole keyspace.
+    pub is_finished: bool,
 }
 
 impl KeyCount {
@@ -39,9 +41,11 @@ impl KeyCount {
 
 #[derive(Clone, Copy, Debug)]
 struct Progress {
-    /// The last result, or what the running count has found if that is more.
+    /// The last result. Before the first, the most that a count has found so far.
     count: KeyCount,
     started: Instant,
+    /// How long the last count took.
+    took: Duration,
     /// When the next count may start; `None` while one runs.
     next_start: Option<Instant>,
 }
@@ -61,7 +65,8 @@ impl KeyCounts {
     /// The caller checks that its user may know the count.
     pub async fn get(&self, frontend: &Arc<Frontend>, keyspace: &str) -> KeyCount {
         let mut progress = self.start_if_due(frontend, keyspace);
-        let deadline = progress.borrow().started + WAIT_MAX;
+        let Progress { started, took, .. } = *progress.borrow();
+        let deadline = if took < WAIT_MAX { started + WAIT_MAX } else { started };
         drop(timeout_at(deadline, progress.wait_for(|progress| progress.next_start.is_some())).await);
         progress.borrow().count
     }
@@ -69,15 +74,15 @@ impl KeyCounts {
     fn start_if_due(&self, frontend: &Arc<Frontend>, keyspace: &str) -> watch::Receiver<Progress> {
         let now = Instant::now();
         let mut counters = self.0.lock();
-        let mut count = KeyCount::default();
+        let mut next = Progress { count: KeyCount::default(), started: now, took: Duration::ZERO, next_start: None };
         if let Some(counter) = counters.get(keyspace) {
             let last = *counter.progress.borrow();
             if last.next_start.is_none_or(|next_start| now < next_start) {
                 return counter.progress.clone();
             }
-            count = last.count;
+            next = Progress { count: last.count, took: last.took, ..next };
         }
-        let (sender, progress) = watch::channel(Progress { count, started: now, next_start: None });
+        let (sender, progress) = watch::channel(next);
         let mut task = JoinSet::new();
         task.spawn(run(frontend.clone(), keyspace.to_owned(), sender));
         counters.insert(keyspace.to_owned(), Counter { progress: progress.clone(), _task: task });
@@ -91,7 +96,7 @@ async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<
     let took = last.started.elapsed();
     let pause = match result {
         Ok(count) => {
-            last.count = count;
+            last.count = KeyCount { is_finished: true, ..count };
             if took < SHORT_COUNT { Duration::ZERO } else { took * PAUSE_FACTOR }
         }
         Err(error) => {
@@ -99,6 +104,7 @@ async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<
             took.max(PAUSE_AFTER_FAILURE)
         }
     };
+    last.took = took;
     last.next_start = Some(Instant::now() + pause);
     progress.send_replace(last);
 }
@@ -124,8 +130,12 @@ async fn count_keys(
             None => {}
         }
         count.keys += 1;
-        if count.keys.is_multiple_of(REPORT_KEYS) && count.keys > progress.borrow().count.keys {
-            progress.send_modify(|progress| progress.count = count);
+        if count.keys.is_multiple_of(REPORT_KEYS) {
+            progress.send_modify(|progress| {
+                if !progress.count.is_finished && count.keys > progress.count.keys {
+                    progress.count = count;
+                }
+            });
         }
     }
     Ok(count)

@@ -109,11 +109,15 @@ async fn key_counts(store: &Store) -> Result<String> {
         counts.push(server.key_counts.get(&server.frontend, &server.databases[*db]));
     }
     let counts = join_all(counts).await;
+    let unfinished = counts.iter().filter(|count| !count.is_finished).count();
     let mut text = String::new();
     for (db, count) in databases.into_iter().zip(counts) {
         if count.keys > 0 {
             text += &format!("db{db}:keys={},expires={},avg_ttl={}\n", count.keys, count.expires, count.mean_ttl_ms());
         }
+    }
+    if unfinished > 0 {
+        text += &format!("unfinished_counts:{unfinished}\n");
     }
     Ok(text)
 }
