@@ -160,7 +160,13 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
                 peer.close("stalled", Error::fixed(why));
             }
-            () = &mut stopped, if !is_stopping => is_stopping = true,
+            () = &mut stopped, if !is_stopping => {
+                is_stopping = true;
+                // A command may have arrived with the signal.
+                if let Some(Ok(1..)) = reader.read_buf(input).now_or_never() {
+                    peer.has_commands = true;
+                }
+            }
         }
     }
     let linger = async {

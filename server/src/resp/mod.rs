@@ -90,7 +90,7 @@ fn expired_until_ms(frontend: &Frontend) -> u64 {
     if frontend.node.time_doubt().is_none() { frontend.access.now_ms() } else { 0 }
 }
 
-/// Serves connections until `stop` is set, and then lets each finish the commands that have arrived.
+/// Serves connections until `incoming` ends. Once `stop` is set, each finishes the commands that have arrived.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
     context: Arc<ServerContext>,
@@ -114,17 +114,14 @@ pub async fn serve(
         key_counts: KeyCounts::default(),
     });
     let mut connections = JoinSet::new();
-    let mut stopping = stop.clone();
-    {
-        let mut incoming = pin!(incoming.take_until(async move { drop(stopping.wait_for(|stop| *stop).await) }));
-        loop {
-            tokio::select! {
-                socket = incoming.next() => match socket {
-                    Some(socket) => drop(connections.spawn(connection::serve(socket, server.clone(), stop.clone()))),
-                    None => break,
-                },
-                Some(_) = connections.join_next() => {}
-            }
+    let mut incoming = pin!(incoming);
+    loop {
+        tokio::select! {
+            socket = incoming.next() => match socket {
+                Some(socket) => drop(connections.spawn(connection::serve(socket, server.clone(), stop.clone()))),
+                None => break,
+            },
+            Some(_) = connections.join_next() => {}
         }
     }
     while connections.join_next().await.is_some() {}

@@ -193,7 +193,8 @@ pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
     const TLS_REQUIRED: &str = "-ERR this node requires TLS: connect with its CA certificate\r\n";
     // Connection pools open connections that stay silent until they are needed.
     let acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().adapters, 0);
-    let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
+    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
+    let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let databases = context.config.redis_databases.clone();
     resp::serve(incoming, context, databases, stop).await;
 }

@@ -59,10 +59,11 @@ fn watch_sees_every_change(cluster: &Cluster, db: usize) {
     let mut watcher = Redis::connect(&cluster.nodes[0], db);
     let mut other = Redis::connect(&cluster.nodes[1], db);
     other.expect("SET present 1", "+OK");
-    let cases: [(&[&str], &str); 6] = [
+    let cases: [(&[&str], &str); 7] = [
         (&["SET absent 1", "GET absent", "DEL absent"], ABORTED),
         (&["SET absent 1", "DEL absent"], ABORTED),
         (&["MULTI", "SET absent 1", "SET beside 1", "DEL absent", "EXEC"], ABORTED),
+        (&["WATCH absent", "UNWATCH"], COMMITTED),
         (&["SET present 2", "SET present 1"], ABORTED),
         (&["DEL absent", "SET beside 2", "DEL beside", "GET present"], COMMITTED),
         (&["SET absent 1 PX 1"], ABORTED),
@@ -163,7 +164,7 @@ fn scan_goes_on_after_a_deleted_key(cluster: &Cluster) {
 
 /// Sends pipelines until the node closes the connection or `is_over`, and returns the first error reply.
 fn first_error(socket: TcpStream, key: usize, is_over: &AtomicBool) -> Option<String> {
-    let commands = format!("SET busy{key} 1\r\nEXISTS busy{key}\r\nEXPIRE busy{key} 60\r\nPING\r\n");
+    let commands = format!("SET busy{key} 1\r\nEXISTS busy{key}\r\nEXPIRE busy{key} 60\r\nTYPE busy{key}\r\n");
     let mut replies = BufReader::new(&socket).lines();
     while !is_over.load(Ordering::Relaxed) {
         (&socket).write_all(commands.as_bytes()).ok()?;
