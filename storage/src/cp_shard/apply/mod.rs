@@ -147,14 +147,15 @@ impl<'a> ApplyContext<'a> {
     fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
         self.dedup.evict_idle(&mut self.overlay, &self.state)?;
+        // Before the commands, so that a new watcher of an idle shard gets no marker that is already due.
+        if self.has_markers {
+            self.remove_due_markers();
+        }
         let mut outcomes = Vec::with_capacity(proposal.commands.len());
         for command in &proposal.commands {
             outcomes.push(self.command(proposal, command)?);
         }
         self.dedup.end_entry(&mut self.overlay);
-        if self.has_markers {
-            self.remove_due_markers();
-        }
         Ok(outcomes)
     }
 
