@@ -157,7 +157,8 @@ impl Entry {
     }
 
     /// The size of [`Entry::encode`]'s output.
-    pub(crate) fn encoded_bytes(&self) -> usize {
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
         let rule = usize::from(self.rule != MergeRule::Lww);
         let more = if self.number > 0 { 8 } else { 0 } + self.expires_ms.map_or(0, |_| 8) + rule;
         2 + Version::BYTES + more + self.value.as_ref().map_or(0, Bytes::len)

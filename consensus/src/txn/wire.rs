@@ -10,13 +10,16 @@ use bytes::Bytes;
 use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
     StorageError,
-    codec::field::{decode, encode},
+    codec::field::{decode, encode, encode_with_capacity},
     record, tagged,
     txn::{Part, Pending, TxnCommand, TxnId, TxnOutcome},
 };
 use std::{sync::Arc, time::Duration};
 
 const FORMAT: u8 = 1;
+
+/// Enough for most calls and answers.
+const CAPACITY: usize = 256;
 
 /// How a command waits for locks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -119,7 +122,7 @@ impl ShardError {
 }
 
 pub(super) fn encode_call(shard: ShardId, timeout: Duration, call: &Call) -> Bytes {
-    encode(FORMAT, &((shard, timeout.as_millis() as u32), call.clone()))
+    encode_with_capacity(FORMAT, CAPACITY, &((shard, timeout.as_millis() as u32), call.clone()))
 }
 
 pub(super) fn decode_call(bytes: Bytes) -> Result<(ShardId, Duration, Call), StorageError> {
@@ -128,7 +131,7 @@ pub(super) fn decode_call(bytes: Bytes) -> Result<(ShardId, Duration, Call), Sto
 }
 
 pub(super) fn encode_answer(response: Response) -> Bytes {
-    encode(FORMAT, &response)
+    encode_with_capacity(FORMAT, CAPACITY, &response)
 }
 
 pub(super) fn decode_answer(bytes: Bytes) -> Result<Response, StorageError> {

@@ -58,7 +58,12 @@ pub trait Field<Layout = Plain>: Sized {
 
 /// Encodes a whole record: the format number, then the value.
 pub fn encode<Layout>(format: u8, value: &impl Field<Layout>) -> Bytes {
-    let mut writer = Writer::new(format, CAPACITY);
+    encode_with_capacity(format, CAPACITY, value)
+}
+
+/// Like [`encode`], for a value that takes about `capacity` bytes.
+pub fn encode_with_capacity<Layout>(format: u8, capacity: usize, value: &impl Field<Layout>) -> Bytes {
+    let mut writer = Writer::new(format, capacity);
     value.put(&mut writer);
     writer.finish()
 }

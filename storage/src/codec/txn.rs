@@ -130,7 +130,7 @@ tagged!(PendingState {
 
 /// Encodes a prepared row or a decision row.
 pub(crate) fn encode_row(row: &impl Field) -> Bytes {
-    field::encode(FORMAT, row)
+    field::encode_with_capacity(FORMAT, 256, row)
 }
 
 fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> DecodeResult<T> {

@@ -27,7 +27,7 @@ use kvorum_storage::{
     ap_shard::SupersededWrite,
     codec::{
         Reader, Writer,
-        field::{DecodeResult, Field, decode, encode, encode_list},
+        field::{DecodeResult, Field, decode, encode, encode_list, encode_with_capacity},
     },
     message, record,
 };
@@ -130,7 +130,6 @@ const FORMAT_V2: u8 = 2;
 enum Ap {}
 
 message!(ReadRequest, FORMAT_V2, "read request");
-message!(ReadResponse, FORMAT_V2, "read response");
 message!(ReplicateResponse, FORMAT_V2, "replicate response");
 message!(EnterJoint, FORMAT, "request to enter the joint quorum");
 message!(GcFenceRequest, FORMAT, "GC fence request");
@@ -174,6 +173,19 @@ impl Field for ReadRequest {
             other => return Err(reader.format_error(format!("an entry digest of kind {other}"))),
         };
         Ok(ReadRequest { epoch, known_digest, key: reader.rest() })
+    }
+}
+
+impl ReadResponse {
+    /// Reserves enough, because a buffer that grew to fit a large value would double for the bytes after it.
+    pub(super) fn encode(&self) -> Bytes {
+        let entry = self.newer.as_ref().map_or(0, Entry::encoded_bytes);
+        let vectors = self.covers.encoded_bytes() + self.shows.encoded_bytes();
+        encode_with_capacity(FORMAT_V2, 32 + entry + vectors, self)
+    }
+
+    pub(super) fn decode(bytes: Bytes) -> DecodeResult<Self> {
+        decode("read response", bytes, FORMAT_V2)
     }
 }
 
