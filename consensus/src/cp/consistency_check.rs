@@ -164,7 +164,7 @@ async fn send_hash_check(core: &GroupState, other: u64, payload: Bytes) -> HashC
 
 /// Handles a leader's hash check.
 pub(crate) fn handle_hash_check(core: &GroupState, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
-    let request = decode_hash_check_request(payload)?;
+    let request = decode_hash_check_request(payload).map_err(RpcError::Decode)?;
     let result = core.store.hash_history.compare(&request);
     match result {
         HashCheckResult::Differs(index) => {

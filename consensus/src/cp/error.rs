@@ -31,7 +31,7 @@ pub enum RpcError {
     #[error("{0}")]
     Raft(String),
     #[error(transparent)]
-    Decode(#[from] StorageError),
+    Decode(StorageError),
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
@@ -60,5 +60,5 @@ pub enum SnapshotError {
     #[error("{0}")]
     Raft(String),
     #[error(transparent)]
-    Decode(#[from] StorageError),
+    Decode(StorageError),
 }

@@ -363,7 +363,7 @@ impl ReadPath {
 
     /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.
     pub(crate) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
-        decode_read_index_request(payload)?;
+        decode_read_index_request(payload).map_err(RpcError::Decode)?;
         self.core.lazy_followers.on_catch_up_request(from);
         let deadline = Instant::now() + self.core.context.timing.election_min;
         let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;

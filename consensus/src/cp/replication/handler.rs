@@ -36,14 +36,14 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
     let response = match message.kind {
         MessageKind::Append => handle_append(group, from, message.payload).await?,
         MessageKind::Vote => {
-            let request = decode_vote_request(message.payload)?;
+            let request = decode_vote_request(message.payload).map_err(RpcError::Decode)?;
             check_sender(from, request.vote.leader_id.voted_for)?;
             group.core.lease.check_vote_allowed(request.leadership_transfer)?;
             let reply = group.call_raft(|raft| async move { raft.vote(request).await }).await.map_err(fatal)?;
             encode_vote_reply(&reply)
         }
         MessageKind::PreVote => {
-            let request = decode_vote_request(message.payload)?;
+            let request = decode_vote_request(message.payload).map_err(RpcError::Decode)?;
             check_sender(from, request.vote.leader_id.voted_for)?;
             group.core.lease.check_vote_allowed(false)?;
             let reply = group.call_raft(|raft| async move { raft.pre_vote(request).await }).await.map_err(fatal)?;
@@ -53,18 +53,18 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         MessageKind::HashCheck => handle_hash_check(&group.core, from, message.payload)?,
         MessageKind::TransferLeader => handle_transfer_leader(group, from, message.payload).await?,
         MessageKind::SnapshotBegin => {
-            let begin = SnapshotBegin::decode(message.payload)?;
+            let begin = SnapshotBegin::decode(message.payload).map_err(RpcError::Decode)?;
             check_sender(from, begin.vote.leader_id.voted_for)?;
             admit_snapshot(&group.core, 0)?;
             group.snapshot_receiver.begin(from, begin).await?.encode()
         }
         MessageKind::SnapshotChunk => {
-            let chunk = SnapshotChunk::decode(message.payload)?;
+            let chunk = SnapshotChunk::decode(message.payload).map_err(RpcError::Decode)?;
             admit_snapshot(&group.core, chunk.bytes.len())?;
             group.snapshot_receiver.chunk(from, chunk).await?.encode()
         }
         MessageKind::SnapshotFinish => {
-            let finish = SnapshotFinish::decode(message.payload)?;
+            let finish = SnapshotFinish::decode(message.payload).map_err(RpcError::Decode)?;
             group.snapshot_receiver.finish(from, finish, &group.raft).await?.encode()
         }
         MessageKind::Handshake
@@ -94,7 +94,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
 }
 
 async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
-    let (mut request, notes) = decode_append(payload)?;
+    let (mut request, notes) = decode_append(payload).map_err(RpcError::Decode)?;
     if let Some(EntryPayload::Normal(proposal)) = request.entries.last_mut().map(|entry| &mut entry.payload) {
         // For the span of the sync. Copied, because the log store keeps it, and a slice would keep its envelope too.
         proposal.trace = Bytes::copy_from_slice(&span::current());
@@ -123,7 +123,7 @@ fn withhold_votes(group: &Group, term: u64) -> Option<OpenAppend<'_>> {
 }
 
 async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
-    let request = decode_transfer(payload)?;
+    let request = decode_transfer(payload).map_err(RpcError::Decode)?;
     check_sender(from, request.from_leader().leader_id.voted_for)?;
     let is_for_us = *request.to_node_id() == group.core.replica.0;
     if is_for_us && !group.core.is_electable.load(Ordering::Relaxed) {

@@ -346,7 +346,7 @@ impl Stager {
 
 /// Refuses a snapshot that would make openraft panic.
 fn check(begin: &SnapshotBegin, staged: &StagedSnapshot, committed: Option<LogId>) -> Result<(), SnapshotError> {
-    let membership = decode_stored_membership(staged.applied.membership.clone())?;
+    let membership = decode_stored_membership(staged.applied.membership.clone()).map_err(SnapshotError::Decode)?;
     let found = SnapshotMeta { last_log_id: staged.applied.position.map(log_id), last_membership: membership };
     if found != begin.meta {
         return Err(SnapshotError::Invalid(format!("snapshot of {found} was announced as {}", begin.meta)));
