@@ -123,7 +123,8 @@ impl ShardReader {
     /// The shard has no usable replica on this node.
     pub async fn open(
         node: Arc<Node>,
-        (shard, mode): (ShardId, Mode),
+        shard: ShardId,
+        mode: Mode,
         mut position: Position,
     ) -> Result<Self, BackupError> {
         let replica = node.replicator(shard).ok_or_else(|| no_replica(shard))?;
@@ -350,7 +351,9 @@ pub struct RestoredRow {
 /// A row does not fit the merge rule, or the shard did not take all rows in time.
 pub async fn load(
     node: &Node,
-    (shard, mode, rule): (ShardId, Mode, MergeRule),
+    shard: ShardId,
+    mode: Mode,
+    rule: MergeRule,
     mut rows: Vec<RestoredRow>,
     timeout: Duration,
 ) -> Result<(), TxnError> {

@@ -127,7 +127,7 @@ pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result
     let origin =
         convert::Origin { sharding: row.sharding, incarnation: route.row.incarnation, created_ms: row.created_ms };
     let position = convert::position(request.cursor, origin)?;
-    let reader = ShardReader::open(frontend.node.clone(), (shard, row.mode), position).await;
+    let reader = ShardReader::open(frontend.node.clone(), shard, row.mode, position).await;
     let reader = Box::new(reader.map_err(|failure| read_error(shard, failure))?);
     let backup = ShardBackup { frontend, shard, origin, reader, readers: Arc::clone(&READERS), _pass: pass };
     let pages = stream::try_unfold(backup, |mut backup| async move { Ok(Some((backup.next_page().await?, backup))) });
@@ -209,7 +209,7 @@ pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto
     let rows = request.rows.into_iter().map(|row| convert::restored_row(row, &keyspace, &route, now_ms));
     let rows = rows.collect::<Result<_, _>>()?;
     let timeout = Deadline::new(Instant::now(), call.timeout, bytes, &frontend.limits).shard_timeout;
-    backup::load(&frontend.node, (shard, row.mode, row.merge), rows, timeout).await?;
+    backup::load(&frontend.node, shard, row.mode, row.merge, rows, timeout).await?;
     Ok(proto::RestoreReply {})
 }
 
