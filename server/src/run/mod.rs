@@ -3,7 +3,7 @@
 //! ```text
 //!   lock directory ─▶ bind ports ─▶ resolve identity (may join) ─▶ server ─▶ listeners
 //!                                                                 │
-//!   first signal:  close HTTP and Redis ─▶ readiness off ─▶ finish requests ─▶ transfer leadership
+//!   first signal:  readiness off ─▶ close HTTP and Redis ─▶ finish requests ─▶ transfer leadership
 //!                  ─▶ close the other listeners ─▶ flush, stop
 //!   second signal: exit immediately
 //! ```

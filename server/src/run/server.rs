@@ -192,12 +192,13 @@ impl Server {
         let drain_timeout = self.context.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;
         tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
+        self.context.readiness.announce_stop();
+        let reasons = self.context.readiness.check(&self.context.frontend.node.status());
+        set_serving_status(health, &reasons).await;
         // HTTP and Redis clients take DRAINING for an error, so they are sent away while the node still serves.
         adapter_ports.stop_by(Instant::now() + drain_timeout / 4).await;
         self.context.frontend.drain();
         self.context.frontend.gossip.announce();
-        let reasons = self.context.readiness.check(&self.context.frontend.node.status());
-        set_serving_status(health, &reasons).await;
         // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.
         self.finish_requests(Instant::now() + drain_timeout / 4).await;
         if self.context.frontend.router.table().map.nodes.len() > 1 {

@@ -14,7 +14,13 @@ use kvorum_api::Mode;
 use kvorum_consensus::{metadata::ClusterMap, node::NodeStatus};
 use kvorum_storage::Journal;
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -30,6 +36,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 const SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 
 const COMPARING: &str = "catching_up: comparing its replicas with the other nodes'";
+const DRAINING: &str = "draining: the process is stopping";
 
 /// Why a node is not ready, for the clients of each mode. Empty = ready.
 #[derive(Clone, Debug, Default)]
@@ -61,6 +68,7 @@ pub struct Readiness {
     state: Mutex<CatchUpState>,
     /// The result of the last check. Subscribers are notified only when the answer changes between yes and no.
     latest: watch::Sender<Reasons>,
+    is_stopping: AtomicBool,
 }
 
 struct CatchUpState {
@@ -81,6 +89,7 @@ impl Readiness {
             frontend,
             journal,
             tls,
+            is_stopping: AtomicBool::new(false),
             latest: watch::Sender::new(Reasons::for_all(lags.clone())),
             state: Mutex::new(CatchUpState { lags, is_first: true, was_disk_full: false, last_tick: Instant::now() }),
         })
@@ -115,7 +124,16 @@ impl Readiness {
             let before = std::mem::replace(latest, reasons.clone());
             before.cp.is_empty() != latest.cp.is_empty() || before.ap.is_empty() != latest.ap.is_empty()
         });
+        if self.is_stopping.load(Ordering::Relaxed) && !self.frontend.is_draining() {
+            reasons.cp.push(DRAINING.to_owned());
+            reasons.ap.push(DRAINING.to_owned());
+        }
         reasons
+    }
+
+    /// Fails the probes from now on. Clients that are connected are still served, and see no change.
+    pub fn announce_stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// The answer of the last check.
@@ -147,7 +165,7 @@ impl Readiness {
         let frontend = &self.frontend;
         let mut faults = Vec::new();
         if frontend.is_draining() {
-            faults.push("draining: the process is stopping".to_owned());
+            faults.push(DRAINING.to_owned());
         }
         faults.extend(status.refused.clone());
         if frontend.access.is_stale() {
