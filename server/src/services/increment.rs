@@ -9,16 +9,15 @@
 
 use super::txn::{Step, TxnCall, TxnOperation, TxnRequest};
 use crate::{
-    error::{Error, Reason},
+    error::{Error, RETRY_LATER, Reason},
     frontend::{RequestId, convert::malformed},
 };
 use kvorum_api::{
-    Refused,
     frame::{Condition, Operation},
     limits::REQUEST_OUTCOMES_MAX,
     proto,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// A shard keeps no more outcomes for one client.
@@ -39,31 +38,13 @@ struct Origin {
     /// Of the caller's operation.
     index: usize,
     is_guess: bool,
-    /// The result of an increment that became a put.
+    /// The result of an increment, if it ran as a put.
     number: Option<i64>,
 }
 
-/// Which increments create their keys. At first none: a counter is created once and added to often.
-#[derive(Default)]
-struct Guesses {
-    corrected: BTreeMap<usize, bool>,
-    /// For the others, the last correction: the keys of one request tend to be all new, or all old.
-    default: bool,
-}
-
-impl Guesses {
-    fn is_new(&self, index: usize) -> bool {
-        self.corrected.get(&index).copied().unwrap_or(self.default)
-    }
-
-    fn correct(&mut self, index: usize) {
-        self.default = !self.is_new(index);
-        self.corrected.insert(index, self.default);
-    }
-}
-
 impl Attempt {
-    fn new(operations: &[TxnOperation], ttls: &TimesToLive, guesses: &Guesses) -> Self {
+    /// `new` has the indexes of the increments that are guessed to create their keys.
+    fn new(operations: &[TxnOperation], ttls: &TimesToLive, new: &BTreeSet<usize>) -> Self {
         let mut attempt = Attempt::default();
         for (index, operation) in operations.iter().enumerate() {
             let mut operation = operation.clone();
@@ -72,11 +53,11 @@ impl Attempt {
                 && let Step::Write { operation: write, .. } = &mut operation.step
                 && let Operation::Increment { key, delta, return_previous } = write.clone()
             {
-                let condition = if guesses.is_new(index) { Condition::Absent } else { Condition::Present };
+                let condition = if new.contains(&index) { Condition::Absent } else { Condition::Present };
                 let step = Step::Check { key: key.clone(), condition };
                 attempt.operations.push(TxnOperation { keyspace: operation.keyspace.clone(), step });
                 attempt.origins.push(Origin { index, is_guess: true, number: None });
-                if guesses.is_new(index) {
+                if new.contains(&index) {
                     let value = delta.to_string().into();
                     *write = Operation::Put {
                         key,
@@ -85,8 +66,8 @@ impl Attempt {
                         condition: Condition::None,
                         return_previous,
                     };
-                    number = Some(delta);
                 }
+                number = Some(delta);
             }
             attempt.operations.push(operation);
             attempt.origins.push(Origin { index, is_guess: false, number });
@@ -106,20 +87,51 @@ pub async fn transact(
     }
     let timeout = call.timeout.unwrap_or(call.frontend.limits.request_timeout_default);
     let started = Instant::now();
-    let mut guesses = Guesses::default();
+    // A counter is created once and added to often.
+    let mut new = BTreeSet::new();
     for repeats in 0..ATTEMPTS_MAX {
-        call.timeout = Some(timeout.saturating_sub(started.elapsed()).max(Duration::from_millis(1)));
-        let Attempt { operations, origins } = Attempt::new(&request.operations, ttls, &guesses);
+        let Attempt { operations, origins } = Attempt::new(&request.operations, ttls, &new);
         let id = request.id.map(|id| RequestId { sequence: id.sequence + repeats, ..id });
         let attempt = TxnRequest { operations, id, reservation: request.reservation.clone(), stamp: request.stamp };
         let reply = call.transact(attempt).await.map_err(name_the_cause)?;
         let failed = reply.failure.as_ref().and_then(|failure| origins.get(failure.operation as usize));
-        match failed {
-            Some(origin) if origin.is_guess => guesses.correct(origin.index),
-            _ => return Ok(without_guesses(reply, &origins)),
+        let Some(&Origin { index, is_guess: true, .. }) = failed else { return Ok(without_guesses(reply, &origins)) };
+        let Some(time_left) = timeout.checked_sub(started.elapsed()) else { break };
+        call.timeout = Some(time_left);
+        if repeats == 0 && ttls.len() > 1 {
+            new = find_new_keys(&call, &request.operations, ttls).await?;
+        } else if !new.remove(&index) {
+            new.insert(index);
         }
     }
-    Err(Refused::Overloaded { limit: "increment_attempts_max", max: ATTEMPTS_MAX }.into())
+    let message = "the keys of the increments were created or expired during every attempt: try again";
+    Err(Error::new(Reason::TxnConflict, message, RETRY_LATER))
+}
+
+/// The increments that would create their keys now. One read spares an attempt for each wrong guess.
+async fn find_new_keys(
+    call: &TxnCall<'_>,
+    operations: &[TxnOperation],
+    ttls: &TimesToLive,
+) -> Result<BTreeSet<usize>, Error> {
+    let mut first_indexes = BTreeMap::new();
+    for &index in ttls.keys() {
+        if let Step::Write { operation, .. } = &operations[index].step {
+            first_indexes.entry((operations[index].keyspace.clone(), operation.key().clone())).or_insert(index);
+        }
+    }
+    let mut gets = TxnRequest::default();
+    for (keyspace, key) in first_indexes.keys().cloned() {
+        gets.operations.push(TxnOperation { keyspace, step: Step::Get(key) });
+    }
+    let reply = call.transact(gets).await?;
+    let mut new = BTreeSet::new();
+    for (index, result) in first_indexes.into_values().zip(reply.results) {
+        if result.entry.is_none() {
+            new.insert(index);
+        }
+    }
+    Ok(new)
 }
 
 /// The caller may have sent no transaction, and has sent fewer operations.
