@@ -106,6 +106,10 @@ fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<Dynam
 
 fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {
     let converted = match kind {
+        // An unset variable in the caller's program must not grant the whole cluster.
+        Kind::Message(grant) if grant.full_name() == "kv.v1.Grant" && value.get("keyspace") == Some(&Value::Null) => {
+            Err("has a null keyspace: name one, or leave the member out for the whole cluster".to_owned())
+        }
         Kind::Message(descriptor) => return message(descriptor, Object::new(path, value)?).map(Field::Message),
         Kind::Enum(descriptor) => {
             let words = enum_words(descriptor);

@@ -12,10 +12,13 @@ use std::fmt::Write as _;
 /// Members and elements of one document. Each takes far more memory as a tree than as text.
 const VALUES_MAX: usize = 32_768;
 
+/// `serde_json` parses the string of a member of this name as JSON, which would escape the count of values.
+const RESERVED_NAME: &str = "$serde_json::private::RawValue";
+
 /// Parses a request body, which must be an object; an empty body counts as `{}`.
 pub fn parse(body: &[u8]) -> Result<Object, Problem> {
     let body = without_byte_order_mark(body);
-    let (values, members) = count_punctuation(body);
+    let (values, members) = count_punctuation(body)?;
     if values > VALUES_MAX {
         let detail = format!("the body has more than {VALUES_MAX} JSON values: send less in one request");
         return Err(Problem::over_limit(StatusCode::BAD_REQUEST, "json_values_max", VALUES_MAX, detail));
@@ -33,21 +36,33 @@ pub fn without_byte_order_mark(body: &[u8]) -> &[u8] {
 }
 
 /// Outside strings: the marks that begin a value, and the colons.
-fn count_punctuation(text: &[u8]) -> (usize, usize) {
+fn count_punctuation(text: &[u8]) -> Result<(usize, usize), Problem> {
     let mut values = 0;
     let mut colons = 0;
     let mut is_quoted = false;
-    let mut bytes = text.iter();
-    while let Some(byte) = bytes.next() {
+    let mut string_start = 0;
+    let mut bytes = text.iter().enumerate();
+    while let Some((at, byte)) = bytes.next() {
         match (byte, is_quoted) {
-            (b'"', _) => is_quoted = !is_quoted,
+            (b'"', false) => {
+                is_quoted = true;
+                string_start = at;
+            }
+            (b'"', true) => is_quoted = false,
             (b'\\', true) => _ = bytes.next(),
             (b',' | b'[' | b'{', false) => values += 1,
-            (b':', false) => colons += 1,
+            (b':', false) => {
+                colons += 1;
+                let name = &text[string_start..at];
+                string_start = at;
+                if serde_json::from_slice::<String>(name).is_ok_and(|name| name == RESERVED_NAME) {
+                    return Err(Problem::malformed("body", format!("has a member named {RESERVED_NAME}: rename it")));
+                }
+            }
             _ => {}
         }
     }
-    (values, colons)
+    Ok((values, colons))
 }
 
 fn count_members(value: &Value) -> usize {
@@ -170,7 +185,9 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
     if text.len() > 64 {
         return Err("is too long: write a time such as 30s".to_owned());
     }
-    units::positive_duration(text).map(|duration| duration.as_millis() as u64).map_err(|error| error.to_string())
+    let duration = units::positive_duration(text).map_err(|error| error.to_string())?;
+    // In a time to live, the top bit would make it a Unix time.
+    Ok(duration.as_millis().min(i64::MAX as u128) as u64)
 }
 
 pub fn duration_ms(value: Value) -> Result<u64, String> {

@@ -100,6 +100,7 @@ fn malformed_json(curl: &Curl, directory: &Path) {
         (r#"{"op":"put","key":"k","value":{"b64":1}}"#, "operations[0].value"),
         (r#"{"op":"incr","key":"k","ttl":30}"#, "operations[0].ttl"),
         (r#"{"op":"put","key":"k","value":"v","value":"w"}"#, "body"),
+        (r#"{"\u0024serde_json::private::RawValue" :"{\"value\":{}}"}"#, "body"),
         (r#"{"op":"get","key":{"b64":"?"}}"#, "operations[0].key"),
         (r#"{"op":"incr","key":"k","by":1e99}"#, "operations[0].by"),
     ] {
@@ -111,6 +112,8 @@ fn malformed_json(curl: &Curl, directory: &Path) {
     }
     curl.json("PATCH", "/v1/keyspaces/default", r#"{"name":"other"}"#).refuses("name");
     curl.json("POST", "/v1/auth/changes", r#"{"enable":true,"disable":true}"#).refuses("disable");
+    let grant = r#"{"grant":{"role":"r","grants":[{"action":"read","keyspace":null}]}}"#;
+    curl.json("POST", "/v1/auth/changes", grant).refuses("grant.grants[0]");
     curl.get("/v1/operators?all=yes").refuses("all");
 }
 
