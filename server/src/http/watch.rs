@@ -62,7 +62,8 @@ struct Follower {
     wanted: WatchRequest,
     /// `None` until the watch is established.
     watch: Option<WatchStream>,
-    /// Whether to keep trying when a shard is unavailable at the start.
+    /// Whether to keep trying when a shard is unavailable at the start. A watch from now must not: its client may take
+    /// the response for that moment, and would miss the changes in between.
     is_persistent: bool,
     writer: EventWriter,
 }
@@ -136,10 +137,12 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
     let writer = EventWriter { may_compress: request.may_shorten_tokens(), ..EventWriter::default() };
-    let mut follower = Follower { frontend, wanted, watch: None, is_persistent: reconnects(request.head), writer };
+    let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
+    let is_persistent = reconnects(request.head) && !is_from_now;
+    let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
     let mut stop = request.server.stop.clone();
     tokio::select! {
-        opened = follower.open() => opened?,
+        opened = follower.open() => opened.map_err(|failure| follower.writer.problem(failure))?,
         () = super::stopped(&mut stop) => return Err(Refused::Draining.into()),
     }
     let mut first = follower.writer.take();
@@ -158,17 +161,6 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     Ok(response(stream::iter([Bytes::from(first)]).chain(rest).boxed()))
 }
 
-impl From<WatchFailure> for Problem {
-    fn from(failure: WatchFailure) -> Self {
-        match failure {
-            WatchFailure::Truncated { oldest, message } => {
-                Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", message).with("oldest", oldest)
-            }
-            WatchFailure::Failed(error) => error.into(),
-        }
-    }
-}
-
 impl EventStream {
     /// The next chunk, and the stream unless that chunk is its last.
     async fn next_chunk(mut self) -> (Bytes, Option<Self>) {
@@ -183,7 +175,7 @@ impl EventStream {
         };
         let text = self.follower.writer.take();
         if let Err(failure) = written {
-            return ((text + &failure_event(failure.into())).into(), None);
+            return ((text + &failure_event(self.follower.writer.problem(failure))).into(), None);
         }
         match self.budget.hold(text.into()) {
             Ok(chunk) => (chunk, Some(self)),
@@ -249,11 +241,21 @@ impl EventWriter {
         std::mem::take(&mut self.text)
     }
 
-    fn id(&mut self, cursor: Cursor) {
-        let mut id = cursor.to_string();
-        if self.may_compress && id.len() > PLAIN_ID_BYTES_MAX {
-            id = token::compress(&id).unwrap_or(id);
+    fn shortened(&self, id: String) -> String {
+        if self.may_compress && id.len() > PLAIN_ID_BYTES_MAX { token::compress(&id).unwrap_or(id) } else { id }
+    }
+
+    fn problem(&self, failure: WatchFailure) -> Problem {
+        match failure {
+            WatchFailure::Truncated { oldest, message } => {
+                Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", message).with("oldest", self.shortened(oldest))
+            }
+            WatchFailure::Failed(error) => error.into(),
         }
+    }
+
+    fn id(&mut self, cursor: Cursor) {
+        let id = self.shortened(cursor.to_string());
         _ = writeln!(self.text, "id: {id}");
         self.cursor = Some(cursor);
     }

@@ -12,13 +12,14 @@ const WATCH: &str = "/v1/keyspaces/default/watch";
 async fn ordinary_clients_and_proxies_need_no_workarounds() {
     let mut cluster = Cluster::start_with(1, |_| "[limits]\ndrain_timeout = \"60s\"".to_owned()).await;
     let curl = Curl::of(&cluster.nodes[0]);
+    // First, so that its watch is the last one of the shard.
+    watch_headers_and_replayed_values(&curl);
     let mut quiet = curl.open(&format!("{WATCH}?key=quiet"));
     let first_id = quiet.next().unwrap().id;
     key_in_the_query(&curl);
     null_members_and_json_values(&curl);
     increments_with_a_time_to_live(&curl);
     lists_in_headers(&curl);
-    watch_headers_and_replayed_values(&curl);
     wide_keyspace(&curl);
 
     let later_id = quiet.next_id();
@@ -129,11 +130,14 @@ fn wide_keyspace(curl: &Curl) {
     assert_eq!(page.json()["entries"][0]["key"], "a/1");
     assert!(in_session.get("/v1/keyspaces/wide/keys/a/1?level=session").header("kvorum-receipt").contains("=session"));
 
-    let id = curl.open("/v1/keyspaces/wide/watch").next().unwrap().id;
+    // A loaded machine may need several attempts for so many shards.
+    let browser = curl.header("Accept", "text/event-stream");
+    let id =
+        browser.open("/v1/keyspaces/wide/watch?initial=true").find(|event| event.name == "snapshot_done").unwrap().id;
     assert!(id.len() < 8_000, "{id}");
     curl.put("/v1/keyspaces/wide/keys/a/2", "v").is(204);
-    let mut resumed = curl.watch(&format!("/v1/keyspaces/wide/watch?from={id}"));
-    assert_eq!(resumed.next().unwrap().data["key"], "a/2");
+    let mut resumed = browser.open(&format!("/v1/keyspaces/wide/watch?from={id}"));
+    assert_eq!(resumed.find(|event| event.name.is_empty()).unwrap().data["key"], "a/2");
 }
 
 async fn graceful_stop_finishes_a_request(node: &mut Kvd) {
