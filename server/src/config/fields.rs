@@ -152,6 +152,8 @@ pub const FIELDS: &[Field] = &[
         "further host names by which browsers and proxies may address the HTTP listener"),
     field("http", "idle_timeout", Kind::Duration, Some("75s"),
         "how long a connection may take to send the head of its next request; keep it above a proxy's idle timeout"),
+    field("http", "session_bytes_max", Kind::Size, Some("3KiB"),
+        "how long `Kvorum-Session` may get before it is shortened, so that it passes a proxy; `0B` never shortens it"),
     field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
         "the keyspaces of the Redis databases 0, 1, and so on"),
     field("limits", "memory", Kind::Size, None,

@@ -60,6 +60,8 @@ pub struct Config {
     /// Further names that the `Host` header of an HTTP request may have.
     pub http_hosts: Vec<String>,
     pub http_idle_timeout: Duration,
+    /// 0 is no limit.
+    pub http_session_bytes_max: u64,
     /// Keyspace names, by Redis database number; never empty.
     pub redis_databases: Vec<String>,
     pub limits: Limits,
@@ -310,6 +312,7 @@ impl Config {
             node,
             http_hosts: read.texts("http", "hosts"),
             http_idle_timeout: read.duration("http", "idle_timeout"),
+            http_session_bytes_max: read.size("http", "session_bytes_max"),
             redis_databases: read.texts("redis", "databases"),
             limits: limits(&read),
             storage: storage(&read),

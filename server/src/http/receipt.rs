@@ -67,7 +67,7 @@ pub fn session_header<'a>(
         session.add(token);
     }
     let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
-    if let Some(text) = session.text(request.may_shorten_tokens()) {
+    if let Some(text) = session.text(request.session_bytes_max()) {
         headers.insert(SESSION, value(text));
     }
     headers

@@ -221,6 +221,13 @@ impl<'a> Request<'a> {
         self.frontend().router.table().map.feature_version >= ClusterVersion(5)
     }
 
+    pub fn session_bytes_max(&self) -> usize {
+        match self.server.context.config.http_session_bytes_max {
+            max if max > 0 && self.may_shorten_tokens() => max as usize,
+            _ => usize::MAX,
+        }
+    }
+
     pub fn ack(&self) -> Result<Option<WriteAck>, Problem> {
         self.parse("ack", |text| WriteAck::parse(text).ok_or_else(|| "use one, local_quorum, quorum or all".to_owned()))
     }

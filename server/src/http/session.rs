@@ -8,8 +8,6 @@
 use super::token;
 use kvorum_api::{Mode, ReadLevel, SessionToken};
 
-/// By default nginx allows 4 KiB for all headers of a response.
-const TEXT_BYTES_MAX: usize = 3_000;
 /// Begin a summary.
 const CP_SUMMARY: char = 'c';
 const AP_SUMMARY: char = 'a';
@@ -54,18 +52,17 @@ impl Session {
         self.token = Some(newer);
     }
 
-    /// Without `may_shorten`, a long token stays as it is.
-    pub fn text(&self, may_shorten: bool) -> Option<String> {
+    pub fn text(&self, bytes_max: usize) -> Option<String> {
         let token = self.token.as_ref()?;
         if let Some(mode) = self.summary {
             return Some(summary_text(token, mode));
         }
         let text = token::encode(&token.encode());
-        if text.len() <= TEXT_BYTES_MAX || !may_shorten {
+        if text.len() <= bytes_max {
             return Some(text);
         }
         match token::compress(&text) {
-            Some(compressed) if compressed.len() <= TEXT_BYTES_MAX => Some(compressed),
+            Some(compressed) if compressed.len() <= bytes_max => Some(compressed),
             _ => Some(summary_text(token, if token.vectors.is_empty() { Mode::Cp } else { Mode::Ap })),
         }
     }
@@ -85,6 +82,8 @@ mod tests {
         token::{ShardPosition, ShardVector},
     };
 
+    const TEXT_BYTES_MAX: usize = 3 << 10;
+
     fn session_of(shards: u64, mode: Mode) -> Session {
         let mut token = SessionToken { stamp: Stamp(7), ..SessionToken::new(KeyspaceId(1)) };
         for shard in 1..=shards {
@@ -102,8 +101,8 @@ mod tests {
     #[test]
     fn long_token_is_compressed_without_loss() {
         let session = session_of(128, Mode::Cp);
-        assert!(session.text(false).unwrap().len() > TEXT_BYTES_MAX);
-        let text = session.text(true).unwrap();
+        assert!(session.text(usize::MAX).unwrap().len() > TEXT_BYTES_MAX);
+        let text = session.text(TEXT_BYTES_MAX).unwrap();
         let parsed = Session::parse(&text).unwrap();
         assert!(text.len() <= TEXT_BYTES_MAX);
         assert_eq!(parsed.covering_level(), None);
@@ -113,10 +112,10 @@ mod tests {
     #[test]
     fn token_that_cannot_fit_stays_a_summary_and_reads_at_the_strongest_level() {
         for (mode, level) in [(Mode::Cp, ReadLevel::Linearizable), (Mode::Ap, ReadLevel::All)] {
-            let mut session = Session::parse(&session_of(4_096, mode).text(true).unwrap()).unwrap();
+            let mut session = Session::parse(&session_of(4_096, mode).text(TEXT_BYTES_MAX).unwrap()).unwrap();
             let reply = SessionToken { stamp: Stamp(3), ..session_of(1, mode).token.unwrap() };
             session.add(&reply.encode());
-            let next = Session::parse(&session.text(true).unwrap()).unwrap();
+            let next = Session::parse(&session.text(TEXT_BYTES_MAX).unwrap()).unwrap();
             assert_eq!(next.covering_level(), Some(level));
             assert_eq!(next.token.unwrap().stamp, Stamp(7));
         }

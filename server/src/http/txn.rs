@@ -194,7 +194,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     for (keyspace, token) in reply.session_tokens {
         let mut session = Session::default();
         session.add(&token);
-        sessions.insert(keyspace, session.text(request.may_shorten_tokens()).into());
+        sessions.insert(keyspace, session.text(request.session_bytes_max()).into());
     }
     let version = reply.version.as_ref().map(json::version);
     let transaction = if version.is_some() { Some(reply.transaction) } else { None };
