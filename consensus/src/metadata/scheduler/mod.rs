@@ -2,7 +2,7 @@
 //!
 //! In order:
 //! - Cancels operators whose target node is gone.
-//! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in an unused zone.
+//! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in the least used zone.
 //! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
 //! - Removes nodes that are marked for removal and hold nothing.
 //! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
@@ -241,18 +241,19 @@ impl<'a> BalanceState<'a> {
         self.output.commands.extend(commands);
     }
 
-    /// Moves one of two replicas that share a zone to a zone that has none.
+    /// Moves a replica from its shard's most used zone to one that has at least two fewer.
     fn spread_zones(&mut self) {
         for (shard, replicas) in shards(self.map) {
             if self.busy.contains(&shard) || self.is_creating(shard) {
                 continue;
             }
             let crowded = replicas.iter().map(|row| row.node).filter(|node| self.same_zone_count(replicas, *node) > 0);
-            let Some(from) = crowded.max_by_key(|node| (self.loads[node], *node)) else { continue };
-            let used: BTreeSet<&str> = replicas.iter().map(|row| self.zone(row.node)).collect();
-            let to = self.best_target(replicas, from).ok().filter(|to| !used.contains(self.zone(*to)));
-            if let Some(to) = to {
-                let cause = format!("two of its replicas are in zone {:?}", self.zone(from));
+            let from = crowded.max_by_key(|node| (self.same_zone_count(replicas, *node), self.loads[node], *node));
+            let Some(from) = from else { continue };
+            let Ok(to) = self.best_target(replicas, from) else { continue };
+            let staying = self.same_zone_count(replicas, from);
+            if self.target_zone_count(replicas, from, to) < staying {
+                let cause = format!("{} of its replicas are in zone {:?}", staying + 1, self.zone(from));
                 self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause);
             }
         }
@@ -316,9 +317,13 @@ impl<'a> BalanceState<'a> {
         replicas.iter().filter(|row| row.node != node && self.zone(row.node) == self.zone(node)).count()
     }
 
-    /// Whether a replica other than the one on `from` is in the zone of `to`.
+    /// How many replicas other than the one on `from` are in the zone of `to`.
+    fn target_zone_count(&self, replicas: &[ReplicaRow], from: NodeId, to: NodeId) -> usize {
+        replicas.iter().filter(|row| row.node != from && self.zone(row.node) == self.zone(to)).count()
+    }
+
     fn is_zone_used(&self, replicas: &[ReplicaRow], from: NodeId, to: NodeId) -> bool {
-        replicas.iter().any(|row| row.node != from && self.zone(row.node) == self.zone(to))
+        self.target_zone_count(replicas, from, to) > 0
     }
 
     /// The best node for the replica that leaves `from`.
@@ -333,7 +338,7 @@ impl<'a> BalanceState<'a> {
         }
         let ready =
             free.iter().copied().filter(|node| self.incoming.get(node).copied().unwrap_or(0) < self.config.moves_max);
-        let best = ready.min_by_key(|node| (self.is_zone_used(replicas, from, *node), self.loads[node], *node));
+        let best = ready.min_by_key(|node| (self.target_zone_count(replicas, from, *node), self.loads[node], *node));
         best.ok_or_else(|| {
             let names: Vec<String> = free.iter().map(ToString::to_string).collect();
             NoTarget::Busy { nodes: names.join(", "), moves_max: self.config.moves_max }
@@ -466,6 +471,19 @@ pub(super) mod tests {
 
     pub(in crate::metadata) fn lost(nodes: &[u64], lost_for: Duration) -> ClusterStats {
         ClusterStats { lost: nodes.iter().map(|node| (NodeId(*node), lost_for)).collect(), ..ClusterStats::default() }
+    }
+
+    #[test]
+    fn no_zone_keeps_a_majority_of_five_replicas() {
+        let mut map = cluster(&[0, 0, 0, 1, 2], &[(4, 5)]);
+        add_node(&mut map, 6, 1);
+        add_node(&mut map, 7, 2);
+        run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
+        for (shard, replicas) in shards(&map) {
+            assert_eq!(replicas.len(), 5, "shard {shard}");
+            let in_first_zone = replicas.iter().filter(|row| map.nodes[&row.node].zone == "z0").count();
+            assert!(in_first_zone <= 2, "shard {shard} has {in_first_zone} replicas in one zone");
+        }
     }
 
     #[test]
