@@ -55,7 +55,9 @@ fn count_punctuation(text: &[u8]) -> Result<(usize, usize), Problem> {
                 colons += 1;
                 let name = &text[string_start..at];
                 string_start = at;
-                if serde_json::from_slice::<String>(name).is_ok_and(|name| name == RESERVED_NAME) {
+                if name.len() > RESERVED_NAME.len()
+                    && serde_json::from_slice::<String>(name).is_ok_and(|name| name == RESERVED_NAME)
+                {
                     return Err(Problem::malformed("body", format!("has a member named {RESERVED_NAME}: rename it")));
                 }
             }
