@@ -307,8 +307,8 @@ ${again:+
   ./bin/kvctl -k $KEYSPACE watch greeting --initial                  # its value, then every change, until Ctrl-C
   ./bin/kvctl -k $KEYSPACE aggregate 'max(distance)' --group-by carrier # computed next to the data, on every shard
   ./bin/kvctl -k $KEYSPACE cas greeting hello goodbye                # only if the value is still hello
-  ./bin/kvctl keyspace create orders --shard-by hash:8         # another keyspace, spread over eight shards
-  ./bin/kvctl keyspace create carts --mode ap                  # one that stays available in a partition
+  ./bin/kvctl keyspace create events --shard-by hash:8         # another keyspace, spread over eight shards
+  ./bin/kvctl keyspace create likes --mode ap                  # one that stays available in a partition
   ./bin/kvctl shard list                                       # leaders and log positions
   ./dev join                                                   # one more node
   kill -9 \$(cat $shown/node1.pid)                                  # and try again: two nodes are a majority
