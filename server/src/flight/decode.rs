@@ -138,12 +138,14 @@ fn extension_of<'a>(field: &ipc::Field<'a>) -> Option<&'a str> {
     field.custom_metadata()?.iter().find(|entry| entry.key() == Some("ARROW:extension:name"))?.value()
 }
 
-/// The storage of any other extension type would be a wrong value: pandas stores the month 2024-01 as 648.
+/// Strings, lists and structs can be read without their extension type. Numbers and bytes cannot: pandas stores the
+/// month 2024-01 as 648.
 fn extension_kind(extension: &str, field: &ipc::Field<'_>) -> Option<Kind> {
     match (extension, kind_of(field)) {
         ("arrow.uuid", _) if field.type_as_fixed_size_binary()?.byteWidth() == 16 => Some(Kind::Uuid),
         ("arrow.bool8", Some(Kind::Integer { bytes: 1, .. })) => Some(Kind::ByteBool),
-        ("arrow.json", text @ Some(Kind::Text { .. } | Kind::TextView)) => text,
+        (_, nested @ Some(Kind::List { .. } | Kind::Struct)) => nested,
+        (_, text) if matches!(field.type_type(), ipc::Type::Utf8 | ipc::Type::LargeUtf8 | ipc::Type::Utf8View) => text,
         _ => None,
     }
 }

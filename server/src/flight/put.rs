@@ -72,7 +72,10 @@ impl Loader {
 
     async fn load(&mut self, messages: &mut Streaming<FlightData>) -> Result<(), Error> {
         let queries = self.queries.clone();
+        // The wait for the descriptor already counts against the limits, although it names no key yet.
+        let waiting = queries.admit(&self.caller, "flight_put", Intent::Read { keyspace: "", keys: &[] })?;
         let mut first = self.next(messages).await?.unwrap_or_default();
+        drop(waiting);
         let load: Load = command::parse(&first.descriptor.take().unwrap_or_default())?;
         // Each write is authorized again by its keys.
         let _pass = queries.admit(&self.caller, "flight_put", Intent::WriteSome(&load.keyspace))?;
@@ -126,7 +129,8 @@ impl Loader {
         Err(malformed("the upload", problem))
     }
 
-    /// Stops after the first round of writes in which one fails.
+    /// Stops after the first round of writes in which one fails. A write in doubt is reported before any other, so
+    /// `DRAINING` proves that none is still on its way, and the client can go on at another node.
     async fn store(&mut self, mut requests: Vec<WriteRequest>) -> Result<(), Error> {
         let frontend = &self.queries.frontend;
         while !requests.is_empty() {
@@ -134,17 +138,18 @@ impl Loader {
             for request in requests.drain(..requests.len().min(WRITES_MAX)) {
                 round.push(Box::pin(frontend.write_with_retries(&self.caller, request, Throttling::Wait)));
             }
-            let mut first_error = None;
+            let mut errors = Vec::new();
             for result in join_all(round).await {
                 match result {
                     Ok(_) => self.has_effect = true,
-                    Err(error) => {
-                        self.has_effect |= error.effect() != Effect::None;
-                        first_error.get_or_insert(error);
-                    }
+                    Err(error) => errors.push(error),
                 }
             }
-            if let Some(error) = first_error {
+            if let Some(error) = errors.iter().find(|error| error.effect() != Effect::None) {
+                self.has_effect = true;
+                return Err(error.clone());
+            }
+            if let Some(error) = errors.into_iter().next() {
                 return Err(error);
             }
         }
