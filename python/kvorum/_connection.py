@@ -30,10 +30,10 @@ T = TypeVar("T")
 _HEDGE_DELAY = 0.25
 """How long a node may take to answer before the next one is tried too."""
 
-_LAST_CHANCE = 1.0
-"""How long the other nodes get to answer after a silent one has used up the timeout."""
+_TIMEOUT_MIN = 2.0
+"""Each call connects and signs in anew, which a timeout that was chosen for gets may not allow for."""
 
-_PROBE_INTERVAL_MAX = 1.0
+_PROBE_INTERVAL = 0.5
 _RESTARTS_MAX = 3
 _RETRY_DELAY = 0.1
 
@@ -48,6 +48,10 @@ _CHANNEL_OPTIONS = [
     # Otherwise a retry inherits the back-off of a connection that failed.
     ("grpc.use_local_subchannel_pool", 1),
 ]
+
+
+def _timeout_of(settings: Settings) -> float:
+    return max(seconds(settings.timeout), _TIMEOUT_MIN)
 
 
 def _is_loopback(address: str) -> bool:
@@ -98,7 +102,7 @@ class Connection:
         """Runs after the last step. Only steps add to it."""
         self.cleanup.callback(self.client.close)
         self._settings = settings
-        self._timeout = seconds(settings.timeout)
+        self._timeout = _timeout_of(settings)
         self._steps: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         threading.Thread(target=self._run_steps, name="kvorum-flight", daemon=True).start()
 
@@ -135,7 +139,7 @@ class Connection:
                 probe = None
             if silence >= self._timeout:
                 raise errors.Unavailable(f"{self.address} answered nothing for {self._timeout:g} s")
-            if probe is None and silence >= min(self._timeout / 4, _PROBE_INTERVAL_MAX):
+            if probe is None and silence >= _PROBE_INTERVAL:
                 probe = spawn(self.probe)
         return self.result(future)
 
@@ -161,7 +165,6 @@ class Connection:
 def _connect(settings: Settings, addresses: Sequence[str], within: float) -> Connection:
     """The first node that answers. Each address has a head start on the next."""
     started = time.monotonic()
-    head_start = min(_HEDGE_DELAY, within / (2 * len(addresses)))
     racing: dict[Future[None], Connection] = {}
     failures: list[errors.KvorumError] = []
     try:
@@ -169,8 +172,8 @@ def _connect(settings: Settings, addresses: Sequence[str], within: float) -> Con
             elapsed = time.monotonic() - started
             if elapsed > within:
                 silent = ", ".join(connection.address for connection in racing.values())
-                raise errors.Unavailable(f"no node answered for {seconds(settings.timeout):g} s: tried {silent}")
-            due = len(failures) + 1 + int(elapsed / head_start)
+                raise errors.Unavailable(f"no node answered for {_timeout_of(settings):g} s: tried {silent}")
+            due = len(failures) + 1 + int(elapsed / _HEDGE_DELAY)
             for address in addresses[len(failures) + len(racing) : due]:
                 connection = Connection(settings, address)
                 racing[connection.start(connection.probe)] = connection
@@ -190,7 +193,7 @@ def _connect(settings: Settings, addresses: Sequence[str], within: float) -> Con
 def on_any(settings: Settings, addresses: Sequence[str], attempt: Callable[[Connection], T]) -> T:
     """Makes `attempt`, which closes its connection, on one node after another until it succeeds or time is up."""
     addresses = _permitted(settings, addresses)
-    timeout = seconds(settings.timeout)
+    timeout = _timeout_of(settings)
     deadline = time.monotonic() + timeout
     failed: list[str] = []
     failure: errors.KvorumError | None = None
@@ -203,7 +206,7 @@ def on_any(settings: Settings, addresses: Sequence[str], attempt: Callable[[Conn
             raise failure
         connection = None
         try:
-            connection = _connect(settings, candidates, max(left, min(timeout, _LAST_CHANCE)))
+            connection = _connect(settings, candidates, max(left, _TIMEOUT_MIN))
             return attempt(connection)
         except (errors.Unavailable, errors.Throttled) as error:
             # What happened to an attempt says more than a node that could not be reached afterwards.

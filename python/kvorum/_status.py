@@ -21,6 +21,8 @@ class Status:
     message: str
     reason: str
     has_effect: bool
+    rows_stored: int
+    """The first rows of a load, which are stored."""
 
 
 class Trailers(flight.ClientMiddlewareFactory):  # type: ignore[misc, unused-ignore]
@@ -46,15 +48,11 @@ class Trailers(flight.ClientMiddlewareFactory):  # type: ignore[misc, unused-ign
             failure = errors.Unavailable(message)
         else:
             failure = errors.InvalidRequest(message)
-        if status := self._status_of(failure):
+        if status := self.status_of(failure):
             failure.reason = status.reason
         return failure
 
-    def proves_no_effect(self, failure: errors.KvorumError) -> bool:
-        status = self._status_of(failure)
-        return status is not None and not status.has_effect
-
-    def _status_of(self, failure: errors.KvorumError) -> Status | None:
+    def status_of(self, failure: errors.KvorumError) -> Status | None:
         # Probes share the connection, and may have failed too.
         return next((status for status in self._statuses if status.message == str(failure)), None)
 
@@ -74,11 +72,13 @@ def _decode(encoded: bytes) -> Status:
     status = dict(_fields(encoded))
     detail = dict(_fields(status.get(3, b"")))
     info = list(_fields(detail.get(2, b"")))
-    metadata = [dict(_fields(entry)) for number, entry in info if number == 3]
+    entries = [dict(_fields(entry)) for number, entry in info if number == 3]
+    metadata = {entry.get(1): entry.get(2) for entry in entries}
     return Status(
         message=status.get(2, b"").decode(errors="replace"),
         reason=dict(info).get(1, b"").decode(errors="replace"),
-        has_effect={1: b"effect", 2: b"none"} not in metadata,
+        has_effect=metadata.get(b"effect") != b"none",
+        rows_stored=int(metadata.get(b"rows") or 0),
     )
 
 

@@ -192,15 +192,27 @@ def load(settings: Settings, command: Mapping[str, object], data: object, ttl: S
     default_key = "key" if command.get("raw") else "_key"
     upload = Upload(data.to_reader() if isinstance(data, Dataset) else data, str(command.get("key") or default_key))
     descriptor = _descriptor({**command, "ttl_ms": None if ttl is None else round(seconds(ttl) * 1_000)})
-    rows = on_any(settings, settings.endpoints, partial(_put, descriptor, upload))
+    try:
+        rows = on_any(settings, settings.endpoints, partial(_put, descriptor, upload))
+    except errors.KvorumError as failure:
+        if not upload.is_resumed:
+            raise
+        message = f"a node stopped after storing the first {upload.rows_skipped} rows, and the rest failed: {failure}"
+        raise _unknown(message, failure.reason) from failure.__cause__
     upload.warn_of_replaced_rows(rows)
     return rows
 
 
-def _put(descriptor: flight.FlightDescriptor, upload: Upload, connection: Connection) -> int:
-    """Raises a `NotApplied` only if no row was stored.
+def _unknown(message: str, reason: str) -> errors.OutcomeUnknown:
+    error = errors.OutcomeUnknown(message)
+    error.reason = reason
+    return error
 
-    Other failures are not retried: rows that are still on their way could overwrite later ones.
+
+def _put(descriptor: flight.FlightDescriptor, upload: Upload, connection: Connection) -> int:
+    """One attempt. Raises `Unavailable` or `Throttled` only if the load can go on at another node.
+
+    It cannot while a write is in doubt, which could still arrive and overwrite a later row.
     """
 
     def request() -> tuple[flight.FlightStreamWriter, flight.FlightMetadataReader]:
@@ -221,7 +233,7 @@ def _put(descriptor: flight.FlightDescriptor, upload: Upload, connection: Connec
             for batch in upload:
                 has_sent_rows = True
                 connection.call(partial(writer.write_batch, batch))
-            return int(json.loads(connection.call(finish).to_pybytes())["rows"])
+            return upload.rows_skipped + int(json.loads(connection.call(finish).to_pybytes())["rows"])
         except SourceError as error:
             if not has_sent_rows:
                 raise errors.InvalidRequest(f"{error}; no row was stored") from error.__cause__
@@ -229,10 +241,11 @@ def _put(descriptor: flight.FlightDescriptor, upload: Upload, connection: Connec
                 connection.call(finish)
             raise errors.OutcomeUnknown(f"{error}; earlier rows may be stored") from error.__cause__
         except errors.KvorumError as failure:
-            is_final = isinstance(failure, errors.InvalidRequest | errors.Denied)
-            stored_nothing = not has_sent_rows or connection.trailers.proves_no_effect(failure)
-            if stored_nothing and (is_final or upload.can_restart):
+            status = connection.trailers.status_of(failure)
+            if not has_sent_rows or (status is not None and not status.has_effect):
+                if isinstance(failure, errors.InvalidRequest | errors.Denied) or upload.rewind(0):
+                    raise
+            elif status is not None and status.reason == "DRAINING" and upload.rewind(status.rows_stored):
+                upload.is_resumed = True
                 raise
-            unknown = errors.OutcomeUnknown(str(failure))
-            unknown.reason = failure.reason
-            raise unknown from None
+            raise _unknown(str(failure), failure.reason) from None

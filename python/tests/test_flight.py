@@ -163,7 +163,7 @@ def test_types_that_json_lacks_are_stored_as_text(store: Keyspace) -> None:
     columns = {
         "period": (months, "2024-01"),
         "category": (pandas.Categorical(months), "2024-01"),
-        "bin": (pandas.cut([1, 99], [0, 5]), "(0, 5]"),
+        "bin": (pandas.cut([1, 99], [0, 5]), {"left": 0, "right": 5}),
         "time": ([time_of_day(9, 30), None], "09:30:00"),
         "duration": ([timedelta(minutes=5), None], "PT300S"),
         "uuid": ([uuid.UUID(identifier), None], identifier),

@@ -19,7 +19,7 @@ import kvorum
 import kvorum.flight
 from kvorum._settings import settings
 
-TIMEOUT = 2
+TIMEOUT = 3
 # Generous, and well below the 15 s after which gRPC's own pings end a call.
 DEADLINE = 10
 LARGE = pa.table({"_key": range(16), "text": ["x" * 250_000] * 16})
@@ -121,10 +121,14 @@ def test_ctrl_c_and_cancellation_end_the_wait(new_proxy: Callable[[], Proxy], la
         proxy = new_proxy()
         keyspace = kvorum.connect(proxy.address, routing="endpoints", timeout=60).keyspace(large)
         proxy.bytes_left = after_bytes
-        threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+        ctrl_c = threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT))
         started = time.monotonic()
-        with pytest.raises(KeyboardInterrupt):
-            call(keyspace)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                ctrl_c.start()
+                call(keyspace)
+        finally:
+            ctrl_c.cancel()
         assert time.monotonic() - started < DEADLINE
 
     async def cancel() -> None:

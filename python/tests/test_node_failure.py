@@ -1,12 +1,25 @@
-"""Reads and loads while a node is dead. It stays dead, so this file runs last."""
+"""Reads and loads when a node stops. It stays down, so this file runs last."""
 
 import os
 import signal
-from collections.abc import Callable
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 
+import pyarrow as pa
 import pytest
 
 import kvorum
+
+
+def stop_last_node(address: str) -> None:
+    os.kill(int(os.environ["KVORUM_TEST_LAST_NODE_PID"]), signal.SIGTERM)
+    host, _, port = address.rpartition(":")
+    with suppress(ConnectionError):
+        while True:
+            socket.create_connection((host, int(port))).close()
+            time.sleep(0.05)
 
 
 def test_shards_are_read_from_other_replicas_or_the_read_fails(
@@ -23,11 +36,17 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
     seeded = kvorum.connect(endpoints[2], timeout=30).keyspace(create().name)
     seeded.put("0", "{}")
 
-    os.kill(int(os.environ["KVORUM_TEST_LAST_NODE_PID"]), signal.SIGKILL)
+    def rows_that_stop_the_node() -> Iterator[pa.RecordBatch]:
+        yield pa.record_batch({"_key": range(50)})
+        while seeded.get("49") is None:
+            time.sleep(0.02)
+        stop_last_node(endpoints[2])
+        yield pa.record_batch({"_key": range(50, 100)})
+
+    rows = pa.RecordBatchReader.from_batches(pa.schema({"_key": pa.int64()}), rows_that_stop_the_node())
+    assert seeded.load(rows) == 100
     assert replicated.to_arrow().num_rows == 5_027
-    # A write that reaches a dead leader has an unknown outcome, so this waits for the election.
-    assert seeded.get("absent") is None
-    assert seeded.load({"_key": range(100)}) == 100
-    assert seeded.to_arrow().num_rows == 100
+    assert seeded.load({"_key": [100]}) == 1
+    assert seeded.to_arrow().num_rows == 101
     with pytest.raises(kvorum.Unavailable):
         unreplicated.to_arrow()
