@@ -4,13 +4,12 @@
 //! |---|---|
 //! | `allows`, `sees`, `lists`, `writes_in` | nothing |
 //! | `require`, `require_visible` | a denial |
-//! | `require_data`, `require_write` | a denial, and with `audit.data_access` the access |
 //! | `require_change` | a denial, or the change |
 //!
 //! **Invariant.** A request is judged by the keyspace name and keys that it states, before anything is looked up.
 
 use super::{
-    Caller, Credential, Current, Denial, Need, Resource, Share,
+    Caller, Credential, Current, Denial, KeyspaceQuota, Need, Resource, Share,
     grant::{is_monitor, reveals_value},
     policy::Principal,
 };
@@ -202,16 +201,14 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Authorizes access to data.
-    ///
-    /// # Errors
-    /// As [`Authorizer::require`].
-    pub fn require_data(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.require(need)?;
-        if self.caller.access.audits_data && !matches!(self.caller.credential, Credential::Node(_)) {
-            self.caller.access.audit.record(self.caller.event("data", &need));
-        }
-        Ok(())
+    /// Whether access to data is written to the audit log. A node's requests were recorded where they entered.
+    #[must_use]
+    pub fn audits_data(&self) -> bool {
+        self.caller.access.audits_data && !matches!(self.caller.credential, Credential::Node(_))
+    }
+
+    pub fn record_data(&self, need: Need<'_>) {
+        self.caller.access.audit.record(self.caller.event("data", &need));
     }
 
     /// Makes `need` the one thing that the caller's stream relies on: [`Caller::revoked`] completes once it is lost.
@@ -229,31 +226,13 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Authorizes the operations of a write.
-    ///
-    /// # Errors
-    /// As [`Authorizer::require`].
-    pub fn require_write(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
-        if operations.is_empty() {
-            return self.require_visible(keyspace);
-        }
-        for operation in operations {
-            if reveals_value(operation) {
-                self.require(Need::read(keyspace, operation.key()))?;
-            }
-            self.require_data(Need { action: Permission::Write, keyspace, prefix: operation.key() })?;
-        }
-        Ok(())
-    }
-
     /// Refuses a write that adds data to a keyspace over its quota.
     ///
     /// # Errors
     /// `Quota`.
     pub fn check_room(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
-        let Some(&max) = self.current.policy.rules.quotas.get(keyspace) else { return Ok(()) };
-        let Some(row) = self.current.map.keyspace(keyspace) else { return Ok(()) };
-        let bytes = self.caller.access.keyspace_bytes(row.id);
+        let Some(&KeyspaceQuota { id, bytes_max: max }) = self.current.quotas.get(keyspace) else { return Ok(()) };
+        let bytes = self.caller.access.keyspace_bytes(id);
         let frees = |operation: &Operation| matches!(operation, Operation::Delete { .. } | Operation::Remove { .. });
         if bytes < max || operations.iter().all(frees) {
             return Ok(());

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A refusal repeats only what the caller sent, so it reveals nothing about keys or keyspaces.
 
-use crate::error::{Error, RETRY_SOON, Reason};
+use crate::error::{Cause, Error, RETRY_SOON, Reason};
 use kvorum_api::Retry;
 use std::time::Duration;
 
@@ -37,13 +37,15 @@ impl From<Denial> for Error {
     fn from(denial: Denial) -> Error {
         let new = |reason, retry| Error::new(reason, &denial, retry);
         match denial {
-            Denial::NoCredentials(message) => Error::no_credentials(message),
+            Denial::NoCredentials(_) => new(Reason::Unauthenticated, Retry::Never).with_cause(Cause::NoCredentials),
             Denial::Unauthenticated(_) => new(Reason::Unauthenticated, Retry::Never),
             Denial::Forbidden(_) => new(Reason::Denied, Retry::Never),
             Denial::Quota { limit, max, retry_after, .. } => {
                 new(Reason::QuotaExceeded, Retry::Later(retry_after)).with_limit(limit, max)
             }
-            Denial::Share { limit, max } => new(Reason::Overloaded, RETRY_SOON).with_limit(limit, max),
+            Denial::Share { limit, max } => {
+                new(Reason::Overloaded, RETRY_SOON).with_limit(limit, max).with_cause(Cause::UserShare)
+            }
             Denial::Stale => new(Reason::AccessStale, Retry::Elsewhere),
             Denial::Changed => new(Reason::AccessChanged, Retry::Elsewhere),
         }

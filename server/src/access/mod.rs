@@ -27,7 +27,7 @@ pub use authorizer::Authorizer;
 pub use error::Denial;
 pub use grant::{Need, reveals_value};
 pub use policy::Policy;
-pub use quota::{Resource, Share};
+pub use quota::{Resource, ResourceLimits, Share};
 
 use crate::{cluster_key::ClusterKey, config::Config};
 use arc_swap::ArcSwap;
@@ -98,12 +98,30 @@ pub struct Access {
 }
 
 /// The policy of a map.
-#[derive(Clone)]
 struct Current {
     map: Arc<ClusterMap>,
     policy: Arc<Policy>,
     /// When the map was last known to be the newest.
     confirmed_at: Option<Instant>,
+    /// By name, so that a write need not search the map for its keyspace.
+    quotas: BTreeMap<String, KeyspaceQuota>,
+}
+
+struct KeyspaceQuota {
+    id: KeyspaceId,
+    bytes_max: u64,
+}
+
+impl Current {
+    fn new(map: Arc<ClusterMap>, policy: Arc<Policy>, confirmed_at: Option<Instant>) -> Arc<Self> {
+        let mut quotas = BTreeMap::new();
+        for row in map.keyspaces.values().filter(|row| !row.is_dropped()) {
+            if let Some(&bytes_max) = policy.rules.quotas.get(&row.name) {
+                quotas.insert(row.name.clone(), KeyspaceQuota { id: row.id, bytes_max });
+            }
+        }
+        Arc::new(Current { map, policy, confirmed_at, quotas })
+    }
 }
 
 impl Access {
@@ -125,7 +143,7 @@ impl Access {
         let is_exposed = has_tls && ports.iter().flatten().any(|address| !address.ip().is_loopback());
         Ok(Arc::new(Access {
             maps: node.watch_map(),
-            current: ArcSwap::from_pointee(Current { map, policy, confirmed_at: None }),
+            current: ArcSwap::new(Current::new(map, policy, None)),
             updating: Mutex::default(),
             cluster_keys,
             passwords: Passwords::default(),
@@ -194,7 +212,7 @@ impl Access {
         // Confirmations stop while access control is off; the change that switches it on counts as one.
         let switched_on_at = (policy.rules.enabled && !old.policy.rules.enabled).then(Instant::now);
         let confirmed_at = confirmed_at.max(switched_on_at).max(old.confirmed_at);
-        let new = Arc::new(Current { map, policy, confirmed_at });
+        let new = Current::new(map, policy, confirmed_at);
         self.current.store(new.clone());
         new
     }
@@ -221,9 +239,7 @@ impl Access {
     pub async fn count_keyspace_bytes(self: Arc<Self>, node: Arc<Node>) {
         let mut maps = self.maps.clone();
         loop {
-            let (map, policy) = self.policy();
-            let keyspaces: BTreeSet<_> =
-                policy.rules.quotas.keys().filter_map(|name| Some(map.keyspace(name)?.id)).collect();
+            let keyspaces: BTreeSet<_> = self.current().quotas.values().map(|quota| quota.id).collect();
             if keyspaces.is_empty() {
                 self.keyspace_bytes.store(Arc::default());
                 let Ok(()) = maps.changed().await else { return };

@@ -37,6 +37,21 @@ pub enum Resource {
 
 const RESOURCES: usize = 5;
 
+/// The name and the value of each limit, in the order of [`Resource`].
+pub type ResourceLimits = [(&'static str, u64); RESOURCES];
+
+impl Resource {
+    pub fn limits(config: &Config) -> ResourceLimits {
+        [
+            ("requests_in_flight_max", config.limits.requests_in_flight_max),
+            ("request_bytes_in_flight_max", config.limits.request_bytes_in_flight_max),
+            ("scans_max", config.limits.scans_max),
+            ("watches_max", config.limits.watches_max),
+            ("query.concurrent_max", config.query.concurrent_max as u64),
+        ]
+    }
+}
+
 /// What one user is using on this node.
 #[derive(Debug, Default)]
 pub struct Usage {
@@ -93,7 +108,7 @@ impl Usage {
 /// The node's limits, and how much of each all users hold together.
 #[derive(Debug)]
 pub(super) struct Shares {
-    limits: [(&'static str, u64); RESOURCES],
+    limits: ResourceLimits,
     held: [AtomicU64; RESOURCES],
 }
 
@@ -107,14 +122,7 @@ pub struct Share {
 
 impl Shares {
     pub(super) fn new(config: &Config) -> Arc<Self> {
-        let limits = [
-            ("requests_in_flight_max", config.limits.requests_in_flight_max),
-            ("request_bytes_in_flight_max", config.limits.request_bytes_in_flight_max),
-            ("scans_max", config.limits.scans_max),
-            ("watches_max", config.limits.watches_max),
-            ("query.concurrent_max", config.query.concurrent_max as u64),
-        ];
-        Arc::new(Shares { limits, held: Default::default() })
+        Arc::new(Shares { limits: Resource::limits(config), held: Default::default() })
     }
 
     pub(super) fn take(self: &Arc<Self>, usage: &Arc<Usage>, amounts: &[(Resource, u64)]) -> Result<Share, Denial> {

@@ -4,9 +4,9 @@
 //! Optional fields that are not set are not compared.
 
 use super::{Config, Keyspace};
+use crate::text::images_name;
 use kvorum_api::{PlacementRange, Sharding};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
-use kvorum_storage::command::ChangeImages;
 
 /// Returns one message for each configured keyspace that is missing from the map or differs from it.
 #[must_use]
@@ -55,21 +55,12 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     let bytes_max = row.limits.value_bytes_max;
     compare("value_bytes_max", spec.value_bytes_max.map(|bytes| format!("{bytes}B")), format!("{bytes_max}B"));
     let has_changelog = row.mode == kvorum_api::Mode::Cp || row.options.ap_changelog;
+    let changes = |images| images_name(images).to_owned();
     compare("changes", spec.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
     compare("columnar", spec.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
     compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields
-}
-
-/// Formats the value as in the configuration file.
-fn changes(images: ChangeImages) -> String {
-    let word = match images {
-        ChangeImages::Keys => "keys",
-        ChangeImages::New => "new",
-        ChangeImages::NewAndOld => "new_and_old",
-    };
-    word.to_owned()
 }
 
 /// Formats the value as in the configuration file.

@@ -124,10 +124,8 @@ impl Error {
         let message = &failure.message;
         let error = match (failure.details(), &failure.limit) {
             (Some((code, metadata)), _) if !is_redirect => {
-                let mut error = Error::new(reason, message, failure.retry).with_code(*code);
-                error.0.details.clone_from(metadata);
-                error.0.details.retain(|name, _| !name.starts_with("leader"));
-                error
+                let details = metadata.clone().into_iter().filter(|(name, _)| !name.starts_with("leader"));
+                Error::new(reason, message, failure.retry).with_code(*code).with_metadata(details)
             }
             _ if failure.effect == Effect::Unknown => Error::new(Reason::ForwardFailed, message, Retry::SameRequestId),
             (_, Some(limit)) => Error::new(Reason::Overloaded, message, RETRY_SOON).with_detail("limit", limit),

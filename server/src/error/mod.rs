@@ -39,7 +39,16 @@ struct Parts {
     effect: Effect,
     retry: Retry,
     details: BTreeMap<String, String>,
-    lacks_credentials: bool,
+    /// Tells apart two causes of one reason. It does not leave the node.
+    cause: Option<Cause>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// `Unauthenticated`: the caller is anonymous. Each protocol has its own words for how to sign in.
+    NoCredentials,
+    /// `Overloaded`: the user holds its share, and the node has room.
+    UserShare,
 }
 
 impl Error {
@@ -53,20 +62,13 @@ impl Error {
             effect: Effect::None,
             retry,
             details: BTreeMap::new(),
-            lacks_credentials: false,
+            cause: None,
         }))
     }
 
     /// A fault of the node itself, after which nothing is known.
     pub fn internal(message: impl ToString) -> Self {
         Error::new(Reason::Internal, message, Retry::Never).with_unknown_effect()
-    }
-
-    /// The refusal of an anonymous caller. Each protocol has its own words for how to sign in.
-    pub fn no_credentials(message: &str) -> Self {
-        let mut error = Error::new(Reason::Unauthenticated, message, Retry::Never);
-        error.0.lacks_credentials = true;
-        error
     }
 
     pub fn reason(&self) -> &Reason {
@@ -99,9 +101,18 @@ impl Error {
         self.0.details.get(name).map(String::as_str)
     }
 
-    /// Whether it was made by [`Error::no_credentials`].
     pub fn lacks_credentials(&self) -> bool {
-        self.0.lacks_credentials
+        self.0.cause == Some(Cause::NoCredentials)
+    }
+
+    pub fn is_over_share(&self) -> bool {
+        self.0.cause == Some(Cause::UserShare)
+    }
+
+    #[must_use]
+    pub fn with_cause(mut self, cause: Cause) -> Self {
+        self.0.cause = Some(cause);
+        self
     }
 
     #[must_use]
@@ -132,6 +143,13 @@ impl Error {
     #[must_use]
     pub fn with_unknown_effect(self) -> Self {
         self.with_effect(Effect::Unknown)
+    }
+
+    /// Takes the details of another node's metadata. The effect and the retry advice are typed fields instead.
+    fn with_metadata(mut self, metadata: impl IntoIterator<Item = (String, String)>) -> Self {
+        let is_detail = |name: &str| !["effect", "retry", "retry_after_ms"].contains(&name);
+        self.0.details.extend(metadata.into_iter().filter(|(name, _)| is_detail(name)));
+        self
     }
 
     fn with_effect(mut self, effect: Effect) -> Self {

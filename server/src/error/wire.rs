@@ -74,21 +74,20 @@ impl From<Status> for Error {
         let Some(info) = status.get_details_error_info() else {
             return Error::internal(status.message()).with_code(status.code());
         };
-        let mut details: BTreeMap<String, String> = info.metadata.into_iter().collect();
-        let effect = match details.remove("effect").as_deref() {
+        let word = |name: &str| info.metadata.get(name).map(String::as_str);
+        let effect = match word("effect") {
             Some("none") => Effect::None,
             _ => Effect::Unknown,
         };
-        let delay_ms = details.get("retry_after_ms").and_then(|ms| ms.parse().ok()).unwrap_or(0);
-        let retry = match details.remove("retry").as_deref() {
+        let delay_ms = word("retry_after_ms").and_then(|ms| ms.parse().ok()).unwrap_or(0);
+        let retry = match word("retry") {
             Some("elsewhere") => Retry::Elsewhere,
             Some("later") => Retry::Later(Duration::from_millis(delay_ms)),
             Some("same_request_id") => Retry::SameRequestId,
             _ => Retry::Never,
         };
-        let mut error = Error::new(Reason::parse(&info.reason), status.message(), retry);
-        error.0.details = details;
-        error.with_code(status.code()).with_effect(effect)
+        let error = Error::new(Reason::parse(&info.reason), status.message(), retry);
+        error.with_code(status.code()).with_effect(effect).with_metadata(info.metadata)
     }
 }
 

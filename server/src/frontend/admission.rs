@@ -3,7 +3,7 @@
 //! **Invariant.** A permit is acquired before work starts and released on drop. Requests over a limit are refused,
 //! never queued, so that the client sees the overload and can try another node.
 
-use crate::config::Config;
+use crate::access::{Resource, ResourceLimits};
 use kvorum_api::Refused;
 use std::sync::{
     Arc,
@@ -13,158 +13,90 @@ use std::sync::{
 /// Fixed per-request overhead charged on top of the payload: headers, tasks, bookkeeping.
 pub const REQUEST_BYTES_MIN: u64 = 1 << 10;
 
-/// A counter with an upper limit.
-#[derive(Debug)]
-struct BoundedCounter {
-    name: &'static str,
-    max: u64,
-    used: AtomicU64,
-}
-
-impl BoundedCounter {
-    fn new(name: &'static str, max: u64) -> Self {
-        BoundedCounter { name, max, used: AtomicU64::new(0) }
-    }
-
-    fn acquire(&self, amount: u64) -> Result<(), Refused> {
-        let fits = |used: u64| used.checked_add(amount).filter(|sum| *sum <= self.max);
-        match self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
-            Ok(_) => Ok(()),
-            Err(_) => Err(Refused::Overloaded { limit: self.name, max: self.max }),
-        }
-    }
-
-    fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    fn release(&self, amount: u64) {
-        let before = self.used.fetch_sub(amount, Ordering::AcqRel);
-        assert!(before >= amount, "{}: released more than was acquired", self.name);
-    }
-}
-
-/// The admission limits of one node.
+/// The limits of one node, and how much of each is in use.
 #[derive(Debug)]
 pub struct Admission {
-    bytes: BoundedCounter,
-    requests: BoundedCounter,
-    scans: BoundedCounter,
-    subscriptions: BoundedCounter,
-    queries: BoundedCounter,
-}
-
-/// An amount of each thing that is limited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Capacity {
-    pub bytes: u64,
-    pub requests: u64,
-    /// Scans also count as requests.
-    pub scans: u64,
-    pub subscriptions: u64,
-    /// Those that this node coordinates.
-    pub queries: u64,
-}
-
-impl Capacity {
-    pub fn of(config: &Config) -> Self {
-        Capacity {
-            bytes: config.limits.request_bytes_in_flight_max,
-            requests: config.limits.requests_in_flight_max,
-            scans: config.limits.scans_max,
-            subscriptions: config.limits.watches_max,
-            queries: config.query.concurrent_max as u64,
-        }
-    }
+    limits: ResourceLimits,
+    used: [AtomicU64; 5],
 }
 
 /// Capacity reserved for one request, released on drop.
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
+    /// 0 unless it counts as a request.
     bytes: u64,
-    kind: Kind,
-}
-
-#[derive(Debug)]
-enum Kind {
-    Request,
-    Scan,
-    Subscription,
-    Query,
+    /// The place that it holds among scans, watches or queries.
+    slot: Option<Resource>,
 }
 
 impl Admission {
     #[must_use]
-    pub fn new(max: Capacity) -> Arc<Self> {
-        Arc::new(Admission {
-            bytes: BoundedCounter::new("request_bytes_in_flight_max", max.bytes),
-            requests: BoundedCounter::new("requests_in_flight_max", max.requests),
-            scans: BoundedCounter::new("scans_max", max.scans),
-            subscriptions: BoundedCounter::new("watches_max", max.subscriptions),
-            queries: BoundedCounter::new("query.concurrent_max", max.queries),
-        })
+    pub fn new(limits: ResourceLimits) -> Arc<Self> {
+        Arc::new(Admission { limits, used: Default::default() })
     }
 
     /// Admits a request with a payload of `bytes`.
     pub(super) fn request(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
         let bytes = bytes + REQUEST_BYTES_MIN;
-        self.requests.acquire(1)?;
-        if let Err(refused) = self.bytes.acquire(bytes) {
-            self.requests.release(1);
+        self.acquire(Resource::Requests, 1)?;
+        if let Err(refused) = self.acquire(Resource::RequestBytes, bytes) {
+            self.release(Resource::Requests, 1);
             return Err(refused);
         }
-        Ok(Permit { admission: self.clone(), bytes, kind: Kind::Request })
+        Ok(Permit { admission: self.clone(), bytes, slot: None })
     }
 
-    /// Admits a scan that buffers at most `bytes` at a time.
+    /// Admits a scan, which is also a request that buffers at most `bytes` at a time.
     pub(super) fn scan(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
         let mut permit = self.request(bytes)?;
-        self.scans.acquire(1)?;
-        permit.kind = Kind::Scan;
+        self.acquire(Resource::Scans, 1)?;
+        permit.slot = Some(Resource::Scans);
         Ok(permit)
     }
 
-    pub(super) fn subscription(self: &Arc<Self>) -> Result<Permit, Refused> {
-        self.subscriptions.acquire(1)?;
-        Ok(Permit { admission: self.clone(), bytes: 0, kind: Kind::Subscription })
+    /// Admits a subscription or a query.
+    pub(super) fn slot(self: &Arc<Self>, resource: Resource) -> Result<Permit, Refused> {
+        self.acquire(resource, 1)?;
+        Ok(Permit { admission: self.clone(), bytes: 0, slot: Some(resource) })
     }
 
-    pub(super) fn query(self: &Arc<Self>) -> Result<Permit, Refused> {
-        self.queries.acquire(1)?;
-        Ok(Permit { admission: self.clone(), bytes: 0, kind: Kind::Query })
+    #[must_use]
+    pub fn used(&self, resource: Resource) -> u64 {
+        self.used[resource as usize].load(Ordering::Relaxed)
     }
 
     /// How much is in use of the limit on requests, bytes or scans that is closest to being reached.
     #[must_use]
     pub fn used_percent(&self) -> u32 {
-        let percent = |counter: &BoundedCounter| counter.used() * 100 / counter.max.max(1);
-        percent(&self.bytes).max(percent(&self.requests)).max(percent(&self.scans)) as u32
+        let percent = |resource| self.used(resource) * 100 / self.limits[resource as usize].1.max(1);
+        percent(Resource::Requests).max(percent(Resource::RequestBytes)).max(percent(Resource::Scans)) as u32
     }
 
-    #[must_use]
-    pub fn in_flight(&self) -> Capacity {
-        Capacity {
-            bytes: self.bytes.used(),
-            requests: self.requests.used(),
-            scans: self.scans.used(),
-            subscriptions: self.subscriptions.used(),
-            queries: self.queries.used(),
+    fn acquire(&self, resource: Resource, amount: u64) -> Result<(), Refused> {
+        let (limit, max) = self.limits[resource as usize];
+        let fits = |used: u64| used.checked_add(amount).filter(|sum| *sum <= max);
+        match self.used[resource as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Refused::Overloaded { limit, max }),
         }
+    }
+
+    fn release(&self, resource: Resource, amount: u64) {
+        let before = self.used[resource as usize].fetch_sub(amount, Ordering::AcqRel);
+        assert!(before >= amount, "{resource:?}: released more than was acquired");
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let admission = &*self.admission;
-        match self.kind {
-            Kind::Subscription => return admission.subscriptions.release(1),
-            Kind::Query => return admission.queries.release(1),
-            Kind::Scan => admission.scans.release(1),
-            Kind::Request => {}
+        if let Some(resource) = self.slot {
+            self.admission.release(resource, 1);
         }
-        admission.bytes.release(self.bytes);
-        admission.requests.release(1);
+        if self.bytes > 0 {
+            self.admission.release(Resource::RequestBytes, self.bytes);
+            self.admission.release(Resource::Requests, 1);
+        }
     }
 }
 
@@ -172,8 +104,14 @@ impl Drop for Permit {
 mod tests {
     use super::*;
 
+    const COUNTED: [Resource; 3] = [Resource::RequestBytes, Resource::Requests, Resource::Scans];
+
     fn admission(bytes: u64, requests: u64, scans: u64) -> Arc<Admission> {
-        Admission::new(Capacity { bytes, requests, scans, ..Capacity::default() })
+        let mut limits = Resource::limits(&crate::config::Config::parse(None, []).unwrap());
+        for (resource, max) in COUNTED.into_iter().zip([bytes, requests, scans]) {
+            limits[resource as usize].1 = max;
+        }
+        Admission::new(limits)
     }
 
     fn limit_of(refused: Result<Permit, Refused>) -> &'static str {
@@ -195,7 +133,7 @@ mod tests {
         let _third = admission.request(0).unwrap();
         assert_eq!(limit_of(admission.request(0)), "requests_in_flight_max");
         drop(scan);
-        assert_eq!(admission.in_flight(), Capacity { bytes: 2 << 10, requests: 2, ..Capacity::default() });
+        assert_eq!(COUNTED.map(|resource| admission.used(resource)), [2 << 10, 2, 0]);
     }
 
     #[test]
@@ -207,7 +145,7 @@ mod tests {
             panic!("work failed");
         }));
         assert!(panicked.is_err());
-        assert_eq!(admission.in_flight(), Capacity::default());
+        assert_eq!(COUNTED.map(|resource| admission.used(resource)), [0; 3]);
     }
 
     #[test]

@@ -156,7 +156,7 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
             return;
         }
     };
-    let stamps_valid = frontend.observe(newest).is_ok();
+    let stamps_valid = frontend.advance_clock(newest).is_ok();
     if stamps_valid {
         resolved.stamp = resolved.stamp.max(newest);
     }
@@ -219,7 +219,7 @@ impl Frame<'_> {
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
         let admitted = self.admit(&call)?;
         if !self.stamps_valid {
-            self.frontend.observe(first_sent(&call))?;
+            self.frontend.advance_clock(first_sent(&call))?;
         }
         let table = &*self.resolved.table;
         let (parts, mutations) = match call.body {

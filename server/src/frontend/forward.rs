@@ -7,12 +7,12 @@
 
 use super::{
     Deadline, ResolvedRequest, ScanRequest,
-    admission::{Admission, Capacity, Permit},
+    admission::{Admission, Permit},
     convert::to_proto,
     dispatch,
     router::{RoutingTable, ShardRoute},
 };
-use crate::{config::Config, error::Error, observability::metrics::Op};
+use crate::{access::Resource, config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Operation, proto};
 use kvorum_client::{
@@ -74,7 +74,7 @@ impl Forwarder {
     #[must_use]
     pub fn new(node: NodeId, config: &Config) -> Self {
         let limits = &config.limits;
-        let admission = Admission::new(Capacity::of(config));
+        let admission = Admission::new(Resource::limits(config));
         let options = Options {
             in_flight_operations_max: limits.requests_in_flight_max as usize,
             in_flight_bytes_max: limits.request_bytes_in_flight_max as usize,
@@ -108,7 +108,7 @@ impl Forwarder {
     /// Forwarded gets and writes that wait for their answer.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
-        self.admission.in_flight().requests
+        self.admission.used(Resource::Requests)
     }
 
     /// Forwards a write.

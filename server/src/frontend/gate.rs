@@ -1,7 +1,7 @@
 //! The gate: the one function that authorizes and admits a request for data, whatever its kind and protocol.
 //!
 //! ```text
-//!   grants ─▶ keyspace's quota ─▶ draining? ─▶ user's rate and share ─▶ node's limit ─▶ Pass
+//!   grants ─▶ keyspace's quota ─▶ draining? ─▶ user's rate and share ─▶ node's limit ─▶ audit ─▶ Pass
 //! ```
 //!
 //! **Invariant.** A request is judged by the names and keys that it states, before anything is looked up for it. One
@@ -13,13 +13,16 @@ use super::{
     telemetry::Observation,
 };
 use crate::{
-    access::{Authorizer, Denial, Need, Resource, Share},
+    access::{Authorizer, Denial, Need, Resource, Share, reveals_value},
     error::Error,
     observability::metrics::Op,
 };
 use bytes::Bytes;
 use kvorum_api::{Permission, Refused, frame::Operation, limits::SCAN_MESSAGE_BYTES_MAX};
 use tokio::time::Instant;
+
+/// What a scan buffers: one message on the wire, and one waiting.
+const SCAN_BYTES: u64 = 2 * SCAN_MESSAGE_BYTES_MAX as u64;
 
 /// What a request wants to do.
 #[derive(Clone, Copy)]
@@ -60,6 +63,8 @@ pub enum Cost {
     },
     /// A subscription to a replica on this node.
     Subscription,
+    /// A stream that limits itself, as a backup does.
+    RateOnly,
 }
 
 impl Cost {
@@ -77,9 +82,8 @@ pub struct Pass {
 
 impl Pass {
     /// Releases the node's capacity, for a request that goes on at another node. The forwarder has limits of its own.
-    pub(super) fn into_share(self) -> Option<Share> {
-        drop(self.permit);
-        self.share
+    pub(super) fn release_permit(&mut self) {
+        self.permit = None;
     }
 }
 
@@ -100,32 +104,45 @@ impl Frontend {
     pub fn admit<'a>(
         &self,
         authorizer: &Authorizer<'_>,
-        intents: impl IntoIterator<Item = Intent<'a>>,
+        intents: impl IntoIterator<Item = Intent<'a>> + Clone,
         cost: Cost,
     ) -> Result<Pass, Error> {
-        for intent in intents {
+        for intent in intents.clone() {
             authorize(authorizer, intent)?;
         }
-        self.check_running()?;
-        let share = match cost {
-            Cost::Requests { count, bytes } => {
-                let bytes = bytes as u64 + count * REQUEST_BYTES_MIN;
-                authorizer.take_share(count, &[(Resource::Requests, count), (Resource::RequestBytes, bytes)])?
+        for intent in intents.clone() {
+            if let Intent::Write { keyspace, operations } = intent {
+                authorizer.check_room(keyspace, operations)?;
             }
-            Cost::Scan => authorizer.take_share(1, &[(Resource::Scans, 1)])?,
-            Cost::Query => authorizer.take_share(1, &[(Resource::Queries, 1)])?,
-            Cost::Watch { shards } => authorizer.take_share(1, &[(Resource::Watches, shards)])?,
-            Cost::Subscription => authorizer.take_share(1, &[(Resource::Watches, 1)])?,
-        };
-        let permit = match cost {
-            Cost::Requests { bytes, .. } => Some(self.admission.request(bytes as u64)?),
-            // One message on the wire, one waiting.
-            Cost::Scan => Some(self.admission.scan(2 * SCAN_MESSAGE_BYTES_MAX as u64)?),
-            Cost::Query => Some(self.admission.query()?),
-            Cost::Watch { .. } => None,
-            Cost::Subscription => Some(self.admission.subscription()?),
-        };
-        Ok(Pass { share, permit })
+        }
+        self.check_running()?;
+        let pass = self.take_capacity(authorizer, cost)?;
+        // Last, so that the log names only what was let in, and a user's rate bounds its records.
+        if authorizer.audits_data() {
+            for intent in intents {
+                audit(authorizer, intent);
+            }
+        }
+        Ok(pass)
+    }
+
+    #[inline]
+    fn take_capacity(&self, authorizer: &Authorizer<'_>, cost: Cost) -> Result<Pass, Error> {
+        let share = |resource, amount| authorizer.take_share(1, &[(resource, amount)]);
+        let slot = |resource| self.admission.slot(resource).map(Some);
+        Ok(match cost {
+            Cost::Requests { count, bytes } => {
+                let charged = bytes as u64 + count * REQUEST_BYTES_MIN;
+                let share =
+                    authorizer.take_share(count, &[(Resource::Requests, count), (Resource::RequestBytes, charged)])?;
+                Pass { share, permit: Some(self.admission.request(bytes as u64)?) }
+            }
+            Cost::Scan => Pass { share: share(Resource::Scans, 1)?, permit: Some(self.admission.scan(SCAN_BYTES)?) },
+            Cost::Query => Pass { share: share(Resource::Queries, 1)?, permit: slot(Resource::Queries)? },
+            Cost::Subscription => Pass { share: share(Resource::Watches, 1)?, permit: slot(Resource::Watches)? },
+            Cost::Watch { shards } => Pass { share: share(Resource::Watches, shards)?, permit: None },
+            Cost::RateOnly => Pass { share: authorizer.take_share(1, &[])?, permit: None },
+        })
     }
 
     /// Refuses new work while the node is stopping.
@@ -136,7 +153,8 @@ impl Frontend {
         if self.is_draining() { Err(Refused::Draining) } else { Ok(()) }
     }
 
-    /// Admits and resolves a get, a write or a scan, and starts to observe it.
+    /// Admits and resolves a request to one keyspace, and starts to observe it. Unless its cost is `Requests`, it gets
+    /// the deadline of a stream.
     ///
     /// # Errors
     /// As [`Frontend::admit`] and [`Frontend::resolve`].
@@ -146,66 +164,96 @@ impl Frontend {
         op: Op,
         header: &RequestHeader,
         intent: Intent<'_>,
-        cost: Cost,
+        mut cost: Cost,
     ) -> Result<OpenRequest<'a>, Error> {
-        let pass = match self.admit(authorizer, [intent], cost) {
-            Ok(pass) => pass,
-            Err(error) => return self.observe_refusal(authorizer, op, header, error),
+        let (deadline, count) = match &mut cost {
+            Cost::Requests { count, bytes } => {
+                *bytes += header.bytes();
+                (Deadline::new(Instant::now(), header.timeout, *bytes, &self.limits), *count)
+            }
+            _ => (Deadline::of_stream(header.timeout, &self.limits), 1),
         };
-        let mut deadline = match cost {
-            Cost::Requests { bytes, .. } => Deadline::new(Instant::now(), header.timeout, bytes, &self.limits),
-            _ => Deadline::of_stream(header.timeout, &self.limits),
+        let pass = self.admit(authorizer, [intent], cost);
+        let pass = pass.inspect_err(|error| self.record_refusal(authorizer, op, header, count, error))?;
+        // The request holds its pass meanwhile, so even a scan that may take an hour waits only briefly.
+        let wait_max = match cost {
+            Cost::Requests { .. } => deadline.shard_timeout,
+            _ => deadline.shard_timeout.min(self.limits.request_timeout_default),
         };
-        let mut resolved = self.resolve_or_refresh(header, &mut deadline.shard_timeout).await?;
-        let observation = self.telemetry.observe(authorizer.caller, op, &mut resolved);
+        let started = Instant::now();
+        let mut resolved = self.resolve_or_refresh(header, wait_max).await?;
+        let deadline = Deadline { shard_timeout: deadline.shard_timeout.saturating_sub(started.elapsed()), ..deadline };
+        let mut observation = self.telemetry.observe(authorizer.caller, op, &mut resolved);
+        observation.count = count;
         Ok(OpenRequest { pass, resolved, deadline, observation })
     }
 
     /// Counts a refusal in the metrics of its keyspace, unless the caller has no grant there at all.
     #[cold]
-    fn observe_refusal<T>(
-        &self,
-        authorizer: &Authorizer<'_>,
-        op: Op,
-        header: &RequestHeader,
-        error: Error,
-    ) -> Result<T, Error> {
+    fn record_refusal(&self, authorizer: &Authorizer<'_>, op: Op, header: &RequestHeader, count: u64, error: &Error) {
         if authorizer.sees(&header.keyspace)
             && let Ok(mut resolved) = self.resolve(&RequestHeader { stamp: Default::default(), ..header.clone() })
         {
-            return self.telemetry.observe(authorizer.caller, op, &mut resolved).end(Err(error));
+            let mut observation = self.telemetry.observe(authorizer.caller, op, &mut resolved);
+            observation.count = count;
+            observation.record(error.code(), Some(error));
         }
-        Err(error)
     }
 }
 
 #[inline]
 fn authorize(authorizer: &Authorizer<'_>, intent: Intent<'_>) -> Result<(), Denial> {
     match intent {
+        // Otherwise a request that names no key would learn whether the keyspace exists.
+        Intent::Read { keyspace, keys: [] } | Intent::Write { keyspace, operations: [] } => {
+            authorizer.require_visible(keyspace)?;
+        }
         Intent::Read { keyspace, keys } => {
             for key in keys {
-                authorizer.require_data(Need::read(keyspace, key))?;
+                authorizer.require(Need::read(keyspace, key))?;
             }
         }
         Intent::Write { keyspace, operations } => {
-            authorizer.require_write(keyspace, operations)?;
-            authorizer.check_room(keyspace, operations)?;
+            for operation in operations {
+                if reveals_value(operation) {
+                    authorizer.require(Need::read(keyspace, operation.key()))?;
+                }
+                authorizer.require(need_to_write(keyspace, operation))?;
+            }
         }
-        Intent::Data(need) => authorizer.require_data(need)?,
-        Intent::Grant(need) => authorizer.require(need)?,
+        Intent::Data(need) | Intent::Grant(need) => authorizer.require(need)?,
         Intent::Stream(need) => {
-            authorizer.require_data(need)?;
+            authorizer.require(need)?;
             authorizer.hold_for_stream(need);
         }
         Intent::Subscription(need) => {
-            authorizer.require_data(need)?;
+            authorizer.require(need)?;
             authorizer.hold_for_subscription(need);
         }
-        Intent::WriteSome(keyspace) => {
-            if !authorizer.writes_in(keyspace) {
-                authorizer.require(Need::keyspace(Permission::Write, keyspace))?;
-            }
-        }
+        Intent::WriteSome(keyspace) if authorizer.writes_in(keyspace) => {}
+        Intent::WriteSome(keyspace) => authorizer.require(Need::keyspace(Permission::Write, keyspace))?,
     }
     Ok(())
+}
+
+#[cold]
+fn audit(authorizer: &Authorizer<'_>, intent: Intent<'_>) {
+    match intent {
+        Intent::Read { keyspace, keys } => {
+            for key in keys {
+                authorizer.record_data(Need::read(keyspace, key));
+            }
+        }
+        Intent::Write { keyspace, operations } => {
+            for operation in operations {
+                authorizer.record_data(need_to_write(keyspace, operation));
+            }
+        }
+        Intent::Data(need) | Intent::Stream(need) | Intent::Subscription(need) => authorizer.record_data(need),
+        Intent::Grant(_) | Intent::WriteSome(_) => {}
+    }
+}
+
+fn need_to_write<'a>(keyspace: &'a str, operation: &'a Operation) -> Need<'a> {
+    Need { action: Permission::Write, keyspace, prefix: operation.key() }
 }

@@ -4,7 +4,7 @@
 
 use super::{
     Cost, Frontend, GetRequest, Intent, OpenRequest, WriteRequest,
-    convert::{routing, to_proto, validate},
+    convert::{routing, to_proto},
     dispatch::{Mutations, WriteCall},
     forward::{ForwardedWrite, can_forward_read, can_forward_write},
 };
@@ -53,7 +53,7 @@ impl Frontend {
             header.stamp = header.stamp.max(id.first_sent);
         }
         let intent = Intent::Write { keyspace: &header.keyspace, operations: &operations };
-        let OpenRequest { pass, resolved, deadline, mut observation } =
+        let OpenRequest { mut pass, resolved, deadline, mut observation } =
             self.open(&authorizer, op, &header, intent, Cost::request(bytes)).await?;
         let keys: Vec<Bytes> = operations.iter().map(Operation::key).cloned().collect();
         let author = authorizer.author();
@@ -69,7 +69,7 @@ impl Frontend {
             }
             Err(error) => Err(error),
         };
-        let _share = pass.into_share();
+        pass.release_permit();
         let reply = match local {
             Ok(outcome) => Ok(Reply::Framed(outcome)),
             Err(error) if header.epoch == 0 && can_forward_write(&error) => {
@@ -95,7 +95,7 @@ impl Frontend {
         let GetRequest { header, key, level } = request;
         let authorizer = caller.authorizer()?;
         let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
-        let OpenRequest { pass, resolved, deadline, mut observation } =
+        let OpenRequest { mut pass, resolved, deadline, mut observation } =
             self.open(&authorizer, Op::Get, &header, intent, Cost::request(key.len())).await?;
         let local = match self.prepare_get(&resolved, &key, level, header.epoch) {
             Ok(get) => {
@@ -107,11 +107,12 @@ impl Frontend {
             }
             Err(error) => Err(error),
         };
-        let _share = pass.into_share();
+        pass.release_permit();
         let reply = match local {
             Ok(outcome) => Ok(Reply::Framed(outcome)),
             Err(error) if header.epoch == 0 && can_forward_read(&error) => {
-                let level = validate::read_level(level, &resolved.keyspace.row)?;
+                // It was validated before the key was routed.
+                let level = level.unwrap_or(resolved.keyspace.row.read_level);
                 observation.shard = Some(resolved.keyspace.shard_of_key(&key));
                 Box::pin(self.forwarder.get(&resolved, key.clone(), level, deadline)).await
             }

@@ -39,12 +39,12 @@ pub use resolve::ResolvedRequest;
 pub use retry::Throttling;
 
 use crate::{
-    access::Access,
+    access::{Access, Resource},
     config::{Config, Limits},
     gossip::{GossipState, Rank},
     observability::metrics::RequestMetrics,
 };
-use admission::{Admission, Capacity};
+use admission::Admission;
 use forward::Forwarder;
 use kvorum_api::{ClusterId, NodeId, error::LeaderHint};
 use kvorum_consensus::{
@@ -108,7 +108,7 @@ impl Frontend {
             node,
             access,
             router,
-            admission: Admission::new(Capacity::of(config)),
+            admission: Admission::new(Resource::limits(config)),
             forwarder,
             gossip: GossipState::default(),
             telemetry: Telemetry::new(config),

@@ -62,11 +62,9 @@ impl Frontend {
         let session = header.session.take();
         let authorizer = caller.authorizer()?;
         let intent = Intent::Read { keyspace: &header.keyspace, keys };
-        let count = keys.len() as u64;
-        let cost = Cost::Requests { count, bytes: keys.iter().map(Bytes::len).sum() };
-        let OpenRequest { pass, mut resolved, deadline, mut observation } =
+        let cost = Cost::Requests { count: keys.len() as u64, bytes: keys.iter().map(Bytes::len).sum() };
+        let OpenRequest { mut pass, mut resolved, deadline, observation } =
             self.open(&authorizer, Op::Get, &header, intent, cost).await?;
-        observation.count = count;
         resolved.session = session.filter(|token| token.keyspace == resolved.keyspace.row.id);
         let read = async {
             let level = validate::read_level(level, &resolved.keyspace.row)?;
@@ -74,7 +72,7 @@ impl Frontend {
             let mut get =
                 MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, reply, remote: Vec::new() };
             get.read_local().await?;
-            let _share = pass.into_share();
+            pass.release_permit();
             if !get.remote.is_empty() {
                 Box::pin(get.forward()).await?;
             }
@@ -111,7 +109,7 @@ impl MultiGet<'_> {
             let shard = gets[0].1.route.row.shard;
             match result.map_err(|_| ReadError::DeadlineExceeded { shard, deadline: shard_timeout })? {
                 MultiGetResult::SharedReceipt { entries, receipt } => {
-                    self.observe(&receipt);
+                    self.extend_session(&receipt);
                     for ((index, _), entry) in gets.iter().zip(entries) {
                         self.store(*index, entry);
                     }
@@ -120,7 +118,7 @@ impl MultiGet<'_> {
                     for ((index, _), result) in gets.iter().zip(results) {
                         match result {
                             Ok(read) => {
-                                self.observe(&read.receipt);
+                                self.extend_session(&read.receipt);
                                 self.store(*index, read.entry);
                             }
                             Err(error) => self.defer(*index, error)?,
@@ -142,7 +140,7 @@ impl MultiGet<'_> {
         for (index, reply) in std::mem::take(&mut self.remote).into_iter().zip(replies) {
             self.reply.entries[index] = match reply? {
                 Reply::Framed(Outcome::Found { delivered, entry, .. }) => {
-                    self.observe(&delivered.receipt);
+                    self.extend_session(&delivered.receipt);
                     entry
                 }
                 Reply::Framed(_) => unreachable!("a read has a read outcome"),
@@ -164,7 +162,7 @@ impl MultiGet<'_> {
         self.resolved.keyspace.row.read_level == ReadLevel::Session
     }
 
-    fn observe(&mut self, receipt: &Receipt) {
+    fn extend_session(&mut self, receipt: &Receipt) {
         if self.has_sessions() {
             self.reply.seen.push(SessionToken::of(self.resolved.keyspace_id(), receipt));
         }

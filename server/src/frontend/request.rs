@@ -29,6 +29,11 @@ impl RequestHeader {
     pub fn of(keyspace: impl Into<String>) -> Self {
         RequestHeader { keyspace: keyspace.into(), ..RequestHeader::default() }
     }
+
+    /// Its size, for admission.
+    pub fn bytes(&self) -> usize {
+        self.keyspace.len() + self.trace.len() + self.session.as_ref().map_or(0, |token| token.encode().len())
+    }
 }
 
 /// The keys from `start` up to, but not including, `end`.

@@ -6,6 +6,7 @@ use super::{
     router::{Keyspace, RoutingTable, ShardRoute},
 };
 use crate::error::Error;
+use futures::future::select;
 use kvorum_api::{KeyspaceId, Mode, ReadError, Refused, SessionToken, Stamp, WriteAck, limits};
 use kvorum_consensus::RequestContext;
 use std::{sync::Arc, time::Duration};
@@ -25,8 +26,8 @@ pub struct ResolvedRequest {
 }
 
 impl Frontend {
-    /// Looks up a keyspace for a request that has not passed the gate. The local map may lag, so if the keyspace is
-    /// unknown this first refreshes the map.
+    /// Looks up a keyspace for a caller that holds no request's permit. The local map may lag, so if the keyspace is
+    /// unknown this first refreshes the map, under a permit of its own.
     ///
     /// # Errors
     /// The keyspace is unknown; or a refresh is needed, but the node is draining or overloaded.
@@ -54,24 +55,20 @@ impl Frontend {
     }
 
     /// Like `resolve`, but first waits for a newer map if the keyspace is unknown, and for the clock check if the stamp
-    /// cannot be judged. The time spent is subtracted from `remaining`.
+    /// cannot be judged.
     ///
     /// # Errors
     /// As `resolve`.
     pub async fn resolve_or_refresh(
         &self,
         header: &RequestHeader,
-        remaining: &mut Duration,
+        wait_max: Duration,
     ) -> Result<ResolvedRequest, ReadError> {
-        if self.router.table().keyspace(&header.keyspace).is_err() {
-            let started = Instant::now();
-            self.table_with(&header.keyspace, *remaining).await;
-            *remaining = remaining.saturating_sub(started.elapsed());
-        }
+        let started = Instant::now();
+        self.table_with(&header.keyspace, wait_max).await;
         if self.node.time_doubt().is_some() && self.node.observe(header.stamp).is_err() {
-            let started = Instant::now();
-            self.node.wait_for_clock_check(*remaining).await;
-            *remaining = remaining.saturating_sub(started.elapsed());
+            let checked = self.node.wait_for_clock_check(wait_max.saturating_sub(started.elapsed()));
+            select(Box::pin(checked), Box::pin(self.wait_for_drain())).await;
         }
         self.resolve(header)
     }
@@ -92,7 +89,7 @@ impl Frontend {
         }
         self.check_running()?;
         let table = self.router.table();
-        let stamp = match self.observe(header.stamp) {
+        let stamp = match self.advance_clock(header.stamp) {
             Ok(()) => header.stamp,
             Err(_) if self.may_ignore_stamp(&table, header) => Stamp::default(),
             Err(error) => return Err(error),
@@ -121,7 +118,7 @@ impl Frontend {
     ///
     /// # Errors
     /// It is too far ahead. A node that does not know the time cannot judge that, so it sends the client elsewhere.
-    pub fn observe(&self, stamp: Stamp) -> Result<(), ReadError> {
+    pub fn advance_clock(&self, stamp: Stamp) -> Result<(), ReadError> {
         if stamp == Stamp::default() {
             return Ok(());
         }

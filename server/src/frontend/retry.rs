@@ -27,10 +27,13 @@ pub enum Throttling {
     Fail,
 }
 
+fn is_throttled(error: &Error) -> bool {
+    error.code() == Code::ResourceExhausted
+}
+
 fn may_repeat(error: &Error, has_id: bool, throttling: Throttling) -> bool {
     let is_safe = has_id || error.effect() == Effect::None;
-    let is_throttled = error.code() == Code::ResourceExhausted;
-    is_safe && error.retry() != Retry::Never && (!is_throttled || throttling == Throttling::Wait)
+    is_safe && error.retry() != Retry::Never && (!is_throttled(error) || throttling == Throttling::Wait)
 }
 
 impl Frontend {
@@ -53,7 +56,10 @@ impl Frontend {
                 Err(error) => error,
             };
             is_in_doubt |= error.effect() == Effect::Unknown;
-            let delay = backoff.next_delay();
+            let delay = match error.retry() {
+                Retry::Later(hint) if is_throttled(&error) => hint.max(backoff.next_delay()),
+                _ => backoff.next_delay(),
+            };
             let has_time = Instant::now() + delay + ATTEMPT_TIME_MIN < deadline && !self.is_draining();
             if !has_time || !may_repeat(&error, request.id.is_some(), throttling) {
                 return Err(if is_in_doubt { error.with_unknown_effect() } else { error });

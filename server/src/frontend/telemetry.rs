@@ -133,11 +133,11 @@ impl Telemetry {
 
     /// Records the end of requests: their success, or their failure.
     pub fn record(&self, group: RequestGroup<'_>, span: &mut Span, error: Option<&Error>) {
-        self.record_as(group, span, error.map_or(Code::Ok, Error::code), error.map(Error::reason));
+        self.record_as(group, span, error.map_or(Code::Ok, Error::code), error);
     }
 
-    fn record_as(&self, group: RequestGroup<'_>, span: &mut Span, code: Code, reason: Option<&Reason>) {
-        let outcome = classify(code, reason, group.elapsed);
+    fn record_as(&self, group: RequestGroup<'_>, span: &mut Span, code: Code, error: Option<&Error>) {
+        let outcome = classify(code, error, group.elapsed);
         // The node that forwarded it counts it.
         if !is_node(group.caller) {
             group.keyspace.stats.record(group.op, outcome, group.elapsed, group.count);
@@ -148,7 +148,7 @@ impl Telemetry {
             }
             span.number("kvorum.requests", group.count);
             if outcome != Outcome::Ok {
-                span.text("kvorum.reason", reason.map_or("CANCELLED", Reason::as_str));
+                span.text("kvorum.reason", error.map_or("CANCELLED", |error| error.reason().as_str()));
             }
             if outcome == Outcome::Error {
                 span.fail(metrics::outcome(code));
@@ -210,13 +210,17 @@ fn is_node(caller: &Caller) -> bool {
     matches!(caller.credential, Credential::Node(_))
 }
 
-fn classify(code: Code, reason: Option<&Reason>, elapsed: Duration) -> Outcome {
+/// Whether an error is about its caller, although its code is that of a fault of the cluster.
+fn is_callers_own(error: &Error) -> bool {
+    error.is_over_share()
+        || matches!(error.reason(), Reason::QuotaExceeded | Reason::TxnConflict | Reason::AccessChanged)
+}
+
+fn classify(code: Code, error: Option<&Error>, elapsed: Duration) -> Outcome {
     match code {
         Code::Ok => Outcome::Ok,
         Code::Cancelled if elapsed >= CANCELLED_AS_TIMEOUT => Outcome::Error,
-        _ if matches!(reason, Some(Reason::QuotaExceeded | Reason::TxnConflict | Reason::AccessChanged)) => {
-            Outcome::Refused
-        }
+        _ if error.is_some_and(is_callers_own) => Outcome::Refused,
         Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted => Outcome::Error,
         Code::Internal | Code::DataLoss | Code::Unknown => Outcome::Error,
         _ => Outcome::Refused,
@@ -245,19 +249,19 @@ impl Observation<'_> {
     pub fn end<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         match &result {
             Ok(_) => self.record(Code::Ok, None),
-            Err(error) => self.record(error.code(), Some(error.reason())),
+            Err(error) => self.record(error.code(), Some(error)),
         }
         result
     }
 
-    fn record(&mut self, code: Code, reason: Option<&Reason>) {
+    pub(super) fn record(&mut self, code: Code, error: Option<&Error>) {
         let caller = self.caller;
         let op = self.op;
         let shard = self.shard;
         let count = std::mem::take(&mut self.count);
         let elapsed = self.started.elapsed();
         let group = RequestGroup { caller, op, keyspace: &self.keyspace, shard, trace: &self.trace, elapsed, count };
-        self.telemetry.record_as(group, &mut self.span, code, reason);
+        self.telemetry.record_as(group, &mut self.span, code, error);
     }
 }
 

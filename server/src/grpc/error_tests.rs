@@ -65,10 +65,9 @@ fn limit_errors_carry_limit_name_and_retry_delay() {
     assert_eq!((metadata["retry"].as_str(), metadata["retry_after_ms"].as_str()), ("later", "50"));
 }
 
-/// One value of each variant. The exhaustive matches below fail to compile when a variant is added, as a reminder
-/// to list it.
+/// One value of each variant. These enums are released, so they gain no more.
 fn every_refused() -> Vec<Refused> {
-    let all = vec![
+    vec![
         Refused::Malformed { field: "f", problem: "p".into() },
         Refused::OverLimit { field: "f", actual: 2, limit: "l", max: 1, fix: "x" },
         Refused::KeyEmpty,
@@ -77,20 +76,7 @@ fn every_refused() -> Vec<Refused> {
         Refused::Overloaded { limit: "l", max: 1 },
         Refused::Draining,
         Refused::StampAhead { ahead_ms: 2, max_ms: 1 },
-    ];
-    for refused in &all {
-        match refused {
-            Refused::Malformed { .. }
-            | Refused::OverLimit { .. }
-            | Refused::KeyEmpty
-            | Refused::UnknownKeyspace { .. }
-            | Refused::LevelNotOffered { .. }
-            | Refused::Overloaded { .. }
-            | Refused::Draining
-            | Refused::StampAhead { .. } => {}
-        }
-    }
-    all
+    ]
 }
 
 fn every_write_error() -> Vec<WriteError> {
@@ -115,24 +101,6 @@ fn every_write_error() -> Vec<WriteError> {
         all.push(WriteError::DeadlineExceeded { shard, deadline, effect });
         all.push(WriteError::Stopped { shard, why: why(), effect });
     }
-    for error in &all {
-        match error {
-            WriteError::Refused(_)
-            | WriteError::NotLeader { .. }
-            | WriteError::NoQuorum { .. }
-            | WriteError::TooFewReplicas { .. }
-            | WriteError::NotAcknowledged { .. }
-            | WriteError::DiskFull { .. }
-            | WriteError::ClockSuspect { .. }
-            | WriteError::Poisoned { .. }
-            | WriteError::RequestIdExpired { .. }
-            | WriteError::Installing { .. }
-            | WriteError::StaleEpoch { .. }
-            | WriteError::DeadlineExceeded { .. }
-            | WriteError::LeadershipLost { .. }
-            | WriteError::Stopped { .. } => {}
-        }
-    }
     all
 }
 
@@ -142,7 +110,7 @@ fn every_read_error() -> Vec<ReadError> {
     let bound = Duration::from_secs(1);
     let at = LogPosition::default();
     let wanted = LogPosition::default();
-    let all = vec![
+    vec![
         ReadError::NotLeader { shard, leader: None },
         ReadError::NoQuorum { shard, why: why() },
         ReadError::Installing { shard },
@@ -154,46 +122,18 @@ fn every_read_error() -> Vec<ReadError> {
         ReadError::TooStale { shard, bound, why: why(), leader: None },
         ReadError::Storage { shard, why: why() },
         ReadError::Stopped { shard, why: why() },
-    ];
-    for error in &all {
-        match error {
-            ReadError::Refused(_)
-            | ReadError::NotLeader { .. }
-            | ReadError::NoQuorum { .. }
-            | ReadError::Installing { .. }
-            | ReadError::DeadlineExceeded { .. }
-            | ReadError::ClockSuspect { .. }
-            | ReadError::StaleEpoch { .. }
-            | ReadError::SessionNotMet { .. }
-            | ReadError::SessionNotCovered { .. }
-            | ReadError::TooStale { .. }
-            | ReadError::Storage { .. }
-            | ReadError::Stopped { .. } => {}
-        }
-    }
-    all
+    ]
 }
 
 fn every_admin_error() -> Vec<AdminError> {
-    let all = vec![
+    vec![
         AdminError::Invalid { field: "f", problem: "p".into() },
         AdminError::Exists { what: "w".into() },
         AdminError::NotFound { what: "w".into() },
         AdminError::WrongKey,
         AdminError::Unavailable { why: "w".into(), effect: Effect::None },
         AdminError::Unavailable { why: "w".into(), effect: Effect::Unknown },
-    ];
-    for error in &all {
-        match error {
-            AdminError::Refused(_)
-            | AdminError::Invalid { .. }
-            | AdminError::Exists { .. }
-            | AdminError::NotFound { .. }
-            | AdminError::WrongKey
-            | AdminError::Unavailable { .. } => {}
-        }
-    }
-    all
+    ]
 }
 
 /// Spells a code as gRPC does: `InvalidArgument` becomes `INVALID_ARGUMENT`.

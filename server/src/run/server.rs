@@ -11,7 +11,7 @@
 
 use super::listen::ListenerGroup;
 use crate::{
-    access::Access,
+    access::{Access, Resource},
     config::{self, Config},
     datadir::{
         disk_monitor::DiskMonitor,
@@ -46,7 +46,6 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     net::UdpSocket,
-    sync::watch,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -229,7 +228,8 @@ impl Server {
 
     async fn finish_requests(&self, deadline: Instant) {
         let frontend = &self.context.frontend;
-        while frontend.admission.in_flight().requests + frontend.forwarder.in_flight() > 0 && Instant::now() < deadline
+        while frontend.admission.used(Resource::Requests) + frontend.forwarder.in_flight() > 0
+            && Instant::now() < deadline
         {
             sleep(DRAIN_POLL_INTERVAL).await;
         }
@@ -252,10 +252,9 @@ async fn set_serving_status(health: &HealthReporter, reasons: &Reasons) {
 /// Starts the tasks that keep routing, access control, peer connections and the row cache in step with the cluster map.
 fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, tasks: &mut JoinSet<()>) {
     let node = &frontend.node;
-    tasks.spawn(update_routing_table(frontend.clone()));
+    tasks.spawn(follow_map(frontend.clone(), peer_tls.clone()));
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
-    tasks.spawn(update_peer_tls(peer_tls.clone(), node.watch_map()));
     tasks.spawn(crate::services::row_cache::follow_policies(
         env.engine.clone(),
         env.blocking.clone(),
@@ -263,23 +262,13 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     ));
 }
 
-/// Rebuilds the routing table whenever the cluster map changes.
-async fn update_routing_table(frontend: Arc<Frontend>) {
+/// Rebuilds the routing table whenever the cluster map changes, and ends the connections that the map rules out.
+async fn follow_map(frontend: Arc<Frontend>, tls: PeerTls) {
     let mut maps = frontend.node.watch_map();
-    loop {
-        let map = Arc::clone(&maps.borrow_and_update());
-        frontend.router.update(&map);
-        if maps.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Ends the connections that a change of the cluster map rules out.
-async fn update_peer_tls(tls: PeerTls, mut maps: watch::Receiver<Arc<ClusterMap>>) {
     maps.mark_changed();
     while maps.changed().await.is_ok() {
         let map = Arc::clone(&maps.borrow_and_update());
+        frontend.router.update(&map);
         tls.set_map(map);
     }
 }

@@ -1,7 +1,10 @@
 //! Converts the cluster map to the descriptions of the admin API.
 
-use super::{context::ServerContext, names::images_name};
-use crate::frontend::router::{Keyspace, RoutingTable, ShardRoute};
+use super::context::ServerContext;
+use crate::{
+    frontend::router::{Keyspace, RoutingTable, ShardRoute},
+    text::images_name,
+};
 use kvorum_api::{Mode, NodeId, ReadLevel, proto};
 use kvorum_consensus::{
     Node,

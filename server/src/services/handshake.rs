@@ -27,7 +27,7 @@ pub async fn handshake(
     let node = &frontend.node;
     node.wait_for_clock_check(timeout.unwrap_or(frontend.limits.request_timeout_default)).await;
     frontend.check_running()?;
-    let has_later_stamp = match frontend.observe(Stamp(request.stamp)) {
+    let has_later_stamp = match frontend.advance_clock(Stamp(request.stamp)) {
         Ok(()) => false,
         // This node cannot judge the stamp, and the client keeps the later of the two.
         Err(ReadError::ClockSuspect { .. }) => true,

@@ -10,7 +10,6 @@ pub mod events;
 pub mod handshake;
 pub(crate) mod hints;
 pub mod increment;
-mod names;
 pub mod query;
 pub mod readiness;
 pub(crate) mod row_cache;

@@ -6,6 +6,7 @@ use super::{
     query, row_cache,
 };
 use crate::{
+    access::Resource,
     frontend::keyspace_stats,
     observability::{help::with_help, metrics::with_aliases},
 };
@@ -35,12 +36,12 @@ pub fn page(context: &ServerContext, sizes: &BTreeMap<ShardId, u64>) -> String {
 
 /// Copies the statistics that other components keep into the recorder.
 fn collect(context: &ServerContext) {
-    let in_flight = context.frontend.admission.in_flight();
-    gauge!("kv_server_in_flight_bytes").set(in_flight.bytes as f64);
-    gauge!("kv_server_in_flight_requests").set(in_flight.requests as f64);
-    gauge!("kv_server_in_flight_scans").set(in_flight.scans as f64);
-    gauge!("kv_server_watch_subscriptions").set(in_flight.subscriptions as f64);
-    gauge!("kv_query_in_flight_requests").set(in_flight.queries as f64);
+    let used = |resource| context.frontend.admission.used(resource) as f64;
+    gauge!("kv_server_in_flight_bytes").set(used(Resource::RequestBytes));
+    gauge!("kv_server_in_flight_requests").set(used(Resource::Requests));
+    gauge!("kv_server_in_flight_scans").set(used(Resource::Scans));
+    gauge!("kv_server_watch_subscriptions").set(used(Resource::Watches));
+    gauge!("kv_query_in_flight_requests").set(used(Resource::Queries));
     gauge!("kv_server_uptime_seconds").set(context.started.elapsed().as_secs_f64());
     for name in ALERTING_COUNTERS {
         counter!(name).increment(0);

@@ -125,7 +125,7 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
     })
 }
 
-pub(crate) fn operation_bytes(operation: &Operation) -> usize {
+fn operation_bytes(operation: &Operation) -> usize {
     let condition_bytes = |condition: &Condition| match condition {
         Condition::Value(value) => value.len(),
         Condition::Always | Condition::Absent | Condition::Present | Condition::Version(_) => 0,

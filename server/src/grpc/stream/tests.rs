@@ -1,9 +1,12 @@
 //! Tests of `KvStream` over fake shards.
 
 use super::*;
-use crate::frontend::{
-    router::tests::{add, map},
-    testing::{Fixture, NOW_MS},
+use crate::{
+    access::Resource,
+    frontend::{
+        router::tests::{add, map},
+        testing::{Fixture, NOW_MS},
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -246,10 +249,10 @@ async fn timed_out_call_has_unknown_effect_and_others_continue() {
     client.send(request_frame("here", vec![short_timeout, Call { deadline_ms: 60_000, ..put(2, "b") }])).await;
     let (responses, _) = client.responses(1).await;
     assert_eq!(reason(&responses[&1]), ("DEADLINE_EXCEEDED", "unknown"));
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 1, "its permit is released");
+    assert_eq!(fixture.frontend.admission.used(Resource::Requests), 1, "its permit is released");
     fixture.shard(1).gate.add_permits(1);
     assert!(matches!(client.responses(1).await.0[&2], Outcome::Written { .. }));
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 0);
+    assert_eq!(fixture.frontend.admission.used(Resource::Requests), 0);
     let (count, context) = fixture.shard(1).write_calls.lock()[0].clone();
     assert_eq!(count, 2);
     assert_eq!(context.timeout, Duration::from_millis(59_950), "the shard gets the longest timeout of the batch");
@@ -306,14 +309,14 @@ async fn slow_reader_is_bounded_in_bytes_and_time() {
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
     }
-    let waiting = fixture.frontend.admission.in_flight().requests;
+    let waiting = fixture.frontend.admission.used(Resource::Requests);
     // The buffered responses, one frame already queued, and the last batch of gets.
     let answered_max = (((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) + batch::GETS_MAX) as u64;
     assert!(100 - waiting <= answered_max, "{} answers of 1 MiB wait for a client that takes none", 100 - waiting);
     let started = tokio::time::Instant::now();
     client.server.await.unwrap();
     assert!(started.elapsed() >= SLOW_READER_TIMEOUT);
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 0, "its permits are released");
+    assert_eq!(fixture.frontend.admission.used(Resource::Requests), 0, "its permits are released");
     let mut taken = 0;
     while let Some(Ok(frame)) = client.replies.recv().await {
         taken += ResponseFrame::decode(frame.body).unwrap().answers.len() as u64;
@@ -379,5 +382,5 @@ async fn client_disconnect_ends_stream_and_releases_permits() {
     }
     drop(client.replies);
     client.server.await.unwrap();
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 0);
+    assert_eq!(fixture.frontend.admission.used(Resource::Requests), 0);
 }

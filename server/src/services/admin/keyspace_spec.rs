@@ -2,7 +2,7 @@
 //!
 //! Whether the spec is feasible is checked against the cluster map by the metadata service.
 
-use crate::services::names::images_name;
+use crate::text::images_name;
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
 use kvorum_consensus::metadata::{KeyspaceSpec, OptionsSpec};
 use kvorum_storage::command::ChangeImages;

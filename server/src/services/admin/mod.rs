@@ -69,16 +69,26 @@ impl AdminCall {
         frontend.check_running()?;
         let deadline = self.deadline();
         let reply = frontend.node.change_metadata(command, deadline.shard_timeout).await?;
-        let mut maps = frontend.node.watch_map();
-        let newer = timeout_at(deadline.expires_at, maps.wait_for(|map| map.revision >= reply.revision)).await;
-        let Ok(Ok(map)) = newer.map(|newer| newer.map(|map| Arc::clone(&map))) else {
+        let Some(table) = self.table_once(deadline, |map| map.revision >= reply.revision).await else {
             let revision = reply.revision;
             let why =
                 format!("the change was committed (revision {revision}), but this node's map does not have it yet");
             return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
         };
+        Ok((reply, table))
+    }
+
+    /// The routing table, once the local map has a change; `None` if the deadline passes first.
+    async fn table_once(
+        &self,
+        deadline: Deadline,
+        has_change: impl Fn(&ClusterMap) -> bool,
+    ) -> Option<Arc<RoutingTable>> {
+        let frontend = self.frontend();
+        let mut maps = frontend.node.watch_map();
+        let map = Arc::clone(&*timeout_at(deadline.expires_at, maps.wait_for(|map| has_change(map))).await.ok()?.ok()?);
         frontend.router.update(&map);
-        Ok((reply, frontend.router.table()))
+        Some(frontend.router.table())
     }
 
     /// Applies a keyspace change and describes the resulting keyspace.

@@ -6,8 +6,8 @@ use crate::{
     services::{
         context::ServerContext,
         describe::{self, role_name},
-        names::images_name,
     },
+    text::images_name,
 };
 use kvorum_api::proto;
 use kvorum_consensus::{

@@ -5,7 +5,7 @@
 
 use crate::{
     frontend::{Frontend, router::RoutingTable},
-    services::names::METADATA_NAME,
+    text::METADATA_NAME,
 };
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId, proto};
 use kvorum_consensus::metadata::{

@@ -9,8 +9,7 @@ use kvorum_consensus::{
     metadata::{RecoveredShard, RecoveryRow, TornTransaction},
     recovery::{ShardAssessment, ShardRecoverability},
 };
-use std::{collections::BTreeSet, sync::Arc};
-use tokio::time::timeout_at;
+use std::collections::BTreeSet;
 
 pub async fn list_torn(call: &AdminCall, request: proto::ListTornRequest) -> Result<proto::ListTornReply, Error> {
     let frontend = call.frontend();
@@ -82,15 +81,12 @@ pub async fn recover(call: &AdminCall, request: proto::RecoverRequest) -> Result
     }
     let deadline = call.deadline();
     let id = frontend.node.recover(&nodes(&request.lost), request.begin_empty, deadline.shard_timeout).await?;
-    let mut maps = frontend.node.watch_map();
-    let updated = timeout_at(deadline.expires_at, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
-    let Ok(Ok(map)) = updated.map(|updated| updated.map(|map| Arc::clone(&map))) else {
+    let Some(table) = call.table_once(deadline, |map| map.recoveries.contains_key(&id)).await else {
         let why =
             "the recovery was committed, but this node's map does not have it yet: see kvctl recover report".to_owned();
         return Err(AdminError::Unavailable { why, effect: Effect::Unknown }.into());
     };
-    frontend.router.update(&map);
-    Ok(description(&frontend.router.table(), &map.recoveries[&id]))
+    Ok(description(&table, &table.map.recoveries[&id]))
 }
 
 /// Lists all past recoveries, oldest first.

@@ -4,7 +4,7 @@
 //! the nodes that saw each.
 
 use super::{of_shard, record};
-use crate::services::names::images_name;
+use crate::text::images_name;
 use kvorum_api::{
     Mode,
     proto::EventRecord,

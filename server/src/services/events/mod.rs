@@ -16,7 +16,7 @@ mod observer;
 pub use merge::{CATEGORIES, fold, merge};
 pub use observer::NodeObserver;
 
-use crate::{frontend::Frontend, services::names::METADATA_NAME};
+use crate::{frontend::Frontend, text::METADATA_NAME};
 use futures::future::join_all;
 use kvorum_api::{
     NodeId, ShardId,

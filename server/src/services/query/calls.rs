@@ -151,7 +151,9 @@ impl Queries {
     /// Passes the gate as a query.
     pub fn admit(&self, caller: &Caller, name: &'static str, intent: Intent<'_>) -> Result<Pass, Error> {
         let pass = self.frontend.admit(&caller.authorizer()?, [intent], Cost::Query);
-        if pass.as_ref().is_err_and(|error| error.is(&Reason::Overloaded)) {
+        if pass.as_ref().is_err_and(|error| {
+            matches!(error.reason(), Reason::Overloaded | Reason::Draining) && !error.is_over_share()
+        }) {
             metrics::query_refused(name);
         }
         pass
@@ -213,15 +215,21 @@ async fn aggregate(
     request: proto::AggregateRequest,
     sender: Sender<proto::AggregateReply>,
 ) -> Result<(), QueryFailure> {
-    let proto::AggregateRequest { header, level, aggregates, filter, group_by, schema, executor, distribution, .. } =
-        request;
-    let proto::AggregateRequest { having, order_by, limit, statement, star_columns, .. } = request;
-    let distribution =
-        QueryDistribution::try_from(distribution).map_err(|_| wire::unknown("distribution", distribution))?;
-    let scan = Some(proto::ScanRequest { header, level, ..Default::default() });
-    let rows = Some(proto::FilterRequest { scan, filter, schema, select: Vec::new() });
-    let mut request = proto::ShardQueryRequest { rows, aggregates, group_by, executor, ..Default::default() };
-    request = proto::ShardQueryRequest { having, order_by, limit, statement, star_columns, ..request };
+    let distribution = QueryDistribution::try_from(request.distribution);
+    let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
+    let scan = Some(proto::ScanRequest { header: request.header, level: request.level, ..Default::default() });
+    let mut request = proto::ShardQueryRequest {
+        rows: Some(proto::FilterRequest { scan, filter: request.filter, schema: request.schema, select: Vec::new() }),
+        aggregates: request.aggregates,
+        group_by: request.group_by,
+        executor: request.executor,
+        having: request.having,
+        order_by: request.order_by,
+        limit: request.limit,
+        statement: request.statement,
+        star_columns: request.star_columns,
+        ..Default::default()
+    };
     let (result, keyspace) = loop {
         let prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
         let keyspace = prepared.resolved.keyspace_id();

@@ -52,8 +52,7 @@ impl PreparedQuery {
         let executor = wire::choice(request.executor)?;
         let rows = request.rows.get_or_insert_default();
         let mut scan = from_proto::scan(rows.scan.take().unwrap_or_default())?;
-        let mut timeout = frontend.limits.request_timeout_default;
-        let resolved = frontend.resolve_or_refresh(&scan.header, &mut timeout).await?;
+        let resolved = frontend.resolve_or_refresh(&scan.header, frontend.limits.request_timeout_default).await?;
         let keyspace = &resolved.keyspace.row;
         check_merge_rule(keyspace.merge)?;
         // Without a token, `session` would not show what was acknowledged a moment ago.

@@ -19,7 +19,7 @@ pub fn query_ended(op: &'static str, elapsed: Duration, result: Option<&Result<(
     record_query(op, outcome, elapsed);
 }
 
-/// The node, or the user's share of it, had no room for a query.
+/// The node had no room for a query, or was stopping.
 pub fn query_refused(op: &'static str) {
     record_query(op, "refused", Duration::ZERO);
 }

@@ -68,8 +68,8 @@ impl TryFrom<proto::ReservedKeys> for TxnOperation {
     }
 }
 
-/// The bytes of a `TransactRequest` with these operations. They are the same in every build, so a request id can be
-/// derived from them.
+/// The bytes of a `TransactRequest` with these operations. HTTP hashes them to a request id, which must be the same
+/// in every build so that a retry is recognized across an upgrade.
 pub fn encode(operations: &[TxnOperation]) -> Vec<u8> {
     let operations = operations.iter().cloned().map(operation_to_proto).collect();
     proto::TransactRequest { operations, ..Default::default() }.encode_to_vec()

@@ -53,7 +53,11 @@ impl<'a> TxnCall<'a> {
         TxnCall { frontend, caller, timeout: None, trace: String::new() }
     }
 
-    fn admit<'i>(&self, intents: impl IntoIterator<Item = Intent<'i>>, bytes: usize) -> Result<OpenCall<'a>, Error> {
+    fn admit<'i>(
+        &self,
+        intents: impl IntoIterator<Item = Intent<'i>> + Clone,
+        bytes: usize,
+    ) -> Result<OpenCall<'a>, Error> {
         let authorizer = self.caller.authorizer()?;
         let pass = self.frontend.admit(&authorizer, intents, Cost::request(bytes))?;
         let timeout = Deadline::new(Instant::now(), self.timeout, bytes, &self.frontend.limits).shard_timeout;
@@ -74,7 +78,8 @@ impl<'a> TxnCall<'a> {
             // Each of these comes with another operation on its key, and the key counts once.
             let is_companion = |step: &Step| matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_));
             check_count(operations.iter().filter(|operation| !is_companion(&operation.step)).count())?;
-            let bytes = operations.iter().map(TxnOperation::bytes).sum();
+            let token_bytes = request.reservation.as_ref().map_or(0, Bytes::len);
+            let bytes = operations.iter().map(TxnOperation::bytes).sum::<usize>() + token_bytes;
             let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
             call.transact(request, &self.trace).await
         };
@@ -96,31 +101,35 @@ impl<'a> TxnCall<'a> {
 
     pub async fn renew(&self, token: Bytes) -> Result<(), Error> {
         let work = async {
-            let call = self.admit([], token.len())?;
-            call.transactions().renew(&call.reservation(token)?).await;
+            let (call, reservation) = self.admit_holder(token)?;
+            call.transactions().renew(&reservation).await;
             Ok(())
         };
         self.counted(Op::Reserve, work).await
     }
 
     pub async fn release(&self, token: Bytes) -> Result<(), Error> {
-        let work = async {
-            let call = self.admit([], token.len())?;
-            call.transactions().release(call.reservation(token)?);
-            Ok(())
-        };
+        let work =
+            async { self.admit_holder(token).map(|(call, reservation)| call.transactions().release(reservation)) };
         self.counted(Op::Reserve, work).await
+    }
+
+    /// A token names shards and no keyspace, so the gate has nothing to judge, and `reservation` does that.
+    fn admit_holder(&self, token: Bytes) -> Result<(OpenCall<'a>, Reservation), Error> {
+        let call = self.admit([], token.len())?;
+        let reservation = call.reservation(token)?;
+        Ok((call, reservation))
     }
 
     /// The unfinished transactions of a keyspace, or of all if `keyspace` is empty.
     pub async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Error> {
         let intent = Intent::Grant(Need::keyspace(Permission::Admin, keyspace));
-        self.counted(Op::Txn, async { self.admit([intent], 0)?.list_transactions(keyspace).await }).await
+        self.counted(Op::Txn, async { self.admit([intent], keyspace.len())?.list_transactions(keyspace).await }).await
     }
 
     pub async fn grant_lease(&self, keyspace: &str, ttl_ms: u64) -> Result<proto::Lease, Error> {
         let work = async {
-            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let call = self.admit([Intent::WriteSome(keyspace)], keyspace.len())?;
             let lease = Lease { ttl_ms, owner: call.authorizer.author(), scope: call.authorizer.id_space() };
             Ok(convert::lease(call.leases(keyspace).await?.grant(lease).await?))
         };
@@ -129,7 +138,7 @@ impl<'a> TxnCall<'a> {
 
     pub async fn keep_lease_alive(&self, keyspace: &str, id: u64) -> Result<proto::Lease, Error> {
         let work = async {
-            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let call = self.admit([Intent::WriteSome(keyspace)], keyspace.len())?;
             let (leases, mut lease) = call.own_lease(keyspace, id).await?;
             lease.renewed = leases.keep_alive(lease.id).await?;
             Ok(convert::lease(lease))
@@ -139,7 +148,7 @@ impl<'a> TxnCall<'a> {
 
     pub async fn revoke_lease(&self, keyspace: &str, id: u64) -> Result<proto::Lease, Error> {
         let work = async {
-            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let call = self.admit([Intent::WriteSome(keyspace)], keyspace.len())?;
             let (leases, lease) = call.own_lease(keyspace, id).await?;
             leases.revoke(lease.id).await?;
             Ok(convert::lease(lease))
@@ -149,7 +158,7 @@ impl<'a> TxnCall<'a> {
 
     pub async fn list_leases(&self, keyspace: &str) -> Result<Vec<proto::Lease>, Error> {
         let work = async {
-            let call = self.admit([Intent::WriteSome(keyspace)], 0)?;
+            let call = self.admit([Intent::WriteSome(keyspace)], keyspace.len())?;
             let leases = call.leases(keyspace).await?.list().await?;
             Ok(leases.into_iter().filter(|lease| call.owns(keyspace, lease)).map(convert::lease).collect())
         };
@@ -192,7 +201,7 @@ impl<'a> OpenCall<'a> {
         // The coordinator's stamp becomes the age of the transaction in every shard.
         frontend.node.wait_for_clock_check(self.timeout).await;
         frontend.check_time()?;
-        frontend.observe(stamp)?;
+        frontend.advance_clock(stamp)?;
         let reservation = reservation.map(|token| self.reservation(token)).transpose()?;
         // It is observed in the keyspace of its first operation.
         let keyspace = operations.first().map_or("", |operation| &operation.keyspace);

@@ -76,6 +76,20 @@ impl Step {
         }
     }
 
+    /// What counts against `txn_bytes_max`.
+    fn data_bytes(&self) -> usize {
+        match self {
+            Step::Write { operation, .. } => operation_bytes(operation),
+            Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
+            Step::Get(key)
+            | Step::Check { key, .. }
+            | Step::Watch(key)
+            | Step::BreakWatches(key)
+            | Step::CheckWatch { key, .. } => key.len(),
+            Step::Scan { .. } | Step::CheckRange { .. } => 0,
+        }
+    }
+
     pub(super) fn reveals_value(&self) -> bool {
         match self {
             Step::Write { operation, .. } => reveals_value(operation),
@@ -110,16 +124,12 @@ impl TxnOperation {
 
     /// Its size, for admission and for the default timeout.
     pub(super) fn bytes(&self) -> usize {
-        match &self.step {
-            Step::Write { operation, .. } => operation_bytes(operation),
-            Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
-            Step::Get(key)
-            | Step::Check { key, .. }
-            | Step::Watch(key)
-            | Step::BreakWatches(key)
-            | Step::CheckWatch { key, .. } => key.len(),
-            Step::Scan { range, .. } | Step::CheckRange { range, .. } => range.start.len() + range.end.len(),
-        }
+        let rest = match &self.step {
+            Step::Scan { range, .. } => range.start.len() + range.end.len(),
+            Step::CheckRange { range, fingerprint } => range.start.len() + range.end.len() + fingerprint.len(),
+            step => step.data_bytes(),
+        };
+        self.keyspace.len() + rest
     }
 }
 
@@ -149,6 +159,7 @@ pub fn check_count(count: usize) -> Result<(), Refused> {
 pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> Result<Action, Refused> {
     let limits = &keyspace.limits;
     let key = |key: Bytes| validate::placement(&key, limits, kvorum_api::Sharding::Range);
+    *bytes += step.data_bytes();
     let action = match step {
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
         Step::Get(wanted) => Action::Get(key(wanted)?),
@@ -160,16 +171,6 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
         Step::CheckRange { range: bounds, fingerprint } => {
             Action::CheckRange(RangeCheck { range: range(bounds)?, fingerprint })
         }
-    };
-    *bytes += match &action {
-        Action::Write(operation, _) => validate::operation_bytes(operation),
-        Action::Check(key, kvorum_storage::Condition::Value(value)) => key.len() + value.len(),
-        Action::Get(key)
-        | Action::Check(key, _)
-        | Action::Watch(key)
-        | Action::BreakWatches(key)
-        | Action::CheckWatch(key, _) => key.len(),
-        Action::Scan(..) | Action::CheckRange(_) => 0,
     };
     if *bytes > TXN_BYTES_MAX {
         let actual = *bytes as u64;

@@ -5,6 +5,7 @@ use crate::cluster::{
     calls::{get_from, put_in, refusal},
     wait_until,
 };
+use kvorum_api::proto::txn_operation::Kind;
 use prost::Message as _;
 
 #[tokio::test]
@@ -26,6 +27,16 @@ async fn full_keyspace_takes_deletes_and_then_writes_again() {
         assert_eq!(refusal(put(node).await).reason, "QUOTA_EXCEEDED");
     }
     assert!(small.put("k", "v").await.unwrap_err().to_string().contains("its quota is 50000"));
+    // A missing grant comes first, or the client would repeat what can never succeed.
+    let writer = Who::token(&secured.user("writer", read_write("small", "")).await);
+    let operation =
+        |keyspace: &str, kind| proto::TxnOperation { keyspace: keyspace.into(), kind: Some(kind), lease: 0 };
+    let operations = vec![
+        operation("small", Kind::Put(proto::Put { key: "k".into(), ..Default::default() })),
+        operation(SHOP, Kind::Get(proto::TxnGet { key: KEY.into() })),
+    ];
+    let transact = proto::TransactRequest { operations, ..Default::default() };
+    assert_eq!(refusal(secured.call::<()>(&writer, "Txn/Transact", transact).await).reason, "DENIED");
     secured.admin.keyspace(SHOP).put("k", "v").await.unwrap();
     small.delete("big").await.unwrap();
     wait_until("room", async || put(0).await.ok()).await;
