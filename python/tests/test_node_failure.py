@@ -2,24 +2,24 @@
 
 import os
 import signal
-import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import pyarrow as pa
 import pytest
+from pyarrow import flight
 
 import kvorum
 
 
-def stop_last_node(address: str) -> None:
-    os.kill(int(os.environ["KVORUM_TEST_LAST_NODE_PID"]), signal.SIGTERM)
-    host, _, port = address.rpartition(":")
-    with suppress(ConnectionError):
+def begin_to_stop(pid: int, address: str) -> None:
+    """Returns once the node refuses new calls."""
+    os.kill(pid, signal.SIGTERM)
+    with flight.connect(f"grpc://{address}") as node, suppress(flight.FlightError):
         while True:
-            socket.create_connection((host, int(port))).close()
-            time.sleep(0.05)
+            node.get_flight_info(flight.FlightDescriptor.for_path("flights"))
+            time.sleep(0.02)
 
 
 def test_shards_are_read_from_other_replicas_or_the_read_fails(
@@ -33,6 +33,7 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
     replicated = flights.dataset(["dest"])
     unreplicated = kvorum.connect(endpoints[0], timeout=1).keyspace(name).dataset()
     assert endpoints[2] in [shard.addresses[0] for shard in unreplicated.shards]
+    pid = int(os.environ["KVORUM_TEST_LAST_NODE_PID"])
     seeded = kvorum.connect(endpoints[2], timeout=30).keyspace(create().name)
     seeded.put("0", "{}")
 
@@ -40,12 +41,16 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
         yield pa.record_batch({"_key": range(50)})
         while seeded.get("49") is None:
             time.sleep(0.02)
-        stop_last_node(endpoints[2])
+        begin_to_stop(pid, endpoints[2])
         yield pa.record_batch({"_key": range(50, 100)})
 
     rows = pa.RecordBatchReader.from_batches(pa.schema({"_key": pa.int64()}), rows_that_stop_the_node())
     assert seeded.load(rows) == 100
+
+    os.kill(pid, signal.SIGKILL)
     assert replicated.to_arrow().num_rows == 5_027
+    # A write that reaches a dead leader has an unknown outcome, so this waits for any election.
+    assert seeded.get("100") is None
     assert seeded.load({"_key": [100]}) == 1
     assert seeded.to_arrow().num_rows == 101
     with pytest.raises(kvorum.Unavailable):
