@@ -47,7 +47,8 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
     rows = pa.RecordBatchReader.from_batches(pa.schema({"_key": pa.int64()}), rows_that_stop_the_node())
     assert seeded.load(rows) == 100
 
-    os.kill(pid, signal.SIGKILL)
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
     assert replicated.to_arrow().num_rows == 5_027
     # A write that reaches a dead leader has an unknown outcome, so this waits for any election.
     assert seeded.get("100") is None
