@@ -13,6 +13,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use kvorum_api::{
     KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, Sharding, WatchPosition,
     proto::{self, watch_event::Kind},
@@ -36,7 +37,7 @@ use std::{
 use tokio::{
     sync::{Notify, mpsc::Permit, watch},
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 
 /// How long a read barrier may take, at the start and for a progress mark.
@@ -383,7 +384,7 @@ impl Follower {
 
     async fn send_snapshot(&mut self, watches: &Watches, share: Option<&Share>) -> Result<(), End> {
         if self.watch.position().snapshot_after.is_some() {
-            let _turn = futures::future::OptionFuture::from(share.map(Share::snapshot)).await;
+            let _turn = OptionFuture::from(share.map(Share::snapshot)).await;
             let _pinned_view = watches.snapshots.acquire().await;
             while self.watch.position().snapshot_after.is_some() {
                 self.step().await?;
@@ -394,6 +395,9 @@ impl Follower {
 
     /// Waits until there may be something to do.
     async fn wait(&mut self) {
+        // No later write may come to wake it. Boxed, so that an idle subscription is small.
+        let has_moved = self.reported.1 != self.watch.next_seq();
+        let report_due = if has_moved { Some(Box::pin(sleep_until(self.reported.0 + POSITION_EVERY))) } else { None };
         tokio::select! {
             biased;
             Some(ended) = self.barrier.join_next() => {
@@ -402,6 +406,7 @@ impl Follower {
                 }
             }
             () = self.control.wakeup.notified() => {}
+            Some(()) = OptionFuture::from(report_due) => {}
         }
     }
 

@@ -119,9 +119,9 @@ fn watch_headers_and_replayed_values(curl: &Curl) {
 
 /// By default nginx allows 4 KiB for the head of a response, and 8 KiB for a line of a request.
 fn wide_keyspace(curl: &Curl) {
-    let spec = json!({ "shard_by": "hash:256", "replicas": null });
+    let spec = json!({ "shard_by": "hash:300", "replicas": null });
     let created = curl.json("POST", "/v1/keyspaces?timeout=50s", json!({ "name": "wide", "spec": spec })).json();
-    assert_eq!(created["spec"]["shards"], 256);
+    assert_eq!(created["spec"]["shards"], 300);
     assert_eq!(created["spec"], created["wish"]);
     curl.put("/v1/keyspaces/wide/keys/a/1?timeout=50s", "v").is(204);
     let page = curl.get("/v1/keyspaces/wide/keys?prefix=a/&timeout=50s");
