@@ -72,13 +72,13 @@ impl Loader {
 
     async fn load(&mut self, messages: &mut Streaming<FlightData>) -> Result<(), Error> {
         let queries = self.queries.clone();
-        // The wait for the descriptor already counts against the limits, although it names no key yet.
-        let waiting = queries.admit(&self.caller, "flight_put", Intent::Read { keyspace: "", keys: &[] })?;
+        // The wait for the descriptor already counts against the limits, although it names no keyspace yet.
+        let waiting = queries.admit(&self.caller, "flight_put", None)?;
         let mut first = self.next(messages).await?.unwrap_or_default();
         drop(waiting);
         let load: Load = command::parse(&first.descriptor.take().unwrap_or_default())?;
         // Each write is authorized again by its keys.
-        let _pass = queries.admit(&self.caller, "flight_put", Intent::WriteSome(&load.keyspace))?;
+        let _pass = queries.admit(&self.caller, "flight_put", Some(Intent::WriteSome(&load.keyspace)))?;
         let keyspace = queries.frontend.keyspace(&load.keyspace).await?;
         let ack = from_proto::write_ack(&load.ack)?;
         // Some clients send the descriptor in a message of its own.

@@ -148,9 +148,9 @@ impl Queries {
         Ok(proto::MirrorsReply { node: self.frontend.id.0, mirrors })
     }
 
-    /// Passes the gate as a query.
-    pub fn admit(&self, caller: &Caller, name: &'static str, intent: Intent<'_>) -> Result<Pass, Error> {
-        let pass = self.frontend.admit(&caller.authorizer()?, [intent], Cost::Query);
+    /// Passes the gate as a query. Without an intent it only takes capacity, and authorizes nothing.
+    pub fn admit(&self, caller: &Caller, name: &'static str, intent: Option<Intent<'_>>) -> Result<Pass, Error> {
+        let pass = self.frontend.admit(&caller.authorizer()?, intent, Cost::Query);
         if pass.as_ref().is_err_and(|error| {
             matches!(error.reason(), Reason::Overloaded | Reason::Draining) && !error.is_over_share()
         }) {
@@ -169,7 +169,7 @@ impl Queries {
         T: Send + 'static,
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
-        let pass = self.admit(call.caller, call.name, Intent::Stream(call.need))?;
+        let pass = self.admit(call.caller, call.name, Some(Intent::Stream(call.need)))?;
         Ok(self.spawn(Some(Coordination { name: call.name, _pass: pass }), call.timeout, work))
     }
 
