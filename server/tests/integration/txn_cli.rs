@@ -120,6 +120,12 @@ async fn txn_applies_a_file_once_and_names_the_line_that_failed() {
 
     txn(&cluster, "", &[]).await.refused(&["at least one"]);
     txn(&cluster, r#"{"op":"check","key":"a"}"#, &[]).await.refused(&["line 1", "needs a condition"]);
+    let astray = format!(
+        "{}\n{}\n",
+        json!({ "op": "get", "key": "a" }),
+        json!({ "op": "get", "keyspace": "nowhere", "key": "a" })
+    );
+    txn(&cluster, &astray, &[]).await.refused(&["line 2: unknown keyspace \"nowhere\""]);
     txn(&cluster, r#"{"op":"get","key":"a"}"#, &["--request-id", id]).await.refused(&["read-only"]);
     txn(&cluster, &"{\"op\":\"get\",\"key\":\"a\"}\n".repeat(1_001), &[]).await.refused(&["txn_operations_max"]);
     let puts: String = (0..20).map(|key| format!("{}\n", json!({ "op": "incr", "key": key.to_string() }))).collect();
