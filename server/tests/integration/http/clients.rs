@@ -20,7 +20,8 @@ async fn ordinary_clients_and_proxies_need_no_workarounds() {
     null_members_and_json_values(&curl);
     increments_with_a_time_to_live(&curl);
     lists_in_headers(&curl);
-    wide_keyspace(&curl);
+    long_session_token(&curl);
+    long_event_id(&curl);
 
     let later_id = quiet.next_id();
     assert_ne!(later_id, first_id, "the id of a quiet watch follows the writes to other keys");
@@ -117,11 +118,11 @@ fn watch_headers_and_replayed_values(curl: &Curl) {
     assert_eq!(replayed.map(|mut event| event.data["value"].take()).collect::<Vec<_>>(), ["1", "2", "3"]);
 }
 
-/// By default nginx allows 4 KiB for the head of a response, and 8 KiB for a line of a request.
-fn wide_keyspace(curl: &Curl) {
-    let spec = json!({ "shard_by": "hash:300", "replicas": null });
+/// By default nginx allows 4 KiB for the head of a response.
+fn long_session_token(curl: &Curl) {
+    let spec = json!({ "shard_by": "hash:128", "replicas": null });
     let created = curl.json("POST", "/v1/keyspaces?timeout=50s", json!({ "name": "wide", "spec": spec })).json();
-    assert_eq!(created["spec"]["shards"], 300);
+    assert_eq!(created["spec"]["shards"], 128);
     assert_eq!(created["spec"], created["wish"]);
     curl.put("/v1/keyspaces/wide/keys/a/1?timeout=50s", "v").is(204);
     let page = curl.get("/v1/keyspaces/wide/keys?prefix=a/&timeout=50s");
@@ -129,15 +130,20 @@ fn wide_keyspace(curl: &Curl) {
     let in_session = curl.header("Kvorum-Session", page.header("kvorum-session"));
     assert_eq!(page.json()["entries"][0]["key"], "a/1");
     assert!(in_session.get("/v1/keyspaces/wide/keys/a/1?level=session").header("kvorum-receipt").contains("=session"));
+}
 
-    // A loaded machine may need several attempts for so many shards.
+/// By default nginx allows 8 KiB for a line of a request. A cursor holds the first key of each shard.
+fn long_event_id(curl: &Curl) {
+    let split_at = ["a", "b", "c"].map(|letter| letter.repeat(3_000));
+    let spec = json!({ "split_at": split_at });
+    curl.json("POST", "/v1/keyspaces", json!({ "name": "split", "spec": spec })).is(200);
     let browser = curl.header("Accept", "text/event-stream");
-    let id =
-        browser.open("/v1/keyspaces/wide/watch?initial=true").find(|event| event.name == "snapshot_done").unwrap().id;
+    let mut events = browser.open("/v1/keyspaces/split/watch?initial=true");
+    let id = events.find(|event| event.name == "snapshot_done").unwrap().id;
     assert!(id.len() < 8_000, "{id}");
-    curl.put("/v1/keyspaces/wide/keys/a/2", "v").is(204);
-    let mut resumed = browser.open(&format!("/v1/keyspaces/wide/watch?from={id}"));
-    assert_eq!(resumed.find(|event| event.name.is_empty()).unwrap().data["key"], "a/2");
+    curl.put("/v1/keyspaces/split/keys/k", "v").is(204);
+    let mut resumed = browser.open(&format!("/v1/keyspaces/split/watch?from={id}"));
+    assert_eq!(resumed.find(|event| event.name.is_empty()).unwrap().data["key"], "k");
 }
 
 async fn graceful_stop_finishes_a_request(node: &mut Kvd) {
