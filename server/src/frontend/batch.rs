@@ -7,7 +7,7 @@
 use super::{
     Cost, Deadline, Frontend, Intent, Pass, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
-    dispatch::{Get, Mutations, WriteCall, write_timeout_error},
+    dispatch::{Mutations, WriteCall, write_timeout_error},
     request,
     router::ShardRoute,
     telemetry::{RequestGroup, within},
@@ -69,21 +69,8 @@ pub struct Completion {
     pending: Option<Work>,
 }
 
-/// A unit of work in flight.
-pub enum Work {
-    Get(Box<PendingGet>),
-    PendingBatch(PendingBatch),
-}
-
-/// A single read.
-pub struct PendingGet {
-    origin: Origin,
-    call: AdmittedCall,
-    get: Get,
-}
-
 /// The writes, or the gets, of one frame that were submitted to one shard as a batch.
-pub struct PendingBatch {
+pub struct Work {
     origin: Origin,
     /// In submission order; `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
@@ -226,18 +213,17 @@ impl Frame<'_> {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
-                if !routed.replicator.has_locks() {
-                    let batch_key = (routed.route.row.shard, call.epoch, routed.level);
-                    let gets = batches.gets.entry(batch_key).or_insert_with(|| {
-                        ShardBatch::new(routed.replicator.clone(), routed.route.clone(), self.calls.min(GETS_MAX))
-                    });
-                    gets.add(admitted, routed.key);
-                    let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
-                    return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
+                let batch_key = (routed.route.row.shard, call.epoch, routed.level);
+                let new_batch = |calls| ShardBatch::new(routed.replicator.clone(), routed.route.clone(), calls);
+                if routed.replicator.has_locks() {
+                    let mut alone = new_batch(1);
+                    alone.add(admitted, routed.key);
+                    return Ok(Some(self.submit_gets(alone, call.epoch, routed.level)));
                 }
-                let origin = self.origin(Op::Get, routed.route);
-                let pending_get = PendingGet { origin, call: admitted, get: routed.into_owned(call.epoch) };
-                return Ok(Some(Work::Get(Box::new(pending_get))));
+                let gets = batches.gets.entry(batch_key).or_insert_with(|| new_batch(self.calls.min(GETS_MAX)));
+                gets.add(admitted, routed.key);
+                let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
+                return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
             }
             Body::Single { request, operation } => (request, Mutations::Single(operation)),
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
@@ -309,7 +295,7 @@ impl Frame<'_> {
             });
             Outcomes::Each(Box::new(outcomes))
         };
-        Work::PendingBatch(PendingBatch { origin, calls, future: Box::pin(future) })
+        Work { origin, calls, future: Box::pin(future) }
     }
 
     fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {
@@ -334,7 +320,7 @@ impl Frame<'_> {
             Outcomes::Each(Box::new(outcomes))
         };
         let future = within(&origin.resolved.trace, Box::pin(future));
-        Work::PendingBatch(PendingBatch { origin, calls, future })
+        Work { origin, calls, future }
     }
 }
 
@@ -359,59 +345,27 @@ impl Work {
     /// The number of unanswered calls.
     #[must_use]
     pub fn calls(&self) -> usize {
-        match self {
-            Work::Get(_) => 1,
-            Work::PendingBatch(batch) => batch.calls.iter().flatten().count(),
-        }
+        self.calls.iter().flatten().count()
     }
 
     /// The size of the unanswered calls.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        match self {
-            Work::Get(pending_get) => pending_get.call.bytes,
-            Work::PendingBatch(batch) => batch.calls.iter().flatten().map(|call| call.bytes).sum(),
-        }
+        self.calls.iter().flatten().map(|call| call.bytes).sum()
     }
 
-    /// Completes the work if that needs no waiting, as is usual for a batch of gets served by one replica.
-    ///
-    /// # Errors
-    /// Returns the work if it is still pending; continue with [`Work::run`].
-    pub fn try_complete_now(self) -> Result<Completion, Work> {
-        match self {
-            Work::PendingBatch(mut batch) if batch.is_read() => match (&mut batch.future).now_or_never() {
-                Some(outcomes) => Ok(batch.into_completion(outcomes)),
-                None => Err(Work::PendingBatch(batch)),
-            },
-            work => Err(work),
+    /// The completion if it needs no waiting, as is usual for gets that one replica serves. Otherwise the work goes on
+    /// with [`Work::run`].
+    pub fn try_complete_now(mut self) -> Result<Completion, Work> {
+        let is_read = self.calls.iter().flatten().next().is_some_and(|call| call.op == Op::Get);
+        if is_read && let Some(outcomes) = (&mut self.future).now_or_never() {
+            return Ok(self.into_completion(outcomes));
         }
+        Err(self)
     }
 
     /// Waits until at least one call completes or times out.
-    pub async fn run(self) -> Completion {
-        match self {
-            Work::Get(pending_get) => pending_get.run().await,
-            Work::PendingBatch(batch) => batch.run().await,
-        }
-    }
-}
-
-impl PendingGet {
-    async fn run(self) -> Completion {
-        let PendingGet { origin, call, get } = self;
-        let read = get.run(&origin.resolved, call.deadline).await;
-        let outcome = std::iter::once(read.map_err(|error| routing::read_error(error, &origin.resolved.table)));
-        Completion { origin, calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
-    }
-}
-
-impl PendingBatch {
-    fn is_read(&self) -> bool {
-        self.calls.iter().flatten().next().is_some_and(|call| call.op == Op::Get)
-    }
-
-    async fn run(mut self) -> Completion {
+    pub async fn run(mut self) -> Completion {
         let first = self.calls.iter().flatten().map(|call| call.deadline.expires_at).min();
         let first = first.expect("a pending batch has an unanswered call");
         match timeout_at(first, &mut self.future).await {
@@ -447,7 +401,7 @@ impl PendingBatch {
         }
         let is_finished = self.calls.iter().all(Option::is_none);
         let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
-        let pending = if is_finished { None } else { Some(Work::PendingBatch(self)) };
+        let pending = if is_finished { None } else { Some(self) };
         Completion { origin, calls, outcomes, pending }
     }
 }

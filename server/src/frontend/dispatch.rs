@@ -31,17 +31,6 @@ pub struct RoutedGet<'a> {
     pub level: ReadLevel,
 }
 
-/// A routed read, ready to run.
-pub struct Get {
-    pub route: Arc<ShardRoute>,
-    pub replicator: Arc<dyn Replicator>,
-    /// The placement key.
-    pub key: Bytes,
-    pub level: ReadLevel,
-    /// The client's epoch of the shard; 0 if unknown.
-    pub epoch: u64,
-}
-
 /// A routed write, ready to run.
 pub struct Write {
     pub route: Arc<ShardRoute>,
@@ -204,21 +193,13 @@ impl RouteError {
 }
 
 impl RoutedGet<'_> {
-    /// Detaches the read from the routing table. `epoch` is the client's.
-    pub fn into_owned(self, epoch: u64) -> Get {
-        let RoutedGet { route, replicator, key, level } = self;
-        Get { route: route.clone(), replicator: replicator.clone(), key, level, epoch }
-    }
-}
-
-impl Get {
-    /// Runs the read on the shard.
+    /// Runs the read on the shard. `epoch` is the client's.
     ///
     /// # Errors
     /// The shard's error, or a timeout.
-    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, ReadError> {
+    pub async fn run(self, resolved: &ResolvedRequest, epoch: u64, deadline: Deadline) -> Result<Outcome, ReadError> {
         let shard = self.route.row.shard;
-        let context = resolved.context(&self.route, self.epoch, deadline.shard_timeout);
+        let context = resolved.context(self.route, epoch, deadline.shard_timeout);
         let reading = within(&resolved.trace, self.replicator.get(self.key.clone(), self.level, context));
         // The shard enforces its own timeout; this one covers a shard that hangs.
         let found = timeout_at(deadline.expires_at, reading)

@@ -103,7 +103,7 @@ impl Frontend {
                 let span = tracing::debug_span!(
                     "get", keyspace = %header.keyspace, %shard, level = %get.level, trace = %resolved.trace
                 );
-                get.into_owned(header.epoch).run(&resolved, deadline).instrument(span).await
+                get.run(&resolved, header.epoch, deadline).instrument(span).await
             }
             Err(error) => Err(error),
         };

@@ -6,54 +6,18 @@
 //! **Invariant.** Only a status without details is rewritten, so handler errors pass through unchanged.
 
 use crate::{error::wire, observability::metrics};
-use std::{
-    future::Future,
-    pin::Pin,
-    task::{Context, Poll},
-};
 use tonic::{Code, Status, body::Body, codegen::http};
-use tower::{Layer, Service};
+use tower::util::MapResponseLayer;
 
-/// Wraps a service in [`DecodeErrorService`].
-#[derive(Clone, Copy, Debug)]
-pub struct DecodeErrorLayer;
+type Response = http::Response<Body>;
 
-/// Rewrites the decode errors of the inner service.
-#[derive(Clone, Debug)]
-pub struct DecodeErrorService<S> {
-    inner: S,
-}
-
-impl<S> Layer<S> for DecodeErrorLayer {
-    type Service = DecodeErrorService<S>;
-
-    fn layer(&self, inner: S) -> Self::Service {
-        DecodeErrorService { inner }
-    }
-}
-
-impl<S, B> Service<http::Request<B>> for DecodeErrorService<S>
-where
-    S: Service<http::Request<B>, Response = http::Response<Body>>,
-    S::Future: Send + 'static,
-    S::Error: 'static,
-{
-    type Response = http::Response<Body>;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let future = self.inner.call(request);
-        Box::pin(async move { future.await.map(rewrite_response) })
-    }
+/// Rewrites the decode errors of the service that it wraps.
+pub fn decode_error_layer() -> MapResponseLayer<fn(Response) -> Response> {
+    MapResponseLayer::new(rewrite_response)
 }
 
 /// An error response without a body has its status in the headers.
-fn rewrite_response(response: http::Response<Body>) -> http::Response<Body> {
+fn rewrite_response(response: Response) -> Response {
     let Some(found) = Status::from_header_map(response.headers()) else { return response };
     if is_decode_error(&found) { rewrite_status(found).into_http() } else { response }
 }

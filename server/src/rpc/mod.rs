@@ -5,7 +5,7 @@ mod decode_error_layer;
 
 pub use crate::limits::REQUEST_BYTES_MAX;
 pub use access_layer::AccessLayer;
-pub use decode_error_layer::{DecodeErrorLayer, rewrite_status};
+pub use decode_error_layer::{decode_error_layer, rewrite_status};
 
 use crate::{
     access::{Access, Caller},

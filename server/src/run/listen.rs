@@ -17,7 +17,7 @@ use crate::{
         transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     },
     probes, resp,
-    rpc::{AccessLayer, DecodeErrorLayer, LocalGrpc},
+    rpc::{AccessLayer, LocalGrpc, decode_error_layer},
     services::ServerContext,
     tls::{self, NodeTls},
 };
@@ -163,7 +163,7 @@ pub async fn serve_clients(
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
     server(context.config.limits.streams_per_connection_max)
-        .layer(DecodeErrorLayer)
+        .layer(decode_error_layer())
         .layer(AccessLayer(context.frontend.access.clone()))
         .add_routes(grpc::routes(&context))
         .add_service(FlightService(context))
@@ -220,7 +220,7 @@ pub async fn serve_peers(
     let acceptor = Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES);
     let incoming = acceptor.handshakes(move |socket| tls.peer.clone().accept(socket));
     server(PEER_STREAMS_MAX)
-        .layer(DecodeErrorLayer)
+        .layer(decode_error_layer())
         .add_service(peer)
         .add_service(proto::discovery_server::DiscoveryServer::new(discovery))
         .serve_with_incoming_shutdown(

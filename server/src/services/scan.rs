@@ -24,21 +24,18 @@ use crate::{
     },
     observability::metrics::{self, Op},
 };
-use kvorum_api::{Mode, ReadError, ReadLevel, ShardId, limits, proto};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use kvorum_api::{Mode, ReadError, ReadLevel, limits, proto};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout_at},
 };
-use tokio_stream::Stream;
 
 const FIRST_PAGE_BYTES: usize = 16 << 10;
 
@@ -51,20 +48,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// After so long without a message, the node that serves a forwarded scan counts as failed.
 const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// What the producer sends to the stream.
-enum ScanMessage {
-    Message(Box<proto::ScanReply>),
-    Failed(Error),
-    End,
-}
+/// What the producer sends: a page, an error, or `None` for the end. A channel that closes before either of the last
+/// two was cut off.
+type ScanMessage = Option<Result<proto::ScanReply, Error>>;
 
 /// The messages of one scan.
-pub struct ScanStream {
-    receiver: mpsc::Receiver<ScanMessage>,
-    shard: ShardId,
-    time_limit: Duration,
-    is_finished: bool,
-}
+pub type ScanStream = BoxStream<'static, Result<proto::ScanReply, Error>>;
 
 /// Where the rows of one shard come from.
 enum Source {
@@ -112,7 +101,7 @@ async fn start(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) 
         let source = producer.open_part(&first).await?;
         let (sender, receiver) = mpsc::channel(1);
         frontend.tasks.spawn(producer.run(source, sender, pass));
-        Ok(ScanStream { receiver, shard, time_limit, is_finished: false })
+        Ok(receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }))
     };
     let stream = opening.await;
     observation.end(stream)
@@ -181,12 +170,12 @@ impl ScanProducer {
 
     async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _pass: Pass) {
         let last = match self.send_all_shards(first, &sender).await {
-            Ok(true) => ScanMessage::End,
-            // The client is gone or the deadline has passed; the stream detects the missing `End`.
+            Ok(true) => None,
+            // The client is gone or the deadline has passed.
             Ok(false) => return,
-            Err(error) => ScanMessage::Failed(error),
+            Err(error) => Some(Err(error)),
         };
-        self.send(&sender, last).await.unwrap_or(());
+        self.send(&sender, last).await;
     }
 
     /// Sends the rows of all shards. Returns false if the client is gone or too slow.
@@ -218,7 +207,7 @@ impl ScanProducer {
     ) -> Result<bool, Error> {
         while let Some(message) = next {
             self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
-            if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
+            if !self.send(sender, Some(Ok(message))).await {
                 return Ok(false);
             }
             next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| Error::forwarded(&failure))?;
@@ -262,7 +251,7 @@ impl ScanProducer {
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
             let message = proto::ScanReply { receipt: receipt.take(), entries };
             if !skip_message {
-                if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
+                if !self.send(sender, Some(Ok(message))).await {
                     return Ok(false);
                 }
                 last_sent = Instant::now();
@@ -273,34 +262,22 @@ impl ScanProducer {
         }
     }
 
-    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, item: ScanMessage) -> Result<(), ()> {
-        match timeout_at(self.deadline, sender.send(item)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(()),
-        }
+    /// Returns false if the client is gone or too slow.
+    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, message: ScanMessage) -> bool {
+        matches!(timeout_at(self.deadline, sender.send(message)).await, Ok(Ok(())))
     }
 }
 
-impl Stream for ScanStream {
-    type Item = Result<proto::ScanReply, Error>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_finished {
-            return Poll::Ready(None);
+/// The messages of a producer, and the error `cut_off` if it stops early.
+fn receive(receiver: mpsc::Receiver<ScanMessage>, cut_off: ReadError) -> ScanStream {
+    let pages = stream::try_unfold((receiver, cut_off), |(mut receiver, cut_off)| async move {
+        match receiver.recv().await {
+            Some(Some(page)) => Ok(Some((page?, (receiver, cut_off)))),
+            Some(None) => Ok(None),
+            None => Err(cut_off.into()),
         }
-        let Poll::Ready(item) = self.receiver.poll_recv(context) else { return Poll::Pending };
-        let failed = match item {
-            Some(ScanMessage::Message(message)) => return Poll::Ready(Some(Ok(*message))),
-            Some(ScanMessage::End) => {
-                self.is_finished = true;
-                return Poll::Ready(None);
-            }
-            Some(ScanMessage::Failed(failed)) => failed,
-            None => ReadError::DeadlineExceeded { shard: self.shard, deadline: self.time_limit }.into(),
-        };
-        self.is_finished = true;
-        Poll::Ready(Some(Err(failed)))
-    }
+    });
+    pages.fuse().boxed()
 }
 
 #[cfg(test)]
@@ -313,7 +290,7 @@ mod tests {
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
-    use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Version, VersionVector};
+    use kvorum_api::{MergeRule, PlacementRange, Receipt, ShardId, Sharding, Version, VersionVector};
     use kvorum_storage::{Entry, cp_shard::Row};
 
     /// Returns one non-matching row per page, after a delay.
@@ -386,18 +363,16 @@ mod tests {
             assert!(last_received.elapsed() <= 2 * SILENCE_MAX, "nothing for {:?}", last_received.elapsed());
             last_received = Instant::now();
             messages += 1;
-            let ScanMessage::Message(message) = item else { panic!("a message") };
-            assert!(message.entries.is_empty());
+            assert!(item.unwrap().unwrap().entries.is_empty());
         }
         assert!(messages >= 4 && scanning.await.unwrap(), "{messages} messages in 6.6 s");
     }
 
     #[tokio::test]
     async fn lost_producer_ends_the_stream_with_an_error() {
-        use tokio_stream::StreamExt as _;
         let (sender, receiver) = mpsc::channel(1);
-        let stream = ScanStream { receiver, shard: ShardId(1), time_limit: Duration::from_secs(1), is_finished: false };
-        sender.send(ScanMessage::Message(Box::default())).await.unwrap();
+        let stream = receive(receiver, ReadError::DeadlineExceeded { shard: ShardId(1), deadline: Duration::ZERO });
+        sender.send(Some(Ok(Default::default()))).await.unwrap();
         drop(sender);
         let seen: Vec<_> = stream.collect().await;
         assert_eq!(seen.len(), 2);
