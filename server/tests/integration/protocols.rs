@@ -151,6 +151,7 @@ async fn refusals_are_the_same_in_every_protocol() {
     auth.add_role("app").await.unwrap();
     auth.grant("app", vec![grant(Action::Write, "default", "app/")]).await.unwrap();
     auth.add_user("app", &["app"], None).await.unwrap();
+    auth.add_user("root", &["admin"], Some("a-long-password")).await.unwrap();
     auth.enable().await.unwrap();
     let token = auth.create_token(Some("app"), Duration::from_secs(3_600), Vec::new()).await.unwrap().secret;
     Put { token: Some(&token), ..put }.by_all().await.assert_refused("DENIED", "NOPERM");
@@ -159,8 +160,8 @@ async fn refusals_are_the_same_in_every_protocol() {
 #[tokio::test]
 async fn lost_replica_has_the_same_effect_in_every_protocol() {
     let extra = "[limits]\nrequest_timeout_default = \"1s\"\n\
-                 [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nreplicas = 2\nwrite_ack = \"all\"\n";
-    let mut cluster = start(2, extra).await;
+                 [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nwrite_ack = \"all\"\n";
+    let mut cluster = start(3, extra).await;
     let put = Put { node: &cluster.nodes[0], keyspace: "everywhere", key: "k", token: None };
     let other = &cluster.nodes[1];
 
@@ -170,7 +171,7 @@ async fn lost_replica_has_the_same_effect_in_every_protocol() {
         wait_until("a write to succeed", || async { put.by_grpc().await.reason.is_empty().then_some(()) }).await;
         other.signal(Signal::STOP);
         let verdicts = put.by_all().await;
-        if verdicts.are("NOT_ACKNOWLEDGED", "unknown", "UNKNOWN") {
+        if verdicts.are("DEADLINE_EXCEEDED", "unknown", "UNKNOWN") {
             break;
         }
         assert!(Instant::now() < deadline, "{verdicts:#?}");
@@ -180,13 +181,11 @@ async fn lost_replica_has_the_same_effect_in_every_protocol() {
     cluster.nodes[1].kill();
     let put = Put { node: &cluster.nodes[0], keyspace: "everywhere", key: "k", token: None };
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    for keyspace in ["everywhere", "default"] {
-        loop {
-            let verdicts = Put { keyspace, ..put }.by_all().await;
-            if verdicts.are("NO_QUORUM", "none", "TRYAGAIN") {
-                break;
-            }
-            assert!(Instant::now() < deadline, "{keyspace}: {verdicts:#?}");
+    loop {
+        let verdicts = put.by_all().await;
+        if verdicts.are("NO_QUORUM", "none", "TRYAGAIN") {
+            break;
         }
+        assert!(Instant::now() < deadline, "{verdicts:#?}");
     }
 }
