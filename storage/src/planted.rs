@@ -104,10 +104,14 @@ const ALIASES: &[(&str, &str)] = &[
     ("rot-is-cut", "corruption-truncated"),
 ];
 
-/// The names of the active bugs, read once from the environment.
+/// The names of the active bugs: those of the variable, else those of the `bug-NAME` features, else all.
 static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
-    let names = std::env::var_os(VARIABLE);
-    choose(names.map(|names| names.to_string_lossy().into_owned()).as_deref(), COMPILED_IN)
+    const FEATURES: &str = env!("KVORUM_BUG_FEATURES");
+    match std::env::var_os(VARIABLE) {
+        Some(names) => choose(Some(&names.to_string_lossy()), COMPILED_IN),
+        None if FEATURES.is_empty() => choose(None, COMPILED_IN),
+        None => choose(Some(FEATURES), COMPILED_IN),
+    }
 });
 
 /// The environment variable names a bug that is not compiled in.
