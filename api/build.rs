@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "peer.proto",
     "query.proto",
     "recovery.proto",
+    "snapshots.proto",
     "txn.proto",
     "watch.proto",
 ];

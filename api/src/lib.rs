@@ -25,6 +25,7 @@ mod permission;
 pub mod placement;
 pub mod receipt;
 mod row_cache;
+pub mod snapshot;
 #[doc(hidden)]
 pub mod text;
 pub mod token;
@@ -44,6 +45,7 @@ pub use permission::Permission;
 pub use placement::{PlacementRange, Sharding, prefix_end};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
+pub use snapshot::{ReadAt, SnapshotId};
 pub use token::{Seen, SessionToken, ShardPosition};
 pub use version::{LogPosition, Stamp, Version};
 pub use version_vector::{Dot, Vector, VersionVector};
