@@ -84,6 +84,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "decision-forgotten-early", what: "the commit record is dropped before all shards are resolved" },
     Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
     Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
+    Bug { name: "reader-stamp-skipped", what: "a participant that only reads does not learn the commit's stamp" },
     Bug { name: "lease-ends-early", what: "a client's lease ends before its time to live" },
     Bug { name: "read-vote-ignored", what: "a follower confirms a term although it has voted in a later one" },
     Bug {

@@ -20,11 +20,11 @@ use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
 use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
-    RequestId,
+    Condition, Operation, RequestId,
     command::Previous,
     planted,
     txn::{
-        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, StepResult, TxnCommand, TxnId, TxnOutcome,
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Step, StepResult, TxnCommand, TxnId, TxnOutcome,
         Verdict, without_large_values,
     },
 };
@@ -260,7 +260,10 @@ impl Coordinator {
         let work = async {
             let (after, verdict) = self.prepare(attempt, &others, is_parallel).await?;
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
-            if verdict.is_err() && (attempt.request.is_none() || planted!("repeat-skips-primary")) {
+            if let Err(failure) = &verdict
+                && (attempt.request.is_none() || planted!("repeat-skips-primary"))
+                && !may_fail_before(&attempt.parts[&primary], failure)
+            {
                 return Ok(FinalOutcome { id, version: None, repeated: false, verdict });
             }
             self.commit(attempt, after, verdict).await
@@ -279,7 +282,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the highest prepare stamp and the joint verdict.
+    /// Returns the highest prepare stamp and the joint verdict. After a failure it asks only the shards in which an
+    /// earlier operation may fail, since the first failure is the one to report.
     async fn prepare(
         &self,
         attempt: &mut Attempt<'_>,
@@ -298,14 +302,21 @@ impl Coordinator {
         };
         let mut after = Stamp::default();
         let mut results = Vec::new();
+        let mut first_failure: Option<Failure> = None;
+        let matters = |shard: &ShardId, failure: Option<&Failure>| match failure {
+            Some(failure) => may_fail_before(&parts[shard], failure),
+            None => true,
+        };
         for shards in shards.chunks(at_once) {
+            let shards: Vec<ShardId> =
+                shards.iter().copied().filter(|it| matters(it, first_failure.as_ref())).collect();
             let prepare = |shard: &ShardId| {
                 let command = TxnCommand::Prepare { id, primary, part: parts[shard].clone() };
                 self.propose(*shard, command, wait, deadline)
             };
             let deliveries = join_all(shards.iter().map(prepare)).await;
-            let mut failures = Vec::new();
-            let mut interruption = None;
+            let mut failures = Vec::from_iter(first_failure.take());
+            let mut interruptions = Vec::new();
             for (shard, delivery) in shards.iter().zip(deliveries) {
                 match delivery.result {
                     Ok(Answer::Outcome(TxnOutcome::Prepared { stamp, verdict }, position)) => {
@@ -324,7 +335,7 @@ impl Coordinator {
                         if delivery.has_unknown_try {
                             attempt.locked.push(*shard);
                         }
-                        interruption = Some(Interruption::of(*shard, other));
+                        interruptions.push((*shard, Interruption::of(*shard, other)));
                     }
                 }
             }
@@ -334,14 +345,20 @@ impl Coordinator {
             {
                 failures.push(Failure { at: last.at, cause: Cause::TooManyBytes, found: Previous::NotRequested });
             }
-            if let Some(first) = failures.into_iter().min_by_key(|failure| failure.at) {
-                return Ok((after, Err(first)));
+            first_failure = failures.into_iter().min_by_key(|failure| failure.at);
+            if first_failure.is_some() {
+                results.clear();
             }
-            if let Some(interruption) = interruption {
-                return Err(interruption);
+            for (shard, interruption) in interruptions.into_iter().rev() {
+                if matters(&shard, first_failure.as_ref()) {
+                    return Err(interruption);
+                }
             }
         }
-        Ok((after, Ok(results)))
+        match first_failure {
+            Some(failure) => Ok((after, Err(failure))),
+            None => Ok((after, Ok(results))),
+        }
     }
 
     async fn commit(
@@ -351,7 +368,8 @@ impl Coordinator {
         others: Verdict,
     ) -> Result<FinalOutcome, Interruption> {
         let Attempt { id, parts, primary, request, deadline, wait, .. } = *attempt;
-        let participants = attempt.locked.iter().copied().filter(|shard| parts[shard].writes()).collect();
+        let mut participants = attempt.locked.clone();
+        participants.retain(|shard| request.is_some() && learns_stamp(&parts[shard]));
         let stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
         let commit = Commit { id, request, part: parts[&primary].clone(), participants, after, others: stored };
         let Delivery { result, has_unknown_try } =
@@ -371,8 +389,10 @@ impl Coordinator {
                     results.extend(others);
                 }
                 (Ok(results), Ok(others)) => results.extend(others),
-                (Err(failure), Err(other)) if failure.at == other.at => *failure = other,
-                _ => {}
+                (Err(failure), Err(other)) if other.at <= failure.at => *failure = other,
+                (Err(_), _) => {}
+                // The commit of a read-only transaction does not carry the others' verdict.
+                (Ok(_), Err(other)) => finished.verdict = Err(other),
             }
         }
         Ok(finished)
@@ -392,28 +412,31 @@ impl Coordinator {
         };
         // Otherwise an earlier attempt with this request id committed, and no lock of this attempt is needed.
         let has_committed = finished.id == id;
-        let writes = |shard: &ShardId| *shard != primary && parts[shard].writes();
-        let needless_locks = locked.into_iter().filter(|shard| !has_committed || !writes(shard)).collect();
+        let is_told = |shard: &ShardId| *shard != primary && learns_stamp(&parts[shard]);
+        let needless_locks = locked.into_iter().filter(|shard| !has_committed || !is_told(shard)).collect();
         self.spawn_broadcast(needless_locks, abort);
 
-        let participants: Vec<ShardId> = parts.keys().copied().filter(writes).collect();
-        let map = self.router.map();
-        let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
-        let spans_keyspaces = participants.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary));
+        let participants: Vec<ShardId> = parts.keys().copied().filter(is_told).collect();
         // A request id may have been reused for other shards, so only the attempt that committed drops the record.
         let forget_at = if has_committed { Some(primary) } else { None };
-        let decision = CommitDecision { id: finished.id, version, participants, forget_at };
-        if spans_keyspaces || !has_committed {
+        let mut decision = CommitDecision { id: finished.id, version, participants, forget_at };
+        let map = self.router.map();
+        let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
+        let writers: Vec<ShardId> = decision.participants.iter().copied().filter(|it| parts[it].writes()).collect();
+        if !has_committed || writers.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary)) {
             // The commit record goes with the primary's keyspace if that is dropped, so another keyspace must not need
             // it after the reply. A repeated request learns the positions this way.
-            match self.complete(&decision, deadline).await {
+            decision.participants.retain(|shard| !writers.contains(shard));
+            let for_writers = CommitDecision { id: finished.id, version, participants: writers, forget_at: None };
+            match self.complete(&for_writers, deadline).await {
                 Ok(resolved) => positions.extend(resolved),
                 Err(error) => {
                     let why = format!("the transaction has committed, but is not complete: {error}");
                     return Err(TxnError::Unavailable { why, effect: Effect::Unknown });
                 }
             }
-        } else if !decision.participants.is_empty() {
+        }
+        if has_committed {
             let me = self.clone();
             let deadline = Instant::now() + BACKGROUND_TIMEOUT;
             self.spawn(async move { drop(me.complete(&decision, deadline).await) });
@@ -569,6 +592,24 @@ impl Coordinator {
             self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
         }
     }
+}
+
+/// Whether a participant is told the commit's stamp. One that only read needs it too: a later write there depends on
+/// the transaction, and with a lower stamp a snapshot or a backup would show it first.
+fn learns_stamp(part: &Part) -> bool {
+    part.writes() || !planted!("reader-stamp-skipped")
+}
+
+/// Whether a part has a condition or an increment that comes before the operation that failed.
+fn may_fail_before(part: &Part, failure: &Failure) -> bool {
+    let may_fail = |step: &Step| match step {
+        Step::Write(_, Operation::Put { condition, .. } | Operation::Delete { condition, .. }) => {
+            *condition != Condition::Always
+        }
+        Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
+        Step::Get(_) | Step::DeleteVersion(..) | Step::Scan(..) | Step::Attach(..) | Step::Ensure(_) => false,
+    };
+    part.steps.iter().any(|(at, step)| *at < failure.at && may_fail(step))
 }
 
 fn stopping(effect: Effect) -> TxnError {
