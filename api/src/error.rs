@@ -219,7 +219,7 @@ pub enum WriteError {
         why: String,
     },
     /// No outcome within the deadline.
-    #[error("no outcome for shard {shard} within the deadline of {deadline:?}")]
+    #[error("no outcome for shard {shard} within the deadline of {deadline:?}{}", not_started_text(*.effect))]
     DeadlineExceeded {
         /// The shard.
         shard: ShardId,
@@ -440,6 +440,15 @@ fn zone_suffix(ack: WriteAck) -> &'static str {
     match ack {
         WriteAck::LocalQuorum => " of its zone",
         WriteAck::One | WriteAck::Quorum | WriteAck::All => "",
+    }
+}
+
+fn not_started_text(effect: Effect) -> &'static str {
+    match effect {
+        Effect::None => {
+            ": nothing was written, because a transaction holds or has reserved a key, or the shard is busy"
+        }
+        Effect::Unknown => "",
     }
 }
 

@@ -9,18 +9,31 @@
 //!
 //! **Invariant.** The queue affects liveness only: `apply` checks the locks again.
 
-use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
+use super::{
+    group::Group,
+    reservations::Reservations,
+    state::GroupState,
+    write::queue::{AppliedCommand, ProposalResult},
+};
 use crate::{
     replicator::{RequestContext, scan::to_read_error},
     span,
 };
+use bytes::Bytes;
 use kvorum_api::{Effect, ReadError, ReadLevel, Refused, Stamp, WriteError};
 use kvorum_storage::{
     Command, CpShard, Outcome, StorageError, WriteCommand,
     txn::{Footprint, Hold, Release, TxnCommand, TxnId, TxnOutcome},
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, timeout_at},
@@ -36,11 +49,19 @@ const RANGE_COMMANDS_MAX: usize = 4;
 pub(crate) struct LockQueue {
     waiters: Mutex<BTreeMap<Ticket, Waiter>>,
     range_permits: Semaphore,
+    pub(crate) reservations: Reservations,
+    /// Batches of plain writes that are proposed and not applied yet.
+    writes_in_flight: AtomicUsize,
 }
 
 impl Default for LockQueue {
     fn default() -> Self {
-        LockQueue { waiters: Mutex::default(), range_permits: Semaphore::new(RANGE_COMMANDS_MAX) }
+        LockQueue {
+            waiters: Mutex::default(),
+            range_permits: Semaphore::new(RANGE_COMMANDS_MAX),
+            reservations: Reservations::default(),
+            writes_in_flight: AtomicUsize::new(0),
+        }
     }
 }
 
@@ -52,6 +73,27 @@ struct Waiter {
     signal: watch::Sender<()>,
     /// The lock that it has waited for in vain.
     stalled_on: Option<Release>,
+    /// Its command is on the way through the log.
+    is_proposed: bool,
+}
+
+impl Waiter {
+    /// Whether a younger request waits behind this one.
+    fn holds_up(&self, younger: &Footprint) -> bool {
+        let is_stalled = self.stalled_on.as_ref().is_some_and(|lock| !lock.has_fired());
+        // A command without locks is ordered by the log: it only waits for its turn among those that take some.
+        let needs_no_turn = self.footprint.hold == Hold::Nothing && (self.is_proposed || younger.hold == Hold::Nothing);
+        !is_stalled && !needs_no_turn && self.footprint.conflicts_with(younger)
+    }
+}
+
+/// Counts a batch of plain writes as in flight until it is dropped.
+struct InFlight<'a>(&'a AtomicUsize);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 /// A place in the queue, given up on drop.
@@ -71,8 +113,14 @@ impl LockQueue {
         let mut waiters = self.waiters.lock();
         let same_age = waiters.range((began, 0)..=(began, u64::MAX)).next_back();
         let ticket = (began, same_age.map_or(0, |((_, last), _)| last + 1));
-        waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()), stalled_on: None });
+        waiters
+            .insert(ticket, Waiter { footprint, signal: watch::Sender::new(()), stalled_on: None, is_proposed: false });
         Place { queue: self, ticket }
+    }
+
+    fn count_in_flight(&self) -> InFlight<'_> {
+        self.writes_in_flight.fetch_add(1, Ordering::SeqCst);
+        InFlight(&self.writes_in_flight)
     }
 }
 
@@ -81,13 +129,18 @@ impl Place<'_> {
     fn blocker(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
         let waiters = self.queue.waiters.lock();
         let own = &waiters[&self.ticket].footprint;
-        let conflicts = |other: &&Waiter| {
-            (own.hold, other.footprint.hold) != (Hold::Nothing, Hold::Nothing) && own.conflicts_with(&other.footprint)
-        };
-        let earlier = waiters.range(..self.ticket).rev().map(|(_, waiter)| waiter);
-        let earlier = earlier.filter(|waiter| waiter.stalled_on.as_ref().is_none_or(Release::has_fired));
-        let ahead = earlier.take_while(|_| reservation.is_none()).find(conflicts);
-        ahead.map(|waiter| Release::of(&waiter.signal)).or_else(|| shard.blockers(own, reservation).pop())
+        if reservation.is_none()
+            && let Some((_, ahead)) = waiters.range(..self.ticket).rev().find(|(_, other)| other.holds_up(own))
+        {
+            return Some(Release::of(&ahead.signal));
+        }
+        // A reservation is not in the log, so a command that is would change its keys after the holder has read them.
+        if own.hold == Hold::Reservation
+            && let Some(proposed) = waiters.values().find(|it| it.is_proposed && it.footprint.conflicts_with(own))
+        {
+            return Some(Release::of(&proposed.signal));
+        }
+        self.queue.reservations.blocker(own, reservation).or_else(|| shard.blockers(own, reservation).pop())
     }
 
     /// Waits for its turn, or until this replica no longer leads. Returns false at `until`.
@@ -110,9 +163,21 @@ impl Place<'_> {
         true
     }
 
-    /// The oldest lock in its way.
+    /// The oldest lock in its way, or else a reservation.
     fn lock_ahead(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
-        shard.blockers(&self.queue.waiters.lock()[&self.ticket].footprint, reservation).into_iter().next()
+        let waiters = self.queue.waiters.lock();
+        let own = &waiters[&self.ticket].footprint;
+        let lock = shard.blockers(own, reservation).into_iter().next();
+        lock.or_else(|| self.queue.reservations.blocker(own, reservation))
+    }
+
+    fn mark_proposed(&self) {
+        if let Some(waiter) = self.queue.waiters.lock().get_mut(&self.ticket) {
+            waiter.is_proposed = true;
+            if waiter.footprint.hold == Hold::Nothing {
+                waiter.signal.send_replace(());
+            }
+        }
     }
 
     fn stall(&self, lock: Release) {
@@ -157,13 +222,12 @@ pub(crate) async fn propose_txn(
         let mut held_place = None;
         let mut permit = None;
         if let Some(footprint) = command.footprint() {
-            let takes_locks = footprint.hold != Hold::Nothing;
             let has_spans = footprint.has_spans();
             let place = group.lock_queue.join(footprint, began);
             if !place.wait(&group.core, reservation, wait_until).await {
-                let outcome = Outcome::Txn(Box::new(TxnOutcome::Locked));
-                return Ok(AppliedCommand { outcome, position: group.core.applied() });
+                return Ok(unlogged(group, TxnOutcome::Locked));
             }
+            place.mark_proposed();
             if has_spans {
                 permit = timeout_at(deadline, group.lock_queue.range_permits.acquire()).await.ok();
                 if permit.is_none() {
@@ -173,9 +237,7 @@ pub(crate) async fn propose_txn(
                 }
             }
             // Until its locks are in the table, the place stands in for them.
-            if takes_locks {
-                held_place = Some(place);
-            }
+            held_place = Some(place);
         }
         let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), span::current()).await?;
         drop((held_place, permit));
@@ -184,6 +246,73 @@ pub(crate) async fn propose_txn(
             return Ok(applied);
         }
     }
+}
+
+/// An outcome that the leader gives without a log entry.
+fn unlogged(group: &Group, outcome: TxnOutcome) -> AppliedCommand {
+    AppliedCommand { outcome: Outcome::Txn(Box::new(outcome)), position: group.core.applied() }
+}
+
+/// Reserves keys once they are free. The outcome is `Locked` if they are not by `wait_until`.
+pub(crate) async fn reserve(
+    group: &Group,
+    id: TxnId,
+    footprint: &Footprint,
+    began: Stamp,
+    wait_until: Instant,
+    deadline: Instant,
+) -> Result<AppliedCommand, WriteError> {
+    let queue = &group.lock_queue;
+    let place = queue.join(footprint.clone(), began);
+    if !place.wait(&group.core, None, wait_until).await {
+        return Ok(unlogged(group, TxnOutcome::Locked));
+    }
+    if !group.core.is_leading() {
+        return Err(WriteError::NotLeader { shard: group.core.shard_id(), leader: None });
+    }
+    queue.reservations.insert(id, footprint.clone());
+    drop(place);
+    // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a
+    // steady writer could change a key after every read of the holder.
+    if queue.writes_in_flight.load(Ordering::SeqCst) > 0 {
+        let nothing = Command::Txn(Arc::new(TxnCommand::Forget { ids: Vec::new() }));
+        if let Err(error) = group.writes.propose(nothing, left(deadline), span::current()).await {
+            queue.reservations.release(id);
+            return Err(error);
+        }
+    }
+    Ok(unlogged(group, TxnOutcome::Done))
+}
+
+/// Proposes plain writes. One that meets a reservation is not proposed, and has the outcome `Locked`.
+pub(super) async fn propose_writes(
+    group: &Group,
+    writes: Vec<WriteCommand>,
+    time_limit: Duration,
+    trace: &Bytes,
+) -> Vec<ProposalResult> {
+    let queue = &group.lock_queue;
+    let _in_flight = queue.count_in_flight();
+    if !queue.reservations.may_have_any() {
+        return group.writes.propose_many(writes.into_iter().map(Command::Write).collect(), time_limit, trace).await;
+    }
+    let mut free = Vec::new();
+    let mut held_back = Vec::new();
+    for (at, write) in writes.into_iter().enumerate() {
+        match queue.reservations.blocker(&Footprint::of_write(&write), None) {
+            Some(_) => held_back.push((at, write)),
+            None => free.push(Command::Write(write)),
+        }
+    }
+    let mut results = Vec::new();
+    if !free.is_empty() {
+        results = group.writes.propose_many(free, time_limit, trace).await;
+    }
+    for (at, write) in held_back {
+        let outcome = Outcome::Locked(Box::new(write));
+        results.insert(at, Ok(AppliedCommand { outcome, position: group.core.applied() }));
+    }
+    results
 }
 
 /// Proposes a write that met a lock again, until it meets none.
@@ -200,7 +329,7 @@ pub(super) async fn propose_unlocked(
             let shard = group.core.shard_id();
             return Err(WriteError::DeadlineExceeded { shard, deadline: time.limit, effect: Effect::None });
         }
-        drop(place);
+        place.mark_proposed();
         match group.writes.propose(Command::Write(write), left(deadline), span::current()).await? {
             AppliedCommand { outcome: Outcome::Locked(again), .. } => write = *again,
             applied => return Ok(applied),

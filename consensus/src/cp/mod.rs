@@ -31,6 +31,7 @@ pub(crate) mod membership;
 mod metrics;
 mod read;
 mod replication;
+pub(crate) mod reservations;
 pub mod service;
 mod snapshot;
 mod state;

@@ -5,7 +5,7 @@
 
 use super::{
     group::Group,
-    lock_wait::{TimeLimit, propose_unlocked, read_unlocked},
+    lock_wait::{TimeLimit, propose_unlocked, propose_writes, read_unlocked},
     state::{GroupState, RaftRole},
     types::Metrics,
     write::queue::AppliedCommand,
@@ -22,7 +22,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     CpShard, Outcome, StorageError, WriteCommand,
-    command::{Command, RequestExpiry},
+    command::RequestExpiry,
     cp_shard::{GetResult, Lookup, ScanRange, ShardState},
     txn::Footprint,
 };
@@ -37,14 +37,13 @@ async fn write_batch(
 ) -> Vec<Result<WriteResult, WriteError>> {
     // The frontend has validated the stamp. All later stamps will exceed it.
     let _ = group.core.context.hlc.observe(context.stamp);
-    let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
     let time = TimeLimit::starting_now(context.timeout);
     let mut results = match group.core.refuse_stale_epoch(&context) {
         Some((epoch, why)) => {
             let shard = group.core.shard_id();
             vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
         }
-        None => group.writes.propose_many(commands, context.timeout, &context.trace.into()).await,
+        None => propose_writes(group, commands, context.timeout, &context.trace.into()).await,
     };
     if results.iter().any(|result| matches!(result, Ok(AppliedCommand { outcome: Outcome::Locked(_), .. }))) {
         let retries = results.into_iter().map(|result| async move {

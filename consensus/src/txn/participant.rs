@@ -57,14 +57,18 @@ impl Participant {
         let replica = self.replica(shard).ok_or(ShardError::NotLeader(None))?;
         let is_leading = || replica.group().is_some_and(|group| group.core.is_leading());
         match call {
-            Call::List if replica.is_hibernated() || is_leading() => return Ok(self.list(replica.shard())),
+            Call::List if replica.is_hibernated() || is_leading() => return Ok(self.list(&replica)),
             Call::Renew(id, only_reservation) if is_leading() => {
                 if let Some(timer) = self.timers.lock().get_mut(&(shard, *id))
                     && (timer.is_reservation || !only_reservation)
                 {
                     timer.renewed = now;
                 }
-                return Ok(Answer::Outcome(TxnOutcome::Done, LogPosition::default()));
+                // Hibernation would drop the reservation with the group.
+                if replica.group().is_some_and(|group| group.lock_queue.reservations.renew(*id)) {
+                    replica.hibernation.touch();
+                }
+                return Ok(done());
             }
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
             Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
@@ -74,14 +78,22 @@ impl Participant {
         match call {
             Call::Propose(command, wait) => {
                 let wait_until = now + timeout.min(wait.limit());
-                let applied =
-                    lock_wait::propose_txn(&active.group, command.clone(), wait.began, wait_until, now + timeout)
-                        .await?;
+                let deadline = now + timeout;
+                let group = &active.group;
+                let applied = match &**command {
+                    TxnCommand::Reserve { id, footprint } => {
+                        lock_wait::reserve(group, *id, footprint, wait.began, wait_until, deadline).await?
+                    }
+                    // Only a reservation that a leader of an older release has logged needs an entry to end.
+                    TxnCommand::Release { id } if !self.has_timer(shard, *id) => {
+                        group.lock_queue.reservations.release(*id);
+                        return Ok(done());
+                    }
+                    _ => lock_wait::propose_txn(group, command.clone(), wait.began, wait_until, deadline).await?,
+                };
                 match applied.outcome {
                     // A drop needs to know what is left behind its freeze.
-                    Outcome::Txn(_) if matches!(**command, TxnCommand::SetDropEpoch { .. }) => {
-                        Ok(self.list(replica.shard()))
-                    }
+                    Outcome::Txn(_) if matches!(**command, TxnCommand::SetDropEpoch { .. }) => Ok(self.list(&replica)),
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(refuse_outcome(&active.group, &other).into()),
                 }
@@ -104,10 +116,25 @@ impl Participant {
         }
     }
 
-    fn list(&self, shard: &CpShard) -> Answer {
-        let timers = self.timers.lock();
-        let age_ms =
-            |id| timers.get(&(shard.spec().shard, id)).map_or(0, |it| it.first_seen.elapsed().as_millis() as u64);
-        Answer::Pending(shard.pending_transactions().into_iter().map(|it| (it.clone(), age_ms(it.id))).collect())
+    fn has_timer(&self, shard: ShardId, id: TxnId) -> bool {
+        self.timers.lock().contains_key(&(shard, id))
     }
+
+    fn list(&self, replica: &CpReplica) -> Answer {
+        let mut parts = match replica.group() {
+            Some(group) => group.lock_queue.reservations.list(),
+            None => Vec::new(),
+        };
+        let shard = replica.shard();
+        let timers = self.timers.lock();
+        for pending in shard.pending_transactions() {
+            let timer = timers.get(&(shard.spec().shard, pending.id));
+            parts.push((pending, timer.map_or(0, |it| it.first_seen.elapsed().as_millis() as u64)));
+        }
+        Answer::Pending(parts)
+    }
+}
+
+fn done() -> Answer {
+    Answer::Outcome(TxnOutcome::Done, LogPosition::default())
 }

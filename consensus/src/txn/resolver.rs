@@ -7,19 +7,14 @@ use super::{
     coordinator::{BACKGROUND_TIMEOUT, CommitDecision, Coordinator},
     participant::Timer,
 };
+use crate::cp::reservations::{ABANDONED_AFTER, RESERVATION_AGE_MAX};
 use kvorum_api::ShardId;
 use kvorum_storage::{
     CpShard,
     txn::{Pending, PendingState, TxnCommand},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
-
-/// A transaction or reservation that was not renewed for this long is taken for abandoned.
-const ABANDONED_AFTER: Duration = Duration::from_secs(2);
-
-/// The longest that a reservation lasts under one leader.
-const RESERVATION_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Starts resolving what is overdue in these shards, and drops the commit records that this node is done with.
 pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {

@@ -8,3 +8,4 @@ mod moves;
 mod nodes;
 mod recovery;
 mod sync;
+mod transactions;

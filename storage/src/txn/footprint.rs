@@ -73,6 +73,12 @@ impl Footprint {
         !self.spans.is_empty()
     }
 
+    /// The number of its keys and ranges.
+    #[must_use]
+    pub fn lock_count(&self) -> u32 {
+        (self.keys.len() + self.spans.len()) as u32
+    }
+
     /// Whether one of the two must wait for the other.
     #[must_use]
     pub fn conflicts_with(&self, other: &Footprint) -> bool {

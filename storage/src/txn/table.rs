@@ -242,7 +242,7 @@ impl Records {
         let held = self.holders.iter().map(|(id, Holder { prepared, .. })| Pending {
             id: *id,
             state: prepared.primary.map_or(PendingState::Reserved, |primary| PendingState::Prepared { primary }),
-            locks: (prepared.footprint.keys.len() + prepared.footprint.spans.len()) as u32,
+            locks: prepared.footprint.lock_count(),
         });
         let committed = self.commits.iter().map(|(id, CommitRecord { version, participants })| Pending {
             id: *id,

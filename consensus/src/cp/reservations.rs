@@ -1,0 +1,100 @@
+//! The reservations of a shard: keys that its leader keeps free for one client's next transaction.
+//!
+//! They are kept in the leader's memory, so taking and ending one costs no replication. A new leader starts without
+//! any, and their holders may then lose one more conflict.
+//!
+//! **Invariant.** Reservations affect liveness only: a commit still checks everything that its transaction read.
+
+use kvorum_storage::txn::{Footprint, Pending, PendingState, Release, TxnId};
+use parking_lot::{Mutex, MutexGuard};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+use tokio::{sync::watch, time::Instant};
+
+/// A transaction or reservation that was not renewed for this long is taken for abandoned.
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+
+/// The longest that a reservation lasts under one leader.
+pub(crate) const RESERVATION_AGE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(crate) struct Reservations {
+    held: Mutex<BTreeMap<TxnId, Reservation>>,
+    /// So that a shard without reservations pays one load for a write.
+    may_have_any: AtomicBool,
+}
+
+struct Reservation {
+    footprint: Footprint,
+    taken: Instant,
+    renewed: Instant,
+    /// Dropped with the reservation, which wakes those who wait for it.
+    signal: watch::Sender<()>,
+}
+
+impl Reservations {
+    pub(super) fn insert(&self, id: TxnId, footprint: Footprint) {
+        let now = Instant::now();
+        let mut held = self.held.lock();
+        held.insert(id, Reservation { footprint, taken: now, renewed: now, signal: watch::Sender::new(()) });
+        self.may_have_any.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn release(&self, id: TxnId) {
+        self.held.lock().remove(&id);
+    }
+
+    /// Returns whether it exists.
+    pub(crate) fn renew(&self, id: TxnId) -> bool {
+        match self.live().get_mut(&id) {
+            Some(reservation) => {
+                reservation.renewed = Instant::now();
+                true
+            }
+            None => false,
+        }
+    }
+
+    pub(super) fn may_have_any(&self) -> bool {
+        self.may_have_any.load(Ordering::SeqCst)
+    }
+
+    /// The oldest reservation that conflicts with `footprint`, other than `own`.
+    pub(super) fn blocker(&self, footprint: &Footprint, own: Option<TxnId>) -> Option<Release> {
+        if !self.may_have_any() {
+            return None;
+        }
+        for (id, reservation) in self.live().iter() {
+            if Some(*id) != own && reservation.footprint.conflicts_with(footprint) {
+                return Some(Release::of(&reservation.signal));
+            }
+        }
+        None
+    }
+
+    /// Each reservation with its age in milliseconds.
+    pub(crate) fn list(&self) -> Vec<(Pending, u64)> {
+        let mut listed = Vec::new();
+        for (id, reservation) in self.live().iter() {
+            let pending = Pending { id: *id, state: PendingState::Reserved, locks: reservation.footprint.lock_count() };
+            listed.push((pending, reservation.taken.elapsed().as_millis() as u64));
+        }
+        listed
+    }
+
+    /// The table without what is overdue. No timer is needed, because a waiter looks again twice a second.
+    fn live(&self) -> MutexGuard<'_, BTreeMap<TxnId, Reservation>> {
+        let now = Instant::now();
+        let mut held = self.held.lock();
+        let count = held.len();
+        held.retain(|_, it| now < it.renewed + ABANDONED_AFTER && now < it.taken + RESERVATION_AGE_MAX);
+        if held.len() < count {
+            metrics::counter!("kv_consensus_abandoned_transactions_total").increment((count - held.len()) as u64);
+        }
+        self.may_have_any.store(!held.is_empty(), Ordering::SeqCst);
+        held
+    }
+}

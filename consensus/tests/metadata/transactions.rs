@@ -1,0 +1,147 @@
+//! Tests of the transaction coordinator: reservations, the failure that is reported, and read-only participants.
+
+use super::commands::{create, run_command};
+use crate::support::{Setup, TestCluster, context, put, wait_until};
+use bytes::Bytes;
+use kvorum_api::{Effect, KeyspaceId, ShardId, Sharding};
+use kvorum_consensus::{
+    Replicator as _,
+    txn::{Action, PendingState, Reply, Request},
+};
+use kvorum_storage::{Condition, Operation, WriteCommand};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+struct Keyspace {
+    id: KeyspaceId,
+    shard: ShardId,
+}
+
+/// Three nodes, and keyspaces of one shard each, in the order in which transactions lock them.
+async fn with_keyspaces<const N: usize>() -> (TestCluster, [Keyspace; N]) {
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
+    let mut keyspaces = Vec::new();
+    for number in 0..N {
+        let made = run_command(&cluster.nodes[&1], create(&format!("keyspace{number}"), 1)).await.unwrap();
+        let id = made.keyspace.unwrap();
+        let shard = cluster.nodes[&1].map().shards_of(id)[0].shard;
+        wait_until("the replicas", || cluster.nodes.values().all(|node| node.replica(shard).is_some())).await;
+        cluster.put_anywhere(shard, "first", "1").await;
+        keyspaces.push(Keyspace { id, shard });
+    }
+    let Ok(keyspaces) = keyspaces.try_into() else { unreachable!("there are N") };
+    (cluster, keyspaces)
+}
+
+fn write(key: &str) -> Action {
+    Action::Write(put(key, "1", None).operations.remove(0), None)
+}
+
+/// A plain write of the key that a transaction calls `key`.
+fn plain_put(key: &str) -> WriteCommand {
+    let key = Sharding::Hash.placement_key(&Bytes::copy_from_slice(key.as_bytes()));
+    let value = Bytes::from("plain");
+    let put = Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false };
+    WriteCommand { request: None, principal: None, operations: vec![put] }
+}
+
+async fn transact(cluster: &TestCluster, actions: Vec<(KeyspaceId, Action)>) -> Reply {
+    let request = Request { actions, ..Request::default() };
+    cluster.nodes[&1].transactions().transact(request, TIMEOUT).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_failed_condition_is_reported_whatever_the_order_of_shards() {
+    let (cluster, keyspaces) = with_keyspaces::<3>().await;
+    let orders: [&[usize]; 8] =
+        [&[0, 1], &[1, 0], &[0, 1, 2], &[0, 2, 1], &[1, 0, 2], &[1, 2, 0], &[2, 0, 1], &[2, 1, 0]];
+    for order in orders {
+        for first_failing in 0..order.len() {
+            for has_write in [false, true] {
+                let mut actions = Vec::new();
+                for (at, keyspace) in order.iter().enumerate() {
+                    let condition = if at < first_failing { Condition::Absent } else { Condition::Present };
+                    actions.push((keyspaces[*keyspace].id, Action::Check("missing".into(), condition)));
+                }
+                if has_write {
+                    actions.push((keyspaces[0].id, write("never")));
+                }
+                let failure = transact(&cluster, actions).await.results.unwrap_err();
+                assert_eq!(failure.at as usize, first_failing, "{order:?}, with a write: {has_write}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn participant_that_only_reads_learns_the_commit_stamp() {
+    let (cluster, [read, written]) = with_keyspaces().await;
+    let actions = vec![(read.id, Action::Get("key".into())), (written.id, write("key"))];
+    let version = transact(&cluster, actions).await.version.unwrap();
+    let is_finished = |shard| cluster.replica(1, shard).shard().pending_transactions().is_empty();
+    sleep(Duration::from_secs(1)).await;
+    wait_until("the transaction is finished", || is_finished(read.shard) && is_finished(written.shard)).await;
+    assert_eq!(cluster.replica(1, read.shard).shard().state().last_version, version);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_holds_back_writers_without_a_log_entry() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let leader = cluster.wait_for_leader(keyspace.shard).await;
+    let replica = cluster.replica(leader, keyspace.shard);
+    let transactions = cluster.nodes[&1].transactions();
+    let logged = replica.status().last_log_index;
+    let reservation = transactions.reserve(vec![(keyspace.id, Action::Get("held".into()))], TIMEOUT).await.unwrap();
+    let listed = transactions.pending(vec![keyspace.shard], TIMEOUT).await.unwrap().remove(0).1.unwrap();
+    assert_eq!(listed[0].pending.state, PendingState::Reserved);
+
+    let refused = replica.write(plain_put("held"), context(300)).await.unwrap_err();
+    assert_eq!(refused.effect(), Effect::None);
+    assert!(refused.to_string().contains("has reserved a key"), "{refused}");
+    assert_eq!(replica.status().last_log_index, logged);
+
+    let mixed = replica.write_many(["free", "held", "other"].map(plain_put).into(), context(300)).await;
+    assert_eq!(mixed.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
+
+    let actions = vec![(keyspace.id, write("held"))];
+    let request = Request { actions, reservation: Some(reservation), ..Request::default() };
+    let (waiting, holder) =
+        tokio::join!(replica.write(plain_put("held"), context(1_000)), transactions.transact(request, TIMEOUT));
+    assert!(holder.unwrap().version.unwrap() < waiting.unwrap().receipt.version.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_lasts_while_it_is_renewed() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let replica = cluster.replica(cluster.wait_for_leader(keyspace.shard).await, keyspace.shard);
+    let transactions = cluster.nodes[&1].transactions();
+    let reservation = transactions.reserve(vec![(keyspace.id, Action::Get("held".into()))], TIMEOUT).await.unwrap();
+    for _ in 0..100 {
+        transactions.renew(&reservation).await;
+        sleep(Duration::from_millis(500)).await;
+    }
+    assert!(replica.write(plain_put("held"), context(300)).await.is_err());
+    replica.write(plain_put("held"), context(3_000)).await.expect("it is abandoned");
+}
+
+/// Otherwise a steady writer could change the key after each read of the holder.
+#[tokio::test(start_paused = true)]
+async fn reservation_is_granted_after_the_writes_in_flight() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let leader = cluster.wait_for_leader(keyspace.shard).await;
+    let replica = cluster.replica(leader, keyspace.shard);
+    for follower in [1, 2, 3] {
+        cluster.network.delay(leader, follower, Duration::from_millis(50));
+    }
+    let reserve = async {
+        sleep(Duration::from_millis(5)).await;
+        let keys = vec![(keyspace.id, Action::Get("held".into()))];
+        cluster.nodes[&leader].transactions().reserve(keys, TIMEOUT).await.unwrap();
+        replica.shard().state().last_version
+    };
+    let (written, version_at_grant) = tokio::join!(replica.write(plain_put("held"), context(1_000)), reserve);
+    assert_eq!(written.unwrap().receipt.version, Some(version_at_grant));
+}
