@@ -35,6 +35,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, VecDeque},
     future::pending,
     sync::{
@@ -498,10 +499,11 @@ impl ConnectionPool {
         let shard_route = if is_direct { shard_route } else { None };
         let rotation =
             if is_direct && route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
+        let entry_points = self.entry_points(&nodes);
         let inputs = SelectionInputs {
             leader: shard_route.as_ref().and_then(|shard_route| shard_route.leader.as_ref()),
             replicas: shard_route.as_ref().map_or(&[], |shard_route| &shard_route.replicas),
-            endpoints: &self.endpoints,
+            endpoints: &entry_points,
             rotation,
         };
         let endpoints = if self.may_forward.load(Ordering::Relaxed) { inputs.endpoints } else { &[] };
@@ -513,6 +515,16 @@ impl ConnectionPool {
             self.probe(node, keyspace);
         }
         round
+    }
+
+    /// The nodes to ask for a shard map: the endpoints, and the other members while every endpoint fails.
+    fn entry_points(&self, known: &PoolState) -> Cow<'_, [Address]> {
+        let mut addresses = Cow::Borrowed(&self.endpoints[..]);
+        let has_failed = |address: &Address| node_stats(known, address).health >= Health::Failed;
+        if known.routing != Routing::Endpoints && self.endpoints.iter().all(has_failed) {
+            addresses.to_mut().extend(known.members.values().cloned());
+        }
+        addresses
     }
 
     /// The first node of [`ConnectionPool::round`], if all replicas are healthy and its stream is open.

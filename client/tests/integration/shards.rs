@@ -65,6 +65,16 @@ async fn every_key_goes_directly_to_its_shard_leader() {
 }
 
 #[tokio::test]
+async fn other_members_serve_a_new_keyspace_after_the_only_seed_has_died() {
+    let mut fake = Fake::sharded(3, Sharding::Hash, PlacementRange::of_hashes(1));
+    fake.world.lock().leaders = [(1, 1)].into();
+    let client = Client::connect([fake.address(0)], long_timeouts()).await.unwrap();
+    fake.world.lock().keyspaces.push(("later", "cp"));
+    fake.stop(0);
+    assert_eq!(client.keyspace("later").get("k").await.unwrap().entry, None);
+}
+
+#[tokio::test]
 async fn leader_change_costs_one_redirect_in_one_shard() {
     let fake = eight_shards();
     let orders = orders_of(&fake, long_timeouts()).await;
