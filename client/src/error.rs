@@ -56,6 +56,18 @@ impl ClientError {
         }
     }
 
+    /// As [`Failure::is_snapshot_not_found`].
+    #[must_use]
+    pub fn is_snapshot_not_found(&self) -> bool {
+        self.failure().is_some_and(Failure::is_snapshot_not_found)
+    }
+
+    /// As [`Failure::is_history_unavailable`].
+    #[must_use]
+    pub fn is_history_unavailable(&self) -> bool {
+        self.failure().is_some_and(Failure::is_history_unavailable)
+    }
+
     /// The id of a write whose outcome is unknown.
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {

@@ -385,6 +385,18 @@ impl Failure {
         self.is("UNIMPLEMENTED") || self.is("DENIED") && self.message.contains("lacks admin on the cluster")
     }
 
+    /// Whether the snapshot has expired, was released, or is of another cluster or keyspace.
+    #[must_use]
+    pub fn is_snapshot_not_found(&self) -> bool {
+        self.is("SNAPSHOT_NOT_FOUND")
+    }
+
+    /// Whether the moment is before what the keyspace keeps, or in the future.
+    #[must_use]
+    pub fn is_history_unavailable(&self) -> bool {
+        self.is("HISTORY_UNAVAILABLE")
+    }
+
     /// For `kvctl` only: whether a batch was refused because it spans shards. On the wire only the message shows that.
     #[doc(hidden)]
     #[must_use]

@@ -17,16 +17,17 @@ use crate::{
         selector::{Health, Route},
         shard_map::Target,
     },
+    snapshot::{failure_from, messages::Messages},
 };
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, ReadLevel, Stamp, WriteAck,
+    KeyspaceId, ReadAt, ReadLevel, SnapshotId, Stamp, WriteAck,
     frame::{self, Outcome},
     proto,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
-use tonic::{Streaming, metadata::BinaryMetadataValue};
+use tonic::metadata::BinaryMetadataValue;
 
 pub use crate::{kv::scan::SKIP_LEASED, watch::relay::ShardRelay};
 
@@ -162,25 +163,68 @@ impl Client {
         skips_leased: bool,
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let call = ForwardedScan { header, target: Target::Placement(placement), level, request, skips_leased };
-        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
-            header.run(&self.inner, &call, within).await?;
-        Ok((first, ForwardedRows { messages, node }))
+        let target = Target::Placement(placement);
+        ForwardedScan { header, target, level, at: None, request, skips_leased }.open(&self.inner, within).await
     }
+
+    /// As [`Client::forward_scan`], at a snapshot.
+    #[doc(hidden)]
+    pub async fn forward_scan_at(
+        &self,
+        header: &Header,
+        (placement, snapshot): (Bytes, &SnapshotId),
+        request: proto::ScanRequest,
+        skips_leased: bool,
+        within: Duration,
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
+        let target = Target::Placement(placement);
+        let at = Some(at_snapshot(snapshot));
+        let call = ForwardedScan { header, target, level: ReadLevel::Linearizable, at, request, skips_leased };
+        call.open(&self.inner, within).await
+    }
+
+    /// Forwards a get at a snapshot.
+    #[doc(hidden)]
+    pub async fn forward_get_at(
+        &self,
+        header: &Header,
+        key: Bytes,
+        snapshot: &SnapshotId,
+        within: Duration,
+    ) -> Result<proto::GetReply, Failure> {
+        let call = ForwardedGetAt { header, target: Target::Key(key.clone()), key, at: at_snapshot(snapshot) };
+        Ok(header.run(&self.inner, &call, within).await?.reply)
+    }
+
+    /// Forwards a request for a key's versions.
+    #[doc(hidden)]
+    pub async fn forward_key_history(
+        &self,
+        header: &Header,
+        request: proto::KeyHistoryRequest,
+        within: Duration,
+    ) -> Result<proto::KeyHistoryReply, Failure> {
+        let call = ForwardedKeyHistory { header, target: Target::Key(request.key.clone()), request };
+        Ok(header.run(&self.inner, &call, within).await?.reply)
+    }
+}
+
+fn at_snapshot(snapshot: &SnapshotId) -> proto::ReadAt {
+    proto::ReadAt::from(&ReadAt::Snapshot(snapshot.clone()))
 }
 
 /// The messages of a forwarded scan.
 #[derive(Debug)]
 pub struct ForwardedRows {
-    messages: Streaming<proto::ScanReply>,
+    messages: Messages<proto::ScanAtReply>,
     node: Arc<str>,
 }
 
 impl ForwardedRows {
     /// The next message; `None` at the end. Fails if the other node sends nothing for `silence_max`.
     pub async fn next(&mut self, silence_max: Duration) -> Result<Option<proto::ScanReply>, Failure> {
-        let failure = match tokio::time::timeout(silence_max, self.messages.message()).await {
-            Ok(Ok(message)) => return Ok(message),
+        let failure = match tokio::time::timeout(silence_max, self.messages.next()).await {
+            Ok(Ok(message)) => return Ok(message.map(|message| message.scan.unwrap_or_default())),
             Ok(Err(status)) => Failure::from_status(&status, &self.node),
             Err(_elapsed) => Failure::no_answer(&self.node, silence_max),
         };
@@ -337,8 +381,21 @@ struct ForwardedScan<'a> {
     header: &'a Header,
     target: Target,
     level: ReadLevel,
+    at: Option<proto::ReadAt>,
     request: proto::ScanRequest,
     skips_leased: bool,
+}
+
+impl ForwardedScan<'_> {
+    async fn open(
+        &self,
+        inner: &Inner,
+        within: Duration,
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
+        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
+            self.header.run(inner, self, within).await?;
+        Ok((first.map(|message| message.scan.unwrap_or_default()), ForwardedRows { messages, node }))
+    }
 }
 
 impl Call for ForwardedScan<'_> {
@@ -353,7 +410,7 @@ impl Call for ForwardedScan<'_> {
     }
 
     fn route(&self, _default: Option<ReadLevel>) -> Route {
-        Route::of(Some(self.level))
+        if self.at.is_some() { Route::Any } else { Route::of(Some(self.level)) }
     }
 
     fn retry_policy(&self) -> RetryPolicy {
@@ -367,7 +424,84 @@ impl Call for ForwardedScan<'_> {
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let header = self.header.to_proto(sending, None);
         let level = Some(level_to_proto(Some(self.level)));
-        crate::kv::scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }, self.skips_leased)
-            .await
+        let scan = Some(proto::ScanRequest { header, level, ..self.request.clone() });
+        crate::kv::scan::open(sending, proto::ScanAtRequest { scan, at: self.at.clone() }, self.skips_leased).await
+    }
+}
+
+struct ForwardedGetAt<'a> {
+    header: &'a Header,
+    target: Target,
+    key: Bytes,
+    at: proto::ReadAt,
+}
+
+impl Call for ForwardedGetAt<'_> {
+    type Reply = proto::GetReply;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.header.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Any
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = self.header.to_proto(sending, None);
+        let get = Some(proto::GetRequest { header, key: self.key.clone(), level: None });
+        let request = with_timeout(proto::GetAtRequest { get, at: Some(self.at.clone()) }, sending.budget);
+        let reply = sending.node.reads_at().get_at(request).await;
+        let reply = reply.map_err(|status| failure_from(&status, &sending.node.address))?;
+        reply.into_inner().get.ok_or_else(|| unexpected_response(&sending.node.address))
+    }
+}
+
+struct ForwardedKeyHistory<'a> {
+    header: &'a Header,
+    target: Target,
+    request: proto::KeyHistoryRequest,
+}
+
+impl Call for ForwardedKeyHistory<'_> {
+    type Reply = proto::KeyHistoryReply;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.header.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Leader
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
+    }
+
+    fn bytes(&self) -> usize {
+        self.request.key.len()
+    }
+
+    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = self.header.to_proto(sending, None);
+        let request = with_timeout(proto::KeyHistoryRequest { header, ..self.request.clone() }, sending.budget);
+        let reply = sending.node.history().key_history(request).await;
+        Ok(reply.map_err(|status| failure_from(&status, &sending.node.address))?.into_inner())
     }
 }

@@ -70,6 +70,7 @@ pub mod query;
 mod retry;
 mod routing;
 mod security;
+pub mod snapshot;
 mod trace;
 mod transport;
 pub mod txn;
@@ -91,7 +92,8 @@ pub use kv::scan::{Scan, ScanStream};
 pub use kv::session::Session;
 pub use kv::write::{Batch, Write};
 pub use kvorum_api::{
-    Effect, LogPosition, NodeId, OperatorId, ReadLevel, Receipt, Refused, Retry, ShardId, Stamp, Version, WriteAck,
+    Effect, LogPosition, NodeId, OperatorId, ReadAt, ReadLevel, Receipt, Refused, Retry, ShardId, SnapshotId, Stamp,
+    Version, WriteAck,
 };
 pub use options::{Options, Routing, Transport};
 pub use retry::request_id::{ParseRequestIdError, RequestId, RequestIdUnreadable};
@@ -99,4 +101,5 @@ pub use retry::unknown_write::UnknownWrite;
 pub use security::Security;
 #[doc(hidden)]
 pub use security::{Connector, Io};
+pub use snapshot::{GetAt, GetAtReply, ReadScope};
 pub use trace::with_traceparent;

@@ -61,6 +61,8 @@ pub use kvorum_api::proto::{
 pub struct Admin {
     inner: Arc<Inner>,
     timeout: Duration,
+    /// How many times as long as the last one an attempt of a lookup may take.
+    attempt_growth: u32,
 }
 
 /// The generated client of the admin service.
@@ -89,7 +91,12 @@ impl<T, F: Fn(Channel, Duration) -> R, R: Future<Output = Result<tonic::Response
 impl Admin {
     pub(crate) fn new(inner: Arc<Inner>) -> Self {
         let timeout = inner.options.timeout;
-        Admin { inner, timeout }
+        Admin { inner, timeout, attempt_growth: 1 }
+    }
+
+    /// For a request that takes longer the more shards it visits, and would never finish in attempts of equal length.
+    pub(crate) fn with_growing_attempts(self) -> Self {
+        Admin { attempt_growth: 2, ..self }
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {
@@ -246,8 +253,11 @@ impl Admin {
         let left = || deadline.saturating_duration_since(Instant::now());
         let node = self.inner.pool.connect(address, None, left()).await?;
         // A change waits for the metadata leader and for the updated map, so it gets all the remaining time.
-        let budget =
-            if repeat == RetryPolicy::Always { left().min(self.inner.options.attempt_timeout) } else { left() };
+        let mut budget = left();
+        if repeat == RetryPolicy::Always {
+            let scale = self.attempt_growth.saturating_pow(state.sent);
+            budget = budget.min(self.inner.options.attempt_timeout.saturating_mul(scale));
+        }
         state.record_send(Instant::now());
         match timeout(budget, send(node.channel(), budget)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),

@@ -74,12 +74,25 @@ impl ReadContext {
         Err(Refused::Malformed { field: "level", problem: problem.to_owned() })
     }
 
+    /// The settings for a read at a moment, which takes the place of a session's level.
+    pub(crate) fn for_moment(mut self) -> Self {
+        if self.session.is_some() && self.level == Some(ReadLevel::Session) {
+            self.level = None;
+        }
+        self
+    }
+
+    /// Updates client state from a response that need not be the leader's. Returns `false` if the cached map was of a
+    /// dropped keyspace.
+    pub(crate) fn observe(&self, delivered: &ResponseMeta) -> bool {
+        self.inner.pool.observe_response(&self.keyspace, delivered, self.session_state())
+    }
+
     /// Updates client state from a response, and restores the caller's staleness bound in the receipt.
     pub(crate) fn on_response(&self, target: &Target, delivered: &mut ResponseMeta, served_at: Option<&str>) {
-        let pool = &self.inner.pool;
-        let is_map_current = pool.observe_response(&self.keyspace, delivered, self.session_state());
+        let is_map_current = self.observe(delivered);
         if is_map_current && matches!(delivered.receipt.level, Some(ReadLevel::Linearizable)) {
-            pool.update_leader(&self.keyspace, target, served_at, delivered.receipt.node);
+            self.inner.pool.update_leader(&self.keyspace, target, served_at, delivered.receipt.node);
         }
         if let (Some(ReadLevel::Bounded(_)), Some(requested @ ReadLevel::Bounded(_))) =
             (delivered.receipt.level, self.level)

@@ -149,7 +149,7 @@ impl<M> Keyspace<M> {
     /// # }
     /// ```
     pub fn scan(&self) -> Scan {
-        Scan { context: self.read_context(), request: proto::ScanRequest::default() }
+        Scan { context: self.read_context(), request: proto::ScanRequest::default(), at: None }
     }
 
     /// Stores a value.

@@ -2,7 +2,7 @@
 
 use super::into_bytes::IntoBytes;
 use bytes::Bytes;
-use kvorum_api::{Refused, Version, limits, proto};
+use kvorum_api::{Expiry, Refused, Version, limits, proto};
 use std::time::Duration;
 
 /// What must hold for an operation to happen.
@@ -57,6 +57,14 @@ impl Put {
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
+        self
+    }
+
+    /// Makes the entry expire at this Unix time, in place of a time to live. It is refused until the cluster's upgrade
+    /// is finalized.
+    #[must_use]
+    pub fn expires_at_ms(mut self, unix_ms: u64) -> Self {
+        self.0.ttl_ms = Some(Expiry::At(unix_ms.min(i64::MAX as u64)).ttl_ms());
         self
     }
 

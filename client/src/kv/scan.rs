@@ -6,8 +6,8 @@
 //! ```
 //!
 //! **Invariant.** Each shard is read at one log position, and is retried only until its first message. A later retry
-//! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan fails if
-//! its keyspace is dropped and re-created.
+//! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan at a
+//! snapshot resumes by itself, on any replica. A scan fails if its keyspace is dropped and re-created.
 //!
 //! Shards are not read in parallel, because placement order is what makes a scan resumable. The only read-ahead is the
 //! connection's flow-control window.
@@ -18,21 +18,29 @@ use super::{
     reply::{Entry, entry_from, level_to_proto, meta_from},
 };
 use crate::{
-    client::Inner,
+    client::{Client, Inner},
     error::ClientError,
     failure::Failure,
     options::finite,
     retry::{Attempt, Call, RetryPolicy, run, state::RetryState},
-    routing::{selector::Route, shard_map::Target},
+    routing::{
+        selector::Route,
+        shard_map::{Address, Target},
+    },
+    snapshot::{
+        ReadScope, failure_from,
+        messages::Messages,
+        scope::{READ_KEEP, ReadMoment},
+    },
 };
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::{
-    Effect, KeyspaceId, PlacementRange, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
+    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
 };
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
-use tonic::{Streaming, metadata::MetadataValue};
+use tonic::metadata::MetadataValue;
 
 /// Metadata that requests a scan without leased keys, and confirms it in the response.
 pub const SKIP_LEASED: &str = "kvorum-skip-leased";
@@ -43,6 +51,7 @@ pub const SKIP_LEASED: &str = "kvorum-skip-leased";
 pub struct Scan {
     pub(crate) context: ReadContext,
     pub(crate) request: proto::ScanRequest,
+    pub(crate) at: Option<ReadAt>,
 }
 
 impl Scan {
@@ -103,6 +112,15 @@ impl Scan {
         self
     }
 
+    /// Reads all shards as they were at a snapshot or a time. If a replica fails, the scan continues on another. To
+    /// resume it later, pass the snapshot of [`ScanStream::scope`].
+    ///
+    /// The moment stays readable while the stream lives, except that a named snapshot ends when its owner lets it.
+    pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
+        self.at = Some(at.into());
+        self
+    }
+
     /// Sets the time allowed for each shard's first message, over all attempts, and between later messages. The scan as
     /// a whole has no time limit.
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -116,9 +134,12 @@ impl Scan {
         self.run(true).await
     }
 
-    async fn run(self, skips_leased: bool) -> Result<ScanStream, ClientError> {
+    async fn run(mut self, skips_leased: bool) -> Result<ScanStream, ClientError> {
         self.check()?;
         self.context.check()?;
+        if self.at.is_some() {
+            self.context = self.context.for_moment();
+        }
         match self.begin(skips_leased).await {
             // The map was of a dropped keyspace with this name. Nothing was read yet, so refresh it and start again.
             Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
@@ -145,6 +166,7 @@ impl Scan {
                            them, or scan without bounds";
             return Err(Refused::Malformed { field: "start", problem: problem.to_owned() }.into());
         }
+        let moment = ReadMoment::new(self.moment().await?);
         let mut stream = ScanStream {
             cursor: Cursor::begin(self, sharding),
             remaining: if self.request.limit > 0 { Some(self.request.limit) } else { None },
@@ -158,9 +180,20 @@ impl Scan {
             position: None,
             skips_leased,
             may_have_leased: false,
+            moment,
         };
         stream.open_next().await?;
         Ok(stream)
+    }
+
+    /// A new snapshot is taken by a request of its own, which may take longer than one attempt to open a shard.
+    async fn moment(&self) -> Result<Option<ReadAt>, ClientError> {
+        if self.at != Some(ReadAt::NewSnapshot) {
+            return Ok(self.at.clone());
+        }
+        let client = Client { inner: self.context.inner.clone() };
+        let create = client.create_snapshot([&*self.context.keyspace]).transient().keep(READ_KEEP);
+        Ok(Some(create.timeout(self.context.timeout).await?.id.into()))
     }
 
     fn is_bounded(&self) -> bool {
@@ -270,6 +303,7 @@ pub struct ScanStream {
     position: Option<Bytes>,
     skips_leased: bool,
     may_have_leased: bool,
+    moment: ReadMoment,
 }
 
 /// The shard that is being read.
@@ -278,7 +312,8 @@ struct OpenShard {
     node: std::sync::Arc<str>,
     /// The same node, unless it may have forwarded the scan.
     served_at: Option<std::sync::Arc<str>>,
-    messages: Streaming<proto::ScanReply>,
+    messages: Messages<proto::ScanAtReply>,
+    shard: u64,
     target: Target,
 }
 
@@ -295,29 +330,46 @@ impl ScanStream {
             if let Some(entry) = self.ready.pop_front() {
                 self.remaining = self.remaining.map(|remaining| remaining - 1);
                 self.position = Some(entry.key.clone());
+                self.moment.record_progress();
                 return Ok(Some(entry_from(entry)));
             }
             let Some(open) = &mut self.open else {
                 if self.cursor == Cursor::End {
+                    self.moment.end();
                     return Ok(None);
                 }
                 self.open_next().await?;
                 continue;
             };
             let idle_timeout = self.context.timeout;
-            match timeout(idle_timeout, open.messages.message()).await {
-                Ok(Ok(Some(message))) => self.accept_message(message)?,
-                Ok(Ok(None)) => self.open = None,
-                Ok(Err(status)) => {
-                    let failure = Failure::from_status(&status, &open.node);
-                    return Err(self.fail(failure));
+            let failure = match timeout(idle_timeout, open.messages.next()).await {
+                Ok(Ok(Some(message))) => {
+                    self.accept_message(message.scan.unwrap_or_default())?;
+                    continue;
                 }
-                Err(_elapsed) => {
-                    let failure = Failure::no_answer(&open.node, idle_timeout);
-                    return Err(self.fail(failure));
+                Ok(Ok(None)) => {
+                    self.open = None;
+                    continue;
                 }
+                Ok(Err(status)) => Failure::from_status(&status, &open.node),
+                Err(_elapsed) => Failure::no_answer(&open.node, idle_timeout),
+            };
+            if !self.moment.may_resume(&failure) {
+                return Err(self.fail(failure));
             }
+            self.context.inner.pool.record_failure(&open.node, &failure, Instant::now());
+            let shard = open.shard;
+            let target = open.target.clone();
+            let broken = Some(open.node.clone());
+            self.receipts.retain(|receipt| receipt.shard.0 != shard);
+            Box::pin(self.open_shard(shard, target, broken)).await?;
         }
+    }
+
+    /// Whether the entries are of one moment, and of which snapshot.
+    #[must_use]
+    pub fn scope(&self) -> &ReadScope {
+        self.moment.scope()
     }
 
     /// The receipts so far, one per shard opened.
@@ -346,12 +398,23 @@ impl ScanStream {
     /// Opens the shard at the cursor and advances the cursor.
     async fn open_next(&mut self) -> Result<(), ClientError> {
         let (shard, placement) = self.shard_at_cursor();
-        let limit = self.remaining.unwrap_or(0);
+        self.open_shard(shard, Target::Placement(placement), None).await
+    }
+
+    /// Opens a shard. After its stream from the node `broken` has failed, it continues after the last entry.
+    async fn open_shard(&mut self, shard: u64, target: Target, broken: Option<Address>) -> Result<(), ClientError> {
+        let mut request = proto::ScanRequest { shard, limit: self.remaining.unwrap_or(0), ..self.request.clone() };
+        if broken.is_some()
+            && let Some(position) = &self.position
+        {
+            request.after = position.clone();
+        }
         let call = ShardScan {
             context: self.context.clone(),
-            target: Target::Placement(placement),
-            request: proto::ScanRequest { shard, limit, ..self.request.clone() },
+            target,
+            request: proto::ScanAtRequest { scan: Some(request), at: self.moment.request() },
             skips_leased: self.skips_leased,
+            avoided: broken,
         };
         let response = match run(&self.context.inner, &call, self.context.timeout).await {
             Ok(response) => response,
@@ -363,9 +426,13 @@ impl ScanStream {
         let served_at = response.served_at();
         let OpenScan { first, messages, skips_leased } = response.reply;
         self.may_have_leased |= !skips_leased;
-        self.open = Some(OpenShard { node: response.node, served_at, messages, target: call.target });
+        if self.moment.is_unresolved() {
+            let scope = first.as_ref().and_then(|message| message.scope.clone());
+            self.moment.resolve(&self.context.inner, ReadScope::of_moment(scope, &response.node)?);
+        }
+        self.open = Some(OpenShard { node: response.node, served_at, messages, shard, target: call.target });
         match first {
-            Some(message) => self.accept_message(message),
+            Some(message) => self.accept_message(message.scan.unwrap_or_default()),
             None => {
                 self.open = None;
                 Ok(())
@@ -418,7 +485,11 @@ impl ScanStream {
                         let text = "the keyspace was dropped and re-created during the scan".to_owned();
                         return Err(self.fail(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
                     }
-                    self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
+                    if self.moment.scope().snapshot.is_some() {
+                        self.context.observe(&meta);
+                    } else {
+                        self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
+                    }
                     self.receipts.push(meta.receipt);
                 }
                 Err(failure) => return Err(self.fail(failure)),
@@ -432,6 +503,7 @@ impl ScanStream {
         self.open = None;
         self.cursor = Cursor::End;
         self.ready.clear();
+        self.moment.end();
     }
 
     fn fail(&mut self, failure: Failure) -> ClientError {
@@ -439,25 +511,28 @@ impl ScanStream {
         if let Some(node) = &failure.node {
             self.context.inner.pool.record_failure(node, &failure, Instant::now());
         }
-        let message =
-            format!("the scan was interrupted: {}: restart it, or resume after its last key", failure.message);
+        let mut message = format!("the scan was interrupted: {}", failure.message);
+        if !failure.is_snapshot_not_found() && !failure.is_history_unavailable() {
+            message.push_str(": restart it, or resume after its last key");
+        }
         Failure { effect: Effect::None, message, ..failure }.into()
     }
 }
 
 /// One shard of a scan.
 #[derive(Debug)]
-pub(crate) struct ShardScan {
-    pub(crate) context: ReadContext,
-    pub(crate) target: Target,
-    pub(crate) request: proto::ScanRequest,
-    pub(crate) skips_leased: bool,
+struct ShardScan {
+    context: ReadContext,
+    target: Target,
+    request: proto::ScanAtRequest,
+    skips_leased: bool,
+    avoided: Option<Address>,
 }
 
 /// A scan that a node has started.
 pub(crate) struct OpenScan {
-    pub(crate) first: Option<proto::ScanReply>,
-    pub(crate) messages: Streaming<proto::ScanReply>,
+    pub(crate) first: Option<proto::ScanAtReply>,
+    pub(crate) messages: Messages<proto::ScanAtReply>,
     skips_leased: bool,
 }
 
@@ -473,7 +548,7 @@ impl Call for ShardScan {
     }
 
     fn route(&self, default: Option<ReadLevel>) -> Route {
-        Route::of(self.context.level.or(default))
+        if self.request.at.is_some() { Route::Any } else { Route::of(self.context.level.or(default)) }
     }
 
     fn retry_policy(&self) -> RetryPolicy {
@@ -481,36 +556,55 @@ impl Call for ShardScan {
     }
 
     fn bytes(&self) -> usize {
-        self.request.start.len() + self.request.end.len()
+        self.request.scan.as_ref().map_or(0, |scan| scan.start.len() + scan.end.len())
+    }
+
+    fn avoided_node(&self) -> Option<&Address> {
+        self.avoided.as_ref()
     }
 
     fn session_token(&self, attempt: &Attempt) -> Bytes {
-        self.context.session_token(attempt)
+        if self.request.at.is_some() { Bytes::new() } else { self.context.session_token(attempt) }
     }
 
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
-        let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
-        open(attempt, proto::ScanRequest { header, level, ..self.request.clone() }, self.skips_leased).await
+        let mut request = self.request.clone();
+        let scan = request.scan.get_or_insert_default();
+        scan.header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
+        scan.level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
+        open(attempt, request, self.skips_leased).await
     }
 }
 
-/// Starts a scan on a node and waits for its first message.
+/// Starts a scan on a node and waits for its first message. Without a moment it reads the present.
 pub(crate) async fn open(
     attempt: &Attempt,
-    request: proto::ScanRequest,
+    request: proto::ScanAtRequest,
     skips_leased: bool,
 ) -> Result<OpenScan, Failure> {
-    let mut request = tonic::Request::new(request);
+    let node = &attempt.node;
+    let to_failure = |status| Failure::from_status(&status, &node.address);
+    // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
+    // it. Dropping the stream cancels it on the server.
+    let (metadata, mut messages) = if request.at.is_some() {
+        let response = node.scans_at().scan_at(with_metadata(request, skips_leased)).await;
+        let (metadata, stream, _) = response.map_err(|status| failure_from(&status, &node.address))?.into_parts();
+        (metadata, Messages::At(stream))
+    } else {
+        let response = node.scans().scan(with_metadata(request.scan.unwrap_or_default(), skips_leased)).await;
+        let (metadata, stream, _) = response.map_err(to_failure)?.into_parts();
+        (metadata, Messages::Plain(stream))
+    };
+    let first = messages.next().await.map_err(to_failure)?;
+    Ok(OpenScan { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
+}
+
+fn with_metadata<T>(message: T, skips_leased: bool) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
     if skips_leased {
         request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
     }
-    // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
-    // it. Dropping the stream cancels it on the server.
-    let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
-    let (metadata, mut messages, _) = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_parts();
-    let first = messages.message().await.map_err(to_failure)?;
-    Ok(OpenScan { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
+    request
 }
 
 #[cfg(test)]

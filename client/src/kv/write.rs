@@ -110,6 +110,11 @@ impl<M> Write<Put, M> {
     pub fn ttl(self, ttl: Duration) -> Self {
         self.map(|put| put.ttl(ttl))
     }
+
+    /// As [`Put::expires_at_ms`].
+    pub fn expires_at_ms(self, unix_ms: u64) -> Self {
+        self.map(|put| put.expires_at_ms(unix_ms))
+    }
 }
 
 impl Write<Put> {

@@ -2,7 +2,7 @@
 
 use super::{
     answer::{Aggregated, ShardReport, Skipped, Value},
-    call::{QueryCall, QueryRequest, header},
+    call::{QueryCall, QueryRequest, QuerySender, header},
 };
 use crate::{
     error::ClientError,
@@ -10,15 +10,11 @@ use crate::{
     kv::{get::ReadContext, keyspace::Keyspace, reply::unexpected_response},
     options::finite,
     retry::Attempt,
-    transport::channel::Channel,
+    snapshot::{ReadScope, messages::Messages},
 };
-use kvorum_api::{
-    ReadLevel,
-    proto::{self, query_client::QueryClient},
-};
+use kvorum_api::{ReadAt, ReadLevel, proto};
 use std::{pin::Pin, time::Duration};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
 
 /// Which kernels compute on the nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +52,7 @@ pub enum Distribution {
 pub struct Aggregate {
     reading: ReadContext,
     request: proto::AggregateRequest,
+    at: Option<ReadAt>,
     timeout: Option<Duration>,
 }
 
@@ -67,14 +64,14 @@ impl<M> Keyspace<M> {
     /// node that answers.
     pub fn aggregate(&self, aggregates: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { aggregates: aggregates.into(), ..Default::default() };
-        Aggregate { reading: self.read_context(), request, timeout: None }
+        Aggregate { reading: self.read_context(), request, at: None, timeout: None }
     }
 
     /// Runs one `SELECT`, such as `SELECT carrier, count(*) FROM flights GROUP BY 1 ORDER BY 2 DESC LIMIT 5`. `FROM`
     /// names this keyspace or is left out. The clauses of [`Aggregate`] cannot be added to it.
     pub fn query(&self, statement: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { statement: statement.into(), ..Default::default() };
-        Aggregate { reading: self.read_context(), request, timeout: None }
+        Aggregate { reading: self.read_context(), request, at: None, timeout: None }
     }
 }
 
@@ -128,6 +125,13 @@ impl Aggregate {
         self
     }
 
+    /// Computes over the rows as they were at a snapshot or a time. Without it, a linearizable aggregate takes a
+    /// snapshot by itself if a transaction runs meanwhile; [`Aggregated::scope`] tells.
+    pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
+        self.at = Some(at.into());
+        self
+    }
+
     /// Total time over all attempts; the nodes stop working when it is over.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.reading.timeout = finite(timeout);
@@ -159,12 +163,17 @@ impl Aggregate {
 
     async fn run(self) -> Result<Aggregated, Failure> {
         let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
-        let (messages, node) =
-            QueryCall::to_coordinator(self.reading.clone(), self.request, deadline).collect().await?;
+        let reading = if self.at.is_some() { self.reading.for_moment() } else { self.reading };
+        let at = self.at.as_ref().map(proto::ReadAt::from);
+        let request = proto::AggregateAtRequest { aggregate: Some(self.request), at };
+        let (messages, node) = QueryCall::to_coordinator(reading.clone(), request, deadline).collect().await?;
         let mut columns = Vec::new();
         let mut rows = Vec::new();
         let mut summary = None;
+        let mut scope = None;
         for message in messages {
+            scope = message.scope.or(scope);
+            let message = message.aggregate.unwrap_or_default();
             columns.extend(message.columns);
             rows.extend(message.rows.into_iter().map(Value::row));
             summary = message.summary.or(summary);
@@ -173,10 +182,27 @@ impl Aggregate {
         let rows = rows.filter(|rows| rows.iter().all(|row| row.len() == columns.len()));
         let (rows, mut summary) = rows.zip(summary).ok_or_else(|| unexpected_response(&node))?;
         let reports = std::mem::take(&mut summary.shards).into_iter();
-        let shards = reports.map(|report| ShardReport::read(report, &self.reading, &node)).collect::<Result<_, _>>()?;
+        let shards: Vec<ShardReport> =
+            reports.map(|report| ShardReport::read(report, &reading, &node)).collect::<Result<_, _>>()?;
+        let scope = match scope {
+            scope if self.at.is_some() => ReadScope::of_moment(scope, &node)?,
+            Some(scope) => ReadScope::read(scope),
+            None => scope_of_older_node(&shards),
+        };
         let estimates = std::mem::take(&mut summary.estimates);
-        Ok(Aggregated { columns, rows, estimates, shards, skipped: Skipped::read(summary) })
+        Ok(Aggregated { columns, rows, estimates, shards, skipped: Skipped::read(summary), scope })
     }
+}
+
+/// A node of an older build reads each shard at its own moment.
+fn scope_of_older_node(shards: &[ShardReport]) -> ReadScope {
+    let mut scope = ReadScope::default();
+    if shards.len() > 1 && shards[0].receipt.level == Some(ReadLevel::Linearizable) {
+        let warning = "the node runs an older build, so the result may show part of a transaction: upgrade every \
+                       node, then run `kvctl cluster upgrade finalize`";
+        scope.warning = Some(warning.to_owned());
+    }
+    scope
 }
 
 impl IntoFuture for Aggregate {
@@ -191,17 +217,19 @@ impl IntoFuture for Aggregate {
     }
 }
 
-impl QueryRequest for proto::AggregateRequest {
-    type Reply = proto::AggregateReply;
+impl QueryRequest for proto::AggregateAtRequest {
+    type Reply = proto::AggregateAtReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
-        (self.header, self.level) = header(reading, sending);
+        let aggregate = self.aggregate.get_or_insert_default();
+        (aggregate.header, aggregate.level) = header(reading, sending);
     }
 
-    async fn open(
-        mut client: QueryClient<Channel>,
-        request: Request<Self>,
-    ) -> Result<Response<Streaming<Self::Reply>>, Status> {
-        client.aggregate(request).await
+    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
+        match sender.messages_at(sender.queries_at().aggregate_at(sender.request(self.clone())).await) {
+            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {}
+            messages => return messages,
+        }
+        sender.messages(sender.queries().aggregate(sender.request(self.aggregate.unwrap_or_default())).await)
     }
 }

@@ -3,6 +3,7 @@
 use crate::{
     failure::Failure,
     kv::{get::ReadContext, reply::meta_from},
+    snapshot::ReadScope,
 };
 use kvorum_api::{
     Receipt,
@@ -25,6 +26,8 @@ pub struct Aggregated {
     pub shards: Vec<ShardReport>,
     /// Values that counted as null because they could not be read.
     pub skipped: Skipped,
+    /// Whether the rows are of one moment, and if not, why.
+    pub scope: ReadScope,
 }
 
 /// One cell of a result.
@@ -126,12 +129,7 @@ pub(super) fn note_receipt(
     node: &str,
 ) -> Result<Receipt, Failure> {
     let delivered = meta_from(receipt, node)?;
-    let nodes = &reading.inner.pool;
-    nodes.observe_response(
-        &reading.keyspace,
-        &delivered,
-        nodes.session_state(&reading.keyspace, reading.session.as_ref(), &reading.implicit_session),
-    );
+    reading.observe(&delivered);
     Ok(delivered.receipt)
 }
 

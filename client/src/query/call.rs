@@ -1,4 +1,4 @@
-//! The streaming calls of the `Query` service: routing, and restarting one that breaks off.
+//! The streaming calls of queries: routing, and restarting one that breaks off.
 //!
 //! A query may run far longer than a request. The server sends keepalives, so a node is given up when it is silent,
 //! not when it is slow.
@@ -13,12 +13,16 @@ use crate::{
         selector::Route,
         shard_map::{Address, Target},
     },
+    snapshot::{
+        failure_from,
+        messages::{Messages, ReplyAt},
+    },
     transport::{breaker::BreakerFailure, channel::Channel},
 };
 use bytes::Bytes;
 use kvorum_api::{
     Mode, ReadLevel,
-    proto::{self, query_client::QueryClient},
+    proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient},
 };
 use rand::Rng as _;
 use std::{sync::Arc, time::Duration};
@@ -33,18 +37,57 @@ const RESTARTS_MAX: u32 = 3;
 
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A request of the `Query` service.
+/// A request of the `SnapshotQueries` service. Without a moment, the `Query` service takes it too.
 pub(super) trait QueryRequest: Clone + Send + Sync {
-    type Reply: Send;
+    type Reply: ReplyAt;
 
     /// Fills in what changes from attempt to attempt.
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt);
 
-    fn open(
-        client: QueryClient<Channel>,
-        request: Request<Self>,
-    ) -> impl Future<Output = Result<Response<Streaming<Self::Reply>>, Status>> + Send;
+    fn open(self, sender: &QuerySender<'_>) -> impl Future<Output = Result<Messages<Self::Reply>, Failure>> + Send;
 }
+
+/// Sends the requests of one attempt.
+pub(super) struct QuerySender<'a> {
+    sending: &'a Attempt,
+    deadline: Option<Instant>,
+}
+
+impl QuerySender<'_> {
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(deadline) = self.deadline {
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        request
+    }
+
+    pub(super) fn queries(&self) -> QueryClient<Channel> {
+        QueryClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(super) fn queries_at(&self) -> SnapshotQueriesClient<Channel> {
+        SnapshotQueriesClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    /// Decodes the response to a call of [`QuerySender::queries`].
+    pub(super) fn messages<R: ReplyAt>(&self, response: StreamResult<R::Plain>) -> Result<Messages<R>, Failure> {
+        match response {
+            Ok(response) => Ok(Messages::Plain(response.into_inner())),
+            Err(status) => Err(needs_upgrade(Failure::from_status(&status, &self.sending.node.address))),
+        }
+    }
+
+    /// Decodes the response to a call of [`QuerySender::queries_at`].
+    pub(super) fn messages_at<R: ReplyAt>(&self, response: StreamResult<R>) -> Result<Messages<R>, Failure> {
+        match response {
+            Ok(response) => Ok(Messages::At(response.into_inner())),
+            Err(status) => Err(failure_from(&status, &self.sending.node.address)),
+        }
+    }
+}
+
+type StreamResult<T> = Result<Response<Streaming<T>>, Status>;
 
 /// The header and level of a query for a coordinator.
 pub(super) fn header(
@@ -75,7 +118,7 @@ pub(super) struct QueryCall<Q> {
 }
 
 impl<Q: QueryRequest> Call for QueryCall<Q> {
-    type Reply = (Option<Q::Reply>, Streaming<Q::Reply>);
+    type Reply = (Option<Q::Reply>, Messages<Q::Reply>);
 
     fn keyspace(&self) -> &Arc<str> {
         &self.reading.keyspace
@@ -106,32 +149,29 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
     }
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let mut request = Request::new(self.request.clone());
-        request.get_mut().prepare(&self.reading, sending);
-        if let Some(deadline) = self.deadline {
-            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-        }
-        let client = QueryClient::new(sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX);
-        let failed = |status| needs_upgrade(Failure::from_status(&status, &sending.node.address));
-        let mut messages = Q::open(client, request).await.map_err(failed)?.into_inner();
-        Ok((messages.message().await.map_err(failed)?, messages))
+        let mut request = self.request.clone();
+        request.prepare(&self.reading, sending);
+        let sender = QuerySender { sending, deadline: self.deadline };
+        let mut messages = request.open(&sender).await?;
+        let first = messages.next().await.map_err(|status| Failure::from_status(&status, &sending.node.address))?;
+        Ok((first, messages))
     }
 }
 
 /// The messages of one attempt.
 #[derive(Debug)]
-pub(super) struct Replies<T> {
+pub(super) struct Replies<T: ReplyAt> {
     pub(super) node: Address,
     first: Option<T>,
-    rest: Streaming<T>,
+    rest: Messages<T>,
 }
 
-impl<T> Replies<T> {
+impl<T: ReplyAt> Replies<T> {
     pub(super) async fn next(&mut self, silence_max: Duration) -> Result<Option<T>, Failure> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
-        match timeout(silence_max, self.rest.message()).await {
+        match timeout(silence_max, self.rest.next()).await {
             Ok(message) => message.map_err(|status| Failure::from_status(&status, &self.node)),
             Err(_elapsed) => Err(Failure::no_answer(&self.node, silence_max)),
         }
@@ -202,27 +242,27 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 }
 
-impl QueryRequest for proto::ShardQueryRequest {
-    type Reply = proto::ShardQueryReply;
+impl QueryRequest for proto::ShardQueryAtRequest {
+    type Reply = proto::ShardQueryAtReply;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        let header = self.rows.as_mut().and_then(|rows| rows.scan.as_mut()?.header.as_mut());
+        let header = self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut());
         if let Some(header) = header {
             header.epoch = sending.epoch();
         }
     }
 
-    async fn open(
-        mut client: QueryClient<Channel>,
-        request: Request<Self>,
-    ) -> Result<Response<Streaming<Self::Reply>>, Status> {
-        client.run_shard(request).await
+    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
+        match sender.messages_at(sender.queries_at().run_shard_at(sender.request(self.clone())).await) {
+            Err(failure) if failure.is_unknown_method() && self.snapshot.is_empty() => {}
+            messages => return messages,
+        }
+        sender.messages(sender.queries().run_shard(sender.request(self.query.unwrap_or_default())).await)
     }
 }
 
 impl Client {
-    /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
-    /// `preferred` first and looking for a replica for at most `timeout`.
+    /// For `kvd` only: as [`Client::run_shard_query_at`], of the present.
     #[doc(hidden)]
     pub async fn run_shard_query(
         &self,
@@ -232,6 +272,23 @@ impl Client {
         preferred: Option<&str>,
         timeout: Duration,
     ) -> Result<Vec<proto::ShardQueryReply>, Failure> {
+        let request = proto::ShardQueryAtRequest { query: Some(request), snapshot: String::new() };
+        let replies = self.run_shard_query_at(keyspace, placement, request, preferred, timeout).await?;
+        Ok(replies.into_iter().filter_map(|reply| reply.query).collect())
+    }
+
+    /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
+    /// `preferred` first and looking for a replica for at most `timeout`. A node of an older build reads only the
+    /// present, and reports no commit age.
+    #[doc(hidden)]
+    pub async fn run_shard_query_at(
+        &self,
+        keyspace: &str,
+        placement: Bytes,
+        request: proto::ShardQueryAtRequest,
+        preferred: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Vec<proto::ShardQueryAtReply>, Failure> {
         let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
         let target = Target::Placement(placement);
         let preferred = preferred.map(Address::from);
@@ -248,7 +305,7 @@ impl Client {
     }
 }
 
-/// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query`].
+/// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query_at`].
 #[must_use]
 pub fn read_receipt(receipt: Option<proto::Receipt>) -> Option<kvorum_api::Receipt> {
     crate::kv::reply::meta_from(receipt, "").ok().map(|delivered| delivered.receipt)

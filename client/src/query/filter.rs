@@ -2,7 +2,7 @@
 
 use super::{
     answer::{Skipped, note_receipt},
-    call::{QueryCall, QueryRequest, Replies, SILENCE_MIN, header},
+    call::{QueryCall, QueryRequest, QuerySender, Replies, SILENCE_MIN, header},
 };
 use crate::{
     error::ClientError,
@@ -13,16 +13,13 @@ use crate::{
         scan::Scan,
     },
     retry::Attempt,
-    transport::channel::Channel,
+    snapshot::{ReadScope, messages::Messages, scope::ReadMoment},
 };
 use bytes::Bytes;
 use futures::Stream;
-use kvorum_api::{
-    Receipt,
-    proto::{self, query_client::QueryClient},
-};
+use kvorum_api::{ReadAt, Receipt, proto};
 use std::{collections::VecDeque, pin::Pin};
-use tonic::{Request, Response, Status, Streaming};
+use tokio::time::Instant;
 
 /// A filtered scan that has not been sent. From [`Scan::filter`] or [`Scan::select`]; set bounds, limit and level
 /// before those. The limit counts matching rows.
@@ -31,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct FilteredScan {
     reading: ReadContext,
     request: proto::FilterRequest,
+    at: Option<ReadAt>,
 }
 
 impl Scan {
@@ -38,7 +36,7 @@ impl Scan {
     pub fn filter(self, expression: impl Into<String>) -> FilteredScan {
         let request =
             proto::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
-        FilteredScan { reading: self.context, request }
+        FilteredScan { reading: self.context, request, at: self.at }
     }
 
     /// As [`FilteredScan::select`], of all rows.
@@ -51,6 +49,12 @@ impl FilteredScan {
     /// Replaces each value by a JSON object of these columns.
     pub fn select<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
         self.request.select = columns.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// As [`Scan::at`].
+    pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
+        self.at = Some(at.into());
         self
     }
 
@@ -67,12 +71,24 @@ impl IntoFuture for FilteredScan {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let FilteredScan { reading, request } = self;
+            let FilteredScan { reading, request, at } = self;
             reading.check()?;
-            let call = QueryCall::to_coordinator(reading.clone(), request, None);
-            let replies = Some(call.open().await.map_err(Failure::without_effect)?);
-            let (ready, receipts, skipped) = Default::default();
-            Ok(FilteredStream { reading, replies, ready, receipts, skipped, position: None })
+            let mut stream = FilteredStream {
+                reading: if at.is_some() { reading.for_moment() } else { reading },
+                request,
+                moment: ReadMoment::new(at),
+                replies: None,
+                ready: VecDeque::new(),
+                receipts: Vec::new(),
+                skipped: Skipped::default(),
+                position: None,
+                is_at_limit: false,
+            };
+            stream.open().await.map_err(Failure::without_effect)?;
+            while stream.moment.is_unresolved() {
+                stream.receive().await.map_err(Failure::without_effect)?;
+            }
+            Ok(stream)
         })
     }
 }
@@ -81,11 +97,15 @@ impl IntoFuture for FilteredScan {
 #[derive(Debug)]
 pub struct FilteredStream {
     reading: ReadContext,
-    replies: Option<Replies<proto::FilterReply>>,
+    /// Asks for the entries that have not been returned.
+    request: proto::FilterRequest,
+    moment: ReadMoment,
+    replies: Option<Replies<proto::FilterAtReply>>,
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
     skipped: Skipped,
     position: Option<Bytes>,
+    is_at_limit: bool,
 }
 
 impl FilteredStream {
@@ -96,21 +116,56 @@ impl FilteredStream {
     pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
         while self.ready.is_empty() && self.replies.is_some() {
             if let Err(failure) = self.receive().await {
-                self.replies = None;
-                return Err(failure.without_effect().into());
+                Box::pin(self.resume(failure)).await.map_err(Failure::without_effect)?;
             }
         }
-        let entry = self.ready.pop_front().map(entry_from);
-        self.position = entry.as_ref().map(|entry| entry.key.clone()).or(self.position.take());
-        Ok(entry)
+        let Some(entry) = self.ready.pop_front().map(entry_from) else {
+            self.moment.end();
+            return Ok(None);
+        };
+        self.position = Some(entry.key.clone());
+        self.moment.record_progress();
+        let scan = self.request.scan.get_or_insert_default();
+        scan.after = entry.key.clone();
+        if scan.limit > 1 {
+            scan.limit -= 1;
+        } else if scan.limit == 1 {
+            self.is_at_limit = true;
+        }
+        Ok(Some(entry))
+    }
+
+    async fn open(&mut self) -> Result<(), Failure> {
+        let request = proto::FilterAtRequest { filter: Some(self.request.clone()), at: self.moment.request() };
+        self.replies = Some(QueryCall::to_coordinator(self.reading.clone(), request, None).open().await?);
+        Ok(())
+    }
+
+    /// Continues a scan at a snapshot whose stream broke, or returns the failure.
+    async fn resume(&mut self, failure: Failure) -> Result<(), Failure> {
+        let broken = self.replies.take();
+        if !self.moment.may_resume(&failure) {
+            self.moment.end();
+            return Err(failure);
+        }
+        if let Some(broken) = broken {
+            self.reading.inner.pool.record_failure(&broken.node, &failure, Instant::now());
+        }
+        if self.is_at_limit { Ok(()) } else { self.open().await }
     }
 
     async fn receive(&mut self) -> Result<(), Failure> {
         let Some(replies) = &mut self.replies else { return Ok(()) };
-        let Some(message) = replies.next(self.reading.timeout.max(SILENCE_MIN)).await? else {
+        let message = replies.next(self.reading.timeout.max(SILENCE_MIN)).await?;
+        if self.moment.is_unresolved() && !message.as_ref().is_some_and(is_keepalive) {
+            let scope = message.as_ref().and_then(|message| message.scope.clone());
+            self.moment.resolve(&self.reading.inner, ReadScope::of_moment(scope, &replies.node)?);
+        }
+        let Some(message) = message else {
             self.replies = None;
             return Ok(());
         };
+        let message = message.filter.unwrap_or_default();
         for receipt in message.receipts {
             self.receipts.push(note_receipt(Some(receipt), &self.reading, &replies.node)?);
         }
@@ -127,7 +182,14 @@ impl FilteredStream {
         &self.receipts
     }
 
-    /// After the end: the values that the filter treated as null because it could not read them.
+    /// Whether the entries are of one moment, and of which snapshot.
+    #[must_use]
+    pub fn scope(&self) -> &ReadScope {
+        self.moment.scope()
+    }
+
+    /// After the end: the values that the filter treated as null because it could not read them. If the scan continued
+    /// on another node, only those since then.
     #[must_use]
     pub fn skipped(&self) -> &Skipped {
         &self.skipped
@@ -145,18 +207,22 @@ impl FilteredStream {
     }
 }
 
-impl QueryRequest for proto::FilterRequest {
-    type Reply = proto::FilterReply;
+fn is_keepalive(message: &proto::FilterAtReply) -> bool {
+    message.scope.is_none() && message.filter.as_ref().is_none_or(|filter| *filter == proto::FilterReply::default())
+}
+
+impl QueryRequest for proto::FilterAtRequest {
+    type Reply = proto::FilterAtReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
-        let scan = self.scan.get_or_insert_default();
+        let scan = self.filter.get_or_insert_default().scan.get_or_insert_default();
         (scan.header, scan.level) = header(reading, sending);
     }
 
-    async fn open(
-        mut client: QueryClient<Channel>,
-        request: Request<Self>,
-    ) -> Result<Response<Streaming<Self::Reply>>, Status> {
-        client.filter(request).await
+    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
+        if self.at.is_some() {
+            return sender.messages_at(sender.queries_at().filter_at(sender.request(self)).await);
+        }
+        sender.messages(sender.queries().filter(sender.request(self.filter.unwrap_or_default())).await)
     }
 }

@@ -27,7 +27,10 @@ use crate::{
 };
 use kvorum_api::proto;
 use parking_lot::Mutex;
-use proto::{kv_client::KvClient, kv_stream_client::KvStreamClient};
+use proto::{
+    history_client::HistoryClient, kv_client::KvClient, kv_stream_client::KvStreamClient,
+    snapshot_reads_client::SnapshotReadsClient,
+};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -119,6 +122,18 @@ impl Connection {
 
     pub(crate) fn scans(&self) -> KvClient<Channel> {
         KvClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(crate) fn reads_at(&self) -> SnapshotReadsClient<Channel> {
+        SnapshotReadsClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(crate) fn scans_at(&self) -> SnapshotReadsClient<Channel> {
+        SnapshotReadsClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(crate) fn history(&self) -> HistoryClient<Channel> {
+        HistoryClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
     /// The connection for streams whose readers may be slow.

@@ -10,7 +10,7 @@ use super::{
     rpc::{self, Destination, Stalls},
 };
 use crate::{
-    Failure, RequestId,
+    Failure, ReadScope, RequestId,
     admin::keyspace_options::needs_upgrade,
     client::Inner,
     failure::REQUEST_ID_EXPIRED,
@@ -20,6 +20,7 @@ use crate::{
     },
     retry::{Attempt, Call, RetryPolicy, request_id::CLIENT_BYTES, run, state::CallFailure},
     routing::{selector::Route, shard_map::Target},
+    snapshot::explain_older_node,
 };
 use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, proto};
 use parking_lot::Mutex;
@@ -92,7 +93,7 @@ impl CommitCall {
     /// The outer error means that the call got no response.
     async fn send_until(&self, timeout: Duration) -> Result<Result<Committed, TxnError>, CallFailure> {
         let Transaction { inner, sessions, lock_checks, .. } = &self.transaction;
-        let reply = run(inner, self, timeout).await?.reply;
+        let (reply, scope) = run(inner, self, timeout).await?.reply;
         self.return_id();
         inner.pool.observe(Stamp(reply.stamp));
         for keyspace in sessions {
@@ -102,7 +103,7 @@ impl CommitCall {
             }
         }
         let id = self.progress.lock().id;
-        Ok(outcome_from(reply, id).map_err(|failed| {
+        Ok(outcome_from(reply, id, scope).map_err(|failed| {
             if lock_checks.contains(&failed.operation) { TxnError::LockLost } else { TxnError::NotCommitted(failed) }
         }))
     }
@@ -155,10 +156,33 @@ impl CommitCall {
         };
         (request, progress.sends > 1)
     }
+
+    /// Sends the request by the method that its moment needs. The scope is that of a transaction at a moment.
+    async fn transact(
+        &self,
+        inner: &Inner,
+        attempt: &Attempt,
+        request: proto::TransactRequest,
+    ) -> Result<(proto::TransactReply, Option<ReadScope>), Failure> {
+        let node = &*attempt.node.address;
+        let to_failure = |status| self.stalls.failure(inner, &status, node);
+        let Some(at) = &self.transaction.at else {
+            let mut request = with_timeout(request, attempt.budget);
+            crate::trace::add_to(request.metadata_mut(), &inner.options);
+            let reply = rpc::txn(attempt.node.channel()).transact(request).await;
+            return Ok((reply.map_err(to_failure)?.into_inner(), None));
+        };
+        let request = proto::TransactAtRequest { transact: Some(request), at: Some(at.into()) };
+        let mut request = with_timeout(request, attempt.budget);
+        crate::trace::add_to(request.metadata_mut(), &inner.options);
+        let reply = attempt.node.reads_at().transact_at(request).await;
+        let reply = reply.map_err(|status| explain_older_node(to_failure(status)))?.into_inner();
+        Ok((reply.transact.unwrap_or_default(), Some(ReadScope::of_moment(reply.scope, node)?)))
+    }
 }
 
 impl Call for CommitCall {
-    type Reply = proto::TransactReply;
+    type Reply = (proto::TransactReply, Option<ReadScope>);
 
     fn keyspace(&self) -> &Arc<str> {
         &self.destination.keyspace
@@ -197,12 +221,10 @@ impl Call for CommitCall {
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let node = &*attempt.node.address;
         let (request, was_sent) = self.request(inner);
-        let mut request = with_timeout(request, attempt.budget);
-        crate::trace::add_to(request.metadata_mut(), &inner.options);
-        let reply = rpc::txn(attempt.node.channel()).transact(request).await;
-        match reply.map(tonic::Response::into_inner).map_err(|status| self.stalls.failure(inner, &status, node)) {
-            Ok(reply) if reply.committed && reply.results.len() == self.transaction.operations.len() => Ok(reply),
-            Ok(reply) if !reply.committed && reply.failure.is_some() => Ok(reply),
+        let operations = self.transaction.operations.len();
+        match self.transact(inner, attempt, request).await {
+            Ok((reply, scope)) if reply.committed && reply.results.len() == operations => Ok((reply, scope)),
+            Ok((reply, scope)) if !reply.committed && reply.failure.is_some() => Ok((reply, scope)),
             Ok(_) => Err(unexpected_response(node)),
             // The earlier copy may have committed and released the reservation. Without one, the answer is definite.
             Err(failure) if failure.is(TXN_CONFLICT) && was_sent && self.policy == RetryPolicy::WithSameId => {

@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use kvorum_api::{
-    Refused, limits,
+    ReadAt, Refused, limits,
     proto::{self, txn_operation::Kind},
 };
 use std::{sync::Arc, time::Duration};
@@ -34,6 +34,7 @@ pub struct Transaction {
     pub(super) identity: Identity,
     pub(super) timeout: Duration,
     pub(super) reservation: Option<proto::Reservation>,
+    pub(super) at: Option<ReadAt>,
 }
 
 impl Client {
@@ -72,6 +73,7 @@ impl Transaction {
             lock_checks: Vec::new(),
             identity: Identity::Fresh,
             reservation: None,
+            at: None,
         }
     }
 
@@ -134,6 +136,12 @@ impl Transaction {
         self.check(lock.keyspace(), &lock.key, Condition::Version(lock.version))
     }
 
+    /// Runs a read-only transaction at a snapshot or a time. It then takes no locks, and any replica serves it.
+    pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
+        self.at = Some(at.into());
+        self
+    }
+
     /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = finite(timeout);
@@ -192,6 +200,12 @@ impl Transaction {
         }
         if matches!(self.identity, Identity::Given(_)) && self.is_read_only() {
             return malformed("request_id", "a read-only transaction is always safe to repeat: leave the id out");
+        }
+        if self.at.is_some() && !self.is_read_only() {
+            return malformed("at", "a transaction at a snapshot or a time can only read: leave its writes out");
+        }
+        if self.at.is_some() && !self.lock_checks.is_empty() {
+            return malformed("at", "a lock can be checked only in the present: leave the moment out");
         }
         let sizes = [
             ("operations", self.operations.len(), "txn_operations_max", limits::TXN_OPERATIONS_MAX),

@@ -2,7 +2,7 @@
 
 use super::NotCommitted;
 use crate::{
-    Entry, RequestId,
+    Entry, ReadScope, RequestId,
     kv::reply::{entry_from, status_from, version_from},
 };
 use kvorum_api::{Version, proto};
@@ -21,6 +21,8 @@ pub struct Committed {
     pub repeated: bool,
     /// `None` for a read-only transaction, and for one sent without an id.
     pub request_id: Option<RequestId>,
+    /// The snapshot that it read, after [`super::Transaction::at`].
+    pub scope: Option<ReadScope>,
 }
 
 /// What one operation of a transaction returned.
@@ -41,6 +43,7 @@ pub struct TxnResult {
 pub(super) fn outcome_from(
     reply: proto::TransactReply,
     request_id: Option<RequestId>,
+    scope: Option<ReadScope>,
 ) -> Result<Committed, Box<NotCommitted>> {
     let repeated = reply.repeated_request;
     if !reply.committed {
@@ -67,5 +70,6 @@ pub(super) fn outcome_from(
         results: reply.results.into_iter().map(result_from).collect(),
         repeated,
         request_id,
+        scope,
     })
 }

@@ -1,0 +1,140 @@
+//! Gets at a moment, of one key or of many.
+
+use super::{ReadScope, failure_from, scope::ReadMoment};
+use crate::{
+    ClientError, Entry, Failure, Get, IntoBytes, Keyspace,
+    client::Inner,
+    kv::{
+        get::ReadContext,
+        operation::check_key,
+        reply::{entry_from, level_to_proto, meta_from},
+        write::with_timeout,
+    },
+    retry::{Attempt, Call, RetryPolicy, run},
+    routing::{selector::Route, shard_map::Target},
+};
+use bytes::Bytes;
+use futures::future::{BoxFuture, try_join_all};
+use kvorum_api::{ReadAt, ReadLevel, Receipt, proto};
+use std::sync::Arc;
+
+/// Gets of a multi-get that are in flight together.
+const GETS_AT_ONCE: usize = 64;
+
+/// A get at a moment that has not been sent, from [`Get::at`].
+#[must_use = "a get is sent when it is awaited"]
+#[derive(Debug)]
+pub struct GetAt {
+    context: ReadContext,
+    target: Target,
+    key: Bytes,
+    at: Option<proto::ReadAt>,
+}
+
+/// The response to a get at a moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GetAtReply {
+    /// `None`: the key was absent then.
+    pub entry: Option<Entry>,
+    /// The replica that answered.
+    pub receipt: Receipt,
+    /// The snapshot that was read.
+    pub scope: ReadScope,
+}
+
+impl Get {
+    /// Reads the key as it was at a snapshot or a time. Any replica serves that. Set the timeout before this call.
+    pub fn at(self, at: impl Into<ReadAt>) -> GetAt {
+        GetAt::new(self.context, self.key, Some(proto::ReadAt::from(&at.into())))
+    }
+}
+
+impl<M> Keyspace<M> {
+    /// Reads many keys at one moment, also if that is an age or [`ReadAt::NewSnapshot`]. Returns one reply per key, in
+    /// order.
+    ///
+    /// # Errors
+    /// The first get that fails.
+    pub async fn get_many_at<K: IntoBytes>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        at: impl Into<ReadAt>,
+    ) -> Result<Vec<GetAtReply>, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(IntoBytes::into_bytes).collect();
+        let mut moment = ReadMoment::new(Some(at.into()));
+        let Some((first, rest)) = keys.split_first() else { return Ok(Vec::new()) };
+        let context = self.read_context();
+        let first = GetAt::new(context.clone(), first.clone(), moment.request()).await?;
+        moment.resolve(&context.inner, first.scope.clone());
+        let mut replies = vec![first];
+        for keys in rest.chunks(GETS_AT_ONCE.min(context.inner.options.in_flight_operations_max).max(1)) {
+            let mut gets = Vec::with_capacity(keys.len());
+            for key in keys {
+                gets.push(GetAt::new(context.clone(), key.clone(), moment.request()).into_future());
+            }
+            replies.extend(try_join_all(gets).await?);
+        }
+        Ok(replies)
+    }
+}
+
+impl GetAt {
+    fn new(context: ReadContext, key: Bytes, at: Option<proto::ReadAt>) -> Self {
+        GetAt { context: context.for_moment(), target: Target::Key(key.clone()), key, at }
+    }
+
+    async fn run(self) -> Result<GetAtReply, ClientError> {
+        check_key(&self.key)?;
+        let context = &self.context;
+        let response = run(&context.inner, &self, context.timeout).await;
+        let response = response.map_err(|error| error.failure.without_effect())?;
+        let scope = ReadScope::of_moment(response.reply.scope, &response.node)?;
+        let reply = response.reply.get.unwrap_or_default();
+        let meta = meta_from(reply.receipt, &response.node).map_err(Failure::without_effect)?;
+        context.observe(&meta);
+        Ok(GetAtReply { entry: reply.entry.map(entry_from), receipt: meta.receipt, scope })
+    }
+}
+
+impl IntoFuture for GetAt {
+    type Output = Result<GetAtReply, ClientError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl Call for GetAt {
+    type Reply = proto::GetAtReply;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.context.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Any
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), Bytes::new()));
+        let level = Some(level_to_proto(self.context.level));
+        let get = Some(proto::GetRequest { header, key: self.key.clone(), level });
+        let request = with_timeout(proto::GetAtRequest { get, at: self.at.clone() }, attempt.budget);
+        let reply = attempt.node.reads_at().get_at(request).await;
+        Ok(reply.map_err(|status| failure_from(&status, &attempt.node.address))?.into_inner())
+    }
+}

@@ -1,0 +1,68 @@
+//! Snapshots of CP keyspaces, and reads in the past.
+//!
+//! Gets, scans, aggregates and read-only transactions have a method `at`, which takes a [`Snapshot`], an id or a
+//! [`ReadAt`](crate::ReadAt).
+//!
+//! ```no_run
+//! # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+//! use kvorum_client::ReadAt;
+//! use std::time::Duration;
+//!
+//! let accounts = client.keyspace("accounts");
+//! let snapshot = client.create_snapshot(["accounts", "loans"]).await?;
+//! let held = accounts.aggregate("sum(balance)").at(&snapshot).await?;
+//! let lent = client.keyspace("loans").aggregate("sum(amount)").at(&snapshot).await?;
+//! println!("{:?} and {:?} at one moment", held.rows, lent.rows);
+//! client.release_snapshot(&snapshot.id).await?;
+//!
+//! // Needs a keyspace that keeps history.
+//! let earlier = accounts.get("alice").at(ReadAt::Ago(Duration::from_secs(300))).await?;
+//! println!("{:?}", earlier.entry);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! **Invariant.** A read is answered at the moment that it names, or fails. The first reply turns a time or an age into
+//! a snapshot id, and every later request of that read carries the id.
+
+mod get;
+mod history;
+mod keeper;
+mod lifecycle;
+pub(crate) mod messages;
+pub(crate) mod scope;
+
+pub use get::{GetAt, GetAtReply};
+pub use history::{HistoryDescription, HistoryOptions, HistorySettings, KeyHistory, KeyVersion, KeyVersions};
+pub use keeper::SnapshotKeeper;
+pub use lifecycle::{CreateSnapshot, Snapshot, SnapshotList};
+pub use scope::ReadScope;
+
+use crate::{Failure, FailureKind};
+use kvorum_api::Retry;
+use std::time::Duration;
+
+/// Decodes the error of a method that a node of an older build lacks.
+pub(crate) fn failure_from(status: &tonic::Status, node: &str) -> Failure {
+    explain_older_node(Failure::from_status(status, node))
+}
+
+pub(crate) fn explain_older_node(failure: Failure) -> Failure {
+    if !failure.is_unknown_method() {
+        return failure;
+    }
+    let message = "the node runs an older build, which has no snapshots or history: upgrade every node, then run \
+                   `kvctl cluster upgrade finalize`";
+    Failure {
+        kind: FailureKind::Request,
+        reason: "UNIMPLEMENTED".to_owned(),
+        message: message.to_owned(),
+        retry: Retry::Never,
+        ..failure
+    }
+}
+
+/// Rounded up, because 0 means the default or off.
+fn millis(time: Duration) -> u64 {
+    time.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
+}
