@@ -43,7 +43,7 @@ impl RowId {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Sealed {
     segment: Arc<Segment>,
     /// Copied on write while a view holds it.
@@ -65,6 +65,14 @@ impl Sealed {
     fn is_live(&self, row: usize) -> bool {
         self.deleted.as_ref().is_none_or(|deleted| !deleted.contains(row))
     }
+
+    fn delete(&mut self, row: usize) {
+        if self.is_live(row) {
+            let rows = self.segment.rows;
+            Arc::make_mut(self.deleted.get_or_insert_with(|| Arc::new(Selection::none(rows)))).insert(row);
+            self.live -= 1;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -85,10 +93,10 @@ impl Segments {
 
     fn mark_deleted(&mut self, id: RowId) {
         let (slot, row) = id.split();
-        let Some(sealed) = &mut self.slots[slot] else { return self.open_deleted.insert(row) };
-        let rows = sealed.segment.rows;
-        Arc::make_mut(sealed.deleted.get_or_insert_with(|| Arc::new(Selection::none(rows)))).insert(row);
-        sealed.live -= 1;
+        match &mut self.slots[slot] {
+            Some(sealed) => sealed.delete(row),
+            None => self.open_deleted.insert(row),
+        }
     }
 
     fn free_slot(&mut self) -> usize {
@@ -168,8 +176,13 @@ impl Table {
 
     /// Seals the open rows and removes the rows that have expired at `now_ms`.
     pub fn settle(&mut self, now_ms: u64) {
+        self.settle_with(now_ms, |_, _| {});
+    }
+
+    /// As [`Table::settle`], and passes the key and the expiry time of each row that it removes to `on_expired`.
+    pub fn settle_with(&mut self, now_ms: u64, on_expired: impl FnMut(&[u8], u64)) {
         self.seal();
-        self.expire(now_ms);
+        self.remove_expired(now_ms, on_expired);
     }
 
     fn seal(&mut self) {
@@ -187,6 +200,10 @@ impl Table {
 
     /// Removes the sealed rows that have expired at `now_ms`.
     pub fn expire(&mut self, now_ms: u64) {
+        self.remove_expired(now_ms, |_, _| {});
+    }
+
+    fn remove_expired(&mut self, now_ms: u64, mut on_expired: impl FnMut(&[u8], u64)) {
         for slot in 0..self.segments.slots.len() {
             let Some(sealed) = &mut self.segments.slots[slot] else { continue };
             if sealed.next_expiry.is_none_or(|next| next > now_ms) {
@@ -196,11 +213,14 @@ impl Table {
             let live = segment.expiries().filter(|(row, _)| sealed.is_live(*row));
             let (expired, rest): (Vec<_>, Vec<_>) = live.partition(|(_, expires_ms)| *expires_ms <= now_ms);
             sealed.next_expiry = rest.iter().map(|(_, expires_ms)| *expires_ms).min();
-            expired.iter().for_each(|(row, _)| self.delete(segment.keys.get(*row)));
+            for (row, expires_ms) in expired {
+                self.delete(segment.keys.get(row));
+                on_expired(segment.keys.get(row), expires_ms);
+            }
         }
     }
 
-    /// A snapshot of the sealed rows; call [`Table::settle`] first to include all rows.
+    /// The sealed rows; call [`Table::settle`] first to include all rows.
     ///
     /// # Errors
     /// The name of a column of the plan that the table does not store.
@@ -219,6 +239,30 @@ impl Table {
             parts: live.map(|(_, sealed)| (sealed.segment.clone(), sealed.deleted.clone())).collect(),
             names: self.names.clone(),
         })
+    }
+
+    /// As [`Table::view`], without the rows of `keys` and those that have expired at `at_ms`. The table keeps them.
+    ///
+    /// # Errors
+    /// As [`Table::view`].
+    pub fn view_without<'p>(&self, plan: &'p Plan, keys: &[impl AsRef<[u8]>], at_ms: u64) -> Result<View, &'p str> {
+        let mut slots = self.segments.slots.clone();
+        for key in keys.iter().map(AsRef::as_ref) {
+            let found = self.index.find(xxh3_64_with_seed(key, self.seed), |id| self.segments.key(*id) == key);
+            if let Some((slot, row)) = found.map(|id| id.split())
+                && let Some(sealed) = &mut slots[slot]
+            {
+                sealed.delete(row);
+            }
+        }
+        for sealed in slots.iter_mut().flatten().filter(|sealed| sealed.next_expiry.is_some_and(|next| next <= at_ms)) {
+            let segment = sealed.segment.clone();
+            for (row, _) in segment.expiries().filter(|(_, expires_ms)| *expires_ms <= at_ms) {
+                sealed.delete(row);
+            }
+        }
+        let live = slots.into_iter().flatten().filter(|sealed| sealed.live > 0);
+        Ok(View { parts: live.map(|sealed| (sealed.segment, sealed.deleted)).collect(), ..self.view(plan)? })
     }
 
     /// Whether [`Table::compact`] has something to do.

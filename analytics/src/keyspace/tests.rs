@@ -158,6 +158,23 @@ fn compaction_bounds_memory_and_old_views_stay_valid() {
     assert!(table.bytes() < 1_000, "{}", table.bytes());
 }
 
+#[test]
+fn masked_and_expired_rows_are_left_out_of_one_view_only() {
+    let mut table = Table::new(None, 0);
+    let plan = plan("count(), sum(_value)", None, None, None);
+    for (key, value, expires_ms) in [("a", "1", None), ("b", "2", Some(5)), ("c", "4", Some(9)), ("d", "8", Some(2))] {
+        table.put(key.as_bytes(), value.as_bytes(), expires_ms);
+    }
+    let mut expired = Vec::new();
+    table.settle_with(3, |key, expires_ms| expired.push((key.to_vec(), expires_ms)));
+    assert_eq!(expired, [(b"d".to_vec(), 2)]);
+    let without = |keys: &[&str], at_ms| table.view_without(&plan, keys, at_ms).unwrap();
+    assert_eq!(answer(&plan, &[without(&["a", "a", "d", "z"], 4)]), Ok(json!([[[2, 6]], 0, []])));
+    assert_eq!(answer(&plan, &[without(&["b"], 5)]), Ok(json!([[[2, 5]], 0, []])));
+    assert_eq!(without(&["a"], 9).rows(), 0);
+    assert_eq!(answer(&plan, &[table.view(&plan).unwrap()]), Ok(json!([[[3, 7]], 0, []])));
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Put(u8, String, Option<u64>),

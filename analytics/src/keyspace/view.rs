@@ -1,4 +1,4 @@
-//! Views: an immutable snapshot of some rows, as the columns of one plan.
+//! Views: an immutable copy of some rows, as the columns of one plan.
 
 use super::{
     Plan, Profile, TypeCounts,
@@ -13,7 +13,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// A snapshot of rows. Cheap to clone.
+/// Rows that never change. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct View {
     /// Each segment with its deleted rows.
