@@ -79,6 +79,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "stale-fill-kept", what: "a fill is kept although its key was invalidated meanwhile" },
     Bug { name: "flush-returns-early", what: "a flush does not wait for the batch in flight" },
     Bug { name: "mirror-keeps-deleted", what: "the mirror ignores deletes" },
+    Bug { name: "mirror-ignores-snapshot", what: "the mirror answers a read at a snapshot with its present rows" },
     Bug { name: "mirror-not-caught-up", what: "the mirror answers before it applies pending changes" },
     Bug { name: "read-ignores-intent", what: "a read does not wait for a write intent" },
     Bug { name: "write-ignores-lock", what: "a write does not wait for a transaction's lock" },

@@ -37,6 +37,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let query = SqlRequest {
         header: request.header(&session)?,
         level: request.level(&session)?,
+        at: request.at()?,
         statement: document.require("sql", json::string)?,
         schema: document.take("schema", json::string)?.unwrap_or_default(),
         star_columns: vec!["_key".to_owned(), "_value".to_owned()],
@@ -49,7 +50,10 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mut columns = Vec::new();
     let mut rows = ArrayText::default();
     let mut summary = proto::QuerySummary::default();
+    let mut scope = proto::ReadScope::default();
     while let Some(reply) = replies.try_next().await? {
+        scope = reply.scope.unwrap_or(scope);
+        let reply = reply.aggregate.unwrap_or_default();
         columns.extend(reply.columns);
         summary = reply.summary.unwrap_or(summary);
         for values in reply.rows {
@@ -70,7 +74,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mismatched: Value = summary.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
     let rest = json!({
         "columns": columns, "not_json": summary.not_json, "mismatched": mismatched, "estimates": summary.estimates,
-        "receipts": receipts,
+        "receipts": receipts, "scope": receipt::scope(&scope),
     });
     Ok(body::response(body::JSON, rows.into_member("rows", &rest), headers))
 }

@@ -65,7 +65,7 @@ impl Queries {
         let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
         let plan = Arc::new(Plan::new(text, &[], None).map_err(failed)?);
         let level = store.level(ReadLevel::Quorum);
-        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level };
+        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None };
         let result = coordinator::aggregate(&self.runner, &Dispatch(self, store), task).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
             [Value::Text(name), Value::I64(count), Value::I64(sum)] => (name.to_string(), *count, *sum),
@@ -76,7 +76,12 @@ impl Queries {
     }
 
     /// The replica's mirror, which starts with the first query and ends with its node.
-    fn mirror(&self, shard: ShardId, Replica { node, boot, replicator }: &Replica, spec: MirrorSpec) -> Arc<Mirror> {
+    fn mirror(
+        &self,
+        shard: ShardId,
+        Replica { node, boot, replicator, .. }: &Replica,
+        spec: MirrorSpec,
+    ) -> Arc<Mirror> {
         let mut mirrors = self.mirrors.lock();
         if let Some(mirror) = mirrors.get(&(*node, shard)).filter(|mirror| mirror.is_of(replicator, &spec)) {
             return mirror.clone();
@@ -114,8 +119,10 @@ impl Shards for Dispatch<'_> {
             let spec = MirrorSpec { mode, sharding, schema: None };
             let mirror = rng.hits(MIRROR_PER_MILLE).then(|| queries.mirror(id, &replica, spec));
             let replicator = replica.replicator;
+            let snapshots = replica.snapshots;
             let range = ScanRange::default();
-            let shard = LocalShard { id, replicator, mirror, mode, sharding, range, keys: None, context: context() };
+            let shard =
+                LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, context: context() };
             match store.call(replica.node, &replica.boot, queries.runner.run(shard, task.clone())).await {
                 Some(Err(failure)) if failure.is_transient() => {}
                 Some(outcome) => return outcome,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::stream;
 use kvorum_api::{Effect, Mode, NodeId, ReadLevel, Receipt, ShardId};
 use kvorum_client::cache::{Backend, BackendError, Cache, CacheOptions, Invalidation, Record, Stored, Subscription};
-use kvorum_consensus::{Replicator, RequestContext, metadata::KeyspaceRow};
+use kvorum_consensus::{Replicator, RequestContext, metadata::KeyspaceRow, txn::snapshot::Snapshots};
 use kvorum_storage::{Condition, Operation, WriteCommand};
 use parking_lot::Mutex;
 use std::{fmt::Display, sync::Arc, time::Duration};
@@ -45,6 +45,7 @@ pub(super) struct Replica {
     pub(super) node: NodeId,
     pub(super) boot: Boot,
     pub(super) replicator: Arc<dyn Replicator>,
+    pub(super) snapshots: Snapshots,
 }
 
 /// A failure without effect.
@@ -81,7 +82,7 @@ impl SimStore {
     pub(super) fn any_replica(&self, shard: ShardId, rng: &mut SimRng) -> Result<Replica, CallError> {
         let replica = |node| {
             let (running, boot) = self.workload.network.node(node)?;
-            Some(Replica { node, boot, replicator: running.replicator(shard)? })
+            Some(Replica { node, boot, replicator: running.replicator(shard)?, snapshots: running.snapshots().clone() })
         };
         let mut replicas: Vec<Replica> = self.workload.nodes().into_iter().filter_map(replica).collect();
         match replicas.len() as u64 {

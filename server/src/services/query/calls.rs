@@ -4,8 +4,9 @@
 
 use super::{
     Queries, QueryFailure,
-    coordinator::{self, FilterCursor},
+    coordinator::FilterCursor,
     dispatch::PreparedQuery,
+    isolation::{self, Scope},
     metrics,
     shard::Task,
     wire,
@@ -14,13 +15,14 @@ use crate::{
     access::{Caller, Need},
     error::{Error, Reason},
     frontend::{Cost, Deadline, Intent, Pass, RequestHeader, convert::to_proto},
+    services::snapshot::Moment,
 };
 use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    ReadLevel, Refused,
+    ReadAt, ReadLevel, Refused,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use std::{sync::Arc, time::Duration};
@@ -41,6 +43,8 @@ pub type Replies<T> = BoxStream<'static, Result<T, Error>>;
 pub struct SqlRequest {
     pub header: RequestHeader,
     pub level: Option<ReadLevel>,
+    /// `None` = the present.
+    pub at: Option<ReadAt>,
     pub statement: String,
     /// Declares the types of columns; empty for the keyspace's own schema.
     pub schema: String,
@@ -83,8 +87,8 @@ impl Queries {
         self: &Arc<Self>,
         caller: &Caller,
         request: SqlRequest,
-    ) -> Result<Replies<proto::AggregateReply>, Error> {
-        let SqlRequest { header, level, statement, schema, star_columns } = request;
+    ) -> Result<Replies<proto::AggregateAtReply>, Error> {
+        let SqlRequest { header, level, at, statement, schema, star_columns } = request;
         let request = proto::AggregateRequest {
             header: Some(to_proto::read_header(&header)),
             level: level.map(to_proto::read_level),
@@ -93,37 +97,39 @@ impl Queries {
             star_columns,
             ..Default::default()
         };
-        self.aggregate(caller, request, header.timeout)
+        self.aggregate(caller, request, at, header.timeout)
     }
 
     pub fn aggregate(
         self: &Arc<Self>,
         caller: &Caller,
         request: proto::AggregateRequest,
+        at: Option<ReadAt>,
         timeout: Option<Duration>,
-    ) -> Result<Replies<proto::AggregateReply>, Error> {
+    ) -> Result<Replies<proto::AggregateAtReply>, Error> {
         let keyspace = keyspace_of(&request.header).to_owned();
         let call = QueryCall { caller, name: "aggregate", need: Need::read(&keyspace, &[]), timeout };
-        self.start(call, |queries, sender| aggregate(queries, request, sender))
+        self.start(call, |queries, sender| aggregate(queries, request, at, sender))
     }
 
     pub fn filter(
         self: &Arc<Self>,
         caller: &Caller,
         request: proto::FilterRequest,
+        at: Option<ReadAt>,
         timeout: Option<Duration>,
-    ) -> Result<Replies<proto::FilterReply>, Error> {
+    ) -> Result<Replies<proto::FilterAtReply>, Error> {
         let scan = request.scan.clone().unwrap_or_default();
         let call = QueryCall { caller, name: "filter", need: need_of(&scan), timeout };
-        self.start(call, |queries, sender| filter(queries, request, sender))
+        self.start(call, |queries, sender| filter(queries, request, at, sender))
     }
 
     /// One shard's part of a query that another node has admitted.
     pub fn run_shard(
         self: &Arc<Self>,
-        request: proto::ShardQueryRequest,
+        request: proto::ShardQueryAtRequest,
         timeout: Option<Duration>,
-    ) -> Replies<proto::ShardQueryReply> {
+    ) -> Replies<proto::ShardQueryAtReply> {
         self.spawn(None, timeout, |queries, sender| run_shard(queries, request, sender))
     }
 
@@ -213,7 +219,8 @@ impl Queries {
 async fn aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
-    sender: Sender<proto::AggregateReply>,
+    at: Option<ReadAt>,
+    sender: Sender<proto::AggregateAtReply>,
 ) -> Result<(), QueryFailure> {
     let distribution = QueryDistribution::try_from(request.distribution);
     let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
@@ -230,22 +237,33 @@ async fn aggregate(
         star_columns: request.star_columns,
         ..Default::default()
     };
-    let (result, keyspace) = loop {
-        let prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
-        let keyspace = prepared.resolved.keyspace_id();
+    let mut prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
+    let _keep_alive = match &at {
+        Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
+        None => None,
+    };
+    let snapshot = prepared.task.at.clone();
+    let (result, scope) = loop {
         let plan = &prepared.task.plan;
-        let task = Task { kinds: queries.types.guess(keyspace, plan), ..prepared.task.clone() };
-        match coordinator::aggregate(&queries.runner, &prepared.shards(distribution)?, task).await {
-            Ok(result) => {
-                queries.types.remember(keyspace, plan, &result.kinds);
-                break (result, keyspace);
-            }
+        let kinds = queries.types.guess(prepared.resolved.keyspace_id(), plan);
+        let task = Task { kinds, at: snapshot.clone(), ..prepared.task.clone() };
+        let shards = prepared.shards(distribution)?;
+        match Box::pin(isolation::aggregate(&queries.runner, &shards, task, prepared.expects_race())).await {
+            Ok(answer) => break answer,
             Err(failure) if failure.is_out_of_memory() && plan.is_approximable() => request.approximate = true,
             Err(failure) => return Err(failure),
         }
+        prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
     };
+    let keyspace = prepared.resolved.keyspace_id();
+    queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
+    if at.is_none() && scope != Scope::PerShard {
+        queries.races.remember(keyspace, result.is_raced);
+    }
+    metrics::aggregate_answered(&scope);
     for reply in wire::aggregate_replies(&result, keyspace) {
-        send(&sender, reply).await;
+        let scope = reply.summary.as_ref().map(|_| scope.clone().into());
+        send(&sender, proto::AggregateAtReply { aggregate: Some(reply), scope }).await;
     }
     queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
     Ok(())
@@ -254,7 +272,8 @@ async fn aggregate(
 async fn filter(
     queries: Arc<Queries>,
     request: proto::FilterRequest,
-    sender: Sender<proto::FilterReply>,
+    at: Option<ReadAt>,
+    sender: Sender<proto::FilterAtReply>,
 ) -> Result<(), QueryFailure> {
     if request.scan.as_ref().is_some_and(|scan| scan.shard != 0) {
         let problem = "must be 0: a filtered scan reads every shard within its bounds".to_owned();
@@ -267,7 +286,12 @@ async fn filter(
     let job = Job::Filter.into();
     let aggregates = NO_AGGREGATES.to_owned();
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
-    let prepared = PreparedQuery::new(queries.clone(), request).await?;
+    let mut prepared = PreparedQuery::new(queries.clone(), request).await?;
+    let _keep_alive = match &at {
+        Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
+        None => None,
+    };
+    let mut scope = Some(prepared.task.at.clone().map_or(Scope::PerShard, Scope::Snapshot).into());
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
     let cursor = FilterCursor::open(&queries.runner, &shards, prepared.task.clone()).await;
     let mut cursor = cursor.map_err(|failure| match failure {
@@ -279,18 +303,24 @@ async fn filter(
     })?;
     while let Some((entries, receipt)) = cursor.next().await? {
         let receipts = vec![wire::receipt(receipt, prepared.resolved.keyspace_id())];
-        send(&sender, proto::FilterReply { entries, receipts, summary: None }).await;
+        let filter = Some(proto::FilterReply { entries, receipts, summary: None });
+        send(&sender, proto::FilterAtReply { filter, scope: scope.take() }).await;
     }
-    send(&sender, proto::FilterReply { summary: Some(wire::summary(&cursor.skipped())), ..Default::default() }).await;
+    let filter = Some(proto::FilterReply { summary: Some(wire::summary(&cursor.skipped())), ..Default::default() });
+    send(&sender, proto::FilterAtReply { filter, scope }).await;
     Ok(())
 }
 
 async fn run_shard(
     queries: Arc<Queries>,
-    request: proto::ShardQueryRequest,
-    sender: Sender<proto::ShardQueryReply>,
+    request: proto::ShardQueryAtRequest,
+    sender: Sender<proto::ShardQueryAtReply>,
 ) -> Result<(), QueryFailure> {
-    let prepared = PreparedQuery::new(queries.clone(), request).await?;
+    let mut prepared = PreparedQuery::new(queries.clone(), request.query.unwrap_or_default()).await?;
+    if !request.snapshot.is_empty() {
+        let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
+        prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
+    }
     let mut output = prepared.run_named_shard().await?;
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();

@@ -20,8 +20,10 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
+use kvorum_consensus::txn::snapshot::must_repeat_at_snapshot;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
+use tokio::time::Instant;
 
 /// More rounds than this mean that concurrent writes keep changing the type of a column.
 const ROUNDS_MAX: u32 = 5;
@@ -67,6 +69,8 @@ pub struct AggregateResult {
     pub skipped: UnreadableValues,
     /// The types of the plan's columns.
     pub kinds: Vec<ValueType>,
+    /// Whether a cross-shard transaction may have committed while the shards were read.
+    pub is_raced: bool,
     /// Accounts for the rows until they are sent.
     _memory: super::budget::Reservation,
 }
@@ -96,6 +100,14 @@ pub async fn profile(shards: &impl Shards, task: &Task) -> Result<Profile, Query
     if task.plan.is_resolved_by(&Profile::default()) {
         return Ok(Profile::default());
     }
+    count_types(shards, task).await
+}
+
+/// Runs a [`Job::Profile`] on all shards. For a plan without columns that only waits until each is available.
+///
+/// # Errors
+/// A shard does not answer.
+pub async fn count_types(shards: &impl Shards, task: &Task) -> Result<Profile, QueryFailure> {
     let counting = Task { job: Job::Profile, ..task.clone() };
     Ok(total_profile(&scatter(shards, (0..shards.count()).collect(), &counting).await?))
 }
@@ -109,6 +121,7 @@ pub async fn aggregate(
     shards: &impl Shards,
     mut task: Task,
 ) -> Result<AggregateResult, QueryFailure> {
+    let started = Instant::now();
     let plan = task.plan.clone();
     let mut outputs = BTreeMap::new();
     let mut pending: Vec<usize> = (0..shards.count()).collect();
@@ -124,8 +137,11 @@ pub async fn aggregate(
         if pending.is_empty() {
             let is_heavy =
                 plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
-            let ap_replica = runner.clone();
-            return runner.pool().run_if(is_heavy, move || merge(&ap_replica, &plan, outputs, &profile, kinds)).await;
+            let commit_ages: Vec<_> = outputs.values().map(|output| output.stats.commit_age).collect();
+            let is_raced = must_repeat_at_snapshot(started.elapsed(), &commit_ages);
+            let merging = runner.clone();
+            let job = move || merge(&merging, &plan, outputs, &profile, kinds);
+            return Ok(AggregateResult { is_raced, ..runner.pool().run_if(is_heavy, job).await? });
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();
@@ -180,6 +196,7 @@ fn merge(
         shards,
         skipped: UnreadableValues::new(plan, profile, &kinds),
         kinds,
+        is_raced: false,
         _memory: memory,
     })
 }

@@ -4,12 +4,13 @@ use super::{
     Queries, QueryFailure,
     coordinator::Shards,
     distribution::{Candidates, best_ranked},
+    isolation::SnapshotSource,
     mirror::MirrorState,
-    shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule, mirror_view},
+    shard::{Job, KeyFilter, LocalShard, MirrorRows, ShardOutput, Task, check_merge_rule, mirror_rows},
     wire,
 };
 use crate::{
-    error::Reason,
+    error::{Error, Reason},
     frontend::{
         ResolvedRequest, ScanRequest,
         convert::{from_proto, to_proto, validate},
@@ -17,18 +18,20 @@ use crate::{
         scan_plan::{self, ScanSpec},
     },
     gossip::Rank,
+    services::snapshot::{self, Moment},
 };
 use kvorum_analytics::{
-    keyspace::{Plan, View, parse_schema},
+    keyspace::{Plan, parse_schema},
     query::{Clauses, KeyRange, Statement, Table},
 };
 use kvorum_api::{
-    Mode, NodeId, PlacementRange, ReadLevel, Refused, Retry, ShardId,
+    Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
+use kvorum_consensus::txn::snapshot::{KeepAlive, SnapshotError};
 use kvorum_storage::txn::Footprint;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// A request that was checked against its keyspace and parsed.
 pub struct PreparedQuery {
@@ -75,8 +78,32 @@ impl PreparedQuery {
         let text = request.clone();
         let name = keyspace.name.clone();
         let plan = Arc::new(queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
-        let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
+        let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None };
         Ok(PreparedQuery { queries, resolved, request, scan, task })
+    }
+
+    /// Makes it a read of the moment `at`.
+    pub async fn read_at(&mut self, at: &ReadAt) -> Result<Moment, QueryFailure> {
+        let frontend = &self.queries.frontend;
+        snapshot::check_level(self.scan.level).map_err(QueryFailure::Snapshot)?;
+        let keyspaces = std::slice::from_ref(&self.resolved.keyspace);
+        let moment = Box::pin(Moment::resolve(frontend, at, keyspaces, self.replica_timeout())).await;
+        let moment = moment.map_err(QueryFailure::Snapshot)?;
+        self.task.at = Some(moment.id.clone());
+        Ok(moment)
+    }
+
+    /// How long the query waits for a shard to become available.
+    pub fn replica_timeout(&self) -> Duration {
+        self.queries.runner.config().replica_timeout
+    }
+
+    /// Whether the query will probably meet a cross-shard transaction.
+    pub fn expects_race(&self) -> bool {
+        let local = self.resolved.keyspace.shards().iter().filter(|route| route.is_local());
+        let commit_ages =
+            local.filter_map(|route| self.queries.frontend.node.replicator(route.row.shard)?.commit_age());
+        self.queries.races.expects_race(self.resolved.keyspace_id(), commit_ages)
     }
 
     /// The rows that `task` reads of one shard.
@@ -111,15 +138,14 @@ impl PreparedQuery {
         Footprint::of_key_ranges(self.resolved.keyspace.row.sharding, ranges.map(|range| range.intersection(&bounds)))
     }
 
-    /// The rows of a shard as the columns of `plan`; `None` unless a mirror on this node can answer.
-    pub async fn mirror_view(&self, id: ShardId, plan: Arc<Plan>) -> Option<View> {
-        mirror_view(&self.local_shard(id, 0, &self.task).ok()?, self.task.level, plan).await
+    /// The rows that `task` reads of a shard, as the columns of `plan`; `None` unless a mirror on this node can answer.
+    pub async fn mirror_rows(&self, id: ShardId, task: &Task, plan: Arc<Plan>) -> Option<MirrorRows> {
+        mirror_rows(&self.local_shard(id, 0, task).ok()?, task, plan).await
     }
 
     fn local_shard(&self, id: ShardId, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
         let keyspace = &self.resolved.keyspace;
         let scan = self.scan_of(id, task);
-        let runner = &self.queries.runner;
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
         let part = scan_plan::plan(keyspace, &wanted, Some(id))?.swap_remove(0);
         // Any replica can prove any level with a read barrier, so this does not need the leader.
@@ -127,12 +153,13 @@ impl PreparedQuery {
         Ok(LocalShard {
             id,
             replicator,
+            snapshots: self.queries.frontend.node.snapshots().clone(),
             mirror: self.queries.mirrors.get(id).filter(|_| scan.range.start.is_empty() && scan.range.end.is_empty()),
             mode: keyspace.row.mode,
             sharding: keyspace.row.sharding,
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
-            context: self.resolved.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
+            context: self.resolved.context(&part.route, part.route.row.epoch, self.replica_timeout() / 2),
         })
     }
 
@@ -158,9 +185,13 @@ impl PreparedQuery {
         let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
-        let replies =
-            client.run_shard_query(keyspace, start, request, preferred, runner.config().replica_timeout).await;
+        let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
+        let request = proto::ShardQueryAtRequest { query: Some(request), snapshot };
+        let replies = client.run_shard_query_at(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
+            failure if failure.is_snapshot_not_found() || failure.is_history_unavailable() => {
+                QueryFailure::Snapshot(Error::forwarded(&failure))
+            }
             Failure { retry: Retry::Never, limit: Some(limit), message, .. } => {
                 QueryFailure::Limit { message, limit: limit.into(), max: None }
             }
@@ -235,6 +266,17 @@ pub struct RoutedShards<'a> {
 impl RoutedShards<'_> {
     pub fn routes(&self) -> impl Iterator<Item = &Arc<ShardRoute>> {
         self.shards.iter().map(|(route, _)| route)
+    }
+}
+
+impl SnapshotSource for RoutedShards<'_> {
+    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+        let snapshots = self.prepared.queries.frontend.node.snapshots();
+        let keyspaces = [self.prepared.resolved.keyspace_id()];
+        let time_limit = self.prepared.replica_timeout() / 2;
+        let id = Box::pin(snapshots.resolve(&ReadAt::NewSnapshot, &keyspaces, time_limit)).await?;
+        let keep_alive = snapshots.keep_alive(&id, true);
+        Ok((id, keep_alive))
     }
 }
 

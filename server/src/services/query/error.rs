@@ -3,6 +3,7 @@
 use crate::error::{Error, RETRY_LATER, Reason};
 use kvorum_analytics::query::QueryError;
 use kvorum_api::{ReadError, Refused, Retry, ShardId};
+use kvorum_consensus::txn::snapshot::SnapshotError;
 use std::time::Duration;
 
 const MEMORY_LIMIT: &str = "query.memory_max";
@@ -13,6 +14,9 @@ pub enum QueryFailure {
     /// The request was refused, or this replica cannot serve it.
     #[error(transparent)]
     Read(#[from] ReadError),
+    /// The snapshot cannot be opened or read.
+    #[error(transparent)]
+    Snapshot(Error),
     /// The query is wrong, or does not fit the data.
     #[error("{0}")]
     Invalid(String),
@@ -57,13 +61,26 @@ impl QueryFailure {
     /// Whether another replica might answer.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, QueryFailure::Read(error) if error.retry() != Retry::Never)
+        match self {
+            QueryFailure::Read(error) => error.retry() != Retry::Never,
+            QueryFailure::Snapshot(error) => error.retry() != Retry::Never,
+            _ => false,
+        }
     }
 }
 
 impl From<Refused> for QueryFailure {
     fn from(refused: Refused) -> Self {
         QueryFailure::Read(refused.into())
+    }
+}
+
+impl From<SnapshotError> for QueryFailure {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Read(error) => QueryFailure::Read(error),
+            error => QueryFailure::Snapshot(error.into()),
+        }
     }
 }
 
@@ -93,6 +110,7 @@ impl From<QueryFailure> for Error {
         let new = |reason, retry| Error::new(reason, &failure, retry);
         match &failure {
             QueryFailure::Read(error) => error.clone().into(),
+            QueryFailure::Snapshot(error) => error.clone(),
             QueryFailure::Invalid(_) => new(Reason::QueryInvalid, Retry::Never),
             QueryFailure::Limit { limit, max: Some(max), .. } => {
                 new(Reason::QueryLimit, Retry::Never).with_limit(limit, *max)

@@ -1,6 +1,6 @@
 //! Metrics of queries and mirrors.
 
-use super::{QueryFailure, mirror::MirrorState, mirror::MirrorStatus, shard::ShardStats};
+use super::{QueryFailure, isolation::Scope, mirror::MirrorState, mirror::MirrorStatus, shard::ShardStats};
 use kvorum_api::ShardId;
 use metrics::{counter, gauge, histogram};
 use std::time::Duration;
@@ -10,7 +10,7 @@ pub fn query_ended(op: &'static str, elapsed: Duration, result: Option<&Result<(
     let outcome = match result {
         None => "cancelled",
         Some(Ok(())) => "ok",
-        Some(Err(QueryFailure::Read(_))) => "refused",
+        Some(Err(QueryFailure::Read(_) | QueryFailure::Snapshot(_))) => "refused",
         Some(Err(QueryFailure::Invalid(_))) => "invalid",
         Some(Err(QueryFailure::Limit { .. })) => "limit",
         Some(Err(QueryFailure::ShardUnavailable { .. })) => "unavailable",
@@ -27,6 +27,11 @@ pub fn query_refused(op: &'static str) {
 fn record_query(op: &'static str, outcome: &'static str, elapsed: Duration) {
     counter!("kv_query_requests_total", "op" => op, "outcome" => outcome).increment(1);
     histogram!("kv_query_request_seconds", "op" => op).record(elapsed.as_secs_f64());
+}
+
+/// An aggregate that this node coordinated has its answer.
+pub fn aggregate_answered(scope: &Scope) {
+    counter!("kv_query_aggregates_total", "scope" => scope.label()).increment(1);
 }
 
 /// A local replica has answered its part of a query.

@@ -1,28 +1,31 @@
 //! The columnar mirror of one replica: a table that follows the replica's change feed.
 //!
 //! ```text
-//!   snapshot ─▶ ready: apply changes, compact, hand out views ─▶ fell off the feed, or over budget ─▶ snapshot …
+//!   build ─▶ ready: apply changes, compact, hand out views ─▶ fell off the feed, or over budget ─▶ build …
 //! ```
 //!
 //! One task owns the table. A query requests a view from it, which first applies every change the replica has by then.
 //!
-//! **Invariant.** A view holds exactly the replica's live rows at its point. The mirror is never the only copy of
-//! anything, and it sends the replica no request that would keep it from hibernating.
+//! **Invariant.** A view holds exactly the replica's live rows at its point; one at a snapshot holds the rows of that
+//! snapshot but for its masked keys. The mirror is never the only copy of anything, and it sends the replica no request
+//! that would keep it from hibernating.
 
 use super::{
     budget::{Budget, Reservation},
     metrics,
+    overlay::ChangedKeys,
     shard::{PAGE_BYTES, PAGE_ROWS, shown_value, user_key},
 };
+use bytes::Bytes;
 use futures::FutureExt as _;
 use kvorum_analytics::{
     keyspace::{Plan, Table, View},
     schema::Schema,
 };
-use kvorum_api::{Mode, Sharding};
+use kvorum_api::{Mode, Sharding, Stamp};
 use kvorum_consensus::{
     Clock, Replicator,
-    feed::{FeedError, Point, Subscription},
+    feed::{ChangeBatch, FeedError, Point, Subscription},
 };
 use kvorum_storage::{Blocking, Entry, cp_shard::ScanRange, planted};
 use parking_lot::Mutex;
@@ -44,7 +47,7 @@ const REBUILD_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duratio
 /// The shortest pause after exceeding the budget.
 const OVER_BUDGET_DELAY: Duration = Duration::from_secs(10);
 
-/// Mirrors of one node that read a snapshot at once.
+/// Mirrors of one node that are built at once.
 const BUILDS_MAX: usize = 2;
 
 const WAITING_QUERIES_MAX: usize = 64;
@@ -87,12 +90,14 @@ pub enum NoView {
     Stopped,
     #[error("the mirror does not have the column `{0}`")]
     MissingColumn(String),
+    #[error("too many rows have changed since the snapshot, or the mirror was built after it")]
+    SnapshotTooOld,
 }
 
 /// Whether a mirror can answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorState {
-    /// It reads a snapshot, or waits for its turn to.
+    /// It reads the rows, or waits for its turn to.
     #[default]
     #[error("the mirror is being built")]
     Building,
@@ -126,9 +131,21 @@ pub struct MirrorStatus {
     pub behind_since: Option<Instant>,
 }
 
+/// The rows that a mirror gives a query.
+#[derive(Debug)]
+pub struct MirrorView {
+    /// The plan's columns.
+    pub view: View,
+    /// The mirror's exact point.
+    pub point: Point,
+    /// The keys that `view` leaves out, because they have changed since the snapshot.
+    pub masked: Vec<Bytes>,
+}
+
 struct ViewRequest {
     plan: Arc<Plan>,
-    reply: oneshot::Sender<Result<(View, Point), NoView>>,
+    at: Option<Stamp>,
+    reply: oneshot::Sender<Result<MirrorView, NoView>>,
 }
 
 /// The handle of a mirror. It answers while [`Mirror::run`] is being polled.
@@ -160,15 +177,16 @@ impl Mirror {
         self.status.lock().clone()
     }
 
-    /// The plan's columns with every change that the replica had applied before this call, and the exact point.
+    /// The plan's columns with every change that the replica had applied before this call. For a snapshot `at`, the
+    /// replica must have applied everything up to it.
     ///
     /// # Errors
     /// Why the caller must scan instead.
-    pub async fn view(&self, plan: Arc<Plan>) -> Result<(View, Point), NoView> {
+    pub async fn view(&self, plan: Arc<Plan>, at: Option<Stamp>) -> Result<MirrorView, NoView> {
         let requests = self.requests.lock().clone();
         let (reply, answer) = oneshot::channel();
         if let Some(requests) = requests
-            && requests.send(ViewRequest { plan, reply }).await.is_ok()
+            && requests.send(ViewRequest { plan, at, reply }).await.is_ok()
             && let Ok(answer) = answer.await
         {
             return answer;
@@ -237,6 +255,8 @@ impl Mirror {
             mirror: self,
             subscription,
             table: Some(Table::new(self.spec.schema.as_ref(), self.env.seed)),
+            // The table lacks the rows that had expired by the logged time.
+            changed: ChangedKeys::new(snapshot.point.last_stamp.max(Stamp::from_ms(snapshot.point.time_ms))),
             point: snapshot.point.clone(),
             caught_up: Instant::now(),
             memory: self.env.budget.reservation(),
@@ -271,6 +291,7 @@ struct Follower<'a> {
     subscription: Subscription,
     /// `None` only while a job has it.
     table: Option<Table>,
+    changed: ChangedKeys,
     point: Point,
     /// When it last had every change.
     caught_up: Instant,
@@ -295,7 +316,9 @@ impl Follower<'_> {
 
     fn charge(&mut self) -> Result<(), MirrorState> {
         let rows = self.table().rows();
-        let bytes = self.table().bytes();
+        let table_bytes = self.table().bytes();
+        self.changed.trim(self.point.floor, table_bytes);
+        let bytes = table_bytes + self.changed.bytes();
         if !self.memory.resize(bytes) {
             return Err(MirrorState::OverBudget(self.mirror.env.budget.max()));
         }
@@ -316,6 +339,9 @@ impl Follower<'_> {
             self.point = changes.end.clone();
             if !changes.batches.is_empty() {
                 self.mirror.status.lock().behind_since.get_or_insert(self.caught_up.max(started - BATCH_DELAY));
+                for batch in &changes.batches {
+                    self.track(batch);
+                }
                 let apply = move |table: &mut Table| {
                     for change in changes.iter() {
                         match &change.new {
@@ -339,6 +365,17 @@ impl Follower<'_> {
         Ok(self.point.next_seq > before)
     }
 
+    /// Remembers the keys of a batch, if a snapshot may be read from before it.
+    fn track(&mut self, batch: &ChangeBatch) {
+        if batch.end.floor.is_none() {
+            self.changed.skip(batch.end.last_stamp);
+            return;
+        }
+        for change in &batch.changes {
+            self.changed.insert(user_key(self.mirror.spec.sharding, &change.key), batch.end.last_stamp);
+        }
+    }
+
     /// The time at which a read would hide expired rows.
     fn now_ms(&self) -> u64 {
         match self.mirror.spec.mode {
@@ -351,10 +388,35 @@ impl Follower<'_> {
         let now_ms = self.now_ms();
         // Queries cache converted columns in the table, so its size changes without a job too.
         if self.table().is_settled(now_ms) {
-            self.charge()
-        } else {
-            self.update(move |table| table.settle(now_ms)).await
+            return self.charge();
         }
+        // The table removes a row before the shard does, and an earlier snapshot still has it.
+        let mut changed = std::mem::replace(&mut self.changed, ChangedKeys::new(Stamp(u64::MAX)));
+        let is_recording = self.point.floor.is_some();
+        let settle = move |table: &mut Table| {
+            table.settle_with(now_ms, |key, expires_ms| {
+                if is_recording {
+                    changed.insert(key, Stamp::from_ms(expires_ms));
+                } else {
+                    changed.skip(Stamp::from_ms(expires_ms));
+                }
+            });
+            changed
+        };
+        self.changed = self.update(settle).await?;
+        self.charge()
+    }
+
+    fn view(&self, plan: &Plan, at: Option<Stamp>) -> Result<MirrorView, NoView> {
+        let (view, masked) = match at {
+            Some(stamp) if !planted!("mirror-ignores-snapshot") => {
+                let masked = self.changed.above(stamp).ok_or(NoView::SnapshotTooOld)?;
+                (self.table().view_without(plan, &masked, stamp.ms()), masked)
+            }
+            _ => (self.table().view(plan), Vec::new()),
+        };
+        let view = view.map_err(|name| NoView::MissingColumn(name.to_owned()))?;
+        Ok(MirrorView { view, point: self.point.clone(), masked })
     }
 
     /// One step only, so that changes and queries do not wait for a long compaction.
@@ -376,10 +438,9 @@ impl Follower<'_> {
         let requests: Vec<ViewRequest> = std::iter::once(first).chain(waiting).collect();
         let has_changed = !planted!("mirror-not-caught-up") && self.catch_up().await?;
         self.settle().await?;
-        for ViewRequest { plan, reply } in requests {
-            let view = self.table().view(&plan).map_err(|name| NoView::MissingColumn(name.to_string()));
+        for ViewRequest { plan, at, reply } in requests {
             // The query may have been cancelled.
-            let _ = reply.send(view.map(|view| (view, self.point.clone())));
+            let _ = reply.send(self.view(&plan, at));
         }
         Ok(has_changed)
     }

@@ -1,14 +1,15 @@
 //! # Queries: aggregates and filtered scans over a keyspace
 //!
 //! ```text
-//!   calls ───────▶ coordinator ─▶ dispatch ─┬─ local replica ─────────────▶ shard ─┬─ mirror ─┬─▶ kernels on the pool
-//!                  (types, merge)           └─ cluster client ─▶ RunShard ─┘       └─ scan ───┘
+//!   calls ─▶ isolation ─▶ coordinator ─▶ dispatch ─┬─ local replica ─┬▶ shard ─┬─ mirror, overlay ─┬─▶ kernels
+//!            (snapshot)   (types, merge)           └─ RunShardAt ────┘         └─ scan ────────────┘
 //! ```
 //!
-//! [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient clock, so that the
-//! simulator can run them with [`Pool::inline`].
+//! [`isolation`], [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient
+//! clock, so that the simulator can run them with [`Pool::inline`].
 //!
-//! **Invariant.** An aggregate is the fold of every shard's rows at the position in that shard's receipt, or an error.
+//! **Invariant.** An aggregate is the fold of every shard's rows at its snapshot, or else at the position in that
+//! shard's receipt; or it is an error.
 
 mod budget;
 mod calls;
@@ -16,9 +17,11 @@ pub mod coordinator;
 pub(crate) mod dispatch;
 mod distribution;
 mod error;
+pub mod isolation;
 pub(crate) mod metrics;
 pub mod mirror;
 mod mirrors;
+pub mod overlay;
 mod pool;
 pub mod shard;
 mod sink;
@@ -32,6 +35,7 @@ pub use pool::Pool;
 use crate::{config::QueryConfig, frontend::Frontend};
 use coordinator::TypeCache;
 use distribution::Balancer;
+use isolation::RaceCache;
 use kvorum_analytics::{
     executor::{Executor, open_device},
     kernel::Cpu,
@@ -48,6 +52,7 @@ pub struct Queries {
     pub runner: Arc<ShardRunner>,
     pub(crate) mirrors: Mirrors,
     pub(crate) types: TypeCache,
+    pub(crate) races: RaceCache,
     pub(crate) balancer: Balancer,
 }
 
@@ -65,6 +70,7 @@ impl Queries {
             runner: ShardRunner::new(config, Pool::low_priority(config.threads)?, executor),
             mirrors: Mirrors::new(MirrorEnv::new(env.blocking.background(), env.clock.clone(), budget, env.seed)),
             types: TypeCache::default(),
+            races: RaceCache::default(),
             balancer: Balancer::default(),
             frontend,
         })

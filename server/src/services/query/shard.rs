@@ -1,13 +1,14 @@
 //! One shard's part of a query, on a local replica: from its mirror if that can answer, else by scanning its rows.
 //!
-//! **Invariant.** A CP receipt names the exact position of the rows. AP rows include at least the writes of their
-//! receipt; read repair may have added later ones.
+//! **Invariant.** A CP receipt names the exact position of the rows, unless they are those of a snapshot. AP rows
+//! include at least the writes of their receipt; read repair may have added later ones.
 
 use super::{
     Pool, QueryFailure,
     budget::{Budget, Reservation},
     metrics,
-    mirror::Mirror,
+    mirror::{Mirror, MirrorView},
+    overlay::Overlay,
     sink::{Fold, LARGE_PARTIAL_BYTES, Page, Sink},
 };
 use crate::config::QueryConfig;
@@ -21,14 +22,19 @@ use kvorum_analytics::{
     query::QueryError,
 };
 use kvorum_api::{
-    MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, placement::HASH_BYTES, proto,
+    MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId, placement::HASH_BYTES,
+    proto,
 };
 use kvorum_consensus::{
     Replicator, RequestContext,
     feed::{FeedError, Point},
     replicator::Rows,
+    txn::snapshot::{SnapshotReader, Snapshots},
 };
-use kvorum_storage::{Entry, changelog::RowSnapshot, cp_shard::ScanRange};
+use kvorum_storage::{
+    Entry, StorageError,
+    cp_shard::{Row, ScanRange},
+};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -70,6 +76,8 @@ pub struct Task {
     pub executor: KernelChoice,
     /// How fresh the rows must be.
     pub level: ReadLevel,
+    /// The snapshot to read instead of the present.
+    pub at: Option<SnapshotId>,
 }
 
 /// A predicate on keys, for bounds that a hash-sharded keyspace cannot express as a range.
@@ -82,6 +90,8 @@ pub struct LocalShard {
     pub id: ShardId,
     /// The replica.
     pub replicator: Arc<dyn Replicator>,
+    /// The snapshots of its node.
+    pub snapshots: Snapshots,
     /// Its mirror, if it has one and the query reads all rows.
     pub mirror: Option<Arc<Mirror>>,
     /// The keyspace's mode.
@@ -109,6 +119,8 @@ pub struct ShardStats {
     pub fallbacks: Vec<String>,
     /// Time on the shard's node.
     pub elapsed: Duration,
+    /// How long ago the replica last applied a cross-shard commit, once the rows were read. `None` = unknown.
+    pub commit_age: Option<Duration>,
     /// How often the coordinator queried the shard.
     pub rounds: u32,
 }
@@ -174,7 +186,7 @@ pub struct ShardRunner {
     memory: Arc<Budget>,
     /// Tasks that are running or waiting.
     tasks: Semaphore,
-    /// Scans that hold a snapshot of the engine.
+    /// Scans that hold an engine view.
     scans: Semaphore,
 }
 
@@ -245,39 +257,35 @@ impl ShardRunner {
         let started = Instant::now();
         let mut output = match task.job {
             Job::Filter { .. } => {
-                let barrier = barrier(&shard, task.level).await?;
+                let barrier = barrier(&shard, &task).await?;
                 let page = Page::new(self.clone(), &shard, task.clone());
                 self.scan(&shard, &task, barrier, page).await?
             }
             Job::Aggregate | Job::Profile => self.fold(&shard, task).await?,
         };
+        output.stats.commit_age = shard.replicator.commit_age();
         output.stats.elapsed = started.elapsed();
         metrics::shard_answered(&output.stats, output.profile.rows);
         Ok(output)
     }
 
     async fn fold(self: &Arc<Self>, shard: &LocalShard, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let barrier = barrier(shard, task.level).await?;
+        let barrier = barrier(shard, &task).await?;
         let mut fold = Fold::new(self.clone(), shard, task.clone());
-        let view = match (&barrier, &shard.mirror) {
-            (Some(receipt), Some(mirror)) => {
-                mirror.view(task.plan.clone()).await.map(|view| (view, receipt.clone())).map_err(|why| why.to_string())
-            }
-            (Some(_), None) => Err(String::new()),
-            (None, _) => Err("the replica lacks writes, so it scans with read repair".to_owned()),
-        };
-        let ((view, point), receipt) = match view {
-            Ok(view) => view,
-            Err(source_reason) => {
+        let MirrorRows { view, overlay, receipt } = match from_mirror(shard, barrier, task.plan.clone()).await {
+            Ok(rows) => rows,
+            Err(NoMirror { barrier, reason }) => {
                 let mut output = self.scan(shard, &task, barrier, fold).await?;
-                output.stats.source_reason = source_reason;
+                output.stats.source_reason = reason;
                 return Ok(output);
             }
         };
         for piece in view.split(task.plan.rows_per_call()) {
             fold = self.pool.run(move || fold.add(&piece).map(|()| fold)).await?;
         }
-        let receipt = receipt_at(receipt, point);
+        if let Some(overlay) = overlay {
+            fold = self.pool.run(move || fold.add_overlay(overlay).map(|()| fold)).await?;
+        }
         let mut output = self.pool.run_if(fold.is_large(), move || fold.finish(receipt)).await?;
         output.stats.is_mirror = true;
         Ok(output)
@@ -287,22 +295,17 @@ impl ShardRunner {
         &self,
         shard: &LocalShard,
         task: &Task,
-        barrier: Option<Receipt>,
+        barrier: Barrier,
         mut sink: S,
     ) -> Result<ShardOutput, QueryFailure> {
         let _slot = self.scans.acquire().await.expect("the semaphore is never closed");
         let keys_only = task.plan.reads_only_keys() && !matches!(task.job, Job::Filter { .. });
         let (mut source, receipt) = open(shard, ScanRange { keys_only, ..shard.range.clone() }, task, barrier).await?;
-        let id = shard.id;
         loop {
             let is_done;
             (source, sink, is_done) = match source {
-                RowSource::Snapshot(mut snapshot) => {
-                    let job = move || {
-                        let rows = snapshot.next(PAGE_BYTES, PAGE_ROWS);
-                        let rows = rows.map_err(|error| ReadError::Storage { shard: id, why: error.to_string() })?;
-                        sink.accept(rows).map(|is_done| (RowSource::Snapshot(snapshot), sink, is_done))
-                    };
+                RowSource::Pinned(mut next) => {
+                    let job = move || sink.accept(next()?).map(|is_done| (RowSource::Pinned(next), sink, is_done));
                     self.pool.run(job).await?
                 }
                 RowSource::Repairing(mut source) => {
@@ -318,27 +321,78 @@ impl ShardRunner {
     }
 }
 
-/// The shard's rows at `level` as the columns of `plan`; `None` unless its mirror can answer.
-pub(super) async fn mirror_view(shard: &LocalShard, level: ReadLevel, plan: Arc<Plan>) -> Option<View> {
-    let mirror = shard.mirror.as_ref()?;
-    barrier(shard, level).await.ok()??;
-    let (view, _) = mirror.view(plan).await.ok()?;
-    metrics::shard_answered(&ShardStats { is_mirror: true, ..ShardStats::default() }, view.rows() as u64);
-    Some(view)
+/// A shard's rows from its mirror.
+pub struct MirrorRows {
+    /// The columns of the plan.
+    pub view: View,
+    /// The rows that `view` lacks, if it is of a snapshot.
+    pub overlay: Option<Overlay>,
+    receipt: Receipt,
+}
+
+/// Why the rows must be scanned, and the barrier to scan behind.
+struct NoMirror {
+    barrier: Barrier,
+    reason: String,
+}
+
+async fn from_mirror(shard: &LocalShard, barrier: Barrier, plan: Arc<Plan>) -> Result<MirrorRows, NoMirror> {
+    let (receipt, at) = match &barrier {
+        Barrier::Present(receipt) => (receipt.clone(), None),
+        Barrier::Snapshot(reader) => (reader.receipt().clone(), Some(reader.stamp())),
+        Barrier::NeedsRepair => {
+            let reason = "the replica lacks writes, so it scans with read repair".to_owned();
+            return Err(NoMirror { barrier, reason });
+        }
+    };
+    let Some(mirror) = &shard.mirror else { return Err(NoMirror { barrier, reason: String::new() }) };
+    let MirrorView { view, point, masked } = match mirror.view(plan, at).await {
+        Ok(view) => view,
+        Err(why) => return Err(NoMirror { barrier, reason: why.to_string() }),
+    };
+    let overlay = match barrier {
+        Barrier::Snapshot(reader) if !masked.is_empty() => {
+            Some(Overlay { reader: *reader, sharding: shard.sharding, keys: masked })
+        }
+        _ => None,
+    };
+    Ok(MirrorRows { view, overlay, receipt: receipt_at(receipt, point) })
+}
+
+/// The rows that `task` reads, as the columns of `plan`; `None` unless the shard's mirror can answer.
+pub(super) async fn mirror_rows(shard: &LocalShard, task: &Task, plan: Arc<Plan>) -> Option<MirrorRows> {
+    shard.mirror.as_ref()?;
+    let rows = from_mirror(shard, barrier(shard, task).await.ok()?, plan).await.ok()?;
+    metrics::shard_answered(&ShardStats { is_mirror: true, ..ShardStats::default() }, rows.view.rows() as u64);
+    Some(rows)
 }
 
 enum RowSource {
-    Snapshot(Box<RowSnapshot>),
+    /// Reads the next page of an engine view, on the calling thread.
+    Pinned(Box<dyn FnMut() -> Result<Vec<Row>, ReadError> + Send>),
     Repairing(Box<dyn Rows>),
 }
 
-/// Waits until the local rows satisfy `level`. `None`: an AP replica cannot get there without read repair.
-async fn barrier(shard: &LocalShard, level: ReadLevel) -> Result<Option<Receipt>, ReadError> {
+/// What a task may read once it has waited.
+enum Barrier {
+    /// The local rows satisfy the level.
+    Present(Receipt),
+    /// The replica has everything up to the snapshot.
+    Snapshot(Box<SnapshotReader>),
+    /// An AP replica cannot satisfy the level without read repair.
+    NeedsRepair,
+}
+
+async fn barrier(shard: &LocalShard, task: &Task) -> Result<Barrier, QueryFailure> {
+    if let Some(id) = &task.at {
+        let reader = Box::pin(shard.snapshots.reader(id, shard.id, shard.context.clone())).await?;
+        return Ok(Barrier::Snapshot(Box::new(reader)));
+    }
     let can_repair =
-        shard.mode == Mode::Ap && matches!(level, ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_));
-    match shard.replicator.read_barrier(level, shard.context.clone()).await {
-        Err(ReadError::NoQuorum { .. } | ReadError::TooStale { .. }) if can_repair => Ok(None),
-        outcome => outcome.map(Some),
+        shard.mode == Mode::Ap && matches!(task.level, ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_));
+    match shard.replicator.read_barrier(task.level, shard.context.clone()).await {
+        Err(ReadError::NoQuorum { .. } | ReadError::TooStale { .. }) if can_repair => Ok(Barrier::NeedsRepair),
+        outcome => Ok(Barrier::Present(outcome?)),
     }
 }
 
@@ -346,22 +400,35 @@ async fn open(
     shard: &LocalShard,
     range: ScanRange,
     task: &Task,
-    barrier: Option<Receipt>,
+    barrier: Barrier,
 ) -> Result<(RowSource, Receipt), ReadError> {
-    let Some(receipt) = barrier else {
-        // The scan's own vector is an upper bound, which may name writes that its rows lack.
-        let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
-        let rows = shard.replicator.scan(range, task.level, shard.context.clone()).await?;
-        let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
-        return Ok((RowSource::Repairing(rows), receipt));
-    };
-    // Unlike `Replicator::scan`, a snapshot can be read on the low-priority pool.
-    let snapshot = shard.replicator.subscribe().await?.snapshot(range).await.map_err(|error| match error {
-        FeedError::Unavailable(error) => error,
-        error => ReadError::Storage { shard: shard.id, why: error.to_string() },
-    })?;
-    let receipt = receipt_at(receipt, snapshot.point.clone());
-    Ok((RowSource::Snapshot(Box::new(snapshot)), receipt))
+    match barrier {
+        Barrier::Present(receipt) => {
+            // Unlike `Replicator::scan`, these rows can be read on the low-priority pool.
+            let mut rows = shard.replicator.subscribe().await?.snapshot(range).await.map_err(|error| match error {
+                FeedError::Unavailable(error) => error,
+                error => ReadError::Storage { shard: shard.id, why: error.to_string() },
+            })?;
+            let receipt = receipt_at(receipt, rows.point.clone());
+            let shard = shard.id;
+            let unreadable = move |error: StorageError| ReadError::Storage { shard, why: error.to_string() };
+            Ok((RowSource::Pinned(Box::new(move || rows.next(PAGE_BYTES, PAGE_ROWS).map_err(unreadable))), receipt))
+        }
+        Barrier::Snapshot(reader) => {
+            let receipt = reader.receipt().clone();
+            // Opening the scan may wait for the disk, so the first page does it.
+            let mut rows = None;
+            let next = move || rows.get_or_insert_with(|| reader.scan(&range)).next(PAGE_BYTES, PAGE_ROWS);
+            Ok((RowSource::Pinned(Box::new(next)), receipt))
+        }
+        Barrier::NeedsRepair => {
+            // The scan's own vector is an upper bound, which may name writes that its rows lack.
+            let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
+            let rows = shard.replicator.scan(range, task.level, shard.context.clone()).await?;
+            let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
+            Ok((RowSource::Repairing(rows), receipt))
+        }
+    }
 }
 
 fn receipt_at(barrier: Receipt, point: Point) -> Receipt {

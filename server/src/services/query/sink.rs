@@ -4,6 +4,7 @@
 use super::{
     QueryFailure,
     budget::Reservation,
+    overlay::Overlay,
     shard::{
         Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, shown_value,
         user_key,
@@ -83,6 +84,19 @@ impl Fold {
             self.merger = Merger::default();
         }
         self.runner.reserve(&mut self.memory, self.merger.bytes())
+    }
+
+    /// Adds the rows that the views of a mirror lacked.
+    pub fn add_overlay(&mut self, mut overlay: Overlay) -> Result<(), QueryFailure> {
+        // The report names the kernel that did the bulk of the work.
+        let executor = self.stats.executor.clone();
+        while let Some(view) = overlay.next_view(&self.task.plan)? {
+            self.add(&view)?;
+        }
+        if !executor.is_empty() {
+            self.stats.executor = executor;
+        }
+        Ok(())
     }
 
     fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {

@@ -110,7 +110,7 @@ pub fn aggregate_replies(
 }
 
 /// The messages of a shard's output. The output keeps its memory reservation.
-pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<proto::ShardQueryReply> {
+pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<proto::ShardQueryAtReply> {
     let profile = &output.profile;
     let mut result = proto::ShardResult {
         report: Some(report(receipt(output.receipt.clone(), keyspace), output.stats.clone(), profile.rows)),
@@ -135,20 +135,25 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
     }
     let mut replies = Vec::new();
     while partial.len() > MESSAGE_BYTES {
-        replies.push(proto::ShardQueryReply { partial: partial.split_to(MESSAGE_BYTES), result: None });
+        let query = Some(proto::ShardQueryReply { partial: partial.split_to(MESSAGE_BYTES), result: None });
+        replies.push(proto::ShardQueryAtReply { query, commit_age_micros: None });
     }
-    replies.push(proto::ShardQueryReply { partial, result: Some(result) });
+    let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
+    let commit_age_micros = output.stats.commit_age.map(|age| age.as_micros().try_into().unwrap_or(u64::MAX));
+    replies.push(proto::ShardQueryAtReply { query, commit_age_micros });
     replies
 }
 
 /// The inverse of [`shard_replies`].
 pub fn read_output(
-    mut replies: Vec<proto::ShardQueryReply>,
+    replies: Vec<proto::ShardQueryAtReply>,
     shard: ShardId,
     task: &Task,
     runner: &ShardRunner,
 ) -> Result<ShardOutput, QueryFailure> {
     let malformed = || QueryFailure::ShardUnavailable { shard, why: "its reply is malformed".to_owned() };
+    let commit_age = replies.iter().find_map(|reply| reply.commit_age_micros).map(Duration::from_micros);
+    let mut replies: Vec<proto::ShardQueryReply> = replies.into_iter().filter_map(|reply| reply.query).collect();
     let mut memory = runner.memory().reservation();
     runner.reserve(&mut memory, replies.iter().map(|reply| reply.partial.len()).sum())?;
     let result = replies.last_mut().and_then(|reply| reply.result.take()).ok_or_else(malformed)?;
@@ -178,6 +183,7 @@ pub fn read_output(
         executor: report.executor,
         fallbacks: report.fallbacks,
         elapsed: Duration::from_micros(report.micros),
+        commit_age,
         rounds: 0,
     };
     let kinds = kinds(&result.types).map_err(|_| malformed())?.into_iter().flatten().collect();

@@ -11,17 +11,19 @@ use kvorum_analytics::{
     keyspace::Plan,
     query::Statement,
 };
-use kvorum_api::{ClusterId, Mode, NodeId, ReadLevel, Sharding, StartCount};
+use kvorum_api::{ClusterId, Mode, NodeId, ReadAt, ReadLevel, Sharding, SnapshotId, StartCount};
 use kvorum_consensus::{
     Clock, Env, IdleProbe, Node, NodeConfig, RequestContext,
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     net::transport::{Lane, Transport, TransportError},
+    txn::snapshot::{KeepAlive, OpenRequest, SnapshotError},
 };
 use kvorum_server::{
     config::QueryConfig,
     services::query::{
         Budget, Pool, QueryFailure,
         coordinator::{self, AggregateResult, Shards},
+        isolation::{self, Scope, SnapshotSource},
         mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState},
         shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task},
     },
@@ -33,7 +35,16 @@ use kvorum_storage::{
     engine::mem::MemDisk,
     journal::{self, JournalOptions, MemJournal},
 };
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::task::JoinSet;
 
 struct NoPeers;
@@ -48,7 +59,7 @@ impl Transport for NoPeers {
 
 /// One CP shard with a mirror that does not run yet.
 struct OneShard {
-    _node: Arc<Node>,
+    node: Arc<Node>,
     shard: LocalShard,
     mirror: Arc<Mirror>,
     budget: Arc<Budget>,
@@ -63,6 +74,45 @@ impl Shards for OneShard {
     async fn run(&self, _: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
         self.runner.run(self.shard.clone(), task).await
     }
+}
+
+/// One shard taken twice, as if both had just applied a cross-shard commit.
+struct RacedShards {
+    fixture: OneShard,
+    /// The answers to the next requests for a snapshot, the last one first.
+    refusals: Mutex<Vec<SnapshotError>>,
+    passes: AtomicUsize,
+}
+
+impl Shards for RacedShards {
+    fn count(&self) -> usize {
+        2
+    }
+
+    async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
+        self.passes.fetch_add(index, Relaxed);
+        let mut output = self.fixture.run(0, task).await?;
+        output.stats.commit_age = Some(Duration::ZERO);
+        Ok(output)
+    }
+}
+
+impl SnapshotSource for RacedShards {
+    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+        let refusal = self.refusals.lock().pop();
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+        let id = self.fixture.snapshot().await;
+        let keep_alive = self.fixture.node.snapshots().keep_alive(&id, true);
+        Ok((id, keep_alive))
+    }
+}
+
+fn sum_of(column: &str, executor: KernelChoice) -> Task {
+    let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
+    let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
+    Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable, at: None }
 }
 
 async fn start_node(clock: Clock) -> Arc<Node> {
@@ -111,7 +161,18 @@ impl OneShard {
         let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None }, env);
         let range = ScanRange::default();
         let keys = None;
-        let shard = LocalShard { id, replicator, mirror: Some(mirror.clone()), mode, sharding, range, keys, context };
+        let snapshots = node.snapshots().clone();
+        let shard = LocalShard {
+            id,
+            replicator,
+            snapshots,
+            mirror: Some(mirror.clone()),
+            mode,
+            sharding,
+            range,
+            keys,
+            context,
+        };
         let config = QueryConfig {
             threads: 1,
             concurrent_max: 1,
@@ -121,7 +182,7 @@ impl OneShard {
             replica_timeout: Duration::from_secs(30),
             gpu: true,
         };
-        OneShard { _node: node, shard, mirror, budget, runner: ShardRunner::new(config, Pool::inline(), executor) }
+        OneShard { node, shard, mirror, budget, runner: ShardRunner::new(config, Pool::inline(), executor) }
     }
 
     async fn write(&self, operations: impl Iterator<Item = Operation>) {
@@ -133,10 +194,14 @@ impl OneShard {
 
     /// Row `n` is `{"a": n, "b": 2n}`.
     async fn put(&self, rows: Range<i64>) {
+        self.put_with_ttl(rows, None).await;
+    }
+
+    async fn put_with_ttl(&self, rows: Range<i64>, ttl_ms: Option<u64>) {
         self.write(rows.map(|n| Operation::Put {
             key: n.to_string().into(),
             value: format!(r#"{{"a":{n},"b":{}}}"#, 2 * n).into(),
-            ttl_ms: None,
+            ttl_ms,
             condition: Condition::Always,
             return_previous: false,
         }))
@@ -152,15 +217,23 @@ impl OneShard {
         self.write(rows.map(delete)).await;
     }
 
+    async fn snapshot(&self) -> SnapshotId {
+        let keyspaces = vec![self.node.map().shards[&self.shard.id].keyspace];
+        let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep: Duration::from_secs(600), owner: None };
+        self.node.snapshots().open(request, self.shard.context.timeout).await.unwrap().id
+    }
+
     async fn ready(&self) {
         wait_until("the mirror", || async { (self.mirror.status().state == MirrorState::Ready).then_some(()) }).await;
     }
 
     /// Checks the sum of a column, and returns how it was answered.
     async fn sum(&self, column: &str, executor: KernelChoice, expected: i64) -> ShardStats {
-        let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
-        let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
-        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable };
+        self.sum_at(column, executor, None, expected).await
+    }
+
+    async fn sum_at(&self, column: &str, executor: KernelChoice, at: Option<SnapshotId>, expected: i64) -> ShardStats {
+        let task = Task { at, ..sum_of(column, executor) };
         let AggregateResult { answer, mut shards, .. } =
             coordinator::aggregate(&self.runner, self, task).await.unwrap();
         assert_eq!(answer.rows(), [[Value::I64(expected)]]);
@@ -232,4 +305,86 @@ async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_chang
     assert!(stats.executor == "cpu" && stats.fallbacks[0].contains("lost"), "{stats:?}");
     let stats = fixture.sum("b", KernelChoice::Auto, 2 * sum).await;
     assert!(stats.executor == "cpu" && stats.fallbacks.is_empty(), "{stats:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn mirror_answers_at_a_snapshot_on_the_cpu_and_the_device_until_too_much_has_changed() {
+    let emulator = Emulator::new(1 << 20);
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), emulator.open_device())).await;
+    fixture.put(0..100).await;
+    fixture.put_with_ttl(100..110, Some(5_000)).await;
+    let before_the_mirror = fixture.snapshot().await;
+    fixture.put(110..120).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+    let stats = fixture.sum_at("a", KernelChoice::Cpu, Some(before_the_mirror), (0..110).sum()).await;
+    assert!(!stats.is_mirror && stats.source_reason.contains("built after"), "{stats:?}");
+
+    let snapshot = fixture.snapshot().await;
+    let check = async |is_mirror| {
+        for (choice, name) in [(KernelChoice::Cpu, "cpu"), (KernelChoice::Cuda, "cuda")] {
+            let stats = fixture.sum_at("a", choice, Some(snapshot.clone()), (0..120).sum()).await;
+            assert!(stats.is_mirror == is_mirror && stats.executor == name, "{stats:?}");
+        }
+    };
+    fixture.delete(0..10).await;
+    fixture.put(50..130).await;
+    check(true).await;
+    fixture.put_with_ttl(20..30, Some(1_000)).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    fixture.delete(30..130).await;
+    fixture.sum("a", KernelChoice::Cpu, (10..20).sum()).await;
+    check(true).await;
+    // The mirror catches up after each step, so it does not fall off the feed.
+    for start in (1_000..4_000).step_by(250) {
+        fixture.put(start..start + 250).await;
+        fixture.sum("a", KernelChoice::Cpu, (10..20).chain(1_000..start + 250).sum()).await;
+    }
+    check(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn mirror_judges_expiry_by_the_time_of_the_snapshot() {
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+    fixture.put(0..10).await;
+    fixture.put_with_ttl(10..20, Some(5_000)).await;
+    let alive = fixture.snapshot().await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let expired = fixture.snapshot().await;
+    assert!(fixture.sum_at("a", KernelChoice::Cpu, Some(expired), (0..10).sum()).await.is_mirror);
+    assert!(fixture.sum_at("a", KernelChoice::Cpu, Some(alive), (0..20).sum()).await.is_mirror);
+}
+
+#[tokio::test]
+async fn raced_aggregate_is_repeated_at_a_snapshot_and_warns_only_if_none_can_be_had() {
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
+    fixture.put(0..10).await;
+    let shards = RacedShards { fixture, refusals: Mutex::default(), passes: AtomicUsize::new(0) };
+    let unavailable = SnapshotError::Unavailable { why: "an election".to_owned() };
+    let full = SnapshotError::DiskFull { why: "no space".to_owned() };
+    let cases = [
+        (false, vec![], None, 2),
+        (true, vec![], None, 1),
+        (true, vec![unavailable.clone(); 2], None, 3),
+        (false, vec![unavailable; 3], Some("an election"), 3),
+        (false, vec![full.clone()], Some("no space"), 1),
+        (true, vec![full], Some("no space"), 1),
+    ];
+    for (starts_with_snapshot, refusals, cause, passes) in cases {
+        *shards.refusals.lock() = refusals;
+        let task = sum_of("a", KernelChoice::Cpu);
+        let aggregate = isolation::aggregate(&shards.fixture.runner, &shards, task, starts_with_snapshot);
+        let (result, scope) = Box::pin(aggregate).await.unwrap();
+        assert_eq!(result.answer.rows(), [[Value::I64(90)]]);
+        match (&scope, cause) {
+            (Scope::Snapshot(_), None) => {}
+            (Scope::Fallback(warning), Some(cause)) if warning.contains(cause) => {}
+            _ => panic!("{scope:?} instead of the warning {cause:?}"),
+        }
+        assert_eq!(shards.passes.swap(0, Relaxed), passes, "{scope:?}");
+    }
 }

@@ -1,0 +1,173 @@
+//! Keeps a linearizable aggregate from seeing part of a transaction, at no cost where none runs.
+//!
+//! ```text
+//!   each shard at its present ─▶ did one apply a cross-shard commit meanwhile? ── no ──▶ the answer
+//!                                 └─ yes ─▶ open a snapshot ─▶ each shard at the snapshot ─▶ the answer
+//! ```
+//!
+//! A shard's barrier waits for the intents that it has. So a transaction that one shard shows and another lacks has
+//! committed after the query began, and the first of them reports a commit that is younger than the query.
+//!
+//! **Invariant.** An answer that may show part of a transaction has the scope `PerShard` or `Fallback`.
+
+use super::{
+    QueryFailure,
+    coordinator::{self, AggregateResult, Shards},
+    shard::{ShardRunner, Task},
+};
+use crate::error::{Error, Reason};
+use kvorum_api::{KeyspaceId, ReadLevel, SnapshotId, proto};
+use kvorum_consensus::txn::snapshot::{KeepAlive, SnapshotError};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// Snapshots that one query tries. Between two of them every shard has answered, so the next is likely to open.
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
+
+/// A keyspace whose last cross-shard commit is older than this is taken to have none running.
+const QUIET_AFTER: Duration = Duration::from_secs(1);
+
+/// Keyspaces whose last race a node remembers.
+const RACES_MAX: usize = 1_024;
+
+/// What the level of a read holds for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Across shards, because no transaction across shards committed meanwhile.
+    Whole,
+    /// Across shards, at this snapshot.
+    Snapshot(SnapshotId),
+    /// For each shard, as the level or the kind of read defines it.
+    PerShard,
+    /// For each shard, because no snapshot could be had; the warning says why.
+    Fallback(String),
+}
+
+impl Scope {
+    /// The scope of a read whose default snapshot was refused or lost.
+    pub fn fallback(cause: impl std::fmt::Display) -> Scope {
+        Scope::Fallback(format!("each shard was read at its own moment, so a transaction may show in part: {cause}"))
+    }
+
+    /// The snapshot that is read, if any.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<&SnapshotId> {
+        match self {
+            Scope::Snapshot(id) => Some(id),
+            Scope::Whole | Scope::PerShard | Scope::Fallback(_) => None,
+        }
+    }
+
+    /// Its label in metrics.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        match self {
+            Scope::Whole => "whole",
+            Scope::Snapshot(_) => "snapshot",
+            Scope::PerShard => "per_shard",
+            Scope::Fallback(_) => "fallback",
+        }
+    }
+}
+
+impl From<Scope> for proto::ReadScope {
+    fn from(scope: Scope) -> Self {
+        match scope {
+            Scope::Whole => proto::ReadScope { across_shards: true, ..Default::default() },
+            Scope::Snapshot(id) => proto::ReadScope {
+                across_shards: true,
+                snapshot: id.to_string(),
+                time_ms: id.stamp.ms(),
+                warning: String::new(),
+            },
+            Scope::PerShard => proto::ReadScope::default(),
+            Scope::Fallback(warning) => proto::ReadScope { warning, ..Default::default() },
+        }
+    }
+}
+
+/// Opens snapshots of the keyspace of a query.
+pub trait SnapshotSource: Sync {
+    /// A transient snapshot of the present, which stays readable until the guard is dropped.
+    fn open_snapshot(&self) -> impl Future<Output = Result<(SnapshotId, KeepAlive), SnapshotError>> + Send;
+}
+
+/// As [`coordinator::aggregate`], and at a snapshot if a transaction makes that necessary. `starts_with_snapshot`
+/// spares the first pass where that is likely.
+///
+/// # Errors
+/// As [`coordinator::aggregate`]. A snapshot is the cause only if the task names it.
+pub async fn aggregate(
+    runner: &Arc<ShardRunner>,
+    shards: &(impl Shards + SnapshotSource),
+    task: Task,
+    starts_with_snapshot: bool,
+) -> Result<(AggregateResult, Scope), QueryFailure> {
+    if task.at.is_some() || task.level != ReadLevel::Linearizable {
+        let scope = task.at.clone().map_or(Scope::PerShard, Scope::Snapshot);
+        return Ok((coordinator::aggregate(runner, shards, task).await?, scope));
+    }
+    let mut raced = None;
+    let mut needs_snapshot = starts_with_snapshot && shards.count() > 1;
+    let mut attempts = 0;
+    loop {
+        let mut fallback = None;
+        if needs_snapshot {
+            let error = match shards.open_snapshot().await {
+                Ok((id, _keep_alive)) => {
+                    // Its memory may be what the next pass needs.
+                    raced = None;
+                    match coordinator::aggregate(runner, shards, Task { at: Some(id.clone()), ..task.clone() }).await {
+                        Ok(result) => return Ok((result, Scope::Snapshot(id))),
+                        Err(QueryFailure::Snapshot(error)) => error,
+                        Err(failure) => return Err(failure),
+                    }
+                }
+                Err(error) => Error::from(error),
+            };
+            attempts += 1;
+            if attempts == SNAPSHOT_ATTEMPTS_MAX || matches!(error.reason(), Reason::Malformed | Reason::DiskFull) {
+                fallback = Some(Scope::fallback(error));
+            }
+        }
+        let result = match raced.take().filter(|_| fallback.is_some()) {
+            Some(result) => result,
+            None => coordinator::aggregate(runner, shards, task.clone()).await?,
+        };
+        if !result.is_raced {
+            return Ok((result, Scope::Whole));
+        }
+        if let Some(scope) = fallback {
+            return Ok((result, scope));
+        }
+        raced = Some(result);
+        needs_snapshot = true;
+    }
+}
+
+/// The keyspaces whose last aggregate on this node ran while a cross-shard transaction committed. Only a guess: a wrong
+/// one costs a pass or a snapshot.
+#[derive(Debug, Default)]
+pub struct RaceCache(Mutex<BTreeMap<KeyspaceId, Instant>>);
+
+impl RaceCache {
+    /// Whether the next aggregate will probably need a snapshot. `commit_ages` are those of the local replicas.
+    pub fn expects_race(&self, keyspace: KeyspaceId, mut commit_ages: impl Iterator<Item = Duration>) -> bool {
+        let raced_at = self.0.lock().get(&keyspace).copied();
+        raced_at.is_some_and(|at| at.elapsed() < QUIET_AFTER || commit_ages.any(|age| age < QUIET_AFTER))
+    }
+
+    /// Remembers how an aggregate went.
+    pub fn remember(&self, keyspace: KeyspaceId, is_raced: bool) {
+        let mut races = self.0.lock();
+        if races.len() > RACES_MAX {
+            races.clear();
+        }
+        if is_raced {
+            races.insert(keyspace, Instant::now());
+        } else {
+            races.remove(&keyspace);
+        }
+    }
+}
