@@ -5,13 +5,15 @@ from __future__ import annotations
 import dataclasses
 import json
 import uuid
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from pyarrow import flight
@@ -37,6 +39,24 @@ def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
     return flight.FlightDescriptor.for_command(json.dumps(command, default=list))
 
 
+def _moment(at: object) -> str:
+    """The text of a snapshot, a time or an age."""
+    if isinstance(at, timedelta):
+        return f"-{abs(at) // timedelta(milliseconds=1)}ms"
+    if isinstance(at, datetime):
+        if at.utcoffset() is None:
+            raise errors.InvalidRequest("`at` needs a time zone: use datetime.now(UTC), or call astimezone()")
+        return at.isoformat()
+    return str(at)
+
+
+def _warn_of_scope(metadata: Mapping[str, Any]) -> bool:
+    """Warns if the read has lost the snapshot that it takes by default, and returns whether it has."""
+    if warning := metadata.get("scope", {}).get("warning"):
+        warnings.warn(warning, errors.DataWarning, stacklevel=2)
+    return bool(warning)
+
+
 @dataclass(frozen=True)
 class Shard:
     """One shard's part of a read. It can be pickled, with the credentials, and read on any machine."""
@@ -47,6 +67,8 @@ class Shard:
     """Its replicas, then the other known nodes, which fetch the rows from a replica."""
     read_id: str
     """Keeps engines that cache by argument from reusing the rows of an earlier read."""
+    has_warned: bool = False
+    """Whether the plan has already warned that the read has no snapshot."""
 
     def _stream(self, connection: Connection) -> Iterator[pa.RecordBatch]:
         """An empty batch with the schema, then the rows."""
@@ -58,6 +80,7 @@ class Shard:
 
         not_json = 0
         mismatched = Counter[str]()
+        has_warned = self.has_warned
         with connection:
             reader, schema = connection.call(request)
             next_chunk = partial(next, iter(reader), None)
@@ -65,17 +88,19 @@ class Shard:
                 yield pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
                 while (chunk := connection.call(next_chunk)) is not None:
                     if chunk.app_metadata:
-                        unread = json.loads(chunk.app_metadata.to_pybytes())
-                        not_json += unread["not_json"]
-                        mismatched.update(unread["mismatched"])
-                    yield chunk.data
+                        metadata = json.loads(chunk.app_metadata.to_pybytes())
+                        not_json += metadata["not_json"]
+                        mismatched.update(metadata["mismatched"])
+                        has_warned = has_warned or _warn_of_scope(metadata)
+                    if chunk.data.num_rows:
+                        yield chunk.data
             finally:
                 # Ends a step that is still waiting for the node.
                 reader.cancel()
         warn_of_nulls(not_json, mismatched.items())
 
     def read(self) -> pa.Table:
-        """All its rows. If a node fails, the read starts again on another."""
+        """All its rows. If a node fails, the read starts again on another, at the same snapshot."""
         return on_any(self.settings, self.addresses, lambda node: pa.Table.from_batches(list(self._stream(node))))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
@@ -114,14 +139,36 @@ def _read_partition(shard: Shard, columns: list[str] | None = None) -> pandas.Da
 
 @dataclass(frozen=True)
 class Dataset:
-    """A planned read. It holds no rows: each use reads them anew. DuckDB and others take it as an Arrow stream."""
+    """A planned read. It holds no rows: each use reads them anew, all shards at one new snapshot unless the read has
+    `at`. DuckDB and others take it as an Arrow stream."""
 
     schema: pa.Schema
     shards: list[Shard]
+    """At the moment of the plan."""
+    _snapshot_command: Mapping[str, object] | None = dataclasses.field(default=None, repr=False)
+    """A read of the same keys that takes a snapshot and looks at no row."""
+
+    def pinned(self) -> Dataset:
+        """The same read, with every use at the moment of the plan."""
+        return Dataset(self.schema, self.shards)
+
+    def _current_shards(self) -> list[Shard]:
+        if self._snapshot_command is None or not self.shards:
+            return self.shards
+        fresh = plan(self.shards[0].settings, self._snapshot_command).shards[0]
+        snapshot = json.loads(fresh.ticket).get("snapshot")
+
+        def at_snapshot(shard: Shard) -> Shard:
+            ticket = json.loads(shard.ticket) | {"snapshot": snapshot}
+            if snapshot is None:
+                del ticket["snapshot"]
+            return dataclasses.replace(shard, ticket=json.dumps(ticket).encode(), has_warned=fresh.has_warned)
+
+        return [at_snapshot(shard) for shard in self.shards]
 
     def to_reader(self) -> pa.RecordBatchReader:
         """Streams the shards one after the other, in bounded memory."""
-        batches = (batch for shard in self.shards for batch in shard.batches())
+        batches = (batch for shard in self._current_shards() for batch in shard.batches())
         return pa.RecordBatchReader.from_batches(self.schema, batches)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
@@ -129,10 +176,11 @@ class Dataset:
 
     def to_arrow(self) -> pa.Table:
         """All rows, read by several threads."""
+        shards = self._current_shards()
         threads = ThreadPoolExecutor(_SHARDS_AT_ONCE, "kvorum-flight")
         try:
             with Scope() as scope:
-                reads = [threads.submit(scope.run, shard.read) for shard in self.shards]
+                reads = [threads.submit(scope.run, shard.read) for shard in shards]
                 running = set(reads)
                 while running:
                     for read in poll(running):
@@ -154,13 +202,14 @@ class Dataset:
         import dask.dataframe
 
         from_map: Callable[..., dask.dataframe.DataFrame] = dask.dataframe.from_map
-        return from_map(_read_partition, self.shards, meta=_to_pandas(self.schema.empty_table()), label="kvorum")
+        meta = _to_pandas(self.schema.empty_table())
+        return from_map(_read_partition, self._current_shards(), meta=meta, label="kvorum")
 
     def to_ray(self) -> ray.data.Dataset:
         """A task for each shard."""
         import ray.data
 
-        shards = self.shards
+        shards = self._current_shards()
 
         def read(indices: pa.Table) -> Iterator[pa.Table]:
             for index in indices["id"].to_pylist():
@@ -171,7 +220,12 @@ class Dataset:
 
 
 def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
-    """Requests the schema and the shards of a read."""
+    """Requests the schema and the shards of a read. Its `at` may be a snapshot, a time, an age or None."""
+    at = command.get("at")
+    # Older nodes refuse the name, whatever its value.
+    command = {name: value for name, value in command.items() if name != "at"}
+    if at is not None:
+        command = {**command, "at": _moment(at)}
 
     def request(connection: Connection) -> flight.FlightInfo:
         with connection:
@@ -180,11 +234,15 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     def shard(endpoint: flight.FlightEndpoint) -> Shard:
         replicas = [location.uri.decode().partition("://")[2] for location in endpoint.locations]
         addresses = ([] if settings.routing == "endpoints" else replicas) + settings.endpoints
-        return Shard(settings, endpoint.ticket.ticket, list(dict.fromkeys(addresses)), read_id)
+        return Shard(settings, endpoint.ticket.ticket, list(dict.fromkeys(addresses)), read_id, has_warned)
 
     info = on_any(settings, settings.endpoints, request)
     read_id = uuid.uuid4().hex
-    return Dataset(info.schema, [shard(endpoint) for endpoint in info.endpoints])
+    # The oldest supported pyarrow lacks the attribute; the streams then warn.
+    has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
+    keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "schema")}
+    snapshot_command = {**keys, "raw": True} if at is None else None
+    return Dataset(info.schema, [shard(endpoint) for endpoint in info.endpoints], snapshot_command)
 
 
 def load(settings: Settings, command: Mapping[str, object], data: object, ttl: Seconds | None) -> int:

@@ -1,4 +1,4 @@
-"""A Spark data source with a partition for each shard, which the executors read over Arrow Flight.
+"""A Spark data source with a partition for each shard, which the executors read over Arrow Flight at one snapshot.
 
 >>> spark.dataSource.register(KvorumDataSource)
 >>> flights = spark.read.format("kvorum").option("endpoints", "127.0.0.1:7101").load("demo")
@@ -18,7 +18,7 @@ from ._settings import settings
 from .flight import Dataset, plan
 
 _CONNECTION = ("routing", "ca", "certificate", "key", "token", "user", "password")
-_SELECTION = ("prefix", "start", "end", "schema", "level")
+_SELECTION = ("prefix", "start", "end", "schema", "level", "at")
 _OTHERS = ("endpoints", "path", "columns", "where", "raw", "timeout")
 
 

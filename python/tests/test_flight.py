@@ -1,10 +1,13 @@
 """Arrow Flight, through plain pyarrow and through the package."""
 
+import dataclasses
 import json
 import os
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
@@ -94,6 +97,54 @@ def test_mirror_and_scan_give_the_same_filtered_columns(
         assert keyspace.to_arrow(["dest"], where="month = 13").num_rows == 0
         july = keyspace.to_arrow(["_key"], prefix="2013-07")["_key"].to_pylist()
         assert sorted(july) == [entry.key.decode() for entry in sorted(keyspace.scan("2013-07"))]
+
+
+def test_frames_read_during_transfers_sum_to_the_total(client: Client, create: Create) -> None:
+    bank = create(shards=4)
+    bank.put_many({f"account{number}": "100" for number in range(32)})
+    stop = threading.Event()
+
+    def transfer() -> int:
+        count = 0
+        while not stop.is_set():
+            giver, taker = f"account{count % 32}", f"account{(count + 5) % 32}"
+            client.transaction().increment(bank, giver, -count).increment(bank, taker, count).commit()
+            count += 1
+        return count
+
+    with ThreadPoolExecutor(1) as threads:
+        transfers = threads.submit(transfer)
+        try:
+            lazy = bank.to_dask(["_value"])
+            seen = set()
+            while len(seen) < 10 and not transfers.done():
+                balances = bank.to_polars().sort("_key")["_value"]
+                assert balances.sum() == 3_200
+                seen.add(tuple(balances))
+            assert lazy["_value"].sum().compute(scheduler="sync") == 3_200
+        finally:
+            stop.set()
+    assert transfers.result() >= 9
+
+
+def test_reads_stay_at_their_moment_and_warn_if_they_lose_it(create: Create, kvctl: Callable[..., bytes]) -> None:
+    keyspace = create(shards=2)
+    keyspace.put("a", "1")
+    snapshot = kvctl("snapshot", "create", "-k", keyspace.name, "-q").decode().split()[0]
+    planned = keyspace.dataset(["_value"])
+    keyspace.put("a", "2")
+    assert planned.pinned().to_arrow()["_value"].to_pylist() == [1]
+    assert planned.to_arrow()["_value"].to_pylist() == [2]
+    assert keyspace.to_arrow(["_value"], at=snapshot)["_value"].to_pylist() == [1]
+    assert keyspace.to_arrow(["_value"], at=timedelta(0))["_value"].to_pylist() == [2]
+    for moment in (timedelta(days=1), datetime(2020, 1, 1, tzinfo=UTC), datetime(2020, 1, 1), "yesterday"):
+        with pytest.raises(kvorum.KvorumError):
+            keyspace.to_arrow(at=moment)
+    kvctl("snapshot", "release", snapshot)
+    shard = planned.shards[0]
+    lost = dataclasses.replace(shard, ticket=json.dumps(json.loads(shard.ticket) | {"snapshot": snapshot}).encode())
+    with pytest.warns(kvorum.DataWarning, match="its own moment"):
+        lost.read()
 
 
 def test_one_schema_holds_the_values_of_all_shards(create: Create) -> None:

@@ -3,14 +3,20 @@
 //! **Invariant.** A ticket is only a request. It grants nothing, and is checked like any other input.
 
 use super::proto::FlightDescriptor;
-use crate::services::query::NO_AGGREGATES;
+use crate::services::query::{NO_AGGREGATES, isolation::Scope};
 use bytes::Bytes;
 use kvorum_api::{
-    Refused, prefix_end,
+    ReadAt, Refused, prefix_end,
     proto::{self, read_level::Kind, shard_query_request::Job},
+    snapshot::time_text,
     units,
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::json;
+use std::collections::BTreeMap;
 
 /// Characters of a client's text in an error message.
 const SHOWN_CHARS_MAX: usize = 300;
@@ -40,6 +46,9 @@ pub struct Read {
     pub filter: String,
     pub schema: String,
     pub raw: bool,
+    /// In a ticket, a snapshot id. Older nodes refuse a field that they do not know, even if it is null.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
     prefix: Option<Octets>,
     start: Option<Octets>,
     end: Option<Octets>,
@@ -57,6 +66,18 @@ pub struct Ticket {
     pub filter_types: Vec<String>,
     /// The name and type of each column of the output; empty for a raw read.
     pub columns: Vec<(String, String)>,
+    /// The snapshot that the plan took by default. Unlike `read.at`, the read goes on without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
+}
+
+/// What `DoGet` streams.
+#[derive(Debug)]
+pub enum GetRequest {
+    /// One shard of a planned read.
+    Shard(Ticket),
+    /// All shards of a read that is not planned yet.
+    Whole(Read),
 }
 
 /// The descriptor of a bulk load.
@@ -82,7 +103,7 @@ pub fn shown(text: &str) -> String {
 /// Reads a path of one keyspace name, or a command in JSON.
 pub fn parse<T: DeserializeOwned>(descriptor: &FlightDescriptor) -> Result<T, Refused> {
     let parsed = match (descriptor.kind, &descriptor.path[..]) {
-        (FlightDescriptor::PATH, [keyspace]) => serde_json::from_value(serde_json::json!({ "keyspace": keyspace })),
+        (FlightDescriptor::PATH, [keyspace]) => serde_json::from_value(json!({ "keyspace": keyspace })),
         (FlightDescriptor::CMD, []) if descriptor.cmd.trim_ascii_start().starts_with(b"{") => {
             serde_json::from_slice(&descriptor.cmd)
         }
@@ -91,17 +112,51 @@ pub fn parse<T: DeserializeOwned>(descriptor: &FlightDescriptor) -> Result<T, Re
             return Err(malformed("descriptor", fix));
         }
     };
-    parsed.map_err(|error| malformed("descriptor", format!("is not a valid command: {}", shown(&error.to_string()))))
+    parsed.map_err(|error| invalid_command("descriptor", &error))
 }
 
-impl Ticket {
-    pub fn parse(bytes: &[u8]) -> Result<Ticket, Refused> {
+fn invalid_command(field: &'static str, error: &serde_json::Error) -> Refused {
+    malformed(field, format!("is not a valid command: {}", shown(&error.to_string())))
+}
+
+impl GetRequest {
+    pub fn parse(bytes: &[u8]) -> Result<GetRequest, Refused> {
         let fix = "is not one of this version of the server: take the tickets from GetFlightInfo";
-        serde_json::from_slice(bytes).map_err(|_| malformed("ticket", fix))
+        let members: BTreeMap<String, IgnoredAny> =
+            serde_json::from_slice(bytes).map_err(|_| malformed("ticket", fix))?;
+        if members.contains_key("shard") {
+            return serde_json::from_slice(bytes).map(GetRequest::Shard).map_err(|_| malformed("ticket", fix));
+        }
+        serde_json::from_slice(bytes).map(GetRequest::Whole).map_err(|error| invalid_command("ticket", &error))
+    }
+
+    pub fn read(&self) -> &Read {
+        match self {
+            GetRequest::Shard(ticket) => &ticket.read,
+            GetRequest::Whole(read) => read,
+        }
+    }
+}
+
+/// A scope as JSON, with the members that it has over HTTP.
+pub fn scope_json(scope: Scope) -> serde_json::Value {
+    match scope {
+        Scope::Whole => json!({ "across_shards": true }),
+        Scope::Snapshot(id) => {
+            json!({ "across_shards": true, "snapshot": id.to_string(), "time": time_text(id.stamp.ms()) })
+        }
+        Scope::PerShard => json!({ "across_shards": false }),
+        Scope::Fallback(warning) => json!({ "across_shards": false, "warning": warning }),
     }
 }
 
 impl Read {
+    /// The moment that the caller asked for.
+    pub fn moment(&self) -> Result<Option<ReadAt>, Refused> {
+        let at = self.at.as_deref().map(str::parse::<ReadAt>).transpose();
+        at.map_err(|error| malformed("at", format!("is {error}")))
+    }
+
     /// The rows that it covers, before the filter.
     pub fn scan(&self) -> Result<proto::ScanRequest, Refused> {
         let (start, end) = match &self.prefix {

@@ -4,16 +4,16 @@
 //! declared, and is an error otherwise.
 
 use super::{
-    command::{Read, Ticket, malformed, shown},
+    command::{Read, Ticket, malformed, scope_json, shown},
     proto::FlightData,
 };
 use crate::{
     frontend::convert::from_proto,
-    services::query::{NO_AGGREGATES, QueryFailure, shard::ShardRunner},
+    services::query::{NO_AGGREGATES, QueryFailure, isolation::Scope, shard::ShardRunner},
 };
 use arrow_array::{
     ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
-    TimestampMillisecondArray, builder::StringBuilder,
+    TimestampMillisecondArray, builder::StringBuilder, new_empty_array,
 };
 use arrow_ipc::writer::{DictionaryTracker, EncodedData, IpcDataGenerator, IpcWriteOptions, write_message};
 use arrow_schema::{DataType, Field, SchemaRef, TimeUnit};
@@ -121,6 +121,13 @@ impl Layout {
         let encoded = IpcDataGenerator::default().encode(&batch, tracker, &options, &mut Default::default());
         let (_, encoded) = encoded.expect("flat arrays without compression always encode");
         FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
+    }
+
+    /// A batch without rows that states a scope. Released clients expect the counts in all metadata.
+    pub fn scope_message(&self, scope: Scope) -> FlightData {
+        let metadata = serde_json::json!({ "not_json": 0, "mismatched": {}, "scope": scope_json(scope) });
+        let arrays = self.schema.fields().iter().map(|field| new_empty_array(field.data_type()));
+        FlightData { app_metadata: metadata.to_string().into(), ..self.message(arrays.collect()) }
     }
 
     /// The batch of a page of a raw read.

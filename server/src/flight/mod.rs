@@ -1,8 +1,8 @@
 //! # Arrow Flight on the client port: reads of a keyspace shard by shard, and bulk loads
 //!
 //! ```text
-//!   GetFlightInfo ─▶ plan ─▶ query coordinator (type counts) ─▶ schema, and a ticket for each shard
-//!   DoGet ─────────▶ get ──▶ mirror, or pages of a filtered scan ─▶ encode
+//!   GetFlightInfo ─▶ plan ─▶ snapshot, query coordinator (type counts) ─▶ schema, and a ticket for each shard
+//!   DoGet ─────────▶ get ──▶ mirror, or pages of a filtered scan, at the ticket's snapshot ─▶ encode
 //!   DoPut ─────────▶ put ──▶ decode ─▶ frontend writes
 //! ```
 //!
@@ -14,6 +14,7 @@ mod command;
 mod decode;
 mod encode;
 mod get;
+mod holds;
 mod plan;
 mod proto;
 mod put;
@@ -27,8 +28,10 @@ use crate::{
         query::{QueryCall, Replies, need_of, send},
     },
 };
-use command::{Read, Ticket};
+use command::{GetRequest, Read};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use holds::TicketHolds;
+use plan::Purpose;
 use proto::{FlightData, FlightDescriptor, FlightInfo, Opaque};
 use std::{
     convert::Infallible,
@@ -50,11 +53,18 @@ const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Serves `arrow.flight.protocol.FlightService`.
 #[derive(Clone)]
-pub struct FlightService(pub Arc<ServerContext>);
+pub struct FlightService {
+    context: Arc<ServerContext>,
+    holds: Arc<TicketHolds>,
+}
 
 impl FlightService {
+    pub fn new(context: Arc<ServerContext>) -> Self {
+        FlightService { context, holds: Arc::default() }
+    }
+
     fn caller(&self, extensions: &Extensions) -> Arc<Caller> {
-        rpc::caller(&self.0.frontend.access, extensions)
+        rpc::caller(&self.context.frontend.access, extensions)
     }
 
     fn list(&self, request: Request<Opaque>) -> Result<Replies<FlightInfo>, Error> {
@@ -63,7 +73,7 @@ impl FlightService {
         }
         let caller = self.caller(request.extensions());
         let authorizer = caller.authorizer()?;
-        let table = self.0.frontend.router.table();
+        let table = self.context.frontend.router.table();
         let mut flights = Vec::new();
         for keyspace in table.keyspaces().filter(|keyspace| authorizer.sees(&keyspace.row.name)) {
             let path = vec![keyspace.row.name.clone()];
@@ -74,37 +84,44 @@ impl FlightService {
     }
 
     /// Plans a read. The reply is a stream of one.
-    fn plan(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<FlightInfo>, Error> {
+    fn plan(
+        &self,
+        request: Request<FlightDescriptor>,
+        purpose: Purpose,
+        scheme: &'static str,
+    ) -> Result<Replies<FlightInfo>, Error> {
         let (metadata, extensions, descriptor) = request.into_parts();
         let read: Read = command::parse(&descriptor)?;
         let scan = read.scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;
         let call = QueryCall { caller: &caller, name: "flight_plan", need: need_of(&scan), timeout };
-        self.0.queries.start(call, move |queries, sender| async move {
-            let info = Box::pin(plan::plan(queries, read, scheme)).await?;
+        self.context.queries.start(call, move |queries, sender| async move {
+            let plan = Box::pin(plan::plan(&queries, read, purpose)).await?;
+            let info = plan.into_info(&queries.frontend, scheme)?;
             send(&sender, FlightInfo { descriptor: Some(descriptor), ..info }).await;
             Ok(())
         })
     }
 
     fn schema(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<Opaque>, Error> {
-        Ok(self.plan(request, scheme)?.map_ok(|info| Opaque { bytes: info.schema }).boxed())
+        Ok(self.plan(request, Purpose::Schema, scheme)?.map_ok(|info| Opaque { bytes: info.schema }).boxed())
     }
 
     fn get(&self, request: Request<Opaque>) -> Result<Replies<FlightData>, Error> {
         let (metadata, extensions, ticket) = request.into_parts();
-        let ticket = Ticket::parse(&ticket.bytes)?;
-        let scan = ticket.read.scan()?;
+        let request = GetRequest::parse(&ticket.bytes)?;
+        let scan = request.read().scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;
         let call = QueryCall { caller: &caller, name: "flight_get", need: need_of(&scan), timeout };
-        self.0.queries.start(call, move |queries, sender| get::get(queries, ticket, sender))
+        let holds = self.holds.clone();
+        self.context.queries.start(call, move |queries, sender| Box::pin(get::get(queries, holds, request, sender)))
     }
 
     /// Replies once, at the end: a client that reads no replies while it sends could otherwise block itself.
     async fn put(self, request: Request<Streaming<FlightData>>) -> Result<Response<Opaque>, Status> {
-        let loader = put::Loader::new(self.0.queries.clone(), self.caller(request.extensions()));
+        let loader = put::Loader::new(self.context.queries.clone(), self.caller(request.extensions()));
         let rows = loader.run(request.into_inner()).await?;
         Ok(Response::new(Opaque { bytes: serde_json::json!({ "rows": rows }).to_string().into() }))
     }
@@ -112,7 +129,7 @@ impl FlightService {
     async fn route(self, request: http::Request<Body>) -> http::Response<Body> {
         let scheme = if request.uri().scheme_str() == Some("https") { "grpc+tls" } else { "grpc+tcp" };
         match request.uri().path().strip_prefix(FLIGHT_PATH).unwrap_or_default() {
-            "GetFlightInfo" => answer(request, move |request| self.plan(request, scheme)).await,
+            "GetFlightInfo" => answer(request, move |request| self.plan(request, Purpose::Tickets, scheme)).await,
             "GetSchema" => answer(request, move |request| self.schema(request, scheme)).await,
             "DoGet" => answer(request, move |request| self.get(request)).await,
             "ListFlights" => answer(request, move |request| self.list(request)).await,

@@ -1,10 +1,11 @@
-//! Planning a read: finds its columns, one type for each over all shards, and the shards' replicas.
+//! Planning a read: finds its moment, its columns, one type for each over all shards, and the shards' replicas.
 //!
 //! **Invariant.** The columns and their types depend on the rows within the key bounds, and not on the filter.
 
 use super::{
-    command::{Read, Ticket, malformed},
+    command::{Read, Ticket, malformed, scope_json},
     encode::{self, JSON, Layout},
+    holds::TICKET_KEEP,
     proto::{FlightEndpoint, FlightInfo, Location, Opaque},
 };
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
         Queries, QueryFailure,
         coordinator::{self, FilterCursor},
         dispatch::PreparedQuery,
+        isolation::Scope,
     },
 };
 use kvorum_analytics::{
@@ -20,7 +22,11 @@ use kvorum_analytics::{
     keyspace::{KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
     schema::Schema,
 };
-use kvorum_api::{Refused, proto::QueryDistribution};
+use kvorum_api::{
+    ReadAt, ReadLevel, Refused, SnapshotId,
+    proto::{QueryDistribution, ShardQueryRequest},
+};
+use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest, TRANSIENT_KEEP};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A shard lists its field names only when a column is missing, so the search for fields includes this one.
@@ -32,6 +38,31 @@ const COLUMNS_MAX: usize = 500;
 /// Bytes of all tickets of one read.
 const TICKETS_BYTES_MAX: usize = 64 << 20;
 
+/// What a plan is made for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// No rows will be read.
+    Schema,
+    /// The rows are read by later calls.
+    Tickets,
+    /// The rows are read by this call.
+    Stream,
+}
+
+/// The rows that a plan looks at.
+struct Source<'a> {
+    queries: &'a Arc<Queries>,
+    at: Option<SnapshotId>,
+}
+
+impl Source<'_> {
+    async fn prepare(&self, request: ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
+        let mut prepared = PreparedQuery::new(self.queries.clone(), request).await?;
+        prepared.task.at.clone_from(&self.at);
+        Ok(prepared)
+    }
+}
+
 /// The type counts of all shards, by column name.
 #[derive(Default)]
 struct Counts {
@@ -41,13 +72,13 @@ struct Counts {
 
 impl Counts {
     /// Takes a pass over the shards, unless every column is declared.
-    async fn of(queries: &Arc<Queries>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
+    async fn of(source: &Source<'_>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
         // Groups are the columns that a query counts the types of without preferring one.
         let quoted =
             names.iter().filter(|name| *name != KEY_COLUMN).map(|it| format!("\"{}\"", it.replace('"', "\"\"")));
         let mut request = read.query()?;
         request.group_by = quoted.collect::<Vec<_>>().join(",");
-        let prepared = PreparedQuery::new(queries.clone(), request).await?;
+        let prepared = source.prepare(request).await?;
         let mut profile = coordinator::profile(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await?;
         profile.names.remove(ABSENT_FIELD);
         let named = prepared.task.plan.names().enumerate();
@@ -80,9 +111,98 @@ impl Counts {
     }
 }
 
-/// The schema, and an endpoint for each shard within the bounds. `scheme` is that of the locations.
-pub async fn plan(queries: Arc<Queries>, mut read: Read, scheme: &str) -> Result<FlightInfo, QueryFailure> {
-    let prepared = PreparedQuery::new(queries.clone(), read.query()?).await?;
+/// A planned read.
+pub struct ReadPlan {
+    /// For any shard.
+    pub ticket: Ticket,
+    /// The shards within the bounds.
+    pub routes: Vec<Arc<ShardRoute>>,
+    pub scope: Scope,
+    layout: Arc<Layout>,
+}
+
+impl ReadPlan {
+    /// The schema, and an endpoint for each shard. `scheme` is that of the locations.
+    pub fn into_info(mut self, frontend: &Frontend, scheme: &str) -> Result<FlightInfo, Refused> {
+        let mut endpoints = Vec::new();
+        let mut bytes = 0;
+        for (index, route) in self.routes.iter().enumerate() {
+            self.ticket.shard = route.row.shard.0;
+            let encoded = serde_json::to_vec(&self.ticket).expect("a ticket has only strings and integers");
+            bytes += encoded.len();
+            if bytes > TICKETS_BYTES_MAX {
+                let fix = "name fewer columns, or shorten the filter";
+                return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix));
+            }
+            let locations = locations(frontend, route, index, scheme);
+            endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
+        }
+        let schema = self.layout.schema_bytes();
+        let app_metadata = serde_json::json!({ "scope": scope_json(self.scope) }).to_string().into();
+        Ok(FlightInfo { schema, descriptor: None, endpoints, total_records: -1, total_bytes: -1, app_metadata })
+    }
+}
+
+/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can.
+pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> Result<ReadPlan, QueryFailure> {
+    let mut prepared = PreparedQuery::new(queries.clone(), read.query()?).await?;
+    if let Some(at) = read.moment()? {
+        let moment = prepared.read_at(&at).await?;
+        let _keep_alive = moment.keep_alive(&queries.frontend);
+        let id = moment.id.clone();
+        if purpose == Purpose::Tickets && id.hold.is_none() {
+            queries.frontend.node.snapshots().renew(&id, TICKET_KEEP, prepared.replica_timeout()).await?;
+        }
+        read.at = Some(id.to_string());
+        return plan_in(queries, &prepared, read, Scope::Snapshot(id)).await;
+    }
+    if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
+        return plan_in(queries, &prepared, read, Scope::PerShard).await;
+    }
+    let mut opened = open_snapshot(&queries.frontend, &prepared, purpose).await;
+    if opened.as_ref().is_err_and(QueryFailure::is_transient) {
+        // An election must not cost the read its snapshot.
+        wait_for_shards(queries, &read).await?;
+        opened = open_snapshot(&queries.frontend, &prepared, purpose).await;
+    }
+    let fallback = match opened {
+        Ok((id, _keep_alive)) => match plan_in(queries, &prepared, read.clone(), Scope::Snapshot(id)).await {
+            Err(QueryFailure::Snapshot(error)) => Scope::fallback(error),
+            outcome => return outcome,
+        },
+        Err(failure) => Scope::fallback(failure),
+    };
+    plan_in(queries, &prepared, read, fallback).await
+}
+
+async fn open_snapshot(
+    frontend: &Frontend,
+    prepared: &PreparedQuery,
+    purpose: Purpose,
+) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
+    let snapshots = frontend.node.snapshots();
+    let keyspaces = vec![prepared.resolved.keyspace_id()];
+    let keep = if purpose == Purpose::Tickets { TICKET_KEEP } else { TRANSIENT_KEEP };
+    let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep, owner: None };
+    let id = Box::pin(snapshots.open(request, prepared.replica_timeout() / 2)).await?.id;
+    let keep_alive = snapshots.keep_alive(&id, true);
+    Ok((id, keep_alive))
+}
+
+async fn wait_for_shards(queries: &Arc<Queries>, read: &Read) -> Result<(), QueryFailure> {
+    let mut request = read.query()?;
+    request.rows.get_or_insert_default().filter.clear();
+    let prepared = PreparedQuery::new(queries.clone(), request).await?;
+    coordinator::count_types(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await.map(drop)
+}
+
+async fn plan_in(
+    queries: &Arc<Queries>,
+    prepared: &PreparedQuery,
+    mut read: Read,
+    scope: Scope,
+) -> Result<ReadPlan, QueryFailure> {
+    let source = Source { queries, at: scope.snapshot().cloned() };
     let stored_schema = &prepared.resolved.keyspace.row.options.schema;
     let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
     if has_stored_schema {
@@ -98,11 +218,12 @@ pub async fn plan(queries: Arc<Queries>, mut read: Read, scheme: &str) -> Result
         None => None,
     };
     let (counts, names) = match names {
-        Some(names) => (Counts::of(&queries, &read, &names).await?, names),
-        None => discover(&queries, &read, declared_names).await?,
+        Some(names) => (Counts::of(&source, &read, &names).await?, names),
+        None => discover(&source, &read, declared_names).await?,
     };
     let columns = names.iter().map(|name| (name.clone(), counts.type_of(name, declared.as_ref()).to_owned())).collect();
-    let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns };
+    let snapshot = scope.snapshot().filter(|_| read.at.is_none()).map(SnapshotId::to_string);
+    let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns, snapshot };
 
     let runner = &queries.runner;
     let filter = &prepared.task.plan;
@@ -111,21 +232,8 @@ pub async fn plan(queries: Arc<Queries>, mut read: Read, scheme: &str) -> Result
     ticket.filter_types = kinds.iter().map(|kind| kind.word().to_owned()).collect();
     let layout = Layout::of(runner, &ticket).await?;
     layout.plan.resolve(&counts.profile_of(&layout.plan))?;
-
-    let mut endpoints = Vec::new();
-    let mut bytes = 0;
-    for (index, route) in prepared.shards(QueryDistribution::Affinity)?.routes().enumerate() {
-        ticket.shard = route.row.shard.0;
-        let encoded = serde_json::to_vec(&ticket).expect("a ticket has only strings and integers");
-        bytes += encoded.len();
-        if bytes > TICKETS_BYTES_MAX {
-            let fix = "name fewer columns, or shorten the filter";
-            return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix).into());
-        }
-        let locations = locations(&queries.frontend, route, index, scheme);
-        endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
-    }
-    Ok(FlightInfo { schema: layout.schema_bytes(), descriptor: None, endpoints, total_records: -1, total_bytes: -1 })
+    let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
+    Ok(ReadPlan { ticket, routes, scope, layout })
 }
 
 fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
@@ -147,13 +255,13 @@ fn checked(names: Vec<String>) -> Result<Vec<String>, Refused> {
 
 /// The key and every top-level field. Those of the first rows keep their order, and any others take a second pass.
 async fn discover(
-    queries: &Arc<Queries>,
+    source: &Source<'_>,
     read: &Read,
     declared: Vec<String>,
 ) -> Result<(Counts, Vec<String>), QueryFailure> {
     let mut names = vec![KEY_COLUMN.to_owned()];
     let mut counts = Counts::default();
-    let mut found = [first_fields(queries, read).await?, declared.clone()].concat();
+    let mut found = [first_fields(source, read).await?, declared.clone()].concat();
     for _ in 0..2 {
         let known = names.len();
         for name in found {
@@ -165,7 +273,7 @@ async fn discover(
             break;
         }
         names = checked(names)?;
-        counts = Counts::of(queries, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
+        counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
         found = counts.profile.names.iter().cloned().collect();
     }
     names.retain(|name| match name.as_str() {
@@ -177,14 +285,14 @@ async fn discover(
 }
 
 /// [`VALUE_COLUMN`], and the fields of the first page of rows.
-async fn first_fields(queries: &Arc<Queries>, read: &Read) -> Result<Vec<String>, QueryFailure> {
+async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, QueryFailure> {
     const ROWS: u64 = 256;
     let mut request = read.query()?;
     let rows = request.rows.get_or_insert_default();
     rows.filter.clear();
     rows.scan.get_or_insert_default().limit = ROWS;
-    let prepared = PreparedQuery::new(queries.clone(), request).await?;
-    let runner = &queries.runner;
+    let prepared = source.prepare(request).await?;
+    let runner = &source.queries.runner;
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
     let mut cursor = FilterCursor::open(runner, &shards, prepared.task.clone()).await?;
     let mut entries = Vec::new();

@@ -42,6 +42,8 @@ pub struct FlightInfo {
     /// -1 = unknown.
     #[prost(int64, tag = "5")]
     pub total_bytes: i64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub app_metadata: Bytes,
 }
 
 /// One part of a data set, and where it can be fetched.

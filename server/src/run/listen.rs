@@ -166,7 +166,7 @@ pub async fn serve_clients(
         .layer(decode_error_layer())
         .layer(AccessLayer(context.frontend.access.clone()))
         .add_routes(grpc::routes(&context))
-        .add_service(FlightService(context))
+        .add_service(FlightService::new(context))
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

@@ -5,6 +5,7 @@ use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, cast::AsArray 
 use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
 use futures::{TryStreamExt as _, stream};
 use prost::Message;
+use serde_json::Value;
 use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Request, Status, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
@@ -27,6 +28,8 @@ struct Data {
     descriptor: Option<Descriptor>,
     #[prost(bytes = "vec", tag = "2")]
     header: Vec<u8>,
+    #[prost(string, tag = "3")]
+    app_metadata: String,
     #[prost(bytes = "vec", tag = "1000")]
     body: Vec<u8>,
 }
@@ -82,6 +85,32 @@ pub async fn put_row(channel: Channel, keyspace: &str, row: Request<[&str; 2]>) 
     try_call::<_, Text>(channel, "DoPut", request).await.map(drop)
 }
 
+/// The tickets of a read.
+pub async fn tickets(channel: Channel, command: &Value) -> Result<Vec<Value>, Status> {
+    let descriptor = Descriptor { kind: COMMAND, command: command.to_string() };
+    let mut info: Vec<Info> = try_call(channel, "GetFlightInfo", Request::new(vec![descriptor])).await?;
+    let tickets = info.remove(0).endpoints.into_iter().map(|endpoint| endpoint.ticket.unwrap().text);
+    Ok(tickets.map(|ticket| serde_json::from_str(&ticket).unwrap()).collect())
+}
+
+/// The sum of the first column over the streams of these tickets, and their warnings.
+pub async fn sum(channel: Channel, tickets: &[Value]) -> Result<(i64, Vec<String>), Status> {
+    let mut sum = 0;
+    let mut warnings = Vec::new();
+    for ticket in tickets {
+        let request = Request::new(vec![Text { text: ticket.to_string() }]);
+        let messages: Vec<Data> = try_call(channel.clone(), "DoGet", request).await?;
+        for message in messages.iter().filter(|message| !message.app_metadata.is_empty()) {
+            let metadata: Value = serde_json::from_str(&message.app_metadata).unwrap();
+            warnings.extend(metadata["scope"]["warning"].as_str().map(str::to_owned));
+        }
+        for batch in decode(messages) {
+            sum += batch.column(0).as_primitive::<Int64Type>().iter().flatten().sum::<i64>();
+        }
+    }
+    Ok((sum, warnings))
+}
+
 /// Cuts an IPC stream into Flight's messages.
 fn encode(batch: &RecordBatch) -> Vec<Data> {
     let mut writer = StreamWriter::try_new(Vec::new(), &batch.schema()).unwrap();
@@ -96,7 +125,7 @@ fn encode(batch: &RecordBatch) -> Vec<Data> {
         }
         let (header, tail) = rest[8..].split_at(header_bytes);
         let (body, tail) = tail.split_at(root_as_message(header).unwrap().bodyLength() as usize);
-        messages.push(Data { descriptor: None, header: header.to_vec(), body: body.to_vec() });
+        messages.push(Data { header: header.to_vec(), body: body.to_vec(), ..Data::default() });
         rest = tail;
     }
 }
@@ -123,7 +152,7 @@ async fn loaded_rows_come_back_filtered_from_every_shard() {
     let command = r#"{"keyspace": "orders", "key": "name"}"#.to_owned();
     upload[0].descriptor = Some(Descriptor { kind: COMMAND, command });
     let stored: Vec<Text> = call(cluster.nodes[0].channel(), "DoPut", upload).await;
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored[0].text).unwrap()["rows"], ROWS);
+    assert_eq!(serde_json::from_str::<Value>(&stored[0].text).unwrap()["rows"], ROWS);
 
     let command = r#"{"keyspace": "orders", "columns": ["_key", "total"], "filter": "total >= 100"}"#.to_owned();
     let descriptor = Descriptor { kind: COMMAND, command };

@@ -1,0 +1,185 @@
+//! Aggregates, filtered scans and Flight reads during transfers, and at snapshots, on real nodes.
+
+use crate::{
+    cluster::{Cluster, calls, http, program::kvctl, wait_until},
+    flight,
+    txn_library::start,
+};
+use futures::TryStreamExt as _;
+use kvorum_api::{
+    ReadAt, ReadLevel,
+    proto::{self, query_client::QueryClient, query_value::Kind},
+};
+use kvorum_client::{
+    Client,
+    query::{Aggregated, Distribution},
+};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+const ACCOUNTS: i64 = 64;
+const TOTAL: i64 = ACCOUNTS * 100;
+
+/// The sum of squares tells whether two reads saw the same balances.
+const SUMS: &str = "sum(_value), sum(_value * _value)";
+
+async fn open_accounts(client: &Client) {
+    let mut transaction = client.transaction();
+    for account in 0..ACCOUNTS {
+        transaction = transaction.put("data", format!("account{account}"), "100");
+    }
+    transaction.await.unwrap();
+}
+
+async fn transfer(client: &Client, number: i64) {
+    let [giver, taker] = [number, number + 1 + number % 7].map(|account| format!("account{}", account % ACCOUNTS));
+    let amount = 1 + number % 50;
+    client.transaction().increment("data", giver, -amount).increment("data", taker, amount).await.unwrap();
+}
+
+async fn make_columnar(cluster: &Cluster, client: &Client) {
+    kvctl(cluster, &["keyspace", "alter", "data", "--columnar"]).await.ok();
+    wait_until("the mirrors", || async {
+        let mirrors = client.admin().mirrors("data").await;
+        let is_ready = mirrors.len() == 8 * cluster.nodes.len() && mirrors.iter().all(|mirror| mirror.state == "ready");
+        is_ready.then_some(())
+    })
+    .await;
+}
+
+fn sums(answer: &Aggregated) -> [i64; 2] {
+    [0, 1].map(|column| answer.rows[0][column].as_i64().unwrap())
+}
+
+/// The total by the released `Query.Aggregate`.
+async fn released_total(cluster: &Cluster) -> Option<Kind> {
+    let aggregates = "sum(_value)".to_owned();
+    let request = proto::AggregateRequest { header: calls::header_of("data"), aggregates, ..Default::default() };
+    let replies = QueryClient::new(cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
+    let replies: Vec<proto::AggregateReply> = replies.try_collect().await.unwrap();
+    replies.into_iter().flat_map(|reply| reply.rows).next().unwrap().values.remove(0).kind
+}
+
+async fn filtered_total(client: &Client, at: ReadAt) -> i64 {
+    let mut rows = client.keyspace("data").scan().filter("_value <> 0").at(at).await.unwrap();
+    let mut total = 0;
+    while let Some(entry) = rows.next().await.unwrap() {
+        total += str::from_utf8(&entry.value).unwrap().parse::<i64>().unwrap();
+    }
+    assert!(rows.scope().across_shards);
+    total
+}
+
+fn balances() -> Value {
+    json!({ "keyspace": "data", "columns": ["_value"] })
+}
+
+/// Reads the total in every way, until the balances have changed often and `source` has answered at a snapshot.
+async fn check_totals(cluster: &Cluster, client: &Client, source: &str) {
+    let data = client.keyspace("data");
+    let mut seen = BTreeSet::new();
+    let mut has_used_snapshot = false;
+    for round in 0..1_000 {
+        let answer = data.aggregate(SUMS).distribution(Distribution::RoundRobin).await.unwrap();
+        assert!(sums(&answer)[0] == TOTAL && answer.scope.across_shards, "{answer:?}");
+        seen.insert(sums(&answer));
+        if let Some(snapshot) = answer.scope.snapshot.clone() {
+            has_used_snapshot |= answer.shards.iter().all(|shard| shard.source == source);
+            assert_eq!(sums(&data.aggregate(SUMS).at(snapshot).await.unwrap()), sums(&answer));
+        }
+        assert_eq!(released_total(cluster).await, Some(Kind::Integer(TOTAL)));
+        assert_eq!(filtered_total(client, ReadAt::NewSnapshot).await, TOTAL);
+        let node = |offset: usize| cluster.nodes[(round + offset) % cluster.nodes.len()].channel();
+        let tickets = flight::tickets(node(0), &balances()).await.unwrap();
+        assert_eq!(flight::sum(node(1), &tickets).await.unwrap(), (TOTAL, Vec::new()));
+        assert_eq!(flight::sum(node(2), &[balances()]).await.unwrap(), (TOTAL, Vec::new()));
+        if seen.len() >= 6 && has_used_snapshot {
+            return;
+        }
+    }
+    panic!("no transfer met an aggregate from a {source}");
+}
+
+#[tokio::test]
+async fn totals_are_whole_during_transfers_by_aggregate_mirror_filter_and_flight() {
+    let (cluster, client) = start(3).await;
+    open_accounts(&client).await;
+    let is_done = AtomicBool::new(false);
+    let transfers = async |mut number| {
+        while !is_done.load(Relaxed) {
+            transfer(&client, number).await;
+            number += 3;
+        }
+    };
+    let reads = async {
+        check_totals(&cluster, &client, "scan").await;
+        make_columnar(&cluster, &client).await;
+        check_totals(&cluster, &client, "mirror").await;
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(Box::pin(transfers(0)), Box::pin(transfers(20)), Box::pin(reads));
+}
+
+#[tokio::test]
+async fn aggregate_without_transactions_logs_nothing_and_a_weaker_level_holds_per_shard() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    for account in 0..ACCOUNTS {
+        client.transaction().increment("data", format!("account{account}"), 100).await.unwrap();
+    }
+    // Opening a replica counts as a commit, which a slow query may be too close to.
+    wait_until("a query without a snapshot", || async {
+        data.aggregate(SUMS).await.unwrap().scope.snapshot.is_none().then_some(())
+    })
+    .await;
+    let positions = |answer: &Aggregated| answer.shards.iter().map(|shard| shard.receipt.position).collect::<Vec<_>>();
+    let first = data.aggregate(SUMS).await.unwrap();
+    let second = data.aggregate(SUMS).await.unwrap();
+    assert!(second.scope.across_shards && second.scope.snapshot.is_none(), "{:?}", second.scope);
+    assert_eq!((sums(&second)[0], positions(&second)), (TOTAL, positions(&first)));
+
+    let local = data.aggregate(SUMS).level(ReadLevel::Local).await.unwrap();
+    assert!(!local.scope.across_shards && local.scope.warning.is_none(), "{:?}", local.scope);
+    assert!(data.aggregate(SUMS).level(ReadLevel::Local).at(ReadAt::NewSnapshot).await.is_err());
+    let metrics = http(cluster.nodes[0].ports.admin, "/metrics").unwrap().1;
+    assert!(metrics.contains(r#"kv_query_aggregates_total{scope="per_shard"} 1"#), "{metrics}");
+}
+
+#[tokio::test]
+async fn only_a_default_snapshot_gives_way_to_the_present_and_the_stream_says_so() {
+    let (cluster, client) = start(1).await;
+    let node = || cluster.nodes[0].channel();
+    let data = client.keyspace("data");
+    open_accounts(&client).await;
+    let snapshot = client.create_snapshot(["data"]).await.unwrap().id;
+    let planned = flight::tickets(node(), &balances()).await.unwrap();
+    let mut command = balances();
+    command["at"] = snapshot.to_string().into();
+    let explicit = flight::tickets(node(), &command).await.unwrap();
+    data.put("late", "5").await.unwrap();
+    for tickets in [&planned, &explicit] {
+        assert_eq!(flight::sum(node(), tickets).await.unwrap(), (TOTAL, Vec::new()));
+    }
+    assert_eq!(sums(&data.aggregate(SUMS).at(snapshot.clone()).await.unwrap())[0], TOTAL);
+    assert_eq!(filtered_total(&client, snapshot.clone().into()).await, TOTAL);
+
+    assert!(client.release_snapshot(&snapshot).await.unwrap());
+    assert_eq!(calls::refusal(flight::sum(node(), &explicit).await).reason, "SNAPSHOT_NOT_FOUND");
+    assert!(data.aggregate(SUMS).at(snapshot.clone()).await.unwrap_err().is_snapshot_not_found());
+    let yesterday = ReadAt::Ago(Duration::from_secs(86_400));
+    assert!(data.aggregate(SUMS).at(yesterday).await.unwrap_err().is_history_unavailable());
+    let mut lost = planned.clone();
+    let mut released = planned;
+    for (lost, released) in lost.iter_mut().zip(&mut released) {
+        lost["snapshot"] = snapshot.to_string().into();
+        released.as_object_mut().unwrap().remove("snapshot").unwrap();
+    }
+    for tickets in [lost, released] {
+        let (total, warnings) = flight::sum(node(), &tickets).await.unwrap();
+        assert_eq!((total, warnings.len()), (TOTAL + 5, tickets.len()), "{warnings:?}");
+    }
+}
