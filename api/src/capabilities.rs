@@ -93,6 +93,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("lease reads", Yes, Refused),
         Capability::of("transactions across shards", Yes, Refused),
         Capability::of("leases and locks", Yes, Refused),
+        Capability::of("snapshots and history", Yes, Refused),
         Capability::of("merge rule lww", Refused, Default),
         Capability::of("merge rule siblings", Refused, Yes),
         Capability::of("merge rule counter", Refused, Yes),
