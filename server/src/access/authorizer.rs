@@ -2,7 +2,7 @@
 //!
 //! | method | what it writes to the audit log |
 //! |---|---|
-//! | `allows`, `sees`, `lists`, `writes_in` | nothing |
+//! | `allows`, `sees`, `lists`, `reads_in`, `writes_in` | nothing |
 //! | `require`, `require_visible` | a denial |
 //! | `require_change` | a denial, or the change |
 //!
@@ -69,6 +69,12 @@ impl Authorizer<'_> {
     #[must_use]
     pub fn lists(&self, keyspace: &str) -> bool {
         self.sees(keyspace) || self.allows(Need::MONITOR)
+    }
+
+    /// Whether the caller may read some key of a keyspace.
+    #[must_use]
+    pub fn reads_in(&self, keyspace: &str) -> bool {
+        self.grants().iter().any(|grant| self.allows(Need::read(keyspace, &grant.prefix)))
     }
 
     /// Whether the caller may write some key of a keyspace.

@@ -1,9 +1,9 @@
 //! Converts the errors of the libraries, and the answers of other nodes, to [`Error`].
 
-use super::{Error, RETRY_SOON, Reason};
+use super::{Error, RETRY_LATER, RETRY_SOON, Reason};
 use kvorum_api::{AdminError, Effect, ReadError, Refused, Retry, WriteError, error::LeaderHint};
 use kvorum_client::ClientError;
-use kvorum_consensus::txn::TxnError;
+use kvorum_consensus::txn::{TxnError, snapshot::SnapshotError};
 
 /// Error metadata travels in a trailer, which gRPC clients limit to 8 KiB.
 const ATTEMPTS_CHARS_MAX: usize = 1_500;
@@ -112,6 +112,22 @@ impl From<TxnError> for Error {
             TxnError::Unavailable { .. } => (Reason::TxnUnavailable, Retry::SameRequestId),
         };
         Error::new(reason, &error, retry).with_effect(error.effect())
+    }
+}
+
+impl From<SnapshotError> for Error {
+    fn from(error: SnapshotError) -> Self {
+        let new = |reason, retry| Error::new(reason, &error, retry);
+        match &error {
+            SnapshotError::Read(error) => error.clone().into(),
+            SnapshotError::NotFound { .. } => new(Reason::SnapshotNotFound, Retry::Never),
+            SnapshotError::HistoryUnavailable { oldest_ms: None, .. } => new(Reason::HistoryUnavailable, Retry::Never),
+            SnapshotError::HistoryUnavailable { oldest_ms: Some(ms), .. } => {
+                new(Reason::HistoryUnavailable, Retry::Never).with_detail("oldest_ms", ms)
+            }
+            SnapshotError::DiskFull { .. } => new(Reason::DiskFull, RETRY_LATER).with_detail("limit", "low_water"),
+            SnapshotError::Unavailable { .. } => new(Reason::ShardUnavailable, RETRY_SOON),
+        }
     }
 }
 

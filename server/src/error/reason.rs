@@ -74,6 +74,8 @@ reasons! {
     TxnUnavailable = "TXN_UNAVAILABLE", Unavailable;
     TxnConflict = "TXN_CONFLICT", Aborted;
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound;
+    SnapshotNotFound = "SNAPSHOT_NOT_FOUND", NotFound;
+    HistoryUnavailable = "HISTORY_UNAVAILABLE", OutOfRange;
     QueryInvalid = "QUERY_INVALID", InvalidArgument;
     QueryLimit = "QUERY_LIMIT", ResourceExhausted;
     ShardUnavailable = "SHARD_UNAVAILABLE", Unavailable;

@@ -14,7 +14,9 @@ use super::{
 };
 use crate::{access::Resource, config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
-use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Operation, proto};
+use kvorum_api::{
+    Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, SnapshotId, WriteAck, WriteError, frame::Operation, proto,
+};
 use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
     forward::{ForwardedRows, Header, Reply},
@@ -67,6 +69,13 @@ pub fn can_forward_read(error: &ReadError) -> bool {
         ReadError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.retry() == Retry::Elsewhere,
     }
+}
+
+/// Whether another replica may serve a read in the past that failed here. Every replica gives the same answer, and
+/// this one may be the only one that is cut off.
+#[must_use]
+pub fn can_forward_past_read(error: &Error) -> bool {
+    error.retry() != Retry::Never
 }
 
 impl Forwarder {
@@ -164,6 +173,59 @@ impl Forwarder {
         let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
         let start = route.row.range.start.clone();
         let opened = client.forward_scan(&header, (start, level), message, request.skips_leased, within).await;
+        opened.map_err(|failure| Error::forwarded(&failure))
+    }
+
+    /// Forwards a get at a snapshot.
+    ///
+    /// # Errors
+    /// As [`Forwarder::get`].
+    pub async fn get_at(
+        &self,
+        resolved: &ResolvedRequest,
+        key: Bytes,
+        snapshot: &SnapshotId,
+        deadline: Deadline,
+    ) -> Result<proto::GetReply, Error> {
+        let (client, _permit) = self.admit(resolved, Op::Get, key.len())?;
+        let (header, _span) = header(resolved, None);
+        let reply = client.forward_get_at(&header, key, snapshot, deadline.time_left()).await;
+        reply.map_err(|failure| Error::forwarded(&failure))
+    }
+
+    /// Forwards a request for a key's versions.
+    ///
+    /// # Errors
+    /// As [`Forwarder::get`].
+    pub async fn key_history(
+        &self,
+        resolved: &ResolvedRequest,
+        request: proto::KeyHistoryRequest,
+        deadline: Deadline,
+    ) -> Result<proto::KeyHistoryReply, Error> {
+        let (client, _permit) = self.admit(resolved, Op::Get, request.key.len())?;
+        let (header, _span) = header(resolved, None);
+        let reply = client.forward_key_history(&header, request, deadline.time_left()).await;
+        reply.map_err(|failure| Error::forwarded(&failure))
+    }
+
+    /// As [`Forwarder::scan`], at a snapshot.
+    ///
+    /// # Errors
+    /// No node opened it in time, or one refused it.
+    pub async fn scan_at(
+        &self,
+        resolved: &ResolvedRequest,
+        route: &ShardRoute,
+        request: &ScanRequest,
+        snapshot: &SnapshotId,
+        within: Duration,
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Error> {
+        let (client, _permit) = self.admit(resolved, Op::Scan, 0)?;
+        let (header, _span) = header(resolved, None);
+        let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
+        let start = route.row.range.start.clone();
+        let opened = client.forward_scan_at(&header, (start, snapshot), message, request.skips_leased, within).await;
         opened.map_err(|failure| Error::forwarded(&failure))
     }
 

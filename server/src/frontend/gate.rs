@@ -43,6 +43,8 @@ pub enum Intent<'a> {
     Stream(Need<'a>),
     /// One of many reads on a stream, which ends if the grant that allows it is revoked.
     Subscription(Need<'a>),
+    /// What needs the right to read at least one key of this keyspace.
+    ReadSome(&'a str),
     /// What needs the right to write at least one key of this keyspace.
     WriteSome(&'a str),
 }
@@ -82,7 +84,7 @@ pub struct Pass {
 
 impl Pass {
     /// Releases the node's capacity, for a request that goes on at another node. The forwarder has limits of its own.
-    pub(super) fn release_permit(&mut self) {
+    pub fn release_permit(&mut self) {
         self.permit = None;
     }
 }
@@ -230,6 +232,8 @@ fn authorize(authorizer: &Authorizer<'_>, intent: Intent<'_>) -> Result<(), Deni
             authorizer.require(need)?;
             authorizer.hold_for_subscription(need);
         }
+        Intent::ReadSome(keyspace) if authorizer.reads_in(keyspace) => {}
+        Intent::ReadSome(keyspace) => authorizer.require(Need::read(keyspace, &[]))?,
         Intent::WriteSome(keyspace) if authorizer.writes_in(keyspace) => {}
         Intent::WriteSome(keyspace) => authorizer.require(Need::keyspace(Permission::Write, keyspace))?,
     }
@@ -250,7 +254,7 @@ fn audit(authorizer: &Authorizer<'_>, intent: Intent<'_>) {
             }
         }
         Intent::Data(need) | Intent::Stream(need) | Intent::Subscription(need) => authorizer.record_data(need),
-        Intent::Grant(_) | Intent::WriteSome(_) => {}
+        Intent::Grant(_) | Intent::ReadSome(_) | Intent::WriteSome(_) => {}
     }
 }
 

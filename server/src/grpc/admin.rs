@@ -1,13 +1,15 @@
-//! The admin, auth and backup services: a table from each method to the function that serves it.
+//! The admin, auth, backup and snapshot services: a table from each method to the function that serves it.
 
-use super::{Replies, Reply};
+use super::{Replies, Reply, parsed, snapshot_reads::versions_request};
 use crate::{
     error::Error,
+    observability::metrics::Op,
     rpc,
     services::{
         ServerContext,
         admin::{AdminCall, cluster, diagnostics, drops, gossip, keyspaces, monitor, recovery, repair, upgrade},
         auth, backup,
+        snapshot::{history, lifecycle, point_read},
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -87,6 +89,29 @@ serve! {
         purge(PurgeRequest) -> PurgeReply = drops::purge;
         protect(ProtectRequest) -> ProtectReply = drops::protect;
         list_drops(ListDropsRequest) -> ListDropsReply = drops::list_drops;
+    }
+}
+
+serve! {
+    proto::snapshots_server::Snapshots {
+        create_snapshot(CreateSnapshotRequest) -> SnapshotInfo = lifecycle::create;
+        renew_snapshot(RenewSnapshotRequest) -> SnapshotInfo = lifecycle::renew;
+        release_snapshot(ReleaseSnapshotRequest) -> ReleaseSnapshotReply = lifecycle::release;
+        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply = lifecycle::list;
+    }
+}
+
+serve! {
+    proto::history_server::History {
+        configure_history(ConfigureHistoryRequest) -> HistorySettings = history::configure;
+        describe_history(DescribeHistoryRequest) -> HistoryDescription = history::describe;
+    }
+
+    async fn key_history(&self, request: Request<proto::KeyHistoryRequest>) -> Reply<proto::KeyHistoryReply> {
+        let frontend = &self.0.frontend;
+        let (metadata, extensions, request) = request.into_parts();
+        let request = parsed(frontend, Op::Get, versions_request(request, &metadata))?;
+        Ok(Response::new(point_read::versions(frontend, &rpc::caller(&frontend.access, &extensions), request).await?))
     }
 }
 

@@ -9,7 +9,7 @@ use kvorum_api::{
     AdminError, Effect, LogPosition, Mode, NodeId, ReadError, ReadLevel, Refused, Retry, ShardId, Version, WriteAck,
     WriteError, error::LeaderHint,
 };
-use kvorum_consensus::txn::TxnError;
+use kvorum_consensus::txn::{TxnError, snapshot::SnapshotError};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -176,6 +176,12 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
         QueryFailure::ShardUnavailable { shard: ShardId(1), why: String::new() },
         QueryFailure::Deadline(Duration::ZERO),
     ];
+    let snapshots = [
+        SnapshotError::NotFound { why: String::new() },
+        SnapshotError::HistoryUnavailable { why: String::new(), oldest_ms: Some(1) },
+        SnapshotError::DiskFull { why: String::new() },
+        SnapshotError::Unavailable { why: String::new() },
+    ];
     let others = [
         Error::new(Reason::ForwardFailed, "", Retry::SameRequestId).with_unknown_effect(),
         Error::new(Reason::TlsRequired, "", Retry::Never),
@@ -188,6 +194,7 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
     statuses.extend(denials.map(status_of));
     statuses.extend(txn.map(status_of));
     statuses.extend(queries.map(status_of));
+    statuses.extend(snapshots.map(status_of));
     statuses.extend(others.map(status_of));
     let mut seen = BTreeSet::new();
     for status in statuses {

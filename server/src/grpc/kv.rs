@@ -21,7 +21,7 @@ use tonic::{
 pub struct KvService(pub Arc<Frontend>);
 
 /// Adds what travels as the call's metadata: the timeout, and the trace context unless the header has one.
-fn complete(header: &mut RequestHeader, metadata: &MetadataMap) -> Result<(), Error> {
+pub(super) fn complete(header: &mut RequestHeader, metadata: &MetadataMap) -> Result<(), Error> {
     header.timeout = rpc::timeout(metadata)?;
     if header.trace.is_empty() {
         header.trace = rpc::traceparent(metadata);
@@ -29,7 +29,7 @@ fn complete(header: &mut RequestHeader, metadata: &MetadataMap) -> Result<(), Er
     Ok(())
 }
 
-fn get_request(request: proto::GetRequest, metadata: &MetadataMap) -> Result<GetRequest, Error> {
+pub(super) fn get_request(request: proto::GetRequest, metadata: &MetadataMap) -> Result<GetRequest, Error> {
     let mut header = from_proto::read_header(request.header)?;
     complete(&mut header, metadata)?;
     Ok(GetRequest { header, key: request.key, level: from_proto::read_level(request.level)? })
@@ -43,10 +43,19 @@ fn write_request(op: Op, request: proto::BatchRequest, metadata: &MetadataMap) -
     Ok(WriteRequest { header, operations, id, ack, op })
 }
 
-fn scan_request(request: proto::ScanRequest, metadata: &MetadataMap) -> Result<ScanRequest, Error> {
+pub(super) fn scan_request(request: proto::ScanRequest, metadata: &MetadataMap) -> Result<ScanRequest, Error> {
     let mut request = ScanRequest { skips_leased: metadata.contains_key(SKIP_LEASED), ..from_proto::scan(request)? };
     complete(&mut request.header, metadata)?;
     Ok(request)
+}
+
+/// Confirms that leased keys are left out, which an older node would not.
+pub(super) fn scan_response<T>(replies: Replies<T>, skips_leased: bool) -> Response<Replies<T>> {
+    let mut response = Response::new(replies);
+    if skips_leased {
+        response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
+    }
+    response
 }
 
 fn batch_of(
@@ -108,10 +117,6 @@ impl proto::kv_server::Kv for KvService {
         let request = parsed(&self.0, Op::Scan, scan_request(request, &metadata))?;
         let skips_leased = request.skips_leased;
         let stream = scan::open(&self.0, &rpc::caller(&self.0.access, &extensions), request).await?;
-        let mut response = Response::new(stream.err_into().boxed());
-        if skips_leased {
-            response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
-        }
-        Ok(response)
+        Ok(scan_response(stream.err_into().boxed(), skips_leased))
     }
 }

@@ -10,6 +10,7 @@ mod ap_tests;
 mod error_tests;
 mod kv;
 mod query;
+mod snapshot_reads;
 mod stream;
 mod txn;
 mod watch;
@@ -21,9 +22,11 @@ use futures::stream::BoxStream;
 use kvorum_api::proto::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer,
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
-    keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer,
-    monitor_server::MonitorServer, query_server::QueryServer, recoveries_server::RecoveriesServer,
-    shard_watch_server::ShardWatchServer, txn_server::TxnServer, watch_server::WatchServer,
+    history_server::HistoryServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
+    locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
+    recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
+    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, txn_server::TxnServer,
+    watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -36,6 +39,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
     let frontend = &context.frontend;
     let txn = txn::TxnService(frontend.clone());
     let watch = watch::WatchService(context.clone());
+    let snapshot_reads = snapshot_reads::SnapshotReadsService(frontend.clone());
     let admin = admin::AdminService(context.clone());
     Routes::new(KvServer::new(kv::KvService(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(stream::StreamService::new(frontend.clone()))
@@ -46,6 +50,9 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(ShardWatchServer::new(watch))
         .add_service(QueryServer::new(query::QueryService(context.queries.clone())))
         .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(SnapshotsServer::new(admin.clone()))
+        .add_service(HistoryServer::new(admin.clone()))
         .add_service(AuthServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(DropsServer::new(admin.clone()))

@@ -30,7 +30,7 @@ fn operations<T: TryInto<TxnOperation, Error = Refused>>(messages: Vec<T>) -> Re
     Ok(messages.into_iter().map(T::try_into).collect::<Result<_, _>>()?)
 }
 
-fn transaction(request: proto::TransactRequest) -> Result<TxnRequest, Error> {
+pub(super) fn transaction(request: proto::TransactRequest) -> Result<TxnRequest, Error> {
     Ok(TxnRequest {
         operations: operations(request.operations)?,
         id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,

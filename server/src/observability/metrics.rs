@@ -43,10 +43,11 @@ pub enum Op {
     Txn,
     Reserve,
     Lease,
+    Snapshot,
 }
 
 impl Op {
-    const ALL: [Op; 10] = [
+    const ALL: [Op; 11] = [
         Op::Handshake,
         Op::Get,
         Op::Put,
@@ -57,6 +58,7 @@ impl Op {
         Op::Txn,
         Op::Reserve,
         Op::Lease,
+        Op::Snapshot,
     ];
 
     #[must_use]
@@ -72,6 +74,7 @@ impl Op {
             Op::Txn => "txn",
             Op::Reserve => "reserve",
             Op::Lease => "lease",
+            Op::Snapshot => "snapshot",
         }
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod row_cache;
 pub mod scan;
 pub mod scrape;
 pub mod session;
+pub mod snapshot;
 pub mod txn;
 pub mod watch;
 

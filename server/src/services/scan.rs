@@ -4,22 +4,25 @@
 //!   shard rows ──next(bytes)──▶ producer task ──one queued message──▶ ScanStream ──▶ wire
 //! ```
 //!
-//! The producer is paced by its channel, so a slow reader costs one queued message and one pinned snapshot, both
+//! The producer is paced by its channel, so a slow reader costs one queued message and one engine view, both
 //! released at the deadline. The first page is small, to return the first row quickly.
 //!
 //! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are refused unless the
 //! request allows a full scan, which reads every shard and filters the rows.
 //!
+//! At a moment every replica gives the same rows, so a shard that breaks off goes on at another, after the last key.
+//!
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
 //! the stream ends with an error.
 
+use super::snapshot::{KeepAlive, Moment, check_level};
 use crate::{
     access::{Caller, Need},
     error::Error,
     frontend::{
         Cost, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
         convert::{response, routing, to_proto, validate},
-        forward::can_forward_read,
+        forward::{can_forward_past_read, can_forward_read},
         scan_plan::{self, ScanSpec, ShardScan},
     },
     observability::metrics::{self, Op},
@@ -28,10 +31,10 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_api::{Mode, ReadError, ReadLevel, limits, proto};
+use kvorum_api::{Mode, ReadAt, ReadError, ReadLevel, limits, proto};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, slice, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout_at},
@@ -47,6 +50,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// After so long without a message, the node that serves a forwarded scan counts as failed.
 const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// How often in a row a shard at a moment is opened again without having returned a row.
+const RESUMES_MAX: u32 = 3;
 
 /// What the producer sends: a page, an error, or `None` for the end. A channel that closes before either of the last
 /// two was cut off.
@@ -66,6 +72,7 @@ struct ScanProducer {
     frontend: Arc<Frontend>,
     resolved: ResolvedRequest,
     request: ScanRequest,
+    /// The shard that is being read, and those after it.
     parts: VecDeque<ShardScan>,
     spec: ScanSpec,
     level: ReadLevel,
@@ -75,6 +82,8 @@ struct ScanProducer {
     /// `None` = no limit.
     rows_left: Option<u64>,
     page_bytes: usize,
+    /// `None` for a scan of the present.
+    moment: Option<Moment>,
 }
 
 /// Admits a scan, opens its first shard, and spawns the producer task.
@@ -82,29 +91,52 @@ struct ScanProducer {
 /// # Errors
 /// The request is refused, or the first shard cannot be read at the requested level.
 pub async fn open(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
-    let started = Instant::now();
-    let stream = start(frontend, caller, request).await;
-    frontend.metrics.record_result(Op::Scan, started, &stream);
-    stream
+    Ok(open_at(frontend, caller, request, None).await?.0)
 }
 
-async fn start(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
+/// As [`open`], at a moment if there is one. Returns it resolved, and keeps it alive while the stream runs.
+///
+/// # Errors
+/// As [`open`], or the moment is not kept.
+pub async fn open_at(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    request: ScanRequest,
+    at: Option<&ReadAt>,
+) -> Result<(ScanStream, Option<Moment>), Error> {
+    let started = Instant::now();
+    let opened = start(frontend, caller, request, at).await;
+    frontend.metrics.record_result(Op::Scan, started, &opened);
+    opened
+}
+
+async fn start(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    request: ScanRequest,
+    at: Option<&ReadAt>,
+) -> Result<(ScanStream, Option<Moment>), Error> {
     let ScanRequest { header, range, .. } = &request;
     let intent = Intent::Stream(Need::read_range(&header.keyspace, &range.start, &range.end));
     let OpenRequest { pass, resolved, deadline, mut observation } =
         frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
     let time_limit = deadline.shard_timeout;
     let opening = async {
-        let mut producer = ScanProducer::new(frontend.clone(), resolved, request, time_limit)?;
-        let first = producer.parts.pop_front().expect("every range lies in at least one shard");
+        let mut producer = match at {
+            Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
+            None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
+        };
+        let moment = producer.moment.clone();
+        let keep_alive = moment.as_ref().map(|moment| moment.keep_alive(frontend));
+        let first = producer.parts.front().expect("every range lies in at least one shard");
         let shard = *observation.shard.insert(first.route.row.shard);
-        let source = producer.open_part(&first).await?;
+        let source = producer.open_part(first).await?;
         let (sender, receiver) = mpsc::channel(1);
-        frontend.tasks.spawn(producer.run(source, sender, pass));
-        Ok(receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }))
+        frontend.tasks.spawn(producer.run(source, sender, pass, keep_alive));
+        Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment))
     };
-    let stream = opening.await;
-    observation.end(stream)
+    let opened = opening.await;
+    observation.end(opened)
 }
 
 impl ScanProducer {
@@ -136,24 +168,77 @@ impl ScanProducer {
             deadline: Instant::now() + time_limit,
             rows_left: if request.limit == 0 { None } else { Some(request.limit) },
             page_bytes: FIRST_PAGE_BYTES,
+            moment: None,
             frontend,
             resolved,
             request,
         })
     }
 
+    async fn at(
+        frontend: Arc<Frontend>,
+        resolved: ResolvedRequest,
+        request: ScanRequest,
+        at: &ReadAt,
+        time_limit: Duration,
+    ) -> Result<Self, Error> {
+        check_level(request.level)?;
+        // Routed as a read that any replica serves.
+        let level = if resolved.keyspace.row.mode == Mode::Cp { Some(ReadLevel::Local) } else { None };
+        let mut producer = ScanProducer::new(frontend, resolved, ScanRequest { level, ..request }, time_limit)?;
+        producer.request.level = None;
+        let keyspaces = slice::from_ref(&producer.resolved.keyspace);
+        producer.moment = Some(Moment::resolve(&producer.frontend, at, keyspaces, producer.attempt_timeout()).await?);
+        Ok(producer)
+    }
+
+    /// The time for a step after which something else can be tried, or the caller be told.
+    fn attempt_timeout(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now()).min(self.frontend.limits.request_timeout_default)
+    }
+
     async fn open_part(&self, part: &ShardScan) -> Result<Source, Error> {
+        if let Some(moment) = &self.moment {
+            return match Box::pin(self.open_local_at(part, moment)).await {
+                Err(error) if self.can_resume(&error) => self.forward(part).await,
+                rows => rows.map(Source::Local),
+            };
+        }
         match self.open_local(part).await {
             Ok(rows) => Ok(Source::Local(rows)),
-            Err(error) if self.request.header.epoch == 0 && can_forward_read(&error) => {
-                let request = ScanRequest { limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
-                let left = self.deadline.saturating_duration_since(Instant::now());
-                let within = left.min(self.frontend.limits.request_timeout_default);
-                let opening = self.frontend.forwarder.scan(&self.resolved, &part.route, &request, self.level, within);
-                Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
-            }
+            Err(error) if self.request.header.epoch == 0 && can_forward_read(&error) => self.forward(part).await,
             Err(error) => Err(routing::read_error(error, &self.resolved.table)),
         }
+    }
+
+    fn can_resume(&self, error: &Error) -> bool {
+        self.moment.is_some() && self.request.header.epoch == 0 && can_forward_past_read(error)
+    }
+
+    async fn forward(&self, part: &ShardScan) -> Result<Source, Error> {
+        let request = ScanRequest { limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
+        let within = self.attempt_timeout();
+        let forwarder = &self.frontend.forwarder;
+        let opened = match &self.moment {
+            Some(moment) => {
+                Box::pin(forwarder.scan_at(&self.resolved, &part.route, &request, &moment.id, within)).await
+            }
+            None => Box::pin(forwarder.scan(&self.resolved, &part.route, &request, self.level, within)).await,
+        };
+        Ok(Source::Forwarded(Box::new(opened?)))
+    }
+
+    async fn open_local_at(&self, part: &ShardScan, moment: &Moment) -> Result<Box<dyn Rows>, Error> {
+        let epoch = self.request.header.epoch;
+        let table = &self.resolved.table;
+        let replica = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, epoch);
+        replica.map_err(|error| routing::read_error(error, table))?;
+        // This replica may be cut off, so leave time for another.
+        let timeout = if epoch == 0 { self.attempt_timeout() / 2 } else { self.timeout };
+        let mut context = self.resolved.context(&part.route, part.route.row.epoch, timeout);
+        context.keys = self.spec.filtered_keys();
+        let rows = self.frontend.node.snapshots().scan(&moment.id, part.route.row.shard, part.range.clone(), context);
+        rows.await.map_err(|error| routing::snapshot_error(error, table))
     }
 
     async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
@@ -168,7 +253,13 @@ impl ScanProducer {
         }
     }
 
-    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _pass: Pass) {
+    async fn run(
+        mut self,
+        first: Source,
+        sender: mpsc::Sender<ScanMessage>,
+        _pass: Pass,
+        _keep_alive: Option<KeepAlive>,
+    ) {
         let last = match self.send_all_shards(first, &sender).await {
             Ok(true) => None,
             // The client is gone or the deadline has passed.
@@ -180,21 +271,42 @@ impl ScanProducer {
 
     /// Sends the rows of all shards. Returns false if the client is gone or too slow.
     async fn send_all_shards(&mut self, mut source: Source, sender: &mpsc::Sender<ScanMessage>) -> Result<bool, Error> {
+        let mut resumes = 0;
         loop {
-            let is_complete = match source {
+            let resumed_after = self.request.after.clone();
+            let sent = match source {
                 Source::Local(rows) => self
                     .send_local_rows(rows, sender)
                     .await
-                    .map_err(|error| routing::read_error(error, &self.resolved.table))?,
-                Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await?,
+                    .map_err(|error| routing::read_error(error, &self.resolved.table)),
+                Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await,
             };
-            if !is_complete || self.rows_left == Some(0) {
-                return Ok(is_complete);
+            if self.request.after != resumed_after {
+                resumes = 0;
             }
-            match self.parts.pop_front() {
-                Some(part) => source = self.open_part(&part).await?,
-                None => return Ok(true),
-            }
+            source = match sent {
+                Ok(false) => return Ok(false),
+                _ if self.rows_left == Some(0) => return Ok(true),
+                Ok(true) => {
+                    self.parts.pop_front();
+                    let Some(part) = self.parts.front() else { return Ok(true) };
+                    self.open_part(part).await?
+                }
+                Err(error) if resumes < RESUMES_MAX && self.can_resume(&error) => {
+                    resumes += 1;
+                    self.forward(&self.parts[0]).await?
+                }
+                Err(error) => return Err(error),
+            };
+        }
+    }
+
+    /// Notes where a scan at a moment would resume.
+    fn advance(&mut self, page: &proto::ScanReply) {
+        if self.moment.is_some()
+            && let Some(last) = page.entries.last()
+        {
+            self.request.after = last.key.clone();
         }
     }
 
@@ -207,6 +319,7 @@ impl ScanProducer {
     ) -> Result<bool, Error> {
         while let Some(message) = next {
             self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
+            self.advance(&message);
             if !self.send(sender, Some(Ok(message))).await {
                 return Ok(false);
             }
@@ -250,6 +363,7 @@ impl ScanProducer {
             // Send an empty message now and then, or the client would consider the node dead.
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
             let message = proto::ScanReply { receipt: receipt.take(), entries };
+            self.advance(&message);
             if !skip_message {
                 if !self.send(sender, Some(Ok(message))).await {
                     return Ok(false);

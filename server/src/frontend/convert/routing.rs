@@ -6,7 +6,10 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{NodeId, ReadError, ShardId, WriteError, proto};
-use kvorum_consensus::metadata::{NO_NODE, ReplicaRow};
+use kvorum_consensus::{
+    metadata::{NO_NODE, ReplicaRow},
+    txn::snapshot::SnapshotError,
+};
 use prost::Message as _;
 
 /// A shard, for clients.
@@ -50,6 +53,14 @@ pub fn read_error(error: ReadError, table: &RoutingTable) -> Error {
 pub fn write_error(error: WriteError, table: &RoutingTable) -> Error {
     match error {
         WriteError::StaleEpoch { shard, .. } => with_entry(error.into(), table, shard),
+        error => error.into(),
+    }
+}
+
+/// As [`read_error`].
+pub fn snapshot_error(error: SnapshotError, table: &RoutingTable) -> Error {
+    match error {
+        SnapshotError::Read(error) => read_error(error, table),
         error => error.into(),
     }
 }

@@ -10,6 +10,7 @@ mod request;
 pub use convert::encode;
 pub use request::{Step, TxnOperation, TxnRequest, check_count};
 
+use super::snapshot::Moment;
 use crate::{
     access::{Authorizer, Caller, Need},
     error::Error,
@@ -22,10 +23,11 @@ use crate::{
     observability::metrics::Op,
 };
 use bytes::Bytes;
-use futures::future::try_join_all;
-use kvorum_api::{KeyspaceId, Mode, Permission, ShardId, limits::KEY_BYTES_MAX, proto};
+use futures::future::{BoxFuture, try_join_all};
+use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{
-    Action, Lease, LeaseId, LeaseInfo, Leases, PendingPart, PendingState, Request, Reservation, Transactions, TxnError,
+    Action, Lease, LeaseId, LeaseInfo, Leases, PendingPart, PendingState, Reply, Request, Reservation, Transactions,
+    TxnError,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -82,6 +84,18 @@ impl<'a> TxnCall<'a> {
             let bytes = operations.iter().map(TxnOperation::bytes).sum::<usize>() + token_bytes;
             let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
             call.transact(request, &self.trace).await
+        };
+        self.counted(Op::Txn, work).await
+    }
+
+    /// Runs a transaction that only reads, at a moment and without locks.
+    pub async fn transact_at(&self, request: TxnRequest, at: &ReadAt) -> Result<proto::TransactAtReply, Error> {
+        let work = async {
+            let operations = &request.operations;
+            check_count(operations.len())?;
+            let bytes = operations.iter().map(TxnOperation::bytes).sum();
+            let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
+            call.transact_at(request, at, &self.trace).await
         };
         self.counted(Op::Txn, work).await
     }
@@ -203,9 +217,7 @@ impl<'a> OpenCall<'a> {
         frontend.check_time()?;
         frontend.advance_clock(stamp)?;
         let reservation = reservation.map(|token| self.reservation(token)).transpose()?;
-        // It is observed in the keyspace of its first operation.
-        let keyspace = operations.first().map_or("", |operation| &operation.keyspace);
-        let header = RequestHeader { trace: trace.to_owned(), ..RequestHeader::of(keyspace) };
+        let header = observed_as(&operations, trace);
         let attached = self.leases_to_check(&operations);
         let actions = self.actions(operations).await?;
         let started = Instant::now();
@@ -217,17 +229,53 @@ impl<'a> OpenCall<'a> {
         let timeout = self.timeout.saturating_sub(started.elapsed());
         let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
         let request = Request { id, principal: self.authorizer.author(), reservation, actions };
-        let work = Box::pin(self.transactions().transact(request, timeout));
-        let mut reply = match frontend.resolve(&header) {
+        self.run(&header, &keys, Box::pin(self.transactions().transact(request, timeout))).await
+    }
+
+    async fn transact_at(
+        &self,
+        request: TxnRequest,
+        at: &ReadAt,
+        trace: &str,
+    ) -> Result<proto::TransactAtReply, Error> {
+        let frontend = self.frontend;
+        let started = Instant::now();
+        let time_left = || self.timeout.saturating_sub(started.elapsed());
+        request::check_read_only(&request)?;
+        frontend.node.wait_for_clock_check(self.timeout).await;
+        frontend.advance_clock(request.stamp)?;
+        let header = observed_as(&request.operations, trace);
+        let names: BTreeSet<&str> = request.operations.iter().map(|operation| operation.keyspace.as_str()).collect();
+        let mut keyspaces = Vec::new();
+        for name in names {
+            keyspaces.push(self.cp_keyspace(name).await?);
+        }
+        let actions = self.actions(request.operations).await?;
+        let moment = Moment::resolve(frontend, at, &keyspaces, time_left()).await?;
+        let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
+        let work = Box::pin(frontend.node.snapshots().transact(&moment.id, actions, time_left()));
+        let reply = self.run(&header, &keys, work).await?;
+        Ok(proto::TransactAtReply { transact: Some(reply), scope: Some(moment.scope()) })
+    }
+
+    /// Observes the coordinator's `work` on the actions on `keys`, and converts its reply.
+    async fn run<E: Into<Error>>(
+        &self,
+        header: &RequestHeader,
+        keys: &[Bytes],
+        work: BoxFuture<'_, Result<Reply, E>>,
+    ) -> Result<proto::TransactReply, Error> {
+        let frontend = self.frontend;
+        let mut reply = match frontend.resolve(header) {
             Ok(mut resolved) => {
                 let observation = frontend.telemetry.observe(self.authorizer.caller, Op::Txn, &mut resolved);
-                observation.end(within(&resolved.trace, work).await.map_err(Error::from))?
+                observation.end(within(&resolved.trace, work).await.map_err(E::into))?
             }
-            Err(_) => work.await?,
+            Err(_) => work.await.map_err(E::into)?,
         };
         let map = frontend.node.map();
         let sessions = std::mem::take(&mut reply.sessions);
-        let mut reply = proto::TransactReply { stamp: frontend.node.stamp().0, ..convert::reply(&keys, reply) };
+        let mut reply = proto::TransactReply { stamp: frontend.node.stamp().0, ..convert::reply(keys, reply) };
         for token in sessions {
             if let Some(row) = map.keyspaces.get(&token.keyspace) {
                 reply.session_tokens.insert(row.name.clone(), token.encode());
@@ -339,6 +387,12 @@ impl<'a> OpenCall<'a> {
         }
         Ok(actions)
     }
+}
+
+/// A transaction is observed in the keyspace of its first operation.
+fn observed_as(operations: &[TxnOperation], trace: &str) -> RequestHeader {
+    let keyspace = operations.first().map_or("", |operation| &operation.keyspace);
+    RequestHeader { trace: trace.to_owned(), ..RequestHeader::of(keyspace) }
 }
 
 fn pending(keyspace: &str, shard: ShardId, part: PendingPart) -> proto::PendingTransaction {

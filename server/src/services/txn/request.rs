@@ -152,6 +152,26 @@ pub fn check_count(count: usize) -> Result<(), Refused> {
     })
 }
 
+/// Refuses what a transaction at a moment cannot honour.
+pub(super) fn check_read_only(request: &TxnRequest) -> Result<(), Refused> {
+    if request.operations.is_empty() {
+        return Err(malformed("operations", "is empty: a transaction at a moment needs something to read"));
+    }
+    let only_reads =
+        |step: &Step| matches!(step, Step::Get(_) | Step::Check { .. } | Step::Scan { .. } | Step::CheckRange { .. });
+    if let Some(index) = request.operations.iter().position(|operation| !only_reads(&operation.step)) {
+        let problem = format!("has a write at index {index}, and the past cannot change: write in another transaction");
+        return Err(malformed("operations", problem));
+    }
+    if request.id.is_some() {
+        return Err(malformed("request_id", "is set on a read at a moment, which is safe to repeat: leave it out"));
+    }
+    if request.reservation.is_some() {
+        return Err(malformed("reservation", "is set on a read at a moment, which takes no locks: leave it out"));
+    }
+    Ok(())
+}
+
 /// Validates an operation against its keyspace, and adds its size to `bytes`.
 ///
 /// # Errors

@@ -1,0 +1,80 @@
+//! The history of a keyspace: its settings, and how much of it is kept.
+
+use super::moment::refresh_map;
+use crate::{
+    error::Error,
+    frontend::{Cost, Frontend},
+    services::admin::AdminCall,
+};
+use kvorum_api::{Mode, proto};
+use kvorum_consensus::{
+    metadata::{HistoryOptions, KeyspaceRow, MetadataCommand, check_history},
+    txn::snapshot::check_supported,
+};
+use std::time::Duration;
+
+#[must_use]
+pub fn settings(row: &KeyspaceRow) -> proto::HistorySettings {
+    proto::HistorySettings { keep_ms: row.options.history.keep_ms, bytes_max: row.options.history.bytes_max }
+}
+
+/// Refuses settings that a keyspace of this mode cannot have. The metadata leader checks them again, but one of an
+/// older build could not even decode the command.
+pub async fn check(
+    frontend: &Frontend,
+    mode: Mode,
+    request: &proto::ConfigureHistoryRequest,
+    timeout: Duration,
+) -> Result<(), Error> {
+    if check_supported(&frontend.node.map()).is_err() {
+        refresh_map(frontend, timeout).await;
+    }
+    let history = HistoryOptions { keep_ms: request.keep_ms.unwrap_or(0), bytes_max: request.bytes_max.unwrap_or(0) };
+    Ok(check_history(&frontend.node.map(), mode, history)?)
+}
+
+/// Returns once the shards that answer have the settings, so that a write after it is recorded.
+pub async fn configure(
+    call: &AdminCall,
+    request: proto::ConfigureHistoryRequest,
+) -> Result<proto::HistorySettings, Error> {
+    call.authorize(&request, &request.keyspace).await?;
+    let frontend = call.frontend();
+    let deadline = call.deadline();
+    let keyspace = frontend.keyspace(&request.keyspace).await?;
+    check(frontend, keyspace.row.mode, &request, deadline.time_left()).await?;
+    let proto::ConfigureHistoryRequest { keyspace: name, keep_ms, bytes_max } = request;
+    let (_, table) = call.change(MetadataCommand::ConfigureHistory { name: name.clone(), keep_ms, bytes_max }).await?;
+    let row = &table.keyspace(&name)?.row;
+    Box::pin(frontend.node.snapshots().wait_for_history_settings(row.id, deadline.time_left() * 3 / 4)).await;
+    Ok(settings(row))
+}
+
+/// For a caller that may list the keyspace: it shows no key or value.
+pub async fn describe(
+    call: &AdminCall,
+    request: proto::DescribeHistoryRequest,
+) -> Result<proto::HistoryDescription, Error> {
+    let frontend = call.frontend();
+    let authorizer = call.caller.authorizer()?;
+    let name = &request.keyspace;
+    if !authorizer.lists(name) {
+        authorizer.require_visible(name)?;
+    }
+    let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
+    let deadline = call.deadline();
+    let keyspace = frontend.table_with(name, deadline.time_left()).await.keyspace(name)?.clone();
+    let settings = Some(settings(&keyspace.row));
+    if request.settings_only || keyspace.row.mode == Mode::Ap || check_supported(&frontend.node.map()).is_err() {
+        return Ok(proto::HistoryDescription { settings, ..Default::default() });
+    }
+    // A shard that is down is part of the answer, which must still arrive in time.
+    let status = frontend.node.snapshots().history_status(keyspace.row.id, deadline.time_left() / 2).await?;
+    Ok(proto::HistoryDescription {
+        settings,
+        bytes: status.bytes,
+        oldest_ms: status.oldest_ms,
+        cut_by_bytes: status.is_cut_by_bytes,
+        unreachable_shards: status.unreachable.iter().map(|shard| shard.0).collect(),
+    })
+}
