@@ -5,6 +5,7 @@
 
 use super::{
     body::{self, Response},
+    history::{self, HistoryChange},
     json::{self, Object},
     problem::Problem,
     request::Request,
@@ -58,10 +59,18 @@ pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Proble
             add_parameter(&mut document, &field, text)?;
         }
     }
+    let history_change = HistoryChange::take(request.route, &mut document)?;
     let message = message(&method.input(), document)?.encode_to_vec();
-    let reply = rpc::call(request, message).await?;
-    let reply = DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?;
-    Ok(body::json_response(&message_json(&reply), HeaderMap::new()))
+    if let Some(change) = &history_change {
+        change.check(request).await?;
+    }
+    let reply = rpc::call(request, request.route.call, message).await?;
+    if let Some(change) = history_change {
+        change.apply(request).await?;
+    }
+    let mut reply = message_json(&DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?);
+    history::add_settings(request, &mut reply);
+    Ok(body::json_response(&reply, HeaderMap::new()))
 }
 
 /// Adds a part of the URL as the member that a body would have.

@@ -6,7 +6,7 @@ use super::{
     problem::Problem,
     receipt,
     request::Request,
-    routes::{Handler, KEY_IN_QUERY},
+    routes::Handler,
     token, txn,
 };
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
     },
     services::{
         increment::TimesToLive,
+        snapshot::point_read,
         txn::{Step, TxnOperation},
     },
 };
@@ -36,8 +37,8 @@ const CONTEXT: HeaderName = HeaderName::from_static("kvorum-context");
 const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
 const EXPIRES: HeaderName = HeaderName::from_static("kvorum-expires-ms");
 
-fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
-    if request.route.path == KEY_IN_QUERY {
+pub fn key(request: &Request<'_>) -> Result<Bytes, Problem> {
+    if request.route.has_key_in_query() {
         return request.bytes("key")?.ok_or_else(|| Problem::malformed("key", "is missing: add ?key=KEY"));
     }
     let key = request.capture(1)?;
@@ -69,17 +70,25 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
     let get = GetRequest { header: request.header(&session)?, key: key(request)?, level: request.level(&session)? };
-    let reply = request.frontend().get(&request.caller, get).await?;
+    let (reply, scope) = match request.at()? {
+        None => (request.frontend().get(&request.caller, get).await?, None),
+        Some(at) => {
+            let reply = Box::pin(point_read::get(request.frontend(), &request.caller, get, &at)).await?;
+            (reply.get.unwrap_or_default(), reply.scope)
+        }
+    };
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(request, session, &receipt);
+    if let Some(scope) = &scope {
+        receipt::add_snapshot(&mut headers, scope);
+    }
     if rule == MergeRule::Siblings {
         headers.insert(CONTEXT, receipt::value(token::encode(&reply.context)));
     }
     let Some(entry) = reply.entry else {
-        return Err(
-            Problem::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "the key does not exist").with_headers(headers)
-        );
+        let detail = if scope.is_some() { "the key did not exist at that moment" } else { "the key does not exist" };
+        return Err(Problem::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", detail).with_headers(headers));
     };
     headers.extend(entity_tag(entry.version, rule));
     headers.extend(entry.expires_ms.map(|ms| (EXPIRES, HeaderValue::from(ms))));

@@ -11,6 +11,8 @@
 mod admin;
 mod body;
 mod console;
+mod continuation;
+mod history;
 mod json;
 mod keys;
 mod leases;
@@ -25,6 +27,7 @@ mod routes;
 mod rpc;
 mod scan;
 mod session;
+mod snapshots;
 mod socket;
 mod token;
 mod txn;
@@ -217,6 +220,11 @@ impl Server {
             Handler::KeepLeaseAlive => leases::keep_alive(&request).boxed().await,
             Handler::RevokeLease => leases::revoke(&request).boxed().await,
             Handler::ListLeases => leases::list(&request).boxed().await,
+            Handler::CreateSnapshot => snapshots::create(&request).boxed().await,
+            Handler::RenewSnapshot => snapshots::renew(&request).boxed().await,
+            Handler::ReleaseSnapshot => snapshots::release(&request).boxed().await,
+            Handler::ListSnapshots => snapshots::list(&request).boxed().await,
+            Handler::KeyHistory => history::versions(&request).boxed().await,
             Handler::Query => request.until_revoked(query::run(&request)).boxed().await,
             Handler::Watch => watch::open(&request).boxed().await,
             Handler::Admin { bound } => admin::call(&request, bound).boxed().await,

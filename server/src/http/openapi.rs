@@ -2,7 +2,7 @@
 //! those of the admin routes from the protobuf descriptors.
 
 use super::{
-    admin, body,
+    admin, body, history,
     routes::{Handler, Input, KEY_IN_QUERY, ROUTES, Route},
 };
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
@@ -40,7 +40,7 @@ fn document() -> Value {
 fn operation(route: &Route, schemas: &mut Value) -> Value {
     let in_path = route.path.split('{').filter_map(|rest| rest.split_once('}')).map(|(name, _)| format!("path.{name}"));
     let others = route.parameters().map(|name| match name {
-        "key" if route.path == KEY_IN_QUERY => "required.key".to_owned(),
+        "key" if route.has_key_in_query() => "required.key".to_owned(),
         _ => name.to_owned(),
     });
     let names = in_path.chain(others);
@@ -59,7 +59,13 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
         let reply = message_schema(&admin::method(route).output(), schemas);
         responses["200"] = json!({ "description": "The reply", "content": { body::JSON: { "schema": reply } } });
         match &mut content {
-            Some(content) => content[body::JSON]["schema"] = object_schema(&fields, schemas),
+            Some(content) => {
+                let mut schema = object_schema(&fields, schemas);
+                if history::is_taken_by(route) {
+                    schema["properties"]["history"] = reference("schemas", "HistorySettings");
+                }
+                content[body::JSON]["schema"] = schema;
+            }
             None => {
                 parameters.extend(fields.iter().map(
                     |field| json!({ "name": field.name(), "in": "query", "schema": field_schema(field, schemas) }),
@@ -135,6 +141,9 @@ fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
         // Ends the recursion of a message that contains itself.
         schemas[name] = Value::Null;
         schemas[name] = object_schema(&message.fields().collect::<Vec<_>>(), schemas);
+        if name == "kv.v1.KeyspaceDescription" {
+            schemas[name]["properties"]["history"] = reference("schemas", "HistorySettings");
+        }
     }
     reference("schemas", name)
 }

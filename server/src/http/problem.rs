@@ -16,20 +16,21 @@ use hyper::{
     HeaderMap, StatusCode,
     header::{self, HeaderValue},
 };
-use kvorum_api::{Effect, Refused, proto::operation_result::Status};
+use kvorum_api::{Effect, Refused, proto::operation_result::Status, snapshot::time_text};
 use serde_json::{Value, json};
 use std::fmt::Display;
 
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
 /// Fields of the gRPC API, and what stands for them here.
-const FIELD_NAMES: [(&str, &str); 6] = [
+const FIELD_NAMES: [(&str, &str); 7] = [
     ("request_id", "Idempotency-Key"),
     ("session_token", "Kvorum-Session"),
     ("context", "Kvorum-Context"),
     ("write_ack", "ack"),
     ("return_previous", "prev"),
     ("ttl_ms", "ttl"),
+    ("keep_ms", "keep"),
 ];
 
 /// An error response.
@@ -69,6 +70,12 @@ impl Problem {
         self
     }
 
+    /// Begins the detail with `context`.
+    pub fn with_context(self, context: &str) -> Self {
+        let detail = format!("{context}: {}", self.0.members["detail"].as_str().unwrap_or_default());
+        self.with("detail", detail)
+    }
+
     pub fn with_headers(mut self, headers: HeaderMap) -> Self {
         self.0.headers.extend(headers);
         self
@@ -87,6 +94,7 @@ impl Problem {
             match (name.as_str(), value.parse::<u64>()) {
                 ("effect" | "retry" | "field" | "limit", _) => problem = problem.with(&name, value),
                 ("retry_after_ms" | "limit_max" | "shard", Ok(number)) => problem = problem.with(&name, number),
+                ("oldest_ms", Ok(ms)) => problem = problem.with("oldest", time_text(ms)),
                 // Routing hints name gRPC addresses.
                 _ => {}
             }
@@ -153,6 +161,7 @@ fn status_of(error: &Error) -> StatusCode {
         Reason::OverLimit if error.detail("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
         Reason::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
+        Reason::SnapshotNotFound | Reason::HistoryUnavailable => StatusCode::GONE,
         Reason::TxnConflict => StatusCode::CONFLICT,
         _ => match error.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,

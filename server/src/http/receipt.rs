@@ -5,7 +5,10 @@ use hyper::{
     HeaderMap,
     header::{HeaderName, HeaderValue},
 };
-use kvorum_api::proto::Receipt;
+use kvorum_api::{
+    proto::{ReadScope, Receipt},
+    snapshot::time_text,
+};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -55,6 +58,27 @@ pub fn headers(request: &Request<'_>, session: Session, receipt: &Receipt) -> He
     let mut headers = session_header(request, session, [&receipt.session_token[..]]);
     headers.insert(RECEIPT, value(text));
     headers
+}
+
+/// Names the snapshot of a get in its receipt.
+pub fn add_snapshot(headers: &mut HeaderMap, scope: &ReadScope) {
+    let receipt = headers.get(RECEIPT).and_then(|receipt| receipt.to_str().ok()).unwrap_or_default();
+    let text = format!("{receipt}, across_shards, snapshot={}, time_ms={}", scope.snapshot, scope.time_ms);
+    headers.insert(RECEIPT, value(text));
+}
+
+/// What the receipts of a read hold for.
+pub fn scope(scope: &ReadScope) -> Value {
+    let mut document = json!({ "across_shards": scope.across_shards });
+    if !scope.snapshot.is_empty() {
+        document["snapshot"] = scope.snapshot.as_str().into();
+        document["time"] = time_text(scope.time_ms).into();
+        document["time_ms"] = scope.time_ms.into();
+    }
+    if !scope.warning.is_empty() {
+        document["warning"] = scope.warning.as_str().into();
+    }
+    document
 }
 
 /// The request's session, merged with the tokens of its replies.

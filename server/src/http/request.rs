@@ -21,7 +21,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{ReadLevel, Stamp, WriteAck, limits};
+use kvorum_api::{ReadAt, ReadLevel, Stamp, WriteAck, limits};
 use kvorum_consensus::metadata::ClusterVersion;
 use sha2::{Digest as _, Sha256};
 use std::{borrow::Cow, sync::Arc, time::Duration};
@@ -77,6 +77,11 @@ fn parse_level(text: &str) -> Result<ReadLevel, String> {
         "all" => Ok(ReadLevel::All),
         _ => Err("use linearizable or local (cp); one, quorum or all (ap); session or bounded:TIME".to_owned()),
     }
+}
+
+/// The plus of a time's zone becomes a space in a query, unless it is escaped.
+pub fn parse_at(text: &str) -> Result<ReadAt, String> {
+    text.parse::<ReadAt>().or_else(|_| text.replace(' ', "+").parse()).map_err(|error| error.to_string())
 }
 
 async fn authenticate(caller: &mut Caller, head: &Parts) -> Result<(), Problem> {
@@ -210,6 +215,11 @@ impl<'a> Request<'a> {
         let table = self.frontend().router.table();
         let default = table.keyspace(&self.keyspace()?).map_or(ReadLevel::Session, |keyspace| keyspace.row.read_level);
         Ok(if requested.unwrap_or(default) == ReadLevel::Session { Some(covering) } else { requested })
+    }
+
+    /// The moment of a read; `None` is the present.
+    pub fn at(&self) -> Result<Option<ReadAt>, Problem> {
+        self.parse("at", parse_at)
     }
 
     pub fn session(&self) -> Result<Session, Problem> {

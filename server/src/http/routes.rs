@@ -17,6 +17,11 @@ pub enum Handler {
     KeepLeaseAlive,
     RevokeLease,
     ListLeases,
+    CreateSnapshot,
+    RenewSnapshot,
+    ReleaseSnapshot,
+    ListSnapshots,
+    KeyHistory,
     Query,
     Watch,
     /// Transcodes the route's call. `bound` is the request's field that the path gives, if any.
@@ -80,10 +85,14 @@ impl Route {
         Route { path, ..self }
     }
 
+    pub fn has_key_in_query(&self) -> bool {
+        matches!(self.path, KEY_IN_QUERY | VERSIONS)
+    }
+
     pub fn parameters(&self) -> impl Iterator<Item = &'static str> + use<> {
         let of_key = match self.path {
             KEY => Some("encoding"),
-            KEY_IN_QUERY => Some("key"),
+            KEY_IN_QUERY | VERSIONS => Some("key"),
             _ => None,
         };
         of_key.into_iter().chain(self.parameters.split_ascii_whitespace())
@@ -105,10 +114,11 @@ const fn admin(
 const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
 /// Clients and proxies resolve `.`, `..` and empty segments in a path, but leave a query as it is.
 pub const KEY_IN_QUERY: &str = "/v1/keyspaces/{keyspace}/key";
+const VERSIONS: &str = "/v1/keyspaces/{keyspace}/versions";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
-const READ: &str = "level timeout If-Match If-None-Match Kvorum-Session";
+const READ: &str = "level at timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
 /// Base64 and member names make a body larger than the bytes that it stands for.
@@ -141,14 +151,14 @@ pub static ROUTES: &[Route] = &[
     INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
-        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level timeout \
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level at timeout \
                              Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
-        .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX), "timeout Idempotency-Key"),
+        .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX), "at timeout Idempotency-Key"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Query/Aggregate", Handler::Query)
         .about("Run a SELECT over JSON values", &[(200, "Rows")])
-        .takes(Input::Json("Query", 1 << 20), "level timeout Kvorum-Session"),
+        .takes(Input::Json("Query", 1 << 20), "level at timeout Kvorum-Session"),
     Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
         .about("Stream changes as server-sent events", &[(200, "Events")])
         .takes(Input::None, "key prefix from initial prev keys_only timeout Last-Event-ID"),
@@ -164,6 +174,21 @@ pub static ROUTES: &[Route] = &[
     Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::RevokeLease)
         .about("Revoke a lease and delete its keys", &[(200, "Lease")])
         .takes(Input::None, "timeout"),
+    Route::new("POST", "/v1/snapshots", "Snapshots/CreateSnapshot", Handler::CreateSnapshot)
+        .about("Take a snapshot", &[(200, "Snapshot")])
+        .takes(Input::Json("SnapshotRequest", 64 << 10), "timeout"),
+    Route::new("GET", "/v1/snapshots", "Snapshots/ListSnapshots", Handler::ListSnapshots)
+        .about("List the caller's snapshots", &[(200, "Snapshots")])
+        .takes(Input::None, "keyspace timeout"),
+    Route::new("POST", "/v1/snapshots/{snapshot}/renew", "Snapshots/RenewSnapshot", Handler::RenewSnapshot)
+        .about("Keep a snapshot for longer", &[(200, "Snapshot")])
+        .takes(Input::Json("Renewal", 1 << 10), "timeout"),
+    Route::new("DELETE", "/v1/snapshots/{snapshot}", "Snapshots/ReleaseSnapshot", Handler::ReleaseSnapshot)
+        .about("Release a snapshot", &[(200, "Released")])
+        .takes(Input::None, "timeout"),
+    Route::new("GET", VERSIONS, "History/KeyHistory", Handler::KeyHistory)
+        .about("List the versions of a key that are kept, newest first", &[(200, "Versions")])
+        .takes(Input::None, "limit continuation timeout"),
     Route::new("GET", "/v1/openapi.json", "OpenApi/Get", Handler::OpenApi).about("This document", &[(200, "Document")]),
 
     admin("GET", "/v1/keyspaces", "Admin/ListKeyspaces", "", "List keyspaces"),
@@ -177,6 +202,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/keyspaces/{keyspace}/protect", "Drops/Protect", "name", "Refuse or allow drops"),
     admin("GET", "/v1/drops", "Drops/ListDrops", "", "List the dropped and the protected keyspaces"),
     admin("POST", "/v1/drops/purge", "Drops/Purge", "", "Free the space of a dropped keyspace"),
+    admin("GET", "/v1/keyspaces/{keyspace}/history", "History/DescribeHistory", "keyspace", "How much history is kept"),
     admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),

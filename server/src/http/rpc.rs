@@ -16,8 +16,8 @@ use tonic::{
 /// The most that `grpc-timeout` holds in seconds. The services apply their own limits.
 const TIMEOUT_MAX: Duration = Duration::from_secs(99_999_999);
 
-/// Sends `message` to the route's method, and returns the encoded reply.
-pub async fn call(request: &Request<'_>, message: Vec<u8>) -> Result<Bytes, Problem> {
+/// Sends `message` to a method such as `Keyspaces/Alter`, and returns the encoded reply.
+pub async fn call(request: &Request<'_>, method: &str, message: Vec<u8>) -> Result<Bytes, Problem> {
     let mut headers = HeaderMap::new();
     if let Some(credentials) = request.head.headers.get(AUTHORIZATION) {
         headers.insert(AUTHORIZATION, credentials.clone());
@@ -31,7 +31,7 @@ pub async fn call(request: &Request<'_>, message: Vec<u8>) -> Result<Bytes, Prob
     if let Some(timeout) = request.timeout()? {
         call.set_timeout(timeout.min(TIMEOUT_MAX));
     }
-    let path = format!("/kv.v1.{}", request.route.call).parse().expect("a method name is a valid path");
+    let path = format!("/kv.v1.{method}").parse().expect("a method name is a valid path");
     let mut grpc = Grpc::new(request.server.admin.clone()).max_decoding_message_size(usize::MAX);
     let reply: BoxFuture<'static, Result<Bytes, Status>> = async move {
         let Ok(()) = grpc.ready().await;

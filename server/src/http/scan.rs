@@ -1,7 +1,9 @@
-//! Paged scans. The node keeps nothing between pages: the continuation is the last key and a checksum.
+//! Paged scans. The node keeps nothing between pages: the continuation has the last key, and the snapshot if
+//! there is one.
 
 use super::{
     body::{self, Response},
+    continuation::Continuation,
     json::{self, ArrayText},
     problem::Problem,
     receipt,
@@ -10,16 +12,23 @@ use super::{
 };
 use crate::{
     frontend::{KeyRange, ScanRequest},
-    services::scan,
+    services::{scan, snapshot::Moment},
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use kvorum_api::ReadAt;
 use serde_json::json;
+use std::time::Duration;
 
 const ENTRIES_DEFAULT: u64 = 100;
 const ENTRIES_MAX: u64 = 10_000;
 /// A page ends with the entry that takes its text past this size.
 const PAGE_BYTES: usize = 4 << 20;
+
+/// How long a scan at a moment may pause between pages. Its snapshot is kept for twice that, so few pages renew it.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A page that is read does not wait longer for the renewal.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The range of a `prefix`, or of `start` and `end`; `None` if both forms are given.
 pub fn range(prefix: Option<Bytes>, start: Option<Bytes>, end: Option<Bytes>) -> Option<KeyRange> {
@@ -32,14 +41,7 @@ pub fn range(prefix: Option<Bytes>, start: Option<Bytes>, end: Option<Bytes>) ->
 
 pub const RANGE_CONFLICT: &str = "is given together with start or end: keep one form";
 
-/// Ties a continuation to its scan, because in another it would silently skip keys.
-fn checksum(scan: &ScanRequest, after: &[u8]) -> [u8; 4] {
-    // Nodes of every release must agree on this text.
-    let fields = (Some(&scan.header.keyspace), &scan.range.start[..], &scan.range.end[..], scan.reverse, after);
-    crc32fast::hash(format!("{fields:?}").as_bytes()).to_be_bytes()
-}
-
-fn parse_limit(text: &str) -> Result<u64, String> {
+pub fn parse_limit(text: &str) -> Result<u64, String> {
     let limit = text.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
     limit.ok_or_else(|| format!("write 1 to {ENTRIES_MAX}, and follow the continuation for more"))
 }
@@ -63,31 +65,72 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         full_scan,
         ..Default::default()
     };
-    if let Some(continuation) = request.parse("continuation", token::decode)? {
-        if continuation.split_first_chunk::<4>().is_none_or(|(sum, after)| *sum != checksum(&scan, after)) {
+    let mut at = request.at()?;
+    let mut held_until_ms = 0;
+    if let Some(bytes) = request.parse("continuation", token::decode)? {
+        let Some(continuation) = Continuation::decode(&bytes, &scan) else {
             let problem = "is damaged or of another scan: repeat the keyspace, bounds and direction of the first page";
             return Err(Problem::malformed("continuation", problem));
-        }
-        scan.after = continuation.slice(4..);
+        };
+        at = continued_at(&continuation, at)?;
+        held_until_ms = continuation.held_until_ms;
+        scan.after = continuation.after;
     }
-    let mut replies = scan::open(request.frontend(), &request.caller, scan.clone()).await?;
+    let (mut replies, moment) = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await?;
     let mut entries = ArrayText::default();
     let mut count = 0;
     let mut receipts = Vec::new();
     let mut last = Bytes::new();
-    let continuation = 'replies: loop {
-        let Some(reply) = replies.try_next().await? else { break None };
+    let has_more = 'replies: loop {
+        let Some(reply) = replies.try_next().await? else { break false };
         receipts.extend(reply.receipt);
         for entry in reply.entries {
             if count == limit || entries.bytes() > PAGE_BYTES {
-                break 'replies Some(token::encode(&[&checksum(&scan, &last), &last[..]].concat()));
+                break 'replies true;
             }
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;
             last = entry.key;
         }
     };
+    drop(replies);
+    let scope = receipt::scope(&moment.as_ref().map(Moment::scope).unwrap_or_default());
+    let mut continuation = None;
+    if has_more {
+        if let Some(moment) = &moment {
+            held_until_ms = hold_for_next_page(request, moment, held_until_ms).await;
+        }
+        let snapshot = moment.map(|moment| moment.id);
+        continuation = Some(Continuation { after: last, snapshot, held_until_ms }.encode(&scan));
+    }
     let (receipts, headers) = receipt::of_shards(request, session, &receipts);
-    let text = entries.into_member("entries", &json!({ "continuation": continuation, "receipts": receipts }));
-    Ok(body::response(body::JSON, text, headers))
+    let rest = json!({ "continuation": continuation, "receipts": receipts, "scope": scope });
+    Ok(body::response(body::JSON, entries.into_member("entries", &rest), headers))
+}
+
+/// The moment of a later page is that of the first. A caller may repeat `at` unchanged, also as `now` or an age.
+fn continued_at(continuation: &Continuation, at: Option<ReadAt>) -> Result<Option<ReadAt>, Problem> {
+    let is_same = match (&continuation.snapshot, &at) {
+        (Some(first), Some(ReadAt::Snapshot(id))) => first == id,
+        (Some(first), Some(ReadAt::UnixMs(ms))) => first.stamp.ms() == *ms,
+        (Some(_), _) | (None, None) => true,
+        (None, Some(_)) => false,
+    };
+    if !is_same {
+        return Err(Problem::malformed("at", "is not that of the first page: repeat that, or start the scan again"));
+    }
+    Ok(continuation.snapshot.clone().map(ReadAt::Snapshot))
+}
+
+/// Returns until when the moment is kept. If it cannot be kept, this page is still right, and a later one is refused.
+async fn hold_for_next_page(request: &Request<'_>, moment: &Moment, held_until_ms: u64) -> u64 {
+    let now_ms = request.frontend().node.stamp().ms();
+    let pause_ms = PAUSE_MAX.as_millis() as u64;
+    if held_until_ms >= now_ms + pause_ms {
+        return held_until_ms;
+    }
+    match moment.extend(request.frontend(), 2 * PAUSE_MAX, RENEWAL_TIMEOUT).await {
+        Ok(()) => now_ms + 2 * pause_ms,
+        Err(_) => held_until_ms,
+    }
 }

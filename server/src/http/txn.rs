@@ -5,6 +5,7 @@ use super::{
     json::{self, ArrayText, Object},
     leases,
     problem::Problem,
+    receipt,
     request::Request,
     scan,
     session::Session,
@@ -180,7 +181,15 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
         line.finish()?;
     }
-    let reply = run(request, operations.clone(), &ttls).await?;
+    let (reply, scope) = match request.at()? {
+        None => (run(request, operations.clone(), &ttls).await?, None),
+        Some(at) => {
+            let id = request.request_id(Vec::new)?;
+            let transaction = TxnRequest { operations: operations.clone(), id, ..TxnRequest::default() };
+            let reply = request.txn_call()?.transact_at(transaction, &at).await?;
+            (reply.transact.unwrap_or_default(), reply.scope)
+        }
+    };
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);
@@ -198,9 +207,12 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     }
     let version = reply.version.as_ref().map(json::version);
     let transaction = if version.is_some() { Some(reply.transaction) } else { None };
-    let rest = json!({
+    let mut rest = json!({
         "transaction": transaction, "version": version, "repeated": reply.repeated_request, "sessions": sessions,
     });
+    if let Some(scope) = &scope {
+        rest["scope"] = receipt::scope(scope);
+    }
     Ok(body::response(body::JSON, results.into_member("results", &rest), HeaderMap::new()))
 }
 

@@ -1,13 +1,13 @@
 // The pages that show the cluster: overview, keyspaces, and moves and repairs. Each is drawn anew from every sample.
 
-import { needsMonitor, noKeyspaces } from "./api.js";
+import { keyspacePath, needsMonitor, noKeyspaces } from "./api.js";
 import { backupBadge } from "./backups.js";
 import { lineChart } from "./chart.js";
 import { badge, card, facts, html, link, notice, stack, table, tile } from "./dom.js";
 import { eventCard } from "./events.js";
 import { filterField, isFiltered, matches } from "./filter.js";
 import { findingSummary } from "./findings.js";
-import { count, duration, plural, rate, shown, size } from "./format.js";
+import { count, duration, plural, rate, shown, size, time } from "./format.js";
 import { HISTORY_MS, SHARD_STATES, shardBytes, totalBytes } from "./monitor.js";
 import { nodeLink, nodeTable } from "./nodes.js";
 
@@ -64,14 +64,15 @@ export function overview(state, { width }) {
 // Each keyspace that the user may see, with its sample if the user may monitor the cluster.
 function merged({ keyspaces, sample }) {
   const samples = new Map(sample?.keyspaces.map((keyspace) => [keyspace.name, keyspace]));
-  return keyspaces.map(({ name, spec, shards }) => {
+  return keyspaces.map(({ name, spec, history, shards }) => {
     const sampled = samples.get(name);
     const byId = new Map(sampled?.shards.map((shard) => [shard.id, shard]));
     const merge = (shard) => {
       const known = byId.get(shard.id);
       return known ? { ...shard, leader: null, ...known, bytes: shardBytes(known) } : shard;
     };
-    return { ...sampled, name, spec, bytes: sampled && totalBytes(sampled.shards), shards: shards.map(merge) };
+    const bytes = sampled && totalBytes(sampled.shards);
+    return { ...sampled, name, spec, history, bytes, shards: shards.map(merge) };
   });
 }
 
@@ -115,9 +116,18 @@ function keyspaceTable(state) {
 }
 
 export const keyspaceSources = (keyspace) =>
-  keyspace ? { backups: ["backups"], events: ["events", { keyspace, limit: 20 }] } : {};
+  keyspace
+    ? { backups: ["backups"], events: ["events", { keyspace, limit: 20 }], kept: [`${keyspacePath(keyspace)}/history`] }
+    : {};
 
-export function keyspaces(state, { name, backups, events }) {
+function historyText({ keep_ms }, kept) {
+  const setting = keep_ms > 0 ? duration(keep_ms) : "only while a snapshot is open";
+  if (!kept?.oldest_ms) return setting;
+  const cut = kept.cut_by_bytes ? ", shortened by its byte limit" : "";
+  return `${setting}: ${size(kept.bytes)}, back to ${time(kept.oldest_ms)}${cut}`;
+}
+
+export function keyspaces(state, { name, backups, events, kept }) {
   const limited = !state.sample && needsMonitor("health, sizes, and the leaders that this node does not know");
   if (!name) return [limited, card(plural(state.keyspaces.length, "keyspace"), keyspaceTable(state))];
   const keyspace = merged(state).find((it) => it.name === name);
@@ -133,6 +143,7 @@ export function keyspaces(state, { name, backups, events }) {
     ["Acknowledgement", spec.write_ack || "majority"],
     ["Merge rule", spec.merge],
     ["Change records", spec.changes || "off"],
+    ["History", keyspace.history && historyText(keyspace.history, kept)],
     ["Largest value", size(spec.value_bytes_max)],
     ["Last backup", backup && html("span", {}, backupBadge(backup), backupAge)],
   ]);

@@ -2,7 +2,7 @@
 
 import { Problem, explain, get, keyspacePath, readGrants, request, serverEvents } from "./api.js";
 import { badge, card, facts, field, form, html, muted, notice, options, stack, table, update } from "./dom.js";
-import { base64, bytesOf, document as documentText, plural, shown, size } from "./format.js";
+import { base64, bytesOf, document as documentText, plural, shown, size, time } from "./format.js";
 
 const PAGE_KEYS = 50;
 const CHANGES_MAX = 100;
@@ -71,6 +71,17 @@ async function readKey(keyspace, key, level, signal) {
     ]),
     html("pre", { tabindex: 0, "aria-label": "Value" }, documentText(value)),
   ];
+}
+
+// Nothing if the keyspace keeps no history, or the key is not text.
+async function readVersions({ name, history }, key, signal) {
+  if (!history?.keep_ms || typeof key !== "string") return null;
+  const { versions } = await get(`${keyspacePath(name)}/versions`, { parameters: { key, limit: PAGE_KEYS }, signal });
+  const columns = [
+    ["Since", (it) => (it.from_ms ? time(it.from_ms) : "before the history")],
+    ["Value", (it) => (it.entry ? preview(it.entry) : badge("muted", "absent")), "mono clip"],
+  ];
+  return table("Versions", columns, versions);
 }
 
 // Follows a prefix until `signal` aborts, and resumes after a broken connection.
@@ -219,7 +230,8 @@ class Browser {
     const view = await readKey(this.keyspace.name, key, this.level.value, signal).catch((problem) =>
       problem.reason === "KEY_NOT_FOUND" ? muted(`${shown(key)} does not exist any more.`) : this.explain(problem),
     );
-    if (!signal.aborted) update(this.detail, view);
+    const versions = await readVersions(this.keyspace, key, signal).catch((problem) => this.explain(problem));
+    if (!signal.aborted) update(this.detail, view, versions);
   }
 
   toggleWatch() {
