@@ -94,6 +94,12 @@ pub const ACCESS_ROWS_MAX: usize = 10_000;
 /// Grants of a role or a token, and roles of a user.
 pub const ACCESS_LIST_MAX: usize = 64;
 
+/// The longest history of a keyspace, in days.
+pub const HISTORY_KEEP_DAYS_MAX: u64 = 366;
+
+/// The lowest limit in bytes that a keyspace's history can have.
+pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
+
 /// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
