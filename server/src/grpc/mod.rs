@@ -25,8 +25,8 @@ use kvorum_api::proto::{
     history_server::HistoryServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
     locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
     recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
-    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, txn_server::TxnServer,
-    watch_server::WatchServer,
+    snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
+    snapshots_server::SnapshotsServer, txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -40,6 +40,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
     let txn = txn::TxnService(frontend.clone());
     let watch = watch::WatchService(context.clone());
     let snapshot_reads = snapshot_reads::SnapshotReadsService(frontend.clone());
+    let query = query::QueryService(context.queries.clone());
     let admin = admin::AdminService(context.clone());
     Routes::new(KvServer::new(kv::KvService(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(stream::StreamService::new(frontend.clone()))
@@ -48,7 +49,8 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(LeasesServer::new(txn))
         .add_service(WatchServer::new(watch.clone()))
         .add_service(ShardWatchServer::new(watch))
-        .add_service(QueryServer::new(query::QueryService(context.queries.clone())))
+        .add_service(QueryServer::new(query.clone()))
+        .add_service(SnapshotQueriesServer::new(query))
         .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotsServer::new(admin.clone()))
