@@ -143,7 +143,8 @@ pub fn scope_json(scope: Scope) -> serde_json::Value {
     match scope {
         Scope::Whole => json!({ "across_shards": true }),
         Scope::Snapshot(id) => {
-            json!({ "across_shards": true, "snapshot": id.to_string(), "time": time_text(id.stamp.ms()) })
+            let time_ms = id.stamp.ms();
+            json!({ "across_shards": true, "snapshot": id.to_string(), "time": time_text(time_ms), "time_ms": time_ms })
         }
         Scope::PerShard => json!({ "across_shards": false }),
         Scope::Fallback(warning) => json!({ "across_shards": false, "warning": warning }),

@@ -23,7 +23,7 @@ use kvorum_analytics::{
     schema::Schema,
 };
 use kvorum_api::{
-    ReadAt, ReadLevel, Refused, SnapshotId,
+    ReadAt, ReadLevel, Refused, Retry, SnapshotId,
     proto::{QueryDistribution, ShardQueryRequest},
 };
 use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest, TRANSIENT_KEEP};
@@ -149,12 +149,15 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
     if let Some(at) = read.moment()? {
         let moment = prepared.read_at(&at).await?;
         let _keep_alive = moment.keep_alive(&queries.frontend);
-        let id = moment.id.clone();
-        if purpose == Purpose::Tickets && id.hold.is_none() {
-            queries.frontend.node.snapshots().renew(&id, TICKET_KEEP, prepared.replica_timeout()).await?;
+        if purpose == Purpose::Tickets {
+            match moment.extend(&queries.frontend, TICKET_KEEP, prepared.replica_timeout()).await {
+                Err(error) if error.retry() == Retry::Never => return Err(QueryFailure::Snapshot(error)),
+                // A full disk logs no hold, and yet serves the moment while its history has it.
+                Ok(()) | Err(_) => {}
+            }
         }
-        read.at = Some(id.to_string());
-        return plan_in(queries, &prepared, read, Scope::Snapshot(id)).await;
+        read.at = Some(moment.id.to_string());
+        return plan_in(queries, &prepared, read, Scope::Snapshot(moment.id)).await;
     }
     if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
         return plan_in(queries, &prepared, read, Scope::PerShard).await;

@@ -85,7 +85,10 @@ impl PreparedQuery {
     /// Makes it a read of the moment `at`.
     pub async fn read_at(&mut self, at: &ReadAt) -> Result<Moment, QueryFailure> {
         let frontend = &self.queries.frontend;
-        snapshot::check_level(self.scan.level).map_err(QueryFailure::Snapshot)?;
+        // An AP query may have a level that the caller did not name, and is refused for its mode.
+        if self.resolved.keyspace.row.mode == Mode::Cp {
+            snapshot::check_level(self.scan.level).map_err(QueryFailure::Snapshot)?;
+        }
         let keyspaces = std::slice::from_ref(&self.resolved.keyspace);
         let moment = Box::pin(Moment::resolve(frontend, at, keyspaces, self.replica_timeout())).await;
         let moment = moment.map_err(QueryFailure::Snapshot)?;
