@@ -7,9 +7,12 @@ use crate::{
     rpc,
     services::{
         ServerContext,
-        admin::{AdminCall, cluster, diagnostics, drops, gossip, keyspaces, monitor, recovery, repair, upgrade},
+        admin::{
+            AdminCall, cluster, diagnostics, drops, gossip, history, keyspaces, monitor, recovery, repair, snapshots,
+            upgrade,
+        },
         auth, backup,
-        snapshot::{history, lifecycle, point_read},
+        snapshot::point_read,
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -94,10 +97,10 @@ serve! {
 
 serve! {
     proto::snapshots_server::Snapshots {
-        create_snapshot(CreateSnapshotRequest) -> SnapshotInfo = lifecycle::create;
-        renew_snapshot(RenewSnapshotRequest) -> SnapshotInfo = lifecycle::renew;
-        release_snapshot(ReleaseSnapshotRequest) -> ReleaseSnapshotReply = lifecycle::release;
-        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply = lifecycle::list;
+        create_snapshot(CreateSnapshotRequest) -> SnapshotInfo = snapshots::create;
+        renew_snapshot(RenewSnapshotRequest) -> SnapshotInfo = snapshots::renew;
+        release_snapshot(ReleaseSnapshotRequest) -> ReleaseSnapshotReply = snapshots::release;
+        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply = snapshots::list;
     }
 }
 

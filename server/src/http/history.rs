@@ -13,9 +13,9 @@ use super::{
 };
 use crate::{
     access::Need,
-    services::snapshot::{
-        history,
-        point_read::{self, VersionsRequest},
+    services::{
+        admin::history,
+        snapshot::point_read::{self, VersionsRequest},
     },
 };
 use hyper::HeaderMap;

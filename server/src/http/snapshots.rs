@@ -6,7 +6,7 @@ use super::{
     problem::Problem,
     request::{Request, parse_at},
 };
-use crate::services::{admin::AdminCall, snapshot::lifecycle};
+use crate::services::admin::{AdminCall, snapshots};
 use hyper::HeaderMap;
 use kvorum_api::{proto, snapshot::time_text};
 use serde_json::{Value, json};
@@ -49,7 +49,7 @@ pub async fn create(request: &Request<'_>) -> Result<Response, Problem> {
         stamp: 0,
     };
     document.finish()?;
-    let snapshot = lifecycle::create(&call(request)?, create).await?;
+    let snapshot = snapshots::create(&call(request)?, create).await?;
     Ok(body::json_response(&snapshot_json(&snapshot), HeaderMap::new()))
 }
 
@@ -58,18 +58,18 @@ pub async fn renew(request: &Request<'_>) -> Result<Response, Problem> {
     let keep_ms = document.require("keep", json::duration_ms)?;
     document.finish()?;
     let renew = proto::RenewSnapshotRequest { id: id_in_path(request)?, keep_ms };
-    let snapshot = lifecycle::renew(&call(request)?, renew).await?;
+    let snapshot = snapshots::renew(&call(request)?, renew).await?;
     Ok(body::json_response(&snapshot_json(&snapshot), HeaderMap::new()))
 }
 
 pub async fn release(request: &Request<'_>) -> Result<Response, Problem> {
-    let reply = lifecycle::release(&call(request)?, proto::ReleaseSnapshotRequest { id: id_in_path(request)? }).await?;
+    let reply = snapshots::release(&call(request)?, proto::ReleaseSnapshotRequest { id: id_in_path(request)? }).await?;
     Ok(body::json_response(&json!({ "existed": reply.existed }), HeaderMap::new()))
 }
 
 pub async fn list(request: &Request<'_>) -> Result<Response, Problem> {
     let keyspaces = request.parse("keyspace", |name| Ok(name.to_owned()))?.into_iter().collect();
-    let reply = lifecycle::list(&call(request)?, proto::ListSnapshotsRequest { keyspaces }).await?;
+    let reply = snapshots::list(&call(request)?, proto::ListSnapshotsRequest { keyspaces }).await?;
     let snapshots: Value = reply.snapshots.iter().map(snapshot_json).collect();
     let document = json!({ "snapshots": snapshots, "unreachable_shards": reply.unreachable_shards });
     Ok(body::json_response(&document, HeaderMap::new()))

@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod diagnostics;
 pub mod drops;
 pub mod gossip;
+pub mod history;
 mod keyspace_spec;
 pub mod keyspaces;
 pub mod monitor;
@@ -23,6 +24,7 @@ mod node_status;
 mod operator;
 pub mod recovery;
 pub mod repair;
+pub mod snapshots;
 pub mod upgrade;
 
 use super::{context::ServerContext, describe};

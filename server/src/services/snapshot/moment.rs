@@ -82,8 +82,8 @@ impl Moment {
     }
 }
 
-/// Checks that these keyspaces can have the moment, and waits until this node can judge it. Returns the time left.
-pub(super) async fn prepare(
+/// Checks that these keyspaces can have the moment. Returns the time left.
+pub async fn prepare(
     frontend: &Frontend,
     at: &ReadAt,
     keyspaces: &[Arc<Keyspace>],
@@ -98,14 +98,12 @@ pub(super) async fn prepare(
         for keyspace in keyspaces {
             check_included(id, keyspace)?;
         }
-    } else {
-        frontend.node.wait_for_clock_check(timeout / 2).await;
     }
     check_finalized(frontend, timeout).await?;
     Ok(timeout.saturating_sub(started.elapsed()))
 }
 
-pub(super) async fn check_finalized(frontend: &Frontend, timeout: Duration) -> Result<(), Error> {
+pub async fn check_finalized(frontend: &Frontend, timeout: Duration) -> Result<(), Error> {
     // The upgrade may have been finalized a moment ago.
     if check_supported(&frontend.node.map()).is_err() {
         refresh_map(frontend, timeout).await;
@@ -114,16 +112,16 @@ pub(super) async fn check_finalized(frontend: &Frontend, timeout: Duration) -> R
 }
 
 /// Fetches a newer map, if one can be had in a small part of `timeout`.
-pub(super) async fn refresh_map(frontend: &Frontend, timeout: Duration) {
+pub async fn refresh_map(frontend: &Frontend, timeout: Duration) {
     let _ = Box::pin(frontend.node.catch_up_with_map(MAP_REFRESH_MAX.min(timeout / 4))).await;
     frontend.router.update(&frontend.node.map());
 }
 
-pub(super) fn parse_id(field: &'static str, text: &str) -> Result<SnapshotId, Error> {
+pub fn parse_id(field: &'static str, text: &str) -> Result<SnapshotId, Error> {
     text.parse::<SnapshotId>().map_err(|error| malformed(field, error.to_string()).into())
 }
 
-pub(super) fn check_mode(keyspace: &Keyspace) -> Result<(), Error> {
+pub fn check_mode(keyspace: &Keyspace) -> Result<(), Error> {
     if keyspace.row.mode == Mode::Cp {
         return Ok(());
     }
@@ -131,7 +129,7 @@ pub(super) fn check_mode(keyspace: &Keyspace) -> Result<(), Error> {
     Err(malformed("keyspace", problem).into())
 }
 
-pub(super) fn check_cluster(frontend: &Frontend, id: &SnapshotId) -> Result<(), Error> {
+pub fn check_cluster(frontend: &Frontend, id: &SnapshotId) -> Result<(), Error> {
     if id.is_of(frontend.cluster) {
         return Ok(());
     }
@@ -149,7 +147,7 @@ fn check_included(id: &SnapshotId, keyspace: &Keyspace) -> Result<(), Error> {
     )))
 }
 
-pub(super) fn not_found(message: &str) -> Error {
+pub fn not_found(message: &str) -> Error {
     Error::new(Reason::SnapshotNotFound, message, Retry::Never)
 }
 

@@ -18,10 +18,8 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{ReadAt, ReadLevel, Refused, ShardId, Stamp, proto};
-use kvorum_consensus::{
-    RequestContext,
-    txn::snapshot::{KeyHistory, KeyHistoryRequest},
-};
+use kvorum_consensus::RequestContext;
+use kvorum_storage::cp_shard::{KeyVersions, VersionsPage};
 use std::slice;
 use tokio::time::Instant;
 
@@ -155,8 +153,8 @@ async fn serve_versions(
             let LocalRead { shard, placement, context } =
                 LocalRead::new(frontend, &resolved, &key, header.epoch, deadline)?;
             let before = if before == 0 { None } else { Some(Stamp(before)) };
-            let page = KeyHistoryRequest { key: placement, before, versions_max, bytes_max: VERSIONS_BYTES_MAX };
-            let history = frontend.node.snapshots().key_history(shard, page, context).await;
+            let page = VersionsPage { before, versions_max, bytes_max: VERSIONS_BYTES_MAX };
+            let history = frontend.node.snapshots().key_history(shard, placement, page, context).await;
             let history = history.map_err(|error| routing::snapshot_error(error, &resolved.table))?;
             Ok::<_, Error>(versions_reply(&key, history))
         };
@@ -187,12 +185,12 @@ fn versions_max(limit: u32) -> Result<usize, Refused> {
     }
 }
 
-fn versions_reply(key: &Bytes, history: KeyHistory) -> proto::KeyHistoryReply {
+fn versions_reply(key: &Bytes, history: KeyVersions) -> proto::KeyHistoryReply {
     let versions = history.versions.into_iter().map(|version| proto::KeyVersion {
         entry: version.entry.map(|entry| to_proto::entry(key.clone(), response::entry(entry))),
-        from_ms: version.from_ms,
-        until_ms: version.until_ms,
+        from_ms: version.from.map_or(0, Stamp::ms),
+        until_ms: version.until.map(Stamp::ms),
     });
     let next = history.next.map_or(0, |stamp| stamp.0);
-    proto::KeyHistoryReply { versions: versions.collect(), next, oldest_ms: history.oldest_ms }
+    proto::KeyHistoryReply { versions: versions.collect(), next, oldest_ms: history.floor.map(Stamp::ms) }
 }

@@ -8,21 +8,21 @@
 //!
 //! **Invariant.** An id can be made up, so no reply names a keyspace of it that the caller may not list.
 
-use super::{
-    moment::{check_cluster, check_finalized, not_found, parse_id, prepare, refresh_map},
-    read_at,
-};
+use super::AdminCall;
 use crate::{
     access::{Authorizer, Need},
     error::Error,
     frontend::{Cost, Deadline, Frontend, Intent, Pass, convert::malformed, router::Keyspace},
     observability::metrics::Op,
-    services::admin::AdminCall,
+    services::snapshot::{
+        moment::{check_cluster, check_finalized, not_found, parse_id, prepare, refresh_map},
+        read_at,
+    },
     text::quoted,
 };
 use kvorum_api::{
     KeyspaceId, Mode, Permission, ReadAt, Refused, SnapshotId, Stamp, proto,
-    snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOT_KEEP_MAX, SNAPSHOT_KEYSPACES_MAX},
+    snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOT_KEYSPACES_MAX},
 };
 use kvorum_consensus::txn::snapshot::{OpenRequest, SnapshotError, SnapshotInfo};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -76,7 +76,6 @@ impl<'a> OpenCall<'a> {
 
     async fn create(&self, request: &proto::CreateSnapshotRequest) -> Result<proto::SnapshotInfo, Error> {
         let frontend = self.frontend;
-        let keep = keep(request.keep_ms)?;
         let at = read_at(request.at.as_ref())?.unwrap_or(ReadAt::NewSnapshot);
         let mut keyspaces = self.keyspaces(&request.keyspaces).await?;
         if let ReadAt::Snapshot(id) = &at
@@ -90,23 +89,21 @@ impl<'a> OpenCall<'a> {
                 "is empty, and there is no CP keyspace for it that the caller may read: see `kvctl keyspace list`";
             return Err(malformed("keyspaces", problem).into());
         }
-        check_count(keyspaces.len())?;
         let time_left = prepare(frontend, &at, &keyspaces, self.deadline.time_left()).await?;
         frontend.advance_clock(Stamp(request.stamp))?;
         let owner = if request.transient { None } else { Some(self.user().to_owned()) };
-        let open = OpenRequest { keyspaces: ids_of(&keyspaces), at, keep, owner };
+        let open = OpenRequest { keyspaces: ids_of(&keyspaces), at, keep: keep(request.keep_ms), owner };
         Ok(self.describe(frontend.node.snapshots().open(open, time_left).await?))
     }
 
     async fn renew(&self, request: &proto::RenewSnapshotRequest) -> Result<proto::SnapshotInfo, Error> {
         let id = parse_id("id", &request.id)?;
-        let keep = keep(request.keep_ms)?;
         self.authorize_id(&id).await?;
         let snapshots = self.frontend.node.snapshots();
         if id.hold.is_some() {
             self.authorize_change(&snapshots.describe(&id, self.deadline.time_left()).await?, "renew").await?;
         }
-        Ok(self.describe(snapshots.renew(&id, keep, self.deadline.time_left()).await?))
+        Ok(self.describe(snapshots.renew(&id, keep(request.keep_ms), self.deadline.time_left()).await?))
     }
 
     async fn release(&self, id: &str) -> Result<bool, Error> {
@@ -115,8 +112,6 @@ impl<'a> OpenCall<'a> {
         let snapshots = self.frontend.node.snapshots();
         match snapshots.describe(&id, self.deadline.time_left()).await {
             Ok(info) => self.authorize_change(&info, "release").await?,
-            // Some shards may still have its hold.
-            Err(SnapshotError::NotFound { .. }) if self.administers_all(&id) => {}
             Err(SnapshotError::NotFound { .. }) => return Ok(false),
             Err(error) => return Err(error.into()),
         }
@@ -125,8 +120,7 @@ impl<'a> OpenCall<'a> {
 
     async fn list(&self, names: &[String]) -> Result<proto::ListSnapshotsReply, Error> {
         let keyspaces = ids_of(&self.keyspaces(names).await?);
-        // A shard that is down is part of the answer, which must still arrive in time.
-        let list = self.frontend.node.snapshots().list(&keyspaces, self.deadline.time_left() / 2).await?;
+        let list = self.frontend.node.snapshots().list(&keyspaces, self.deadline.time_left()).await?;
         let is_shown = |info: &SnapshotInfo| {
             info.owner == self.user() || self.names(&info.id).iter().any(|name| self.administers(name))
         };
@@ -174,7 +168,7 @@ impl<'a> OpenCall<'a> {
         if info.owner == self.user() {
             return Ok(());
         }
-        if !self.administers_all(&info.id) {
+        if !self.names(&info.id).iter().all(|name| self.administers(name)) {
             let what =
                 format!("may not {verb} this snapshot: only its owner may, or an administrator of its keyspaces");
             return Err(self.authorizer.forbid(&what).into());
@@ -191,10 +185,6 @@ impl<'a> OpenCall<'a> {
 
     fn administers(&self, keyspace: &str) -> bool {
         self.authorizer.allows(Need::keyspace(Permission::Admin, keyspace))
-    }
-
-    fn administers_all(&self, id: &SnapshotId) -> bool {
-        self.names(id).iter().all(|name| self.administers(name))
     }
 
     /// The names of a snapshot's keyspaces, without those that are purged.
@@ -234,16 +224,6 @@ fn check_count(keyspaces: usize) -> Result<(), Refused> {
     })
 }
 
-fn keep(keep_ms: u64) -> Result<Duration, Refused> {
-    match Duration::from_millis(keep_ms) {
-        keep if keep.is_zero() => Ok(SNAPSHOT_KEEP_DEFAULT),
-        keep if keep <= SNAPSHOT_KEEP_MAX => Ok(keep),
-        _ => Err(Refused::OverLimit {
-            field: "keep_ms",
-            actual: keep_ms,
-            limit: "snapshot_keep_ms_max",
-            max: SNAPSHOT_KEEP_MAX.as_millis() as u64,
-            fix: "keep it for an hour at most and renew it, or use `kvctl keyspace alter --history`",
-        }),
-    }
+fn keep(keep_ms: u64) -> Duration {
+    if keep_ms == 0 { SNAPSHOT_KEEP_DEFAULT } else { Duration::from_millis(keep_ms) }
 }

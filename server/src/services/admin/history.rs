@@ -1,10 +1,10 @@
 //! The history of a keyspace: its settings, and how much of it is kept.
 
-use super::moment::refresh_map;
+use super::AdminCall;
 use crate::{
     error::Error,
     frontend::{Cost, Frontend},
-    services::admin::AdminCall,
+    services::snapshot::moment::refresh_map,
 };
 use kvorum_api::{Mode, proto};
 use kvorum_consensus::{
@@ -29,7 +29,11 @@ pub async fn check(
     if check_supported(&frontend.node.map()).is_err() {
         refresh_map(frontend, timeout).await;
     }
-    let history = HistoryOptions { keep_ms: request.keep_ms.unwrap_or(0), bytes_max: request.bytes_max.unwrap_or(0) };
+    let history = HistoryOptions {
+        keep_ms: request.keep_ms.unwrap_or(0),
+        bytes_max: request.bytes_max.unwrap_or(0),
+        ..Default::default()
+    };
     Ok(check_history(&frontend.node.map(), mode, history)?)
 }
 
@@ -46,7 +50,7 @@ pub async fn configure(
     let proto::ConfigureHistoryRequest { keyspace: name, keep_ms, bytes_max } = request;
     let (_, table) = call.change(MetadataCommand::ConfigureHistory { name: name.clone(), keep_ms, bytes_max }).await?;
     let row = &table.keyspace(&name)?.row;
-    Box::pin(frontend.node.snapshots().wait_for_history_settings(row.id, deadline.time_left() * 3 / 4)).await;
+    Box::pin(frontend.node.snapshots().wait_for_history_settings(row.id, deadline.time_left())).await;
     Ok(settings(row))
 }
 
@@ -68,8 +72,7 @@ pub async fn describe(
     if request.settings_only || keyspace.row.mode == Mode::Ap || check_supported(&frontend.node.map()).is_err() {
         return Ok(proto::HistoryDescription { settings, ..Default::default() });
     }
-    // A shard that is down is part of the answer, which must still arrive in time.
-    let status = frontend.node.snapshots().history_status(keyspace.row.id, deadline.time_left() / 2).await?;
+    let status = frontend.node.snapshots().history_status(keyspace.row.id, deadline.time_left()).await?;
     Ok(proto::HistoryDescription {
         settings,
         bytes: status.bytes,
