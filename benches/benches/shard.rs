@@ -45,6 +45,7 @@ impl Log {
             range: kvorum_api::PlacementRange::all(),
             epoch: 1,
             has_leases: false,
+            history: Default::default(),
         };
         self.entry(vec![Command::Configure(settings)])
     }

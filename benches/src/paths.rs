@@ -151,6 +151,7 @@ fn shard() -> (Arc<CpShard>, u64) {
         range: PlacementRange::all(),
         epoch: 1,
         has_leases: false,
+        history: Default::default(),
     };
     let config = log_entry(1, vec![Command::Configure(settings)]);
     let rows = log_entry(2, (0..ROWS).map(put).collect());

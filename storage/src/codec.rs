@@ -16,6 +16,7 @@
 
 pub mod command;
 pub mod field;
+pub(crate) mod history;
 pub mod outcome;
 pub(crate) mod settings;
 pub(crate) mod txn;

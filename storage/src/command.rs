@@ -6,7 +6,10 @@
 //! These types are deliberately separate from the client frame's operations (`api/src/frame/request.rs`): keys here are
 //! placement keys, and log entries must stay readable forever, while frames evolve with clients.
 
-use crate::txn::{TxnCommand, TxnOutcome};
+use crate::{
+    history::HistorySettings,
+    txn::{TxnCommand, TxnOutcome},
+};
 use bytes::Bytes;
 use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
@@ -116,6 +119,8 @@ pub struct Settings {
     pub epoch: u64,
     /// Whether the leader may serve linearizable reads under its lease.
     pub has_leases: bool,
+    /// Any other than the default needs the cluster to be at feature version 5.
+    pub history: HistorySettings,
 }
 
 /// Which images a change record carries.

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `data` | keyspace u32 · placement key | [`Entry`](crate::Entry) |
 //! | `changes` | shard u64 · last seq u64 | a page of [`Change`](crate::changelog::Change)s |
+//! | `history` | keyspace u32 · tag 0 · escaped placement key · stamp u64 | the undo row of the write with that stamp |
 //! | `meta` | 1 · shard u64 | the applied position: [`AppliedState`](crate::cp_shard::Applied) |
 //! | `meta` | 2 · shard u64 | replicated scalars: last version, next seq, logged time, settings, rolling hash |
 //! | `meta` | 3 · shard u64 · expires_ms u64 · placement key | the expiry index (the value is its format alone) |
@@ -17,8 +18,11 @@
 //! | `meta` | 11 · shard u64 · transaction (24) | the locks and intents of a prepared transaction, or a reservation |
 //! | `meta` | 12 · shard u64 · transaction (24) | a commit record or an abort record |
 //! | `meta` | 13 · shard u64 · key | a row of the lease table, see [`crate::txn::lease`] |
+//! | `meta` | 14 · shard u64 · stamp u64 · log index u64 | the undo index: the keys of one entry's undo rows |
+//! | `meta` | 15 · shard u64 | the holds, see [`crate::history`] |
 //!
-//! Integers are big-endian, so key order is numeric order.
+//! Integers are big-endian, so key order is numeric order. An escaped key has 0 255 for each 0, and ends with 0 1. That
+//! keeps the order of keys, and no escaped key is the prefix of another.
 //!
 //! **Invariant.** The numbers are stored on disk: append only, never reuse. The ranges from [`shard_ranges`] hold all
 //! data of one shard and none of any other, because the shards of a keyspace have disjoint ranges.
@@ -32,7 +36,7 @@ use crate::{
     txn::TxnId,
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId, Version};
+use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId, Stamp, Version};
 
 /// The first byte of a key in the `meta` column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,11 +68,15 @@ pub enum MetaKind {
     Decision = 12,
     /// The lease table.
     Lease = 13,
+    /// The undo rows by stamp.
+    UndoIndex = 14,
+    /// The holds on the history.
+    Holds = 15,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 13] = [
+    pub const ALL: [MetaKind; 15] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -82,11 +90,13 @@ impl MetaKind {
         MetaKind::Prepared,
         MetaKind::Decision,
         MetaKind::Lease,
+        MetaKind::UndoIndex,
+        MetaKind::Holds,
     ];
 
     /// The replicated kinds, which a snapshot carries, in number order. The position and the changelog are local to
     /// each replica, and AP replicas send no snapshots.
-    pub const REPLICATED: [MetaKind; 8] = [
+    pub const REPLICATED: [MetaKind; 10] = [
         MetaKind::State,
         MetaKind::Expiry,
         MetaKind::Client,
@@ -95,11 +105,22 @@ impl MetaKind {
         MetaKind::Prepared,
         MetaKind::Decision,
         MetaKind::Lease,
+        MetaKind::UndoIndex,
+        MetaKind::Holds,
     ];
 }
 
 /// Bytes of `kind · shard`.
 const META_PREFIX_BYTES: usize = 1 + 8;
+
+/// Follows the keyspace in the key of an undo row of `data`. Other tags are free for other tables.
+const UNDO_TAG_DATA: u8 = 0;
+
+/// Bytes of `keyspace · tag`.
+const UNDO_PREFIX_BYTES: usize = 4 + 1;
+
+const ESCAPED_ZERO: [u8; 2] = [0, 255];
+const ESCAPED_END: [u8; 2] = [0, 1];
 
 /// The value of index rows, where only the key matters: just a format byte.
 pub const MARKER: &[u8] = &[1];
@@ -162,6 +183,103 @@ pub fn data_range(keyspace: KeyspaceId, range: &PlacementRange) -> KeyRange {
     KeyRange { start: data_key(keyspace, &range.start).to_vec(), end }
 }
 
+/// The key of the undo row that the write with `stamp` leaves for a placement key.
+#[must_use]
+pub fn undo_key(keyspace: KeyspaceId, key: &[u8], stamp: Stamp) -> Bytes {
+    let mut bytes = undo_bound(keyspace, key);
+    bytes.extend_from_slice(&ESCAPED_END);
+    bytes.extend_from_slice(&stamp.0.to_be_bytes());
+    Bytes::from(bytes)
+}
+
+/// Above the undo rows of all lower placement keys, and below the others.
+fn undo_bound(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
+    let zeros = key.iter().filter(|byte| **byte == 0).count();
+    let mut bytes = Vec::with_capacity(UNDO_PREFIX_BYTES + key.len() + zeros + ESCAPED_END.len() + 8);
+    bytes.extend_from_slice(&keyspace.0.to_be_bytes());
+    bytes.push(UNDO_TAG_DATA);
+    for (at, run) in key.split(|byte| *byte == 0).enumerate() {
+        if at > 0 {
+            bytes.extend_from_slice(&ESCAPED_ZERO);
+        }
+        bytes.extend_from_slice(run);
+    }
+    bytes
+}
+
+/// The placement key inside the key of an undo row; `None` if that is malformed.
+#[must_use]
+pub fn undo_placement_key(undo_key: &[u8]) -> Option<Bytes> {
+    let (prefix, _stamp) = undo_key.split_last_chunk::<8>()?;
+    let escaped = prefix.get(UNDO_PREFIX_BYTES..)?.strip_suffix(&ESCAPED_END)?;
+    let mut key = Vec::with_capacity(escaped.len());
+    let mut bytes = escaped.iter();
+    while let Some(&byte) = bytes.next() {
+        if byte == 0 && bytes.next() != Some(&ESCAPED_ZERO[1]) {
+            return None;
+        }
+        key.push(byte);
+    }
+    Some(Bytes::from(key))
+}
+
+/// The stamp inside the key of an undo row.
+///
+/// # Panics
+/// If the key is malformed.
+#[must_use]
+pub fn undo_stamp(undo_key: &[u8]) -> Stamp {
+    Stamp(u64_at(undo_key, undo_key.len() - 8))
+}
+
+/// What the key of an undo row shares with the others of its placement key, and only with them.
+#[must_use]
+pub fn undo_prefix(undo_key: &Bytes) -> Bytes {
+    undo_key.slice(..undo_key.len() - 8)
+}
+
+/// The undo rows of a placement key whose stamps are above `stamp`.
+#[must_use]
+pub fn undo_range_above(keyspace: KeyspaceId, key: &[u8], stamp: Stamp) -> KeyRange {
+    let at = undo_key(keyspace, key, stamp);
+    // The smallest key above.
+    KeyRange { start: [&at[..], &[0]].concat(), ..KeyRange::prefix(undo_prefix(&at)) }
+}
+
+/// The undo rows of a range of a keyspace.
+#[must_use]
+pub fn history_range(keyspace: KeyspaceId, range: &PlacementRange) -> KeyRange {
+    let end = match &range.end {
+        Some(end) => Some(undo_bound(keyspace, end)),
+        None => KeyRange::prefix(undo_bound(keyspace, &[])).end,
+    };
+    KeyRange { start: undo_bound(keyspace, &range.start), end }
+}
+
+/// The key of the index row of the log entry at `index`, whose highest undo row has `stamp`.
+#[must_use]
+pub fn undo_index_key(shard: ShardId, stamp: Stamp, index: u64) -> Bytes {
+    let mut bytes = meta_prefix(MetaKind::UndoIndex, shard, 16);
+    bytes.extend_from_slice(&stamp.0.to_be_bytes());
+    bytes.extend_from_slice(&index.to_be_bytes());
+    Bytes::from(bytes)
+}
+
+/// The stamp inside a key of the undo index.
+///
+/// # Panics
+/// If the key is malformed.
+#[must_use]
+pub fn undo_index_stamp(key: &[u8]) -> Stamp {
+    Stamp(u64_at(key, META_PREFIX_BYTES))
+}
+
+/// The undo index from `stamp` on.
+#[must_use]
+pub fn undo_index_from(shard: ShardId, stamp: Stamp) -> KeyRange {
+    KeyRange { start: undo_index_key(shard, stamp, 0).to_vec(), ..meta_range(MetaKind::UndoIndex, shard) }
+}
+
 /// The key of the changelog page that ends with `seq`.
 #[must_use]
 pub fn change_key(shard: ShardId, seq: u64) -> Bytes {
@@ -186,7 +304,7 @@ pub fn changes_from(shard: ShardId, from: u64) -> KeyRange {
     KeyRange { start: change_key(shard, from).to_vec(), ..KeyRange::prefix(shard.0.to_be_bytes()) }
 }
 
-/// `kind · shard`: the key of a shard's position, state or changelog bounds.
+/// `kind · shard`: the key of a shard's position, state, changelog bounds or holds.
 #[must_use]
 pub fn meta_key(kind: MetaKind, shard: ShardId) -> Bytes {
     Bytes::from(meta_prefix(kind, shard, 0))
@@ -355,9 +473,10 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         | MetaKind::State
         | MetaKind::ChangelogBounds
         | MetaKind::ApState
-        | MetaKind::ApChangelog => more == 0,
+        | MetaKind::ApChangelog
+        | MetaKind::Holds => more == 0,
         MetaKind::Expiry | MetaKind::Hint => more >= 8,
-        MetaKind::Client => more == 16,
+        MetaKind::Client | MetaKind::UndoIndex => more == 16,
         MetaKind::Outcome | MetaKind::ClientAge | MetaKind::Prepared | MetaKind::Decision => more == 24,
         MetaKind::Lease => more >= 9,
     }
@@ -369,11 +488,17 @@ pub fn meta_range(kind: MetaKind, shard: ShardId) -> KeyRange {
     KeyRange::prefix(meta_prefix(kind, shard, 0))
 }
 
-/// The ranges keyed by shard id: everything except the shard's data rows.
+/// The ranges keyed by shard id: everything except the shard's rows and undo rows.
 pub fn own_ranges(shard: ShardId) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
     let changes = (ColumnFamily::Changes, changes_from(shard, 0));
     std::iter::once(changes)
         .chain(MetaKind::ALL.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, shard))))
+}
+
+/// The ranges keyed by placement key: the rows and undo rows of a range of a keyspace.
+#[must_use]
+pub fn placed_ranges(keyspace: KeyspaceId, range: &PlacementRange) -> [(ColumnFamily, KeyRange); 2] {
+    [(ColumnFamily::Data, data_range(keyspace, range)), (ColumnFamily::History, history_range(keyspace, range))]
 }
 
 /// All of a shard's ranges, which a snapshot install replaces.
@@ -381,8 +506,8 @@ pub fn shard_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,
 ) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
-    let data = range.map(|range| (ColumnFamily::Data, data_range(spec.keyspace, range)));
-    data.into_iter().chain(own_ranges(spec.shard))
+    let placed = range.map(|range| placed_ranges(spec.keyspace, range));
+    placed.into_iter().flatten().chain(own_ranges(spec.shard))
 }
 
 /// The ranges that a snapshot carries, in transfer order.
@@ -390,8 +515,10 @@ pub fn snapshot_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,
 ) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
-    let data = range.map(|range| (ColumnFamily::Data, data_range(spec.keyspace, range)));
-    data.into_iter()
+    let placed = range.map(|range| placed_ranges(spec.keyspace, range));
+    placed
+        .into_iter()
+        .flatten()
         .chain(MetaKind::REPLICATED.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, spec.shard))))
 }
 
@@ -429,6 +556,9 @@ mod tests {
         ];
         let single = [MetaKind::Position, MetaKind::State, MetaKind::ChangelogBounds, MetaKind::ApState];
         keys.extend(single.map(|kind| (ColumnFamily::Meta, meta_key(kind, shard))));
+        keys.push((ColumnFamily::History, undo_key(spec.keyspace, key, Stamp(number))));
+        keys.push((ColumnFamily::Meta, undo_index_key(shard, Stamp(number), client as u64)));
+        keys.push((ColumnFamily::Meta, meta_key(MetaKind::Holds, shard)));
         keys
     }
 
@@ -436,7 +566,28 @@ mod tests {
         prop_oneof![Just(0), Just(1), Just(u64::MAX - 1), Just(u64::MAX), any::<u64>()]
     }
 
+    /// Keys of the bytes that escaping treats specially.
+    fn awkward_key() -> impl Strategy<Value = Bytes> {
+        proptest::collection::vec(proptest::sample::select(vec![0u8, 1, 2, 255]), 0..4).prop_map(Bytes::from)
+    }
+
     proptest! {
+        #[test]
+        fn undo_keys_sort_by_key_and_then_stamp(
+            key in awkward_key(), other in awkward_key(), end in proptest::option::of(awkward_key()),
+            stamp in edge(), other_stamp in edge(),
+        ) {
+            let keyspace = KeyspaceId(7);
+            let undo = undo_key(keyspace, &key, Stamp(stamp));
+            prop_assert_eq!((undo_placement_key(&undo), undo_stamp(&undo)), (Some(key.clone()), Stamp(stamp)));
+            let order = undo.cmp(&undo_key(keyspace, &other, Stamp(other_stamp)));
+            prop_assert_eq!(order, (&key, stamp).cmp(&(&other, other_stamp)));
+            let is_above = undo_range_above(keyspace, &other, Stamp(other_stamp)).contains(&undo);
+            prop_assert_eq!(is_above, key == other && stamp > other_stamp);
+            let range = PlacementRange { start: other, end };
+            prop_assert_eq!(history_range(keyspace, &range).contains(&undo), range.contains(&key));
+        }
+
         #[test]
         fn keys_round_trip(
             shard in edge(),
@@ -527,6 +678,19 @@ mod tests {
     }
 
     #[test]
+    fn fuzz_undo_keys_are_refused_or_round_trip() {
+        let valid = undo_key(KeyspaceId(7), b"a\0b", Stamp(9));
+        bolero::check!().with_iterations(2_000).with_max_len(40).for_each(|input: &[u8]| {
+            for bytes in crate::mutate::raw_and_mutated(&valid, input) {
+                if let Some(key) = undo_placement_key(&bytes) {
+                    let again = undo_key(KeyspaceId(7), &key, undo_stamp(&bytes));
+                    assert_eq!(again[UNDO_PREFIX_BYTES..], bytes[UNDO_PREFIX_BYTES..]);
+                }
+            }
+        });
+    }
+
+    #[test]
     fn outcomes_of_the_last_client_stay_inside_their_kind() {
         let range = outcome_range(ShardId(1), u128::MAX);
         assert!(range.contains(&outcome_key(ShardId(1), u128::MAX, u64::MAX)));
@@ -537,7 +701,7 @@ mod tests {
     #[test]
     fn key_layouts_golden_bytes() {
         let keys = keys_of(spec(2, 3), b"k", 4, 5);
-        let fixtures: [&[u8]; 11] = [
+        let fixtures: [&[u8]; 14] = [
             &[0, 0, 0, 3, b'k'],
             &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4],
             &[3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, b'k'],
@@ -549,7 +713,11 @@ mod tests {
             &[2, 0, 0, 0, 0, 0, 0, 0, 2],
             &[7, 0, 0, 0, 0, 0, 0, 0, 2],
             &[8, 0, 0, 0, 0, 0, 0, 0, 2],
+            &[0, 0, 0, 3, 0, b'k', 0, 1, 0, 0, 0, 0, 0, 0, 0, 4],
+            &[14, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5],
+            &[15, 0, 0, 0, 0, 0, 0, 0, 2],
         ];
+        assert_eq!(undo_key(KeyspaceId(3), &[0, 7, 0], Stamp(4))[4..12], [0, 0, 255, 7, 0, 255, 0, 1]);
         for ((_, key), fixture) in keys.iter().zip(fixtures) {
             assert_eq!(key, fixture);
         }

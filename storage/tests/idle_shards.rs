@@ -71,6 +71,7 @@ fn configure(shard: &CpShard, number: u64) {
         range: PlacementRange { start: key(number), end: Some(key(number + 1)) },
         epoch: 2,
         has_leases: false,
+        history: Default::default(),
     };
     assert_eq!(apply(shard, 2, Command::Configure(settings)), Outcome::Configured);
 }

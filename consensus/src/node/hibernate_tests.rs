@@ -41,6 +41,7 @@ fn config() -> NodeConfig {
         range: PlacementRange::all(),
         epoch: 1,
         has_leases: false,
+        history: Default::default(),
     };
     let shard = ShardConfig {
         shard: SHARD,

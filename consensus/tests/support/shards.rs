@@ -22,6 +22,7 @@ pub fn settings() -> Settings {
         range: kvorum_api::PlacementRange::all(),
         epoch: 1,
         has_leases: false,
+        history: Default::default(),
     }
 }
 

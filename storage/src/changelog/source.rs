@@ -9,7 +9,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
 };
-use kvorum_api::{LogPosition, VersionVector};
+use kvorum_api::{LogPosition, Stamp, VersionVector};
 use std::sync::Arc;
 
 /// A replica's position between two batches of changes.
@@ -22,6 +22,10 @@ pub struct Point {
     pub position: Option<LogPosition>,
     /// CP: the logged time, at which expired rows are hidden.
     pub time_ms: u64,
+    /// CP: the shard's last stamp, which no undo row so far exceeds. 0 for changes read from the stored changelog.
+    pub last_stamp: Stamp,
+    /// CP: the oldest stamp that can be read; `None` if the shard records no history.
+    pub floor: Option<Stamp>,
     /// AP: the writes that the rows cover.
     pub vector: VersionVector,
     /// AP: an upper bound on writes that are in the rows but were cut from `vector` to bound its size. Usually empty.

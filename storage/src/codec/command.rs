@@ -408,6 +408,7 @@ mod tests {
                     range: PlacementRange::all(),
                     epoch: 1,
                     has_leases: false,
+                    history: Default::default(),
                 }),
             ],
         }

@@ -5,13 +5,16 @@
 //!   feature version │ images + 128 │ request window │ outcomes per client │ epoch │ flags │ start │ end?  ranged
 //! ```
 //!
+//! With history settings other than the default, 64 is added to images, and their duration and byte limit follow.
+//!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
 //! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
 
-use super::{Reader, Writer, flag};
+use super::{Reader, Writer, field::Field, flag};
 use crate::{
     command::{ChangeImages, Settings},
     error::StorageError,
+    history::HistorySettings,
 };
 use kvorum_api::PlacementRange;
 
@@ -21,6 +24,9 @@ const SETTINGS_BYTES: usize = 4 + 1 + 8 + 4;
 /// Set in the images byte when epoch, flags and range follow.
 const WITH_RANGE: u8 = 0x80;
 
+/// Set in the images byte when the history settings come last.
+const WITH_HISTORY: u8 = 0x40;
+
 const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
 
@@ -29,19 +35,24 @@ fn fits_short_layout(settings: &Settings) -> bool {
     settings.range == PlacementRange::all() && settings.epoch == 1 && !settings.has_leases
 }
 
+fn has_history(settings: &Settings) -> bool {
+    settings.history != HistorySettings::default()
+}
+
 /// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
+    let history = if has_history(settings) { 2 * 8 } else { 0 };
     if fits_short_layout(settings) {
-        return SETTINGS_BYTES;
+        return SETTINGS_BYTES + history;
     }
     let end = settings.range.end.as_ref().map_or(0, |end| 4 + end.len());
-    SETTINGS_BYTES + 8 + 1 + 4 + settings.range.start.len() + end
+    SETTINGS_BYTES + 8 + 1 + 4 + settings.range.start.len() + end + history
 }
 
 pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
     writer.u32(settings.feature_version);
-    writer.u8(settings.images as u8 | with_range);
+    writer.u8(settings.images as u8 | with_range | flag(WITH_HISTORY, has_history(settings)));
     writer.u64(settings.request_window_ms);
     writer.u32(settings.request_outcomes_max);
     if with_range != 0 {
@@ -52,6 +63,9 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
             writer.bytes(end);
         }
     }
+    if has_history(settings) {
+        settings.history.put(writer);
+    }
 }
 
 /// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` refuses it with a specific
@@ -59,7 +73,7 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
-    let images = match number & !WITH_RANGE {
+    let images = match number & !(WITH_RANGE | WITH_HISTORY) {
         1 => ChangeImages::Keys,
         2 => ChangeImages::New,
         3 => ChangeImages::NewAndOld,
@@ -73,6 +87,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         range: PlacementRange::all(),
         epoch: 1,
         has_leases: false,
+        history: HistorySettings::default(),
     };
     if number & WITH_RANGE != 0 {
         settings.epoch = reader.u64()?;
@@ -84,12 +99,19 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
             return Err(reader.format_error("the ranged layout for settings that fit the short one"));
         }
     }
+    if number & WITH_HISTORY != 0 {
+        settings.history = HistorySettings::get(reader)?;
+        if !has_history(&settings) {
+            return Err(reader.format_error("the default history settings"));
+        }
+    }
     Ok(settings)
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::golden::golden;
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -101,15 +123,20 @@ pub(super) mod tests {
         let range = ends.prop_map(|(start, end)| PlacementRange { start, end });
         let placement =
             (prop_oneof![Just(PlacementRange::all()), range], prop_oneof![Just(1), any::<u64>()], any::<bool>());
-        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement).prop_map(
-            |(behaviour, images, request_window_ms, request_outcomes_max, (range, epoch, has_leases))| Settings {
-                feature_version: behaviour,
-                images,
-                request_window_ms,
-                request_outcomes_max,
-                range,
-                epoch,
-                has_leases,
+        let number = || prop_oneof![Just(0), any::<u64>()];
+        let history = (number(), number()).prop_map(|(keep_ms, bytes_max)| HistorySettings { keep_ms, bytes_max });
+        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history).prop_map(
+            |(behaviour, images, request_window_ms, request_outcomes_max, (range, epoch, has_leases), history)| {
+                Settings {
+                    feature_version: behaviour,
+                    images,
+                    request_window_ms,
+                    request_outcomes_max,
+                    range,
+                    epoch,
+                    has_leases,
+                    history,
+                }
             },
         )
     }
@@ -140,7 +167,7 @@ pub(super) mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
             // Most random inputs fail in the first two fields, so also try them after a valid prefix.
-            let images = input.first().copied().unwrap_or_default() & WITH_RANGE | 2;
+            let images = input.first().copied().unwrap_or_default() & (WITH_RANGE | WITH_HISTORY) | 2;
             for bytes in [input, &[&[1, 0, 0, 0, 1, images], input].concat()] {
                 if let Ok(settings) = read(bytes) {
                     assert_eq!(record(&settings), bytes);
@@ -164,6 +191,7 @@ pub(super) mod tests {
             range,
             epoch,
             has_leases: false,
+            history: HistorySettings::default(),
         };
         let fixture: &[u8] = &[1, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 14];
         assert_eq!(record(&short), fixture);
@@ -185,6 +213,7 @@ pub(super) mod tests {
                 range,
                 epoch,
                 has_leases: true,
+                history: HistorySettings::default(),
             }
         };
         #[rustfmt::skip]
@@ -202,6 +231,22 @@ pub(super) mod tests {
             assert_eq!(record(&settings), fixture);
             assert_eq!(read(fixture).unwrap(), settings);
         }
+    }
+
+    #[test]
+    fn history_golden_bytes() {
+        let history = HistorySettings { keep_ms: 7, bytes_max: 8 };
+        let short = Settings { history, ..crate::cp_shard::suite::settings() };
+        let ranged = Settings { feature_version: 5, epoch: 2, ..short.clone() };
+        let fixtures = [
+            (Settings { feature_version: 5, ..short }, "1 u32:5 67 u64:600000 u32:64 u64:7 u64:8"),
+            (ranged, "1 u32:5 195 u64:600000 u32:64 u64:2 0 u32:0 u64:7 u64:8"),
+        ];
+        for (settings, words) in fixtures {
+            assert_eq!(record(&settings), golden(words));
+            assert_eq!(read(&golden(words)).unwrap(), settings);
+        }
+        assert!(read(&golden("1 u32:5 67 u64:600000 u32:64 u64:0 u64:0")).is_err());
     }
 
     #[test]

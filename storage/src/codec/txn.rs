@@ -4,13 +4,13 @@
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
 //!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
 //!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
-//!             10 set drop epoch │ epoch
+//!             10 set drop epoch │ epoch    11 history │ command
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
 //!             8 attach │ key │ lease    9 ensure │ key
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
-//!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen
+//!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
 //!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
@@ -112,6 +112,7 @@ tagged!(TxnCommand {
     8 => Barrier {},
     9 => Load { rows },
     10 => SetDropEpoch { epoch },
+    11 => History { 0: command },
 });
 tagged!(TxnOutcome {
     1 => Prepared { stamp, verdict },
@@ -121,6 +122,7 @@ tagged!(TxnOutcome {
     5 => Decided { 0: version },
     6 => Done {},
     7 => Frozen {},
+    8 => History { 0: result },
 });
 tagged!(PendingState {
     1 => Reserved {},
@@ -230,6 +232,7 @@ mod tests {
         assert_eq!(hex(encode_row(&finished)), format!("0102{version}000101000000010301"));
         assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
         assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");
+        assert_eq!(hex(encode_row(&Step::Ensure(Key(Table::Leases, "w".into())))), "0109010000000177");
         assert_eq!(hex(encode_row(&TxnCommand::Barrier)), "0108");
         assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");
         assert_eq!(hex(encode_row(&TxnOutcome::Frozen)), "0107");

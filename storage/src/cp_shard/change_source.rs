@@ -8,6 +8,7 @@ use crate::{
     },
     entry::Entry,
     error::StorageError,
+    history::History,
 };
 use kvorum_api::VersionVector;
 use std::sync::Arc;
@@ -17,6 +18,8 @@ pub(super) fn point_of(state: &ShardState) -> Point {
         next_seq: state.change_next_seq,
         position: state.applied.position,
         time_ms: state.logged_time_ms,
+        last_stamp: state.last_version.stamp,
+        floor: state.history.as_ref().map(History::floor),
         ..Point::default()
     }
 }

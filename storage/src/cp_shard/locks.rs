@@ -16,7 +16,7 @@ use crate::{
         lease::{Checkpoint, LeaseId},
     },
 };
-use kvorum_api::LogPosition;
+use kvorum_api::{LogPosition, Stamp};
 
 impl CpShard {
     /// Whether any transaction holds a lock here. One atomic load.
@@ -34,6 +34,16 @@ impl CpShard {
         }
         let time_ms = self.state.read().logged_time_ms;
         self.txns.read().blockers(footprint, own, time_ms)
+    }
+
+    /// The intents that a read of `footprint` at `stamp` must wait for. Ask once the last version has reached `stamp`:
+    /// whatever is prepared from then on commits above it.
+    #[must_use]
+    pub fn blockers_at(&self, footprint: &Footprint, stamp: Stamp) -> Vec<Release> {
+        if !self.has_locks() {
+            return Vec::new();
+        }
+        self.txns.read().blockers_at(footprint, stamp)
     }
 
     /// As [`CpShard::scan`], or `None` if `footprint` has an intent. May block on disk I/O.

@@ -11,6 +11,7 @@
 //!                                            ┌──────────────────────────────────────────────────┐
 //!                                            │ data     rows                                    │
 //!    reads ──▶ get, scan ───────────────────▶│ changes  the changelog, a page for each entry     │
+//!    reads in the past ──▶ read_at ─────────▶│ history  undo rows, while the shard records      │
 //!    watchers ──▶ changes ──────────────────▶│ meta     position │ replicated scalars │ expiry  │
 //!    another replica ──▶ snapshot ──────────▶│          index │ dedup table │ changelog bounds  │
 //!                        receive ─▶ install ▶└──────────────────────────────────────────────────┘
@@ -41,10 +42,12 @@ mod apply;
 mod change_source;
 mod changelog_retention;
 mod destroy;
+mod history_sweep;
 #[cfg(test)]
 mod isolation_tests;
 mod locks;
 pub mod orphans;
+mod past;
 #[cfg(test)]
 mod proptests;
 mod scan;
@@ -72,8 +75,10 @@ pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION};
 use bytes::Bytes;
 use changelog_retention::OldestPage;
 pub use changelog_retention::TrimResult;
+use history_sweep::SweepMark;
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
 use parking_lot::{Mutex, RwLock};
+pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
 pub(crate) use scan::RowPager;
 pub use scan::{Row, Scan, ScanRange};
 pub use snapshot::ShardSnapshot;
@@ -113,6 +118,7 @@ pub struct CpShard {
     txns: TxnTable,
     /// Serializes changelog trimming and caches the oldest page.
     trim_lock: Mutex<OldestPage>,
+    sweep_mark: SweepMark,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// A seqlock counter: odd while a snapshot is being installed.
@@ -145,6 +151,7 @@ impl CpShard {
             writer: Mutex::new(DedupTable::new(spec.shard)),
             txns: TxnTable::default(),
             trim_lock: Mutex::default(),
+            sweep_mark: SweepMark::new(),
             state: RwLock::new(ShardState::default()),
             installs: AtomicU64::new(0),
             batches: AtomicU64::new(0),
@@ -260,12 +267,14 @@ impl CpShard {
         }
         let apply = |(at, entry)| context.entry(entry).map(|it| if at < first_awaited { Vec::new() } else { it });
         let outcomes = entries.iter().enumerate().map(apply).collect::<Result<_, _>>()?;
+        let oldest_undo = context.oldest_undo_index();
         let (batch, state, changes) = context.finish()?;
         self.batches.fetch_add(1, Ordering::SeqCst);
         let written = self.engine.write_consuming(batch).map(|()| {
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
+            self.sweep_mark.lower(oldest_undo);
             self.publish(state);
             self.txns.end_batch();
         });
@@ -459,6 +468,7 @@ impl CpShard {
         let mut state = ShardState::in_view(&*view, self.spec)?;
         state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
         self.txns.replace(Records::in_view(&*view, self.spec.shard)?);
+        self.sweep_mark.load(&*view, self.spec.shard)?;
         Ok(state)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   changelog, state, position   of each listed shard          ┐
-//!   rows                         of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
+//!   rows and undo rows           of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
 //! ```
 //!
 //! A node that learns only after a restart that a shard was dropped knows just its id, and perhaps not its range or
@@ -44,8 +44,10 @@ impl Orphans {
                 remove(&mut batch, column, range);
             }
         }
-        for keyspace in keyspaces(&*view)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {
-            remove(&mut batch, ColumnFamily::Data, keys::keyspace_range(keyspace));
+        for column in [ColumnFamily::Data, ColumnFamily::History] {
+            for keyspace in keyspaces(&*view, column)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {
+                remove(&mut batch, column, keys::keyspace_range(keyspace));
+            }
         }
         if !batch.is_empty() {
             engine.write(&batch)?;
@@ -54,11 +56,11 @@ impl Orphans {
     }
 }
 
-/// Keyspaces that have rows, found by seeking from one to the next.
-fn keyspaces(view: &dyn View) -> Result<Vec<KeyspaceId>, StorageError> {
+/// Keyspaces that have rows in `column`, found by seeking from one to the next.
+fn keyspaces(view: &dyn View, column: ColumnFamily) -> Result<Vec<KeyspaceId>, StorageError> {
     let mut found = Vec::new();
     let mut rest = KeyRange::all();
-    while let Some(key) = first_key(view, ColumnFamily::Data, rest)? {
+    while let Some(key) = first_key(view, column, rest)? {
         let keyspace = keys::keyspace_of(&key);
         found.push(keyspace);
         let Some(next) = keys::keyspace_range(keyspace).end else { break };

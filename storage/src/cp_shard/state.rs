@@ -3,7 +3,7 @@
 //! ```text
 //!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        local
 //!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ drop epoch? │     replicated
-//!             │ settings? │
+//!             │ settings? │ history? │
 //!   changelog │ 1 │ oldest seq │ bytes │                                                local
 //! ```
 //!
@@ -13,16 +13,20 @@
 use crate::{
     codec::{
         Reader, Writer,
+        field::Field,
+        history::decode_holds,
         settings::{put_settings, settings},
     },
     command::Settings,
     engine::{Batch, ColumnFamily, Direction, View},
     error::StorageError,
+    history::{History, HistoryRefusal, HistorySettings, Moment},
     journal::BatchNumber,
     keys::{self, MetaKind},
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, ShardId, Version};
+use std::sync::Arc;
 
 /// The format of the three records this build writes.
 const FORMAT: u8 = 1;
@@ -30,6 +34,7 @@ const FORMAT: u8 = 1;
 const HAS_POSITION: u8 = 1;
 const HAS_SETTINGS: u8 = 1;
 const HAS_DROP_EPOCH: u8 = 2;
+const HAS_HISTORY: u8 = 4;
 
 /// The seq of a shard's first change.
 const FIRST_SEQ: u64 = 1;
@@ -103,6 +108,8 @@ pub struct ShardState {
     pub settings: Option<Settings>,
     /// Counts the freezes for a drop of the keyspace, and their ends.
     pub drop_epoch: u64,
+    /// Set while the shard records undo rows.
+    pub history: Option<History>,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
     /// The seq the next change will get.
@@ -124,6 +131,7 @@ impl Default for ShardState {
             rolling_hash: 0,
             settings: None,
             drop_epoch: 0,
+            history: None,
             change_oldest_seq: FIRST_SEQ,
             change_next_seq: FIRST_SEQ,
             change_bytes: 0,
@@ -145,6 +153,55 @@ impl ShardState {
         !self.drop_epoch.is_multiple_of(2)
     }
 
+    /// Whether this state can show a moment. On a replica that lags, any refusal but `BelowFloor` may be outdated.
+    ///
+    /// # Errors
+    /// Why it cannot; `NotReached` only if there is no other reason.
+    pub fn check_moment(&self, at: Moment) -> Result<(), HistoryRefusal> {
+        self.check_kept(at)?;
+        if at.stamp > self.last_version.stamp {
+            return Err(HistoryRefusal::NotReached);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_kept(&self, at: Moment) -> Result<(), HistoryRefusal> {
+        match (&self.history, at.hold) {
+            (Some(history), _) => history.check(at),
+            (None, Some(_)) => Err(HistoryRefusal::NoHold),
+            (None, None) => Err(HistoryRefusal::NotRecorded),
+        }
+    }
+
+    /// Fails with `OutOfRange` if the shard is configured and does not own a placement key.
+    pub(super) fn check_owns(&self, key: &[u8]) -> Result<(), StorageError> {
+        match &self.settings {
+            Some(settings) if !settings.range.contains(key) => Err(StorageError::OutOfRange { epoch: settings.epoch }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The logged time at which an `Expire` next has an effect: an entry expires, a hold ends, or history ages out.
+    #[must_use]
+    pub fn next_due_ms(&self) -> Option<u64> {
+        let history_ms = self.history.as_ref().and_then(|history| history.due_ms(self.history_settings()));
+        self.next_expiry_ms.into_iter().chain(history_ms).min()
+    }
+
+    fn history_settings(&self) -> HistorySettings {
+        self.settings.as_ref().map(|settings| settings.history).unwrap_or_default()
+    }
+
+    /// Ends the holds that are due and raises the floor. Stops recording once nothing asks for it.
+    pub(super) fn advance_history(&mut self) {
+        let settings = self.history_settings();
+        let Some(history) = &mut self.history else { return };
+        history.advance(settings, self.logged_time_ms, self.last_version.stamp);
+        if settings.keep_ms == 0 && history.holds.is_empty() {
+            self.history = None;
+        }
+    }
+
     /// The range in an encoded state record.
     pub(super) fn range_of(record: Bytes) -> Result<Option<PlacementRange>, StorageError> {
         let mut state = ShardState::default();
@@ -157,6 +214,11 @@ impl ShardState {
         let mut state = ShardState { applied: AppliedState::in_view(view, spec.shard)?, ..ShardState::default() };
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
             state.decode_replicated(bytes)?;
+        }
+        if let Some(history) = &mut state.history
+            && let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::Holds, spec.shard))?
+        {
+            history.holds = Arc::new(decode_holds(bytes)?);
         }
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ChangelogBounds, spec.shard))? {
             let mut reader = Reader::open("changelog bounds", bytes, FORMAT)?;
@@ -205,7 +267,8 @@ impl ShardState {
         let mut writer = Writer::new(FORMAT, 1 + Version::BYTES + 3 * 8 + 16 + 17);
         let has_settings = if self.settings.is_some() { HAS_SETTINGS } else { 0 };
         let has_drop_epoch = if self.drop_epoch > 0 { HAS_DROP_EPOCH } else { 0 };
-        writer.u8(has_settings | has_drop_epoch);
+        let has_history = if self.history.is_some() { HAS_HISTORY } else { 0 };
+        writer.u8(has_settings | has_drop_epoch | has_history);
         writer.version(self.last_version);
         writer.u64(self.change_next_seq);
         writer.u64(self.logged_time_ms);
@@ -217,12 +280,15 @@ impl ShardState {
         if let Some(settings) = &self.settings {
             put_settings(&mut writer, settings);
         }
+        if let Some(history) = &self.history {
+            history.put(&mut writer);
+        }
         writer.finish()
     }
 
     fn decode_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         let mut reader = Reader::open("shard state", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH)?;
+        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH | HAS_HISTORY)?;
         self.last_version = reader.version()?;
         self.change_next_seq = reader.u64()?;
         self.logged_time_ms = reader.u64()?;
@@ -233,6 +299,7 @@ impl ShardState {
             return Err(reader.format_error("a drop epoch of 0"));
         }
         self.settings = if flags & HAS_SETTINGS != 0 { Some(settings(&mut reader)?) } else { None };
+        self.history = if flags & HAS_HISTORY != 0 { Some(History::get(&mut reader)?) } else { None };
         reader.end()
     }
 }
@@ -269,8 +336,10 @@ mod tests {
                 range: PlacementRange::all(),
                 epoch: 1,
                 has_leases: false,
+                history: Default::default(),
             }),
             drop_epoch: 0,
+            history: None,
             change_oldest_seq: 12,
             change_next_seq: 13,
             change_bytes: 14,
@@ -294,6 +363,24 @@ mod tests {
         let state = ShardState { drop_epoch: 3, change_next_seq: 0, ..ShardState::default() };
         let expected = [&[1, 2][..], &[0; 24 + 3 * 8 + 16], &[0, 0, 0, 0, 0, 0, 0, 3]].concat();
         assert_eq!(state.encode_replicated(), expected);
+    }
+
+    fn recording_state() -> ShardState {
+        let mut history = History::starting_at(Stamp(3));
+        history.count(Stamp(4), 5);
+        history.check_clock(6, Stamp::from_ms(20_000));
+        ShardState { history: Some(history), ..ShardState::default() }
+    }
+
+    #[test]
+    fn history_golden_bytes() {
+        let bytes = crate::golden::golden(
+            "1 4 u64:0 u64:0 u64:0 u64:1 u64:0 u64:0 u128:0  u64:3 1  u32:1 u64:4 u64:5  u32:1 u64:6 u64:20000",
+        );
+        assert_eq!(recording_state().encode_replicated(), bytes);
+        let mut read = ShardState::default();
+        read.decode_replicated(bytes).unwrap();
+        assert_eq!(read, recording_state());
     }
 
     #[test]
@@ -321,14 +408,14 @@ mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         let state = state();
         let applied = state.applied.encode();
-        let replicated = state.encode_replicated();
+        let replicated = [state.encode_replicated(), recording_state().encode_replicated()];
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&applied, input) {
                 if let Ok(read) = AppliedState::decode(bytes.clone()) {
                     assert_eq!(read.encode(), bytes);
                 }
             }
-            for bytes in raw_and_mutated(&replicated, input) {
+            for bytes in replicated.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
                 let mut read = ShardState::default();
                 if read.decode_replicated(bytes.clone()).is_ok() {
                     assert_eq!(read.encode_replicated(), bytes);

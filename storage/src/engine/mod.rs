@@ -42,7 +42,7 @@ pub enum ColumnFamily {
     Changes = 2,
     /// Positions, replicated shard state, request outcomes, expiry index.
     Meta = 3,
-    /// Reserved: older versions, for reads in the past.
+    /// Undo rows, for reads in the past.
     History = 4,
     /// Reserved: transactions.
     Locks = 5,

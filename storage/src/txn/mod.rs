@@ -22,6 +22,7 @@ pub use table::{Pending, PendingState, Release};
 use crate::{
     command::{Condition, Operation, OperationStatus, Previous, RequestId},
     cp_shard::Row,
+    history::{HistoryCommand, HistoryGrant, HistoryRefusal},
 };
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, ShardId, Sharding, Stamp, Version, limits::OUTCOME_VALUE_BYTES_MAX};
@@ -222,6 +223,8 @@ pub enum TxnCommand {
     SetDropEpoch {
         epoch: u64,
     },
+    /// A barrier or hold of a snapshot. Needs feature version 5.
+    History(HistoryCommand),
 }
 
 impl TxnCommand {
@@ -237,7 +240,8 @@ impl TxnCommand {
             | TxnCommand::Release { .. }
             | TxnCommand::Barrier
             | TxnCommand::Load { .. }
-            | TxnCommand::SetDropEpoch { .. } => None,
+            | TxnCommand::SetDropEpoch { .. }
+            | TxnCommand::History(_) => None,
         }
     }
 
@@ -358,4 +362,6 @@ pub enum TxnOutcome {
     Done,
     /// The shard is frozen for a drop of its keyspace. Nothing happened.
     Frozen,
+    /// The answer to `History`.
+    History(Result<HistoryGrant, HistoryRefusal>),
 }

@@ -17,7 +17,7 @@ use crate::{
     keys::{self, MetaKind},
 };
 use bytes::Bytes;
-use kvorum_api::{ShardId, Version};
+use kvorum_api::{ShardId, Stamp, Version};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -109,6 +109,8 @@ impl Release {
 #[derive(Debug)]
 struct Holder {
     prepared: PreparedPart,
+    /// Its transaction can commit only above this. It is not stored, so it is 0 after a restart.
+    stamp: Stamp,
     signal: watch::Sender<()>,
 }
 
@@ -145,7 +147,7 @@ impl Records {
         let rows = |range| view.cursor(ColumnFamily::Meta, range, Direction::Forward);
         let mut cursor = rows(keys::meta_range(MetaKind::Prepared, shard));
         while let Some((key, value)) = cursor.next()? {
-            records.insert(keys::parse_txn_key(&key), decode_prepared(value)?);
+            records.insert(keys::parse_txn_key(&key), decode_prepared(value)?, Stamp::default());
         }
         let mut cursor = rows(keys::meta_range(MetaKind::Decision, shard));
         while let Some((key, value)) = cursor.next()? {
@@ -166,14 +168,14 @@ impl Records {
         self.holders.get(&id).map(|holder| &holder.prepared)
     }
 
-    fn insert(&mut self, id: TxnId, prepared: PreparedPart) {
+    fn insert(&mut self, id: TxnId, prepared: PreparedPart, stamp: Stamp) {
         for (key, _) in &prepared.footprint.keys {
             self.by_key.entry(key.clone()).or_default().push(id);
         }
         if !prepared.footprint.spans.is_empty() {
             self.with_spans.insert(id);
         }
-        self.holders.insert(id, Holder { prepared, signal: watch::Sender::new(()) });
+        self.holders.insert(id, Holder { prepared, stamp, signal: watch::Sender::new(()) });
     }
 
     /// Releases a holder's locks for the commands that follow, and returns its intents.
@@ -223,6 +225,16 @@ impl Records {
     pub(crate) fn blockers(&self, footprint: &Footprint, own: Option<TxnId>, time_ms: u64) -> Vec<Release> {
         let holders = self.near(footprint, own).chain(&self.releasing);
         holders.filter(|holder| holder.blocks(footprint, time_ms)).map(|holder| Release::of(&holder.signal)).collect()
+    }
+
+    /// What a read at `stamp` must wait for: the intents that may commit at or below it.
+    pub(crate) fn blockers_at(&self, footprint: &Footprint, stamp: Stamp) -> Vec<Release> {
+        let blocks = |holder: &&Holder| {
+            let PreparedPart { primary, footprint: locked, .. } = &holder.prepared;
+            primary.is_some() && holder.stamp < stamp && locked.overlaps(footprint, false)
+        };
+        let holders = self.near(footprint, None).chain(&self.releasing);
+        holders.filter(blocks).map(|holder| Release::of(&holder.signal)).collect()
     }
 
     /// Whether a key was locked before it expired at `expires_ms`, and so is still alive.
@@ -284,9 +296,9 @@ impl TxnTable {
         self.unlocked_phase().is_none()
     }
 
-    pub(crate) fn insert(&self, id: TxnId, prepared: PreparedPart) {
+    pub(crate) fn insert(&self, id: TxnId, prepared: PreparedPart, stamp: Stamp) {
         self.phase.fetch_or(1, Ordering::SeqCst);
-        self.write().insert(id, prepared);
+        self.write().insert(id, prepared, stamp);
     }
 
     /// Wakes those who wait for the locks that a batch released. Call it once the batch is visible.

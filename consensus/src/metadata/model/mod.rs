@@ -417,5 +417,6 @@ pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: Cl
         range: shard.range.clone(),
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
+        history: Default::default(),
     }
 }

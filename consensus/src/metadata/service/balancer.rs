@@ -95,9 +95,11 @@ impl MetadataService {
         let engine = Arc::clone(&self.env.engine);
         let local_shard_sizes = move || {
             let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
-            let (shards, ranges): (Vec<ShardId>, Vec<_>) =
-                held.map(|row| (row.shard, keys::data_range(row.keyspace, &row.range))).unzip();
-            shards.into_iter().zip(engine.estimate(ColumnFamily::Data, &ranges)).collect()
+            let rows: Vec<_> = held.clone().map(|row| keys::data_range(row.keyspace, &row.range)).collect();
+            let undo_rows: Vec<_> = held.clone().map(|row| keys::history_range(row.keyspace, &row.range)).collect();
+            let rows = engine.estimate(ColumnFamily::Data, &rows);
+            let undo_rows = engine.estimate(ColumnFamily::History, &undo_rows);
+            held.zip(rows).zip(undo_rows).map(|((row, rows), undo_rows)| (row.shard, rows + undo_rows)).collect()
         };
         self.env.blocking.run(local_shard_sizes).await
     }

@@ -563,6 +563,7 @@ pub(crate) fn metadata_shard(
             range: PlacementRange::all(),
             epoch: 1,
             has_leases: false,
+            history: Default::default(),
         },
         ap: ApConfig::default(),
     }

@@ -1,6 +1,10 @@
 //! A decoded Raft log entry, ready to be applied.
 
-use crate::{command::Proposal, journal::BatchNumber};
+use crate::{
+    command::{Command, Proposal},
+    journal::BatchNumber,
+    txn::TxnCommand,
+};
 use bytes::Bytes;
 use kvorum_api::LogPosition;
 
@@ -10,6 +14,21 @@ pub struct LoggedEntry {
     /// The journal batch that holds it on this node.
     pub batch: BatchNumber,
     pub payload: LogPayload,
+}
+
+impl LoggedEntry {
+    /// Whether it may show this shard's part of a transaction that also uses others.
+    #[must_use]
+    pub fn has_cross_shard_commit(&self) -> bool {
+        let LogPayload::Commands(proposal) = &self.payload else { return false };
+        proposal.commands.iter().any(|command| match command {
+            Command::Txn(command) => match &**command {
+                TxnCommand::Commit(commit) => !commit.participants.is_empty(),
+                other => matches!(other, TxnCommand::Resolve { commit: Some(_), .. }),
+            },
+            Command::Write(_) | Command::Expire { .. } | Command::Configure(_) => false,
+        })
+    }
 }
 
 /// The payload of a log entry.

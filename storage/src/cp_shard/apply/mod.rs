@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
-//!            deduplicate ─▶ evaluate ─▶ rows, expiry index, changelog, outcome
+//!            deduplicate ─▶ evaluate ─▶ rows, undo rows, expiry index, changelog, outcome
 //!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
 //! ```
 //!
@@ -11,10 +11,12 @@
 
 pub(crate) mod dedup;
 mod evaluate;
+mod history;
 pub(crate) mod log_entry;
 pub(super) mod overlay;
 pub(super) mod steps;
 mod txn;
+mod undo;
 
 use super::{
     CpShard,
@@ -26,15 +28,17 @@ use crate::{
     engine::{Batch, ColumnFamily},
     entry::Entry,
     error::StorageError,
+    history::FloorCause,
     keys, planted,
     txn::{Footprint, TxnId, table::TxnTable, watch},
 };
 use bytes::Bytes;
 use dedup::DedupTable;
 use evaluate::{EvalContext, RowChange, evaluate};
-use kvorum_api::Version;
+use kvorum_api::{Stamp, Version};
 use log_entry::{LogPayload, LoggedEntry};
 use overlay::BatchOverlay;
+use undo::UndoWriter;
 
 /// The newest feature version of `apply` that this build supports; it supports all from 1 on.
 ///
@@ -42,7 +46,8 @@ use overlay::BatchOverlay;
 /// - 3: the changelog has multi-change pages.
 /// - 4: applies like 3; every node supports keyspace options, AP changelogs, writes with a principal
 ///   and transactions.
-/// - 5: applies like 4; every node supports the formats that `docs/internals/storage-format.md` lists for version 5.
+/// - 5: an expired entry with an intent is not removed; every node supports the formats that
+///   `docs/internals/storage-format.md` lists for version 5.
 pub const FEATURE_VERSION: u32 = 5;
 
 /// The most entries that one `Expire` removes.
@@ -67,6 +72,7 @@ pub(super) struct ApplyContext<'a> {
     data_key: Vec<u8>,
     /// The current entry's changelog page.
     page: Page,
+    undo: UndoWriter,
     /// The changes with full images, if the shard has subscribers.
     collected: Option<Vec<Change>>,
 }
@@ -82,6 +88,7 @@ impl<'a> ApplyContext<'a> {
         let overlay = BatchOverlay::new(engine);
         let data_key = Vec::new();
         let page = Page::default();
+        let undo = UndoWriter::new(spec, &state);
         ApplyContext {
             spec,
             overlay,
@@ -94,12 +101,18 @@ impl<'a> ApplyContext<'a> {
             has_markers,
             data_key,
             page,
+            undo,
             collected: None,
         }
     }
 
     pub(super) fn collect_changes(&mut self) {
         self.collected = Some(Vec::new());
+    }
+
+    /// The lowest stamp that the batch adds to the undo index.
+    pub(super) fn oldest_undo_index(&self) -> Option<Stamp> {
+        self.undo.oldest_index()
     }
 
     /// Applies one entry. One outcome per command.
@@ -118,7 +131,7 @@ impl<'a> ApplyContext<'a> {
                 self.state.applied.membership = members.clone();
                 Vec::new()
             }
-            LogPayload::Commands(proposal) => self.proposal(proposal)?,
+            LogPayload::Commands(proposal) => self.proposal(proposal, entry.position.index)?,
         };
         self.end_page();
         let replicated = self.state.encode_replicated();
@@ -144,8 +157,12 @@ impl<'a> ApplyContext<'a> {
         Ok((batch, self.state, self.collected))
     }
 
-    fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
+    fn proposal(&mut self, proposal: &Proposal, index: u64) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
+        // Before the commands, so that none renews a hold that is due.
+        if self.state.history.is_some() {
+            self.state.advance_history();
+        }
         self.dedup.evict_idle(&mut self.overlay, &self.state)?;
         // Before the commands, so that a new watcher of an idle shard gets no marker that is already due.
         if self.has_markers {
@@ -156,30 +173,40 @@ impl<'a> ApplyContext<'a> {
             outcomes.push(self.command(proposal, command)?);
         }
         self.dedup.end_entry(&mut self.overlay);
+        if self.undo.is_active(&self.state) {
+            self.undo.end_entry(&mut self.overlay, &mut self.state, proposal, index);
+        }
         Ok(outcomes)
     }
 
     fn command(&mut self, proposal: &Proposal, command: &Command) -> Result<Outcome, StorageError> {
         if let Command::Configure(settings) = command {
-            return self.configure(settings);
+            return self.configure(proposal, settings);
         }
         let images = self.state.settings.as_ref().map(|settings| settings.images);
         let images = images.expect("a group's first command must be Configure");
         match command {
             Command::Write(write) => self.request(proposal, write, images),
-            Command::Expire { up_to_ms } => self.expire(*up_to_ms, images),
+            Command::Expire { up_to_ms } => self.expire(proposal, *up_to_ms, images),
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Configure(_) => unreachable!("handled above"),
         }
     }
 
     /// Applies new settings. The epoch must not decrease, and one epoch has exactly one range.
-    fn configure(&mut self, settings: &Settings) -> Result<Outcome, StorageError> {
+    fn configure(&mut self, proposal: &Proposal, settings: &Settings) -> Result<Outcome, StorageError> {
         require_supported(settings)?;
         if let Some(Settings { epoch, range, .. }) = &self.state.settings
             && (settings.epoch < *epoch || settings.epoch == *epoch && settings.range != *range)
         {
             return Ok(Outcome::ConfigureRefused { epoch: *epoch });
+        }
+        if self.state.range() != Some(&settings.range) {
+            // The keys that it gains have no undo rows.
+            history::discard(&mut self.state, proposal, FloorCause::Start);
+        }
+        if settings.history.keep_ms > 0 {
+            history::start(&mut self.state, proposal);
         }
         self.state.settings = Some(settings.clone());
         Ok(Outcome::Configured)
@@ -244,8 +271,25 @@ impl<'a> ApplyContext<'a> {
         self.state.last_version = evaluated.last_version;
         let request = write.request.map(|request| (request.client, request.sequence));
         let author = Author { request, principal: write.principal.as_deref(), transaction: None };
+        self.record_undo(&evaluated.rows);
         self.change_rows(evaluated.rows, author, images);
         Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
+    }
+
+    /// Writes the undo rows of an atomic write, all under its last version, so that no moment splits it.
+    fn record_undo(&mut self, rows: &[RowChange]) {
+        let (Some(history), Some(last)) = (&self.state.history, rows.last()) else { return };
+        // A transaction that is resolved late can commit below every moment that is kept.
+        if last.version.stamp <= history.floor() {
+            return;
+        }
+        for row in rows {
+            if planted!("delete-without-undo") && row.after.is_none() {
+                continue;
+            }
+            let version = if planted!("undo-under-own-version") { row.version } else { last.version };
+            self.undo.record(&mut self.overlay, &row.key, version.stamp, row.stored.as_ref());
+        }
     }
 
     fn change_rows(&mut self, rows: Vec<RowChange>, author: Author<'_>, images: ChangeImages) {
@@ -305,12 +349,13 @@ impl<'a> ApplyContext<'a> {
         self.txns.write().markers.set(row, None);
     }
 
-    fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
+    fn expire(&mut self, proposal: &Proposal, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
         self.state.raise_time(up_to_ms);
         // Locked entries stay until their transactions are resolved.
         let up_to_ms = self.txns.read().first_locked_expiry().map_or(up_to_ms, |locked| up_to_ms.min(locked - 1));
         let mut scanned = 0;
         let mut removed = 0;
+        let is_recorded = self.state.history.is_some() && !planted!("expiry-without-undo");
         let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
             return Ok(Outcome::Expired { removed, more: false });
         };
@@ -327,16 +372,33 @@ impl<'a> ApplyContext<'a> {
                 self.move_expiry(&key, Some(expires_ms), None);
                 continue;
             }
+            if self.must_wait_for_intent(&key) {
+                break;
+            }
             let data_key = keys::data_key(self.spec.keyspace, &key);
             let stored = self.overlay.get(ColumnFamily::Data, &data_key)?.map(Entry::decode).transpose()?;
             let expired = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
             let expired = expired.expect("the expiry index matches the stored entries");
+            if is_recorded {
+                let stamp = history::next_stamp(&mut self.state, proposal);
+                self.undo.record(&mut self.overlay, &key, stamp, Some(&expired));
+            }
             self.overlay.delete(ColumnFamily::Data, data_key);
             self.move_expiry(&key, Some(expires_ms), None);
             self.record_expiry(key, expired, images, true);
             removed += 1;
         }
         Ok(Outcome::Expired { removed, more: false })
+    }
+
+    /// Whether an entry that expired before it was locked must stay. Its transaction may commit below the shard's last
+    /// stamp, and the removal would then follow that write in the order of stamps.
+    fn must_wait_for_intent(&self, key: &Bytes) -> bool {
+        let is_ordered = self.state.history.is_some()
+            || self.state.settings.as_ref().is_some_and(|it| it.feature_version >= crate::history::FEATURE_VERSION_MIN);
+        is_ordered
+            && self.txns.has_locks()
+            && self.txns.read().blocks(&Footprint::of_get(key.clone()), None, self.state.logged_time_ms)
     }
 
     /// Keeps the expiry index in step with a row.

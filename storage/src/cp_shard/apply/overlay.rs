@@ -55,6 +55,11 @@ impl<'a> BatchOverlay<'a> {
         }
     }
 
+    /// Whether the batch so far edits a key.
+    pub(crate) fn is_pending(&self, column: ColumnFamily, key: &[u8]) -> bool {
+        self.batch.get(column, key).is_some()
+    }
+
     pub(crate) fn put(&mut self, column: ColumnFamily, key: Bytes, value: Bytes) {
         self.hash.update(&[column as u8, 1]);
         self.hash(&key);

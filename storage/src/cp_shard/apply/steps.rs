@@ -4,7 +4,7 @@
 
 use super::{
     evaluate::{RowAction, evaluate_operation, previous, require, returns_previous},
-    overlay::BatchOverlay,
+    overlay::{BatchOverlay, OverlayCursor},
 };
 use crate::{
     command::{Operation, Previous},
@@ -47,8 +47,45 @@ impl From<StorageError> for Stop {
     }
 }
 
-struct Evaluator<'a, 'b> {
-    overlay: &'a mut BatchOverlay<'b>,
+/// The rows that steps read: those of the present, or of a moment in the past. They may have expired.
+pub(crate) trait RowSource {
+    type Cursor;
+
+    fn row(&self, spec: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError>;
+
+    /// Starts iterating over a range of a table, in ascending order.
+    fn rows(&mut self, spec: ShardSpec, table: Table, bounds: &PlacementRange) -> Self::Cursor;
+
+    fn next_row(&mut self, cursor: &mut Self::Cursor) -> Result<Option<(Bytes, Entry)>, StorageError>;
+}
+
+impl RowSource for BatchOverlay<'_> {
+    type Cursor = (Table, OverlayCursor);
+
+    fn row(&self, spec: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError> {
+        let (column, row) = engine_key(spec, key);
+        self.get(column, &row)?.map(Entry::decode).transpose()
+    }
+
+    fn rows(&mut self, spec: ShardSpec, table: Table, bounds: &PlacementRange) -> Self::Cursor {
+        if table == Table::Data {
+            return (table, self.cursor(ColumnFamily::Data, keys::data_range(spec.keyspace, bounds)));
+        }
+        let key = |key: &Bytes| keys::lease_key(spec.shard, key).to_vec();
+        let end = bounds.end.as_ref().map(key).or(keys::meta_range(MetaKind::Lease, spec.shard).end);
+        (table, self.cursor(ColumnFamily::Meta, KeyRange { start: key(&bounds.start), end }))
+    }
+
+    fn next_row(&mut self, cursor: &mut Self::Cursor) -> Result<Option<(Bytes, Entry)>, StorageError> {
+        let (table, cursor) = cursor;
+        let Some((key, value)) = cursor.next(self)? else { return Ok(None) };
+        let key = if *table == Table::Data { keys::placement_key(&key) } else { keys::parse_lease_key(&key) };
+        Ok(Some((key, Entry::decode(value)?)))
+    }
+}
+
+struct Evaluator<'a, Source> {
+    source: &'a mut Source,
     spec: ShardSpec,
     state: &'a ShardState,
     leases: usize,
@@ -82,7 +119,7 @@ pub(crate) fn is_in_range(steps: &[(u32, Step)], range: &PlacementRange) -> bool
 
 /// Evaluates the steps in a shard that has `leases` leases.
 pub(crate) fn evaluate_steps(
-    overlay: &mut BatchOverlay<'_>,
+    source: &mut impl RowSource,
     spec: ShardSpec,
     state: &ShardState,
     leases: usize,
@@ -90,7 +127,7 @@ pub(crate) fn evaluate_steps(
 ) -> Result<Evaluation, StorageError> {
     let staged = BTreeMap::new();
     let mut evaluator =
-        Evaluator { overlay, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0 };
+        Evaluator { source, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0 };
     let mut results = Vec::new();
     for (at, step) in steps {
         let mut result = StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new() };
@@ -108,7 +145,7 @@ pub(crate) fn evaluate_steps(
     Ok(Evaluation { verdict: Ok(results), intents, expires_ms: evaluator.expires_ms })
 }
 
-impl Evaluator<'_, '_> {
+impl<Source: RowSource> Evaluator<'_, Source> {
     fn step(&mut self, step: &Step, result: &mut StepResult) -> Result<(), Stop> {
         match step {
             Step::Write(table, operation) => {
@@ -198,9 +235,7 @@ impl Evaluator<'_, '_> {
             let is_alive = |entry: &Entry| intent.has_ttl || !entry.is_expired_at(self.state.logged_time_ms);
             return Ok(entry_of(intent, Version::default()).filter(is_alive));
         }
-        let (column, row) = engine_key(self.spec, key);
-        let stored = self.overlay.get(column, &row)?.map(Entry::decode).transpose()?;
-        match stored {
+        match self.source.row(self.spec, key)? {
             Some(entry) if self.observe(&entry) => Ok(Some(entry)),
             Some(_) | None => Ok(None),
         }
@@ -233,37 +268,26 @@ impl Evaluator<'_, '_> {
 
     /// Passes the live rows of a span to `visitor` until it returns false.
     fn visit(&mut self, span: &Span, mut visitor: impl FnMut(Row) -> bool) -> Result<(), Stop> {
-        let (column, range) = self.engine_range(span);
-        let mut cursor = self.overlay.cursor(column, range);
-        while let Some((key, value)) = cursor.next(self.overlay)? {
+        let bounds = match (span.table, self.state.range(), span.sharding) {
+            (Table::Leases, ..) => span.bounds.clone(),
+            (Table::Data, Some(own), Sharding::Range) => own.intersection(&span.bounds),
+            (Table::Data, Some(own), Sharding::Hash) => own.clone(),
+            (Table::Data, None, _) => return Ok(()),
+        };
+        let mut cursor = self.source.rows(self.spec, span.table, &bounds);
+        while let Some((key, entry)) = self.source.next_row(&mut cursor)? {
             self.rows_read += 1;
             if self.rows_read > TXN_RANGE_ROWS_MAX {
                 return Err(Stop::Failed(Cause::TooManyRows, Previous::NotRequested));
             }
-            let key = if span.table == Table::Data { keys::placement_key(&key) } else { keys::parse_lease_key(&key) };
             if !span.contains(&Key(span.table, key.clone())) {
                 continue;
             }
-            let entry = Entry::decode(value)?;
             if self.observe(&entry) && !visitor(Row { key, entry }) {
                 break;
             }
         }
         Ok(())
-    }
-
-    fn engine_range(&self, span: &Span) -> (ColumnFamily, KeyRange) {
-        if span.table == Table::Leases {
-            let key = |key: &Bytes| keys::lease_key(self.spec.shard, key).to_vec();
-            let end = span.bounds.end.as_ref().map(key).or(keys::meta_range(MetaKind::Lease, self.spec.shard).end);
-            return (ColumnFamily::Meta, KeyRange { start: key(&span.bounds.start), end });
-        }
-        let range = match (self.state.range(), span.sharding) {
-            (Some(own), Sharding::Range) => keys::data_range(self.spec.keyspace, &own.intersection(&span.bounds)),
-            (Some(own), Sharding::Hash) => keys::data_range(self.spec.keyspace, own),
-            (None, _) => KeyRange::new([], Some([])),
-        };
-        (ColumnFamily::Data, range)
     }
 }
 

@@ -6,6 +6,7 @@
 use super::{
     ApplyContext, Author,
     evaluate::RowChange,
+    history,
     steps::{Evaluation, engine_key, entry_of, evaluate_steps, is_in_range},
 };
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
     engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
+    history::FloorCause,
     keys::{self, MetaKind},
     planted,
     txn::{
@@ -45,6 +47,9 @@ pub(super) fn apply(
         TxnCommand::Barrier => Ok(outcome(apply.barrier())),
         TxnCommand::Load { rows } => apply.load(rows),
         TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
+        TxnCommand::History(command) => {
+            Ok(outcome(TxnOutcome::History(history::apply(&mut apply.context.state, proposal, command))))
+        }
     }
 }
 
@@ -81,8 +86,12 @@ impl TxnApply<'_, '_> {
             let time_ms = self.context.state.logged_time_ms;
             self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents });
         }
-        let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp);
-        Ok(outcome(TxnOutcome::Prepared { stamp, verdict }))
+        Ok(outcome(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
+    }
+
+    /// A transaction that is prepared now commits above this.
+    fn prepare_stamp(&self) -> Stamp {
+        self.proposal.stamp.max(self.context.state.last_version.stamp)
     }
 
     fn reserve(&mut self, id: TxnId, footprint: &Footprint) -> TxnOutcome {
@@ -106,7 +115,7 @@ impl TxnApply<'_, '_> {
             let row = keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id);
             self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&prepared));
         }
-        self.context.txns.insert(id, prepared);
+        self.context.txns.insert(id, prepared, self.prepare_stamp());
     }
 
     fn resolve(&mut self, id: TxnId, hold: Hold, commit: Option<Version>) -> Result<TxnOutcome, StorageError> {
@@ -241,6 +250,8 @@ impl TxnApply<'_, '_> {
                 context.change_row(row, Author::default(), self.images, true);
             }
         }
+        // The rows keep their old versions, so they would appear in moments that were read without them.
+        history::discard(&mut context.state, self.proposal, FloorCause::Load);
         Ok(outcome(TxnOutcome::Done))
     }
 
@@ -309,6 +320,9 @@ impl TxnApply<'_, '_> {
             } else if context.has_markers {
                 context.remove_marker_of(&key);
             }
+        }
+        if !(planted!("resolve-without-undo") && author.request.is_none()) {
+            context.record_undo(&rows);
         }
         context.change_rows(rows, author, self.images);
         Ok(())

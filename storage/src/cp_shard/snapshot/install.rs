@@ -56,8 +56,8 @@ impl CpShard {
         let state = ShardState::in_view(&*view, self.spec)?;
         let mut batch = Batch::new();
         let ranges = keys::shard_ranges(self.spec, state.range());
-        let more = range.map(|range| (ColumnFamily::Data, keys::data_range(self.spec.keyspace, range)));
-        for (column, range) in ranges.chain(more) {
+        let more = range.map(|range| keys::placed_ranges(self.spec.keyspace, range));
+        for (column, range) in ranges.chain(more.into_iter().flatten()) {
             if view.cursor(column, range.clone(), Direction::Forward).next()?.is_some() {
                 let end = range.end.expect("the last shard and the last keyspace are reserved");
                 batch.delete_range(column, range.start, end);

@@ -1,7 +1,7 @@
 //! Snapshot producer: streams a whole shard at one log position to another replica.
 //!
 //! ```text
-//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ replicated meta rows … ─▶ end, with totals
+//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ undo rows … ─▶ replicated meta rows … ─▶ end, with totals
 //! ```
 //!
 //! **Invariant.** The position is read from the same view as the rows, so head and rows match. At most one chunk is in
@@ -54,12 +54,16 @@ impl ShardSnapshot {
             position.index = position.index.saturating_sub(1);
         }
         let range = settings.map(|settings| settings.range);
+        let mut ranges: VecDeque<_> = keys::snapshot_ranges(spec, range.as_ref()).collect();
+        if planted!("history-not-in-snapshot") {
+            ranges.retain(|(column, _)| *column != ColumnFamily::History);
+        }
         Ok(ShardSnapshot {
             spec,
             view,
             sequence: 0,
             cursor: None,
-            ranges: keys::snapshot_ranges(spec, range.as_ref()).collect(),
+            ranges,
             head: Head { applied, range },
             peeked: None,
             totals: Totals::default(),

@@ -124,6 +124,9 @@ impl SnapshotReceiver {
         if column == ColumnFamily::Meta && !keys::is_meta_key(key) {
             return Err(self.refused("a row with a malformed meta key"));
         }
+        if column == ColumnFamily::History && keys::undo_placement_key(key).is_none() {
+            return Err(self.refused("an undo row with a malformed key"));
+        }
         self.ranges.drain(..at);
         // Check here: the stage would report it as a local engine error.
         if self.last.as_ref().is_some_and(|(of, last)| *of == column && key <= last.as_ref()) {
@@ -242,6 +245,23 @@ mod tests {
             let mut rows = chunk::RowsWriter::new(spec, 1, ColumnFamily::Meta, 100);
             rows.put(&key, keys::MARKER);
             let head = Head { applied: AppliedState::default(), range: None };
+            let engine = MemEngine::fresh();
+            let mut receiver = SnapshotReceiver::begin(&*engine, spec, 1).unwrap();
+            receiver.put_chunk(&chunk::encode_head(spec, 0, &head)).unwrap();
+            let result = receiver.put_chunk(&rows.finish());
+            assert_eq!(matches!(result, Err(StorageError::Refused(_))), is_refused, "{result:?}");
+        }
+    }
+
+    /// Such a row would make a scan in the past panic.
+    #[test]
+    fn undo_row_with_a_malformed_key_is_refused() {
+        let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) };
+        let key = keys::undo_key(spec.keyspace, b"k", kvorum_api::Stamp(3));
+        for (key, is_refused) in [(&key[..], false), (&key[..key.len() - 1], true)] {
+            let mut rows = chunk::RowsWriter::new(spec, 1, ColumnFamily::History, 100);
+            rows.put(key, keys::MARKER);
+            let head = Head { applied: AppliedState::default(), range: Some(PlacementRange::all()) };
             let engine = MemEngine::fresh();
             let mut receiver = SnapshotReceiver::begin(&*engine, spec, 1).unwrap();
             receiver.put_chunk(&chunk::encode_head(spec, 0, &head)).unwrap();

@@ -1,0 +1,153 @@
+//! Reads of a CP shard at a moment in its past.
+//!
+//! **Invariant.** Rows, undo rows, floor and holds come from one engine view, and expiry is judged by the moment's own
+//! millisecond. So a read at one moment gives the same answer on every replica and at any later time, or is refused.
+//!
+//! The caller first waits for the intents that may commit at or below the moment: [`CpShard::blockers_at`].
+
+mod scan;
+mod versions;
+
+pub use scan::PastScan;
+pub use versions::{KeyVersion, KeyVersions, VersionsPage};
+
+use super::{
+    CpShard, ScanRange, ShardSpec, ShardState,
+    apply::steps::{RowSource, evaluate_steps, is_in_range},
+};
+use crate::{
+    codec::history::decode_undo,
+    engine::{ColumnFamily, Direction, View},
+    entry::Entry,
+    error::StorageError,
+    history::{HistoryRefusal, Moment},
+    keys,
+    txn::{Key, Part, Table, Target, Verdict},
+};
+use bytes::Bytes;
+use kvorum_api::{LogPosition, PlacementRange, Stamp};
+use scan::PastCursor;
+use std::sync::Arc;
+
+/// A shard as it was at one stamp. It pins an engine view, so its holder must bound its life.
+#[derive(Clone)]
+pub struct PastView {
+    view: Arc<dyn View>,
+    spec: ShardSpec,
+    stamp: Stamp,
+    /// The state in the view, with the moment's time as its logged time.
+    state: ShardState,
+}
+
+impl CpShard {
+    /// The shard at a moment, or why this replica cannot show it. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn read_at(&self, at: Moment) -> Result<Result<PastView, HistoryRefusal>, StorageError> {
+        let (view, mut state) = self.pinned()?;
+        if let Err(refusal) = state.check_moment(at) {
+            return Ok(Err(refusal));
+        }
+        state.logged_time_ms = at.stamp.ms();
+        Ok(Ok(PastView { view, spec: self.spec, stamp: at.stamp, state }))
+    }
+}
+
+impl PastView {
+    /// The applied position of the engine view, which is at or after the moment.
+    #[must_use]
+    pub fn position(&self) -> Option<LogPosition> {
+        self.state.applied.position
+    }
+
+    /// The seq of the first change that the engine view lacks.
+    #[must_use]
+    pub fn change_next_seq(&self) -> u64 {
+        self.state.change_next_seq
+    }
+
+    /// The entry that a placement key had, unless it had expired. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `OutOfRange`.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
+        self.state.check_owns(key)?;
+        Ok(self.stored(key)?.filter(|entry| !entry.is_expired_at(self.stamp.ms())))
+    }
+
+    /// Scans the part of `range` that the shard owns.
+    #[must_use]
+    pub fn scan(&self, range: &ScanRange) -> PastScan {
+        let requested = PlacementRange { start: range.start.clone(), end: range.end.clone() };
+        let bounds = match self.state.range() {
+            Some(own) => own.intersection(&requested),
+            None => PlacementRange { start: Bytes::new(), end: Some(Bytes::new()) },
+        };
+        let direction = if range.reverse { Direction::Reverse } else { Direction::Forward };
+        PastScan::new(PastCursor::new(self, &bounds, direction), range.keys_only)
+    }
+
+    /// Evaluates a part that only reads rows. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `OutOfRange`, or `Refused` if the part writes or uses the lease table, which has no history.
+    pub fn evaluate(&self, part: &Part) -> Result<Verdict, StorageError> {
+        let reads_rows = |target: Target<'_>| match target {
+            Target::Row { table, is_write, .. } => table == Table::Data && !is_write,
+            Target::Span(span) => span.table == Table::Data,
+        };
+        if !part.steps.iter().all(|(_, step)| reads_rows(step.target())) {
+            return Err(StorageError::Refused("a transaction in the past can only read keys".to_owned()));
+        }
+        if let Some(settings) = &self.state.settings
+            && !is_in_range(&part.steps, &settings.range)
+        {
+            return Err(StorageError::OutOfRange { epoch: settings.epoch });
+        }
+        Ok(evaluate_steps(&mut { self }, self.spec, &self.state, 0, &part.steps)?.verdict)
+    }
+
+    /// The row that a key had, even if expired.
+    fn stored(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
+        if let Some(undo) = self.first_undo_above(key)? {
+            return decode_undo(undo);
+        }
+        self.view.get(ColumnFamily::Data, &keys::data_key(self.spec.keyspace, key))?.map(Entry::decode).transpose()
+    }
+
+    /// The value of the key's first undo row above the moment.
+    fn first_undo_above(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if !self.has_changed() {
+            return Ok(None);
+        }
+        let range = keys::undo_range_above(self.spec.keyspace, key, self.stamp);
+        Ok(self.view.cursor(ColumnFamily::History, range, Direction::Forward).next()?.map(|(_, value)| value))
+    }
+
+    /// Whether any row has changed since the moment.
+    fn has_changed(&self) -> bool {
+        self.state.history.as_ref().is_some_and(|history| history.has_changes_above(self.stamp))
+    }
+}
+
+impl RowSource for &PastView {
+    type Cursor = PastCursor;
+
+    fn row(&self, _: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError> {
+        self.stored(&key.1)
+    }
+
+    fn rows(&mut self, _: ShardSpec, _: Table, bounds: &PlacementRange) -> PastCursor {
+        PastCursor::new(self, bounds, Direction::Forward)
+    }
+
+    fn next_row(&mut self, cursor: &mut PastCursor) -> Result<Option<(Bytes, Entry)>, StorageError> {
+        while let Some((key, stored)) = cursor.next()? {
+            if let Some(entry) = stored {
+                return Ok(Some((key, entry)));
+            }
+        }
+        Ok(None)
+    }
+}
