@@ -9,7 +9,7 @@
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
-//!            │                                   the drop state
+//!            │                                   the drop state, and format 6 the history's keep (8) and bytes (8)
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
@@ -32,7 +32,7 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    DropState, KeyspaceOptions,
+    DropState, HistoryOptions, KeyspaceOptions,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -61,7 +61,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 5;
+const ROW_FORMAT_MAX: u8 = 6;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -194,6 +194,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.history != HistoryOptions::default() => 6,
             Row::Keyspace(row) if row.options.drop != DropState::default() => 5,
             Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
             // Use the lowest format that fits, so that an older build refuses only the rows it cannot represent.
@@ -319,11 +320,14 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 5 {
         row.options.drop.put(writer);
     }
+    if format >= 6 {
+        row.options.history.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -338,6 +342,9 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 5 {
         row.options.drop = Field::get(reader)?;
+    }
+    if format >= 6 {
+        row.options.history = Field::get(reader)?;
     }
     Ok(row)
 }
@@ -883,7 +890,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn drop_state_golden_bytes() {
+    fn drop_state_and_history_golden_bytes() {
         let dropped = crate::metadata::UndoableDrop { at_ms: 7, left_ms: 9, is_forced: true, is_name_reused: false };
         let state = DropState { is_protected: false, epoch: 3, dropped: Some(dropped) };
         let state_bytes = [0, 0, 0, 0, 0, 0, 0, 0, 3, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0];
@@ -896,8 +903,15 @@ pub(super) mod tests {
         row.options.columnar = true;
         let format_4 = Row::Keyspace(row.clone()).encode();
         row.options.drop = state;
+        let mut with_history = row.clone();
         let row = Row::Keyspace(row);
         let expected = [&[5], &format_4[1..], &state_bytes].concat();
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
+
+        with_history.options.history = HistoryOptions { keep_ms: 1, bytes_max: 2 };
+        let row = Row::Keyspace(with_history);
+        let expected = [&[6], &format_4[1..], &state_bytes, &1_u64.to_be_bytes(), &2_u64.to_be_bytes()].concat();
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
     }

@@ -23,7 +23,9 @@ pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,
 };
-pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
+pub use options::{
+    HISTORY_BYTES_DEFAULT, HISTORY_FEATURE_VERSION, HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version,
+};
 pub use plan::access::AccessChange;
 pub use plan::keyspace_spec::check_name;
 pub(crate) use plan::node::unknown_node;
@@ -57,6 +59,15 @@ pub enum MetadataCommand {
         name: String,
         /// The settings to change.
         spec: KeyspaceSpec,
+    },
+    /// Changes how much history a CP keyspace keeps. `None` keeps a value.
+    ConfigureHistory {
+        /// Its name.
+        name: String,
+        /// See [`HistoryOptions::keep_ms`].
+        keep_ms: Option<u64>,
+        /// See [`HistoryOptions::bytes_max`].
+        bytes_max: Option<u64>,
     },
     /// Removes a keyspace and its data at once, without regard to transactions.
     DropKeyspace {

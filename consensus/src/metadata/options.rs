@@ -1,15 +1,28 @@
-//! Keyspace options that need feature version 4: the AP changelog, the columnar mirror, the row cache and backups.
+//! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
+//! and history, which needs version 5.
 
 use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid};
 use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX};
-use kvorum_storage::codec::{
-    Reader, Writer,
-    field::{DecodeResult, Field},
-    flag,
+use kvorum_storage::{
+    codec::{
+        Reader, Writer,
+        field::{DecodeResult, Field},
+        flag,
+    },
+    record,
 };
 
 /// The first feature version in which every node knows these options.
 const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
+
+/// The first feature version with history and snapshots.
+pub const HISTORY_FEATURE_VERSION: ClusterVersion = ClusterVersion(5);
+
+/// The byte limit of one copy of a keyspace's history, unless it names one.
+pub const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
+
+pub(super) const HISTORY_BYTES_MIN: u64 = 1 << 20;
+pub(super) const HISTORY_KEEP_DAYS_MAX: u64 = 366;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
@@ -33,6 +46,27 @@ pub struct KeyspaceOptions {
     pub backup_ms: u64,
     /// Needs feature version 5, and is encoded apart from the other options.
     pub drop: DropState,
+    /// As `drop`.
+    pub history: HistoryOptions,
+}
+
+/// How much of its past a CP keyspace keeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryOptions {
+    /// 0 = only what open snapshots need.
+    pub keep_ms: u64,
+    /// For one copy of all its shards; 0 = the default.
+    pub bytes_max: u64,
+}
+
+record!(HistoryOptions { keep_ms, bytes_max });
+
+impl HistoryOptions {
+    /// `bytes_max` with the default applied.
+    #[must_use]
+    pub fn bytes_limit(&self) -> u64 {
+        if self.bytes_max == 0 { HISTORY_BYTES_DEFAULT } else { self.bytes_max }
+    }
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -98,6 +132,7 @@ impl Field for KeyspaceOptions {
             is_restoring: flags & IS_RESTORING != 0,
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
             drop: DropState::default(),
+            history: HistoryOptions::default(),
         };
         if flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
             return Err(reader.format_error("a backup at time 0"));
@@ -158,13 +193,17 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
 }
 
 pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> Result<(), AdminError> {
-    if map.feature_version >= FEATURE_VERSION_MIN {
+    require_version(map, FEATURE_VERSION_MIN, field)
+}
+
+pub(super) fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
+    if map.feature_version >= needed {
         return Ok(());
     }
     let problem = format!(
         "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster upgrade \
          finalize`",
-        FEATURE_VERSION_MIN.0, map.feature_version.0
+        needed.0, map.feature_version.0
     );
     Err(invalid(field, problem))
 }

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 31] = [
+const FIELDS: [&str; 33] = [
     "name",
     "mode",
     "shard_by",
@@ -69,6 +69,8 @@ const FIELDS: [&str; 31] = [
     "schema",
     "row_cache",
     "lost",
+    "history",
+    "history_bytes_max",
 ];
 
 /// A request to a metadata replica.
@@ -198,6 +200,7 @@ tagged!(MetadataCommand {
     19 => RecordBackup { 0: times },
     20 => FinishRestore { 0: keyspace, 1: name },
     21 => Drop { 0: command },
+    23 => ConfigureHistory { name, keep_ms, bytes_max },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -701,6 +704,8 @@ mod tests {
         assert_command_bytes(Command::RecordBackup(vec![(KeyspaceId(2), 3)]), "19 u32:1 u32:2 u64:3");
         assert_command_bytes(Command::FinishRestore(KeyspaceId(2), "k".into()), "20 u32:2 text:k");
         assert_command_bytes(Command::Drop(DropCommand::Begin { name: "k".into() }), "21 2 text:k");
+        let history = Command::ConfigureHistory { name: "k".into(), keep_ms: Some(5), bytes_max: None };
+        assert_command_bytes(history, "23 text:k 1 u64:5 0");
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
 mod backup;
+mod history;
 mod keyspace_drop;
 pub mod keyspace_spec;
 pub(crate) mod node;
@@ -65,6 +66,9 @@ pub fn plan(
     match command {
         MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
+        MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
+            builder.configure_history(name, *keep_ms, *bytes_max)?;
+        }
         MetadataCommand::DropKeyspace { name } => builder.drop_at_once(name, now_ms)?,
         MetadataCommand::Drop(command) => builder.change_drop_state(command, now_ms)?,
         MetadataCommand::Join { directory, client, peer, zone } => {

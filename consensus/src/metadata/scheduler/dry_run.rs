@@ -71,6 +71,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
         | MetadataCommand::ChangeAccess(_)
+        | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => Ok(DryRun::default()),

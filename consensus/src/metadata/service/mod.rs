@@ -508,6 +508,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
         | MetadataCommand::Drop(_)
+        | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => true,
