@@ -6,7 +6,7 @@
 //! - `ap`: leaderless replication with quorums and anti-entropy.
 //! - `metadata`: the cluster map and the service that changes it.
 //! - `recovery`: unsafe recovery after the loss of a majority.
-//! - `txn`: transactions across CP shards, and leases.
+//! - `txn`: transactions across CP shards, leases and snapshots.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.

@@ -27,6 +27,7 @@ use super::{
     storage::{
         NodeStorage, ReplicaStore,
         apply_fence::{ApplyFence, FenceToken},
+        commit_timer::CommitTimer,
         log_store::LogStore,
         state_machine::StateMachine,
     },
@@ -73,6 +74,8 @@ pub struct OpenOptions {
     pub may_campaign: bool,
     /// An upper bound on the time of any lease promise made by an earlier instance or process run.
     pub promised_before: Instant,
+    /// Restarted by each commit across shards.
+    pub commit_timer: Arc<CommitTimer>,
 }
 
 /// What a group needs from its node.
@@ -110,7 +113,8 @@ impl Group {
         let shard = open_shard(&context.node.env, &context.config).await?;
         let token = Arc::new(ApplyFence::default()).new_token();
         let promised_before = Instant::now();
-        let options = OpenOptions { token, may_restore: false, may_campaign: true, promised_before };
+        let commit_timer = Arc::default();
+        let options = OpenOptions { token, may_restore: false, may_campaign: true, promised_before, commit_timer };
         Group::open_on(context, shard, options).await
     }
 
@@ -138,7 +142,7 @@ impl Group {
             let seed = seed(&core, options.token.number());
             Runtime::scope(seed, async move {
                 let log = LogStore::new(store.clone());
-                let machine = StateMachine::with_token(store.clone(), options.token);
+                let machine = StateMachine::with_token(store.clone(), options.token, options.commit_timer);
                 let raft = Raft::build(replica.0, Arc::new(config), Network::new(core.clone()), log, machine).await?;
                 store.is_starting.store(false, Ordering::Release);
                 core.set_metrics(raft.metrics());

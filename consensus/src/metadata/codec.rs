@@ -9,7 +9,7 @@
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
-//!            │                                   the drop state, and format 6 the history's keep (8) and bytes (8)
+//!            │                                   the drop state, and format 6 the history's keep, bytes and time (8 each)
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
@@ -909,9 +909,10 @@ pub(super) mod tests {
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
 
-        with_history.options.history = HistoryOptions { keep_ms: 1, bytes_max: 2 };
+        with_history.options.history = HistoryOptions { keep_ms: 1, bytes_max: 2, changed_ms: 3 };
         let row = Row::Keyspace(with_history);
-        let expected = [&[6], &format_4[1..], &state_bytes, &1_u64.to_be_bytes(), &2_u64.to_be_bytes()].concat();
+        let expected =
+            [&[6], &format_4[1..], &state_bytes, [1_u64, 2, 3].map(u64::to_be_bytes).as_flattened()].concat();
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
     }

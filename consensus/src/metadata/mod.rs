@@ -24,7 +24,7 @@ pub use model::{
     RowEdit, RowKey, ShardRow, ShardStage,
 };
 pub use options::{
-    HISTORY_BYTES_DEFAULT, HISTORY_FEATURE_VERSION, HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version,
+    HISTORY_FEATURE_VERSION, HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history,
 };
 pub use plan::access::AccessChange;
 pub use plan::keyspace_spec::check_name;

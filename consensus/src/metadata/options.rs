@@ -2,13 +2,14 @@
 //! and history, which needs version 5.
 
 use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX};
+use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX, snapshot::HISTORY_BYTES_DEFAULT};
 use kvorum_storage::{
     codec::{
         Reader, Writer,
         field::{DecodeResult, Field},
         flag,
     },
+    history::{self, HistorySettings},
     record,
 };
 
@@ -16,13 +17,11 @@ use kvorum_storage::{
 const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
 
 /// The first feature version with history and snapshots.
-pub const HISTORY_FEATURE_VERSION: ClusterVersion = ClusterVersion(5);
+pub const HISTORY_FEATURE_VERSION: ClusterVersion = ClusterVersion(history::FEATURE_VERSION_MIN);
 
-/// The byte limit of one copy of a keyspace's history, unless it names one.
-pub const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
-
-pub(super) const HISTORY_BYTES_MIN: u64 = 1 << 20;
-pub(super) const HISTORY_KEEP_DAYS_MAX: u64 = 366;
+const HISTORY_BYTES_MIN: u64 = 4 << 10;
+const HISTORY_KEEP_DAYS_MAX: u64 = 366;
+const DAY_MS: u64 = 86_400_000;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
@@ -57,9 +56,11 @@ pub struct HistoryOptions {
     pub keep_ms: u64,
     /// For one copy of all its shards; 0 = the default.
     pub bytes_max: u64,
+    /// When it was set, in Unix milliseconds. It only grows, so that a shard can tell a leader's outdated map.
+    pub changed_ms: u64,
 }
 
-record!(HistoryOptions { keep_ms, bytes_max });
+record!(HistoryOptions { keep_ms, bytes_max, changed_ms });
 
 impl HistoryOptions {
     /// `bytes_max` with the default applied.
@@ -67,6 +68,36 @@ impl HistoryOptions {
     pub fn bytes_limit(&self) -> u64 {
         if self.bytes_max == 0 { HISTORY_BYTES_DEFAULT } else { self.bytes_max }
     }
+
+    /// Each shard's share. A keyspace that was never configured leaves its shards their own default, and so their
+    /// settings as they were before version 5.
+    pub(crate) fn shard_settings(&self, count_shards: impl FnOnce() -> usize) -> HistorySettings {
+        if *self == HistoryOptions::default() {
+            return HistorySettings::default();
+        }
+        let bytes_max = self.bytes_limit().div_ceil(count_shards().max(1) as u64);
+        HistorySettings { keep_ms: self.keep_ms, bytes_max, changed_ms: self.changed_ms }
+    }
+}
+
+/// Checks history settings for a keyspace of that mode.
+///
+/// # Errors
+/// The mode is AP, the upgrade is not finalized, or a value is out of range.
+pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> Result<(), AdminError> {
+    if mode == Mode::Ap {
+        return Err(invalid("history", "an AP keyspace keeps none: history needs a keyspace with --mode cp"));
+    }
+    require_version(map, HISTORY_FEATURE_VERSION, "history")?;
+    if history.keep_ms > HISTORY_KEEP_DAYS_MAX * DAY_MS {
+        let problem = format!("the limit is {HISTORY_KEEP_DAYS_MAX} days: keep older data in backups");
+        return Err(invalid("history", problem));
+    }
+    if (1..HISTORY_BYTES_MIN).contains(&history.bytes_max) {
+        let problem = format!("{} bytes is too little: give at least 4KiB, or 0 for the default", history.bytes_max);
+        return Err(invalid("history_bytes_max", problem));
+    }
+    Ok(())
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -196,7 +227,7 @@ pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> 
     require_version(map, FEATURE_VERSION_MIN, field)
 }
 
-pub(super) fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
+fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
     if map.feature_version >= needed {
         return Ok(());
     }

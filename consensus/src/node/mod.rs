@@ -50,7 +50,7 @@ use crate::{
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
     replicator::{ReplicaStatus, Replicator},
     span::{Kind, Span},
-    txn::Transactions,
+    txn::{Transactions, snapshot::Snapshots},
     worker::Workers,
 };
 use bytes::Bytes;
@@ -252,6 +252,11 @@ impl Node {
     /// The transaction and lease service.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The snapshot service.
+    pub fn snapshots(&self) -> &Snapshots {
+        self.transactions.snapshots()
     }
 
     /// Requests between this node's server and those of other nodes.

@@ -9,7 +9,7 @@
 //!   fitness      100 ms   enables elections or transfers leadership accordingly
 //!   expiry       250 ms   leaders propose the expiry of due keys
 //!   transactions 250 ms   leaders resolve abandoned transactions and end overdue leases
-//!   retention    1 s      flushes, purges logs, trims the changelog
+//!   retention    1 s      flushes, purges logs, trims the changelog, sweeps history
 //!   closing      500 ms   hibernates idle groups
 //!   records      1 s      wakes groups with work due, proposes settings, reports bootstrapped shards
 //!   moving       2 s      transfers leadership to the preferred leader
@@ -145,7 +145,7 @@ async fn expire(node: Arc<Node>) -> StepResult {
 async fn run_retention(node: Arc<Node>) -> StepResult {
     let active = node.replicas.active();
     join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
-    let mut failures = Vec::new();
+    let mut failures = node.replicas.sweep_history().await;
     for replica in node.replicas.ap_replicas() {
         failures.extend(replica.run_retention().await.err().map(|error| error.to_string()));
     }

@@ -31,7 +31,9 @@ use crate::{
         hibernate::last_leader,
         leadership::{self, campaign_until_elected},
         membership::is_applied_member,
-        storage::{apply_fence::ApplyFence, destroy::erase, force_new_group::write_first_entry},
+        storage::{
+            apply_fence::ApplyFence, commit_timer::CommitTimer, destroy::erase, force_new_group::write_first_entry,
+        },
     },
     error::StartError,
     metadata::ShardStage,
@@ -162,6 +164,7 @@ pub struct CpReplica {
     pub(crate) gate: RequestGate,
     pub(crate) hibernation: HibernationTracker,
     pub(crate) operator: OperatorProgress,
+    pub(super) commit_timer: Arc<CommitTimer>,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
     lifecycle: ArcSwap<Lifecycle>,
@@ -197,7 +200,7 @@ impl CpReplica {
             term,
             leader,
             position: state.applied.position,
-            next_expiry_ms: state.next_expiry_ms,
+            next_due_ms: state.next_due_ms(),
             ..HibernatedState::default()
         };
         Ok(Arc::new_cyclic(|me| CpReplica {
@@ -208,6 +211,7 @@ impl CpReplica {
             gate: RequestGate::default(),
             hibernation: HibernationTracker::new(hibernated_state),
             operator: OperatorProgress::default(),
+            commit_timer: Arc::default(),
             me: me.clone(),
             fence: Arc::default(),
             lifecycle_lock: tokio::sync::Mutex::new(()),
@@ -469,6 +473,7 @@ impl CpReplica {
             may_restore,
             may_campaign: mode != WakeMode::Follow,
             promised_before,
+            commit_timer: self.commit_timer.clone(),
         };
         let group_context = GroupContext {
             node: context.clone(),
@@ -512,7 +517,7 @@ impl CpReplica {
             term,
             leader,
             position: state.applied.position,
-            next_expiry_ms: state.next_expiry_ms,
+            next_due_ms: state.next_due_ms(),
             is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
             skipped,
         });

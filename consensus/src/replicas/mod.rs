@@ -321,7 +321,7 @@ fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
         incarnation: row.incarnation,
         initial_members: row.initial_members.clone(),
         replicas: row.replicas.clone(),
-        settings: settings_of(keyspace, row, map.feature_version),
+        settings: settings_of(map, keyspace, row),
         ap: ap_config_of(map, keyspace, row),
     };
     let has_operator = map.operator_of(row.shard).is_some();

@@ -240,6 +240,10 @@ impl Replicator for CpReplica {
         self.shard.has_locks()
     }
 
+    fn commit_age(&self) -> Option<Duration> {
+        Some(self.commit_timer.elapsed())
+    }
+
     fn scan(
         &self,
         range: ScanRange,

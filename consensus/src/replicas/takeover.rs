@@ -52,6 +52,6 @@ impl ReplicaRegistry {
             self.held.write().remove(&group);
             self.creating.lock().remove(&group);
         }
-        force_new_group(&self.context.env, &self.context.health, config, successor, self.context.me()).await
+        force_new_group(&self.context, config, successor).await
     }
 }

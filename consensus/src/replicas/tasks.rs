@@ -4,6 +4,7 @@
 //!   100 ms   liveness   campaign for lost leaders; wake groups for returned followers
 //!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
 //!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
+//!   1 s      retention  sweep undo rows below the floor, also in hibernated groups
 //!   2 s      moving     transfer one leader to its preferred node
 //! ```
 //!
@@ -23,8 +24,9 @@ use crate::{
 };
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{AdminError, NodeId, ShardId};
-use kvorum_storage::command::Settings;
-use std::{sync::Arc, time::Duration};
+use kvorum_storage::{StorageError, command::Settings};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 /// Reports initialized shards to the metadata service.
 pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), AdminError>> + Send + Sync>;
@@ -34,6 +36,9 @@ const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
 
 /// Maximum groups woken per round.
 const WAKES_PER_ROUND_MAX: usize = 64;
+
+/// How long one round sweeps history. The rest is left to the next.
+const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// A node must have been alive this long before leaders move to it.
 const UPTIME_MIN: Duration = Duration::from_secs(5);
@@ -140,7 +145,7 @@ impl ReplicaRegistry {
 
     /// The wake mode for a hibernated group that has work to do, if this node should wake it.
     fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
-        let is_due = replica.hibernation.next_expiry_ms().is_some_and(|due_ms| due_ms <= now_ms);
+        let is_due = replica.hibernation.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms);
         if is_due || replica.shard.needs_leader() || replica.has_unapplied_entries() {
             let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), self.context.me());
             let waker = replica.waker();
@@ -150,13 +155,29 @@ impl ReplicaRegistry {
             };
         }
         // Only the leader can change settings, so only it wakes.
-        if !replica.may_differ_from_spec() || !replica.was_last_leader() || !replica.differs_from_spec() {
+        if !replica.may_differ_from_spec() || !replica.was_last_leader() || replica.settings_to_propose().is_none() {
             return None;
         }
         match replica.waker() {
             Waker::Here(mode) => Some(mode),
             Waker::Elsewhere(_) => None,
         }
+    }
+
+    /// Removes undo rows that no read can need, a step for each shard in turn. It wakes none. Returns the failures.
+    pub(crate) async fn sweep_history(&self) -> Vec<String> {
+        let until = Instant::now() + SWEEP_TIME_LIMIT;
+        let mut failures = Vec::new();
+        let mut waiting: VecDeque<_> = self.all().into_iter().filter(|it| it.shard.needs_history_sweep()).collect();
+        while let Some(replica) = waiting.pop_front() {
+            let shard = replica.shard.clone();
+            match self.context.env.blocking.maintenance().run(move || shard.sweep_history()).await {
+                Ok(true) if Instant::now() < until => waiting.push_back(replica),
+                Ok(_) | Err(StorageError::Installing) => {}
+                Err(error) => failures.push(format!("sweeping the history of shard {}: {error}", replica.shard_id())),
+            }
+        }
+        failures
     }
 
     async fn report_ready(&self, active: &[Arc<CpReplica>]) -> StepResult {
@@ -211,24 +232,28 @@ impl CpReplica {
         self.hibernation.leader() == Some(self.id)
     }
 
-    fn differs_from_spec(&self) -> bool {
+    /// Whether it is hibernated and, unless it is cut off, has applied all that its group has committed.
+    pub(crate) fn is_hibernated_and_current(&self) -> bool {
+        self.is_hibernated()
+            && (self.hibernation.state().is_clean || self.was_last_leader() && !self.has_unapplied_entries())
+    }
+
+    /// The map's settings, if they differ from the applied ones.
+    fn settings_to_propose(&self) -> Option<Settings> {
         let assignment = self.assignment();
-        // An older map may have a lower feature version, which must never be rolled back.
-        let is_not_newer = |settings: &Settings| settings.feature_version <= assignment.config.settings.feature_version;
-        let settings = self.shard.state().settings.filter(is_not_newer);
-        let differs = settings.is_some_and(|settings| settings != assignment.config.settings);
-        self.record_spec_check(&assignment, differs);
-        differs
+        let changed = self.shard.state().settings.and_then(|it| changed_settings(&it, &assignment.config.settings));
+        self.record_spec_check(&assignment, changed.is_some());
+        changed
     }
 
     /// On the leader, proposes the map's settings if they differ from the applied ones.
     async fn apply_desired_settings(&self) {
         let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
-        if group.core.is_leading() && self.differs_from_spec() {
-            let desired = self.assignment().config.settings.clone();
-            if let Err(error) = group.writes.configure(desired).await {
-                tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
-            }
+        if group.core.is_leading()
+            && let Some(desired) = self.settings_to_propose()
+            && let Err(error) = group.writes.configure(desired).await
+        {
+            tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
         }
     }
 
@@ -237,4 +262,13 @@ impl CpReplica {
         let (_permit, group) = self.gate.try_enter().zip(self.group())?;
         Some(work(group).await)
     }
+}
+
+/// The settings to log, if any. An older map must roll back neither the feature version nor the history.
+fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> {
+    let mut desired = desired.clone();
+    if desired.history.changed_ms < applied.history.changed_ms {
+        desired.history = applied.history;
+    }
+    if desired.feature_version < applied.feature_version || desired == *applied { None } else { Some(desired) }
 }

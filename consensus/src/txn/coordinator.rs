@@ -48,7 +48,7 @@ pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The shards that return rows at once; each may return all that a transaction can read.
-const READING_SHARDS_MAX: usize = 8;
+pub(super) const READING_SHARDS_MAX: usize = 8;
 
 pub(super) type Parts = BTreeMap<ShardId, Part>;
 
@@ -503,7 +503,7 @@ impl Coordinator {
                     return Err(TxnError::Unavailable { why, effect: Effect::Unknown });
                 }
                 Ok(Answer::Outcome(_, position)) => positions.push((*shard, position)),
-                Ok(Answer::Pending(_)) | Err(ShardError::Dropped) => {}
+                Ok(Answer::Pending(_) | Answer::Snapshot(_)) | Err(ShardError::Dropped) => {}
                 Err(error) => return Err(error.into_txn_error(*shard)),
             }
         }

@@ -1,4 +1,4 @@
-//! Transactions across CP shards, and the leases that are built on them.
+//! Transactions across CP shards, and the leases and snapshots that are built on them.
 //!
 //! ```text
 //!   request ─▶ plan: a part per shard ─▶ coordinator: prepare, commit, resolve ─▶ router ─▶ the shards' leaders
@@ -15,6 +15,7 @@ mod plan;
 mod reaper;
 mod resolver;
 mod router;
+pub mod snapshot;
 mod wire;
 
 pub use keyspace_drop::{DropOutcome, DropRequest};
@@ -41,6 +42,7 @@ use kvorum_storage::{
 use participant::Participant;
 use plan::Plan;
 use router::Router;
+use snapshot::Snapshots;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
 use tokio::time::Instant;
@@ -170,12 +172,19 @@ impl TxnError {
 pub struct Transactions {
     coordinator: Arc<Coordinator>,
     reaper: reaper::Reaper,
+    snapshots: Snapshots,
 }
 
 impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
-        let router = Router::new(context.clone(), map.clone(), Participant::new(replicas.clone()));
-        Transactions { coordinator: Arc::new(Coordinator::new(router)), reaper: reaper::Reaper::default() }
+        let router = Router::new(context.clone(), map.clone(), Participant::new(replicas.clone(), map.clone()));
+        let coordinator = Arc::new(Coordinator::new(router));
+        let snapshots = Snapshots::new(coordinator.clone());
+        Transactions { coordinator, reaper: reaper::Reaper::default(), snapshots }
+    }
+
+    pub(crate) fn snapshots(&self) -> &Snapshots {
+        &self.snapshots
     }
 
     fn router(&self) -> &Router {
@@ -245,7 +254,7 @@ impl Transactions {
         let list = |shard| async move {
             let parts = match self.router().call(shard, &Call::List, deadline).await.result {
                 Ok(Answer::Pending(parts)) => Ok(parts),
-                Ok(Answer::Outcome(..)) => Ok(Vec::new()),
+                Ok(Answer::Outcome(..) | Answer::Snapshot(_)) => Ok(Vec::new()),
                 Err(error) => Err(error.into_txn_error(shard)),
             };
             let part = |(pending, age_ms)| PendingPart { pending, age: Duration::from_millis(age_ms) };

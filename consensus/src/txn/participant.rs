@@ -1,8 +1,12 @@
 //! Serves a coordinator's calls on the local replica of a shard, and keeps the timers of its transactions.
 
-use super::wire::{Answer, Call, ShardError};
+use super::{
+    snapshot,
+    wire::{Answer, Call, ShardError},
+};
 use crate::{
     cp::{lock_wait, service::refuse_outcome},
+    metadata::MetadataService,
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
 };
@@ -25,13 +29,14 @@ pub(super) struct Timer {
 
 pub(super) struct Participant {
     replicas: Arc<ReplicaRegistry>,
+    metadata: Arc<MetadataService>,
     /// The resolver adds and removes them.
     pub(super) timers: Mutex<BTreeMap<(ShardId, TxnId), Timer>>,
 }
 
 impl Participant {
-    pub(super) fn new(replicas: Arc<ReplicaRegistry>) -> Self {
-        Participant { replicas, timers: Mutex::default() }
+    pub(super) fn new(replicas: Arc<ReplicaRegistry>, metadata: Arc<MetadataService>) -> Self {
+        Participant { replicas, metadata, timers: Mutex::default() }
     }
 
     pub(super) fn replica(&self, shard: ShardId) -> Option<Arc<CpReplica>> {
@@ -71,6 +76,11 @@ impl Participant {
                 return Ok(done());
             }
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
+            Call::Snapshot(call) => {
+                let map = self.metadata.map();
+                let answer = Box::pin(snapshot::replica::serve(&replica, &map, call, now + timeout)).await?;
+                return Ok(Answer::Snapshot(answer));
+            }
             Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
         }
         let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
@@ -112,7 +122,7 @@ impl Participant {
                     Err(error) => Err(ShardError::Unavailable(error.to_string())),
                 }
             }
-            Call::List | Call::Renew(..) => unreachable!("answered above"),
+            Call::List | Call::Renew(..) | Call::Snapshot(_) => unreachable!("answered above"),
         }
     }
 

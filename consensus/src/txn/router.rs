@@ -4,6 +4,7 @@
 
 use super::{
     participant::Participant,
+    snapshot::wire::SnapshotCall,
     wire::{self, Answer, Call, ShardError},
 };
 use crate::{
@@ -118,7 +119,8 @@ impl Router {
         Some(nodes[tries as usize / 2 % nodes.len()])
     }
 
-    async fn try_node(
+    /// One try, which may take `allowance` besides the call's own waits.
+    pub(super) async fn try_node(
         &self,
         node: NodeId,
         shard: ShardId,
@@ -132,7 +134,8 @@ impl Router {
                 (wait.limit(), steps)
             }
             Call::Read(_) => (CALL_TIMEOUT, 0),
-            Call::Renew(..) | Call::List => (Duration::ZERO, 0),
+            Call::Snapshot(call) if matches!(**call, SnapshotCall::Read(..)) => (CALL_TIMEOUT, 0),
+            Call::Renew(..) | Call::List | Call::Snapshot(_) => (Duration::ZERO, 0),
         };
         let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + allowance + transfer_time(bytes));
         if node == self.context.me() {

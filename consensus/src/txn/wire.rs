@@ -2,10 +2,14 @@
 //!
 //! ```text
 //!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
-//!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending │          │ 1 │ 1 │ error │
+//!            │   │ 5 snapshot call │
+//!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer │          │ 1 │ 1 │ error │
 //! ```
 
-use super::{Reservation, TxnError};
+use super::{
+    Reservation, TxnError,
+    snapshot::wire::{SnapshotAnswer, SnapshotCall},
+};
 use bytes::Bytes;
 use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
@@ -48,6 +52,7 @@ pub(super) enum Call {
     /// Shows that a transaction is not abandoned. The flag limits it to a reservation.
     Renew(TxnId, bool),
     List,
+    Snapshot(Arc<SnapshotCall>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +60,7 @@ pub(super) enum Answer {
     Outcome(TxnOutcome, LogPosition),
     /// Each with its age in milliseconds.
     Pending(Vec<(Pending, u64)>),
+    Snapshot(SnapshotAnswer),
 }
 
 /// Why a shard has no answer.
@@ -81,8 +87,9 @@ tagged!(Call {
     2 => Read { 0: part },
     3 => Renew { 0: id, 1: is_reservation },
     4 => List {},
+    5 => Snapshot { 0: call },
 });
-tagged!(Answer { 1 => Outcome { 0: outcome, 1: position }, 2 => Pending { 0: parts } });
+tagged!(Answer { 1 => Outcome { 0: outcome, 1: position }, 2 => Pending { 0: parts }, 3 => Snapshot { 0: answer } });
 tagged!(ShardError {
     1 => NotLeader { 0: node },
     2 => Unavailable { 0: why },

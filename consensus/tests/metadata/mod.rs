@@ -7,5 +7,6 @@ mod dropping;
 mod moves;
 mod nodes;
 mod recovery;
+mod snapshots;
 mod sync;
 mod transactions;

@@ -8,13 +8,14 @@
 //!
 //! **Invariant.** Nothing is copied or lost. The vote is written first, so that no earlier leader can truncate what
 //! follows. The log's owner is written last, so that after an interruption the log still belongs to the survivor and
-//! the procedure is repeated. A repeat only adds a duplicate membership entry.
+//! the procedure is repeated. A repeat only adds its entries again.
 
 use super::{NodeStorage, ReplicaStore, log_store::LogStore, to_io};
 use crate::{
-    config::ShardConfig,
+    config::{METADATA_SHARD, ShardConfig},
+    context::NodeContext,
     cp::{
-        codec::raft::{decode_entry, decode_log_id, decode_proposal, decode_stored_membership},
+        codec::raft::{decode_entry, decode_log_id, decode_proposal, decode_stored_membership, encode_proposal},
         group::open_shard,
         types::{Entry, LogId, Member, Membership, Vote, position},
     },
@@ -23,7 +24,10 @@ use crate::{
     health::Health,
 };
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
-use kvorum_storage::{CpShard, Journal, StorageError, command::Proposal, journal::MetaRecord};
+use kvorum_storage::{
+    Command, CpShard, Journal, StorageError, command::Proposal, history::HistoryCommand, journal::MetaRecord,
+    txn::TxnCommand,
+};
 use openraft::{
     EntryPayload,
     storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _},
@@ -121,14 +125,15 @@ fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {
 /// # Errors
 /// Journal or engine errors. The log then still belongs to the survivor, and the call must be repeated.
 pub(crate) async fn force_new_group(
-    env: &Env,
-    health: &Arc<Health>,
+    context: &NodeContext,
     config: &ShardConfig,
     successor: ReplicaId,
-    node: NodeId,
 ) -> Result<(), StartError> {
+    let NodeContext { env, health, .. } = context;
+    let node = context.me();
     // Opening the shard finishes an interrupted snapshot install, after which the log continues.
     let shard = open_shard(env, config).await?;
+    let history_reset = history_reset(context, config, &shard)?;
     let storage = NodeStorage::of(env);
     let health = health.clone();
     let store = env.blocking.run(move || ReplicaStore::open(storage, shard, health, READ_BYTES)).await?;
@@ -142,8 +147,12 @@ pub(crate) async fn force_new_group(
             Membership::new(vec![BTreeSet::from([successor.0])], BTreeMap::from([(successor.0, Member { node })]));
         let membership = membership.map_err(std::io::Error::other)?;
         let log_id = LogId::new_term_index(term, last.map_or(0, |last| last.index + 1));
-        let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
-        log.append([entry], IOFlushed::noop()).await?;
+        let mut entries = vec![Entry { log_id, payload: EntryPayload::Membership(membership) }];
+        if let Some(proposal) = &history_reset {
+            let log_id = LogId::new_term_index(term, log_id.index + 1);
+            entries.push(Entry { log_id, payload: EntryPayload::Normal(encode_proposal(proposal)) });
+        }
+        log.append(entries, IOFlushed::noop()).await?;
         // Syncing this record also syncs everything before it.
         store.mark_durably(MetaRecord::Replica(successor.0), None).await.map_err(to_io)
     };
@@ -151,6 +160,32 @@ pub(crate) async fn force_new_group(
     written.map_err(|error| StartError::Group { shard: config.shard, why: error.to_string() })?;
     tracing::info!(shard = %config.shard, replica = %successor, "forced a new group on a surviving replica's log");
     Ok(())
+}
+
+/// The entry that ends the shard's holds and history, since the survivor may lack writes that earlier reads of them
+/// showed. `None` if the shard cannot have any.
+fn history_reset(
+    context: &NodeContext,
+    config: &ShardConfig,
+    shard: &CpShard,
+) -> Result<Option<Proposal>, StorageError> {
+    if config.shard == METADATA_SHARD {
+        return Ok(None);
+    }
+    let state = shard.state();
+    let mut may_record = state.history.is_some();
+    visit_unapplied_proposals(&*context.env.journal, shard, state.applied.position, |proposal| {
+        may_record |= proposal.commands.iter().any(|command| match command {
+            Command::Configure(settings) => settings.history.keep_ms > 0,
+            Command::Txn(command) => matches!(**command, TxnCommand::History(_)),
+            Command::Write(_) | Command::Expire { .. } => false,
+        });
+    })?;
+    if !may_record {
+        return Ok(None);
+    }
+    let commands = vec![Command::Txn(Arc::new(TxnCommand::History(HistoryCommand::Reset)))];
+    Ok(Some(Proposal { time_ms: context.hlc.physical_ms(), stamp: context.hlc.now(), actor: context.actor, commands }))
 }
 
 /// Writes the entry that openraft's `initialize` would write into the empty log of an initial member. Its Raft instance

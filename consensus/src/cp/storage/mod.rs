@@ -9,6 +9,7 @@
 //! after it is durable in the journal.
 
 pub mod apply_fence;
+pub mod commit_timer;
 pub(crate) mod destroy;
 pub(crate) mod force_new_group;
 mod log_size;

@@ -10,6 +10,7 @@
 use super::{
     ReplicaStore,
     apply_fence::{ApplyFence, FenceToken},
+    commit_timer::CommitTimer,
     to_io,
 };
 use crate::cp::{
@@ -63,6 +64,7 @@ pub enum SnapshotBytes {
 pub struct StateMachine {
     store: Arc<ReplicaStore>,
     token: FenceToken,
+    commit_timer: Arc<CommitTimer>,
 }
 
 /// Builds a metadata-only snapshot, from which openraft derives how far the log may be purged.
@@ -96,13 +98,13 @@ impl StateMachine {
     /// Creates a state machine with its own fence, for a replica that is opened only once.
     #[must_use]
     pub fn new(store: Arc<ReplicaStore>) -> Self {
-        Self::with_token(store, Arc::new(ApplyFence::default()).new_token())
+        Self::with_token(store, Arc::new(ApplyFence::default()).new_token(), Arc::default())
     }
 
     /// Creates the state machine of the Raft instance that holds `token`.
     #[must_use]
-    pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken) -> Self {
-        StateMachine { store, token }
+    pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken, commit_timer: Arc<CommitTimer>) -> Self {
+        StateMachine { store, token, commit_timer }
     }
 
     async fn apply_batch(&mut self, ready: ApplyBatch) -> io::Result<()> {
@@ -142,9 +144,13 @@ impl StateMachine {
             move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
         let store = self.store.clone();
         let token = self.token.clone();
+        let commit_timer = self.commit_timer.clone();
         let apply = move |entries: &[LoggedEntry]| {
             let _guard = token.enter().ok_or(StorageError::Stopped)?;
             note_leases(&store, entries);
+            if entries.iter().any(LoggedEntry::has_cross_shard_commit) {
+                commit_timer.restart();
+            }
             store.shard.apply_awaited_from(entries, first_awaited)
         };
         if !is_small {
@@ -269,6 +275,7 @@ impl RaftStateMachine<Types> for StateMachine {
         if meta_of(&staged.applied).map_err(to_io)?.as_ref() != Some(meta) {
             return Err(io::Error::other("a staged snapshot is not the one that was announced"));
         }
+        self.commit_timer.restart();
         self.store.install(staged, &self.token).await.map_err(to_io)?;
         metrics::snapshot_installed();
         Ok(())

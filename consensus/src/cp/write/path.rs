@@ -82,7 +82,7 @@ impl WritePath {
         }
     }
 
-    /// One round of TTL expiry: the leader proposes `expire` if a key is due.
+    /// One round of TTL expiry: the leader proposes `expire` if a key, a hold or some history is due.
     pub(crate) async fn expire_due(&self) {
         if !self.core.is_leading() || !self.core.is_electable.load(Ordering::Relaxed) {
             return;
@@ -98,7 +98,7 @@ impl WritePath {
         let Ok(_guard) = self.expiring.try_lock() else { return };
         for _ in 0..EXPIRES_MAX {
             let now_ms = self.core.context.hlc.physical_ms();
-            if self.core.store.shard.state().next_expiry_ms.is_none_or(|due_ms| due_ms > now_ms) {
+            if self.core.store.shard.state().next_due_ms().is_none_or(|due_ms| due_ms > now_ms) {
                 return;
             }
             match self.propose(Command::Expire { up_to_ms: now_ms }, EXPIRE_TIMEOUT, Bytes::new()).await {

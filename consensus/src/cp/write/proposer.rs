@@ -40,6 +40,7 @@ use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
     command::{Command, Proposal},
+    history::HistoryCommand,
     txn::{Step, Table, TxnCommand},
 };
 use openraft::{
@@ -179,6 +180,7 @@ impl Proposer {
             }
             if shard != METADATA_SHARD
                 && needs_disk_space(command)
+                && !self.changes_history(command)
                 && matches!(self.core.role(), RaftRole::Leader { .. })
                 && let Some(why) = causes.disk_full.or_else(|| self.core.no_space_reason())
             {
@@ -193,6 +195,12 @@ impl Proposer {
             RaftRole::Follower { leader } => Some(self.not_leader(leader)),
             RaftRole::Stopped { why } => Some(WriteError::Stopped { shard, why, effect: Effect::None }),
         }
+    }
+
+    /// Deletes free no space while history keeps their rows, so it must be possible to shorten that on a full disk.
+    fn changes_history(&self, command: &Command) -> bool {
+        let Command::Configure(settings) = command else { return false };
+        self.core.store.shard.state().settings.is_some_and(|applied| applied.history != settings.history)
     }
 
     /// Proposes a batch and delivers each command's result. Returns the number of commands.
@@ -329,11 +337,15 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         }
         Command::Expire { .. } => false,
         Command::Configure(_) => true,
-        Command::Txn(command) if matches!(**command, TxnCommand::Load { .. }) => true,
-        // Ending a transaction or a lease must be possible on a full disk.
-        Command::Txn(command) => command.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
-            matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))
-        }),
+        Command::Txn(command) => match &**command {
+            TxnCommand::Load { .. } => true,
+            // A new snapshot would keep the rows that deletes are meant to free. A read under way may finish.
+            TxnCommand::History(HistoryCommand::Keep { at, name, .. }) => at.is_none() || name.is_some(),
+            // Ending a transaction or a lease must be possible on a full disk.
+            other => other.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
+                matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))
+            }),
+        },
     }
 }
 

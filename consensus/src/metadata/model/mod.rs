@@ -393,6 +393,10 @@ impl ClusterMap {
         shards
     }
 
+    fn shard_count(&self, keyspace: KeyspaceId) -> usize {
+        self.shards.values().filter(|row| row.keyspace == keyspace).count()
+    }
+
     /// The shard of a placement key.
     #[must_use]
     pub fn shard_of(&self, keyspace: KeyspaceId, placement: &Bytes) -> Option<&ShardRow> {
@@ -408,15 +412,15 @@ impl ClusterMap {
 
 /// The desired settings of a shard.
 #[must_use]
-pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: ClusterVersion) -> Settings {
+pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -> Settings {
     Settings {
-        feature_version: feature_version.0,
+        feature_version: map.feature_version.0,
         images: keyspace.images,
         request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
         request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,
         range: shard.range.clone(),
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
-        history: Default::default(),
+        history: keyspace.options.history.shard_settings(|| map.shard_count(keyspace.id)),
     }
 }

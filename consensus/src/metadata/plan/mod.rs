@@ -67,7 +67,7 @@ pub fn plan(
         MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
         MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
-            builder.configure_history(name, *keep_ms, *bytes_max)?;
+            builder.configure_history(name, *keep_ms, *bytes_max, now_ms)?;
         }
         MetadataCommand::DropKeyspace { name } => builder.drop_at_once(name, now_ms)?,
         MetadataCommand::Drop(command) => builder.change_drop_state(command, now_ms)?,
@@ -968,7 +968,7 @@ mod tests {
         let settings = |map: &ClusterMap| {
             let keyspace = map.keyspaces.values().next().unwrap();
             let shard = map.shards.values().next().unwrap();
-            crate::metadata::model::settings_of(keyspace, shard, map.feature_version)
+            crate::metadata::model::settings_of(map, keyspace, shard)
         };
         assert_eq!(
             bootstrapped(3).feature_version.0,

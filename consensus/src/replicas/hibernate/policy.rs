@@ -18,8 +18,8 @@ pub struct HibernatedState {
     pub leader: Option<ReplicaId>,
     /// The applied position.
     pub position: Option<LogPosition>,
-    /// When the next key expires, in logged time.
-    pub next_expiry_ms: Option<u64>,
+    /// When the next key or hold expires, or history ages out, in logged time.
+    pub next_due_ms: Option<u64>,
     /// Whether this process hibernated the replica by agreement. Only then may a leader resume its term without an
     /// election.
     pub is_clean: bool,

@@ -67,8 +67,8 @@ impl HibernationTracker {
         self.state.lock().leader
     }
 
-    pub(crate) fn next_expiry_ms(&self) -> Option<u64> {
-        self.state.lock().next_expiry_ms
+    pub(crate) fn next_due_ms(&self) -> Option<u64> {
+        self.state.lock().next_due_ms
     }
 
     /// Whether the replica hibernated by agreement. True only once, so that a leader resumes its term at most once.
