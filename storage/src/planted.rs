@@ -92,6 +92,10 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
     Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
     Bug { name: "reader-stamp-skipped", what: "a participant that only reads does not learn the commit's stamp" },
+    Bug { name: "second-barrier-skipped", what: "a write after a snapshot was opened may fall into it" },
+    Bug { name: "snapshot-ignores-intents", what: "a read at a snapshot does not wait for write intents" },
+    Bug { name: "snapshot-served-early", what: "a replica serves a snapshot that it has not reached" },
+    Bug { name: "commit-age-ignored", what: "a query that raced a transaction is not repeated at a snapshot" },
     Bug { name: "lease-ends-early", what: "a client's lease ends before its time to live" },
     Bug { name: "read-vote-ignored", what: "a follower confirms a term although it has voted in a later one" },
     Bug {

@@ -91,11 +91,9 @@ pub(super) async fn explain(router: &Router, denial: Denial, wanted: Wanted<'_>,
         HistoryRefusal::NoHold => {
             let floor = router.participant.replica(shard).and_then(|replica| local_history(&replica).floor);
             match floor.filter(|floor| wanted.stamp.is_some_and(|stamp| stamp < floor.stamp)) {
-                Some(Floor {
-                    cause: cause @ (FloorCause::Bytes | FloorCause::Load | FloorCause::Recovery), ..
-                }) => {
-                    let cause = describe_cause(&map, shard, cause);
-                    SnapshotError::NotFound { why: format!("the snapshot has ended, since {cause}: take a new one") }
+                Some(Floor { cause: FloorCause::Recovery, .. }) => {
+                    let why = format!("an unsafe recovery of keyspace {name} has ended the snapshot: take a new one");
+                    SnapshotError::NotFound { why }
                 }
                 _ => has_ended(),
             }

@@ -23,7 +23,7 @@ use kvorum_api::{PlacementRange, ReadError, ReadLevel, Stamp};
 use kvorum_storage::{
     Command, Outcome,
     cp_shard::{PastView, ShardState},
-    history::{HistoryCommand, HistoryRefusal, Moment},
+    history::{FloorCause, History, HistoryCommand, HistoryRefusal, Moment},
     planted,
     txn::{Footprint, Hold, Pending, PendingState, TxnCommand, TxnOutcome},
 };
@@ -267,13 +267,24 @@ async fn status(replica: &CpReplica, deadline: Instant) -> Result<ShardHistory, 
 /// What this replica has applied.
 pub(super) fn local_history(replica: &CpReplica) -> ShardHistory {
     let state = replica.shard.state();
-    let changed_ms = state.settings.as_ref().map_or(0, |settings| settings.history.changed_ms);
-    let mut status = ShardHistory { changed_ms, ..ShardHistory::default() };
+    let settings = state.settings.as_ref().map(|settings| settings.history).unwrap_or_default();
+    let mut status = ShardHistory { changed_ms: settings.changed_ms, ..ShardHistory::default() };
     if let Some(history) = &state.history {
         let now_ms = hold_time_ms(&replica.context, &state);
-        status.floor = Some(Floor { stamp: history.floor(), cause: history.floor_cause() });
+        status.floor = Some(lasting_floor(history, settings.keep_ms, now_ms));
         status.bytes = history.bytes();
         status.holds = history.named_holds().iter().filter(|hold| hold.expires_ms > now_ms).cloned().collect();
     }
     status
+}
+
+/// The floor as it will be after the next entry, since that of an idle shard stands still.
+fn lasting_floor(history: &History, keep_ms: u64, now_ms: u64) -> Floor {
+    let aged = Stamp::from_ms(now_ms.saturating_sub(keep_ms));
+    let is_held =
+        history.transient_expiry_ms(aged).is_some() || history.named_holds().iter().any(|hold| hold.stamp <= aged);
+    if keep_ms > 0 && aged > history.floor() && !is_held {
+        return Floor { stamp: aged, cause: FloorCause::Age };
+    }
+    Floor { stamp: history.floor(), cause: history.floor_cause() }
 }
