@@ -9,7 +9,7 @@
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
-//!            │                                   the drop state, and format 6 the history's keep, bytes and time (8 each)
+//!            │                                   the drop state, and format 6 the history settings (3 × 8)
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)

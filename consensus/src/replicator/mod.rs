@@ -213,8 +213,8 @@ pub trait Replicator: Send + Sync {
         false
     }
 
-    /// How long ago this replica may last have applied a commit across shards; `None` if it does not know. Read it after
-    /// pinning the rows.
+    /// How long ago this replica may last have applied a commit across shards; `None` if it does not know. Read it
+    /// after pinning the rows.
     fn commit_age(&self) -> Option<Duration> {
         None
     }
