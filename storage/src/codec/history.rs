@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// The format of the rows this build writes.
 const FORMAT: u8 = 1;
 
-record!(HistorySettings { keep_ms, bytes_max });
+record!(HistorySettings { keep_ms, bytes_max, changed_ms });
 record!(Moment { stamp, hold });
 record!(HoldName { id, owner, keyspaces });
 record!(NamedHold { name, stamp, expires_ms, is_confirmed });

@@ -5,7 +5,7 @@
 //!   feature version │ images + 128 │ request window │ outcomes per client │ epoch │ flags │ start │ end?  ranged
 //! ```
 //!
-//! With history settings other than the default, 64 is added to images, and their duration and byte limit follow.
+//! With history settings other than the default, 64 is added to images, and their three numbers follow.
 //!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
 //! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
@@ -41,7 +41,7 @@ fn has_history(settings: &Settings) -> bool {
 
 /// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
-    let history = if has_history(settings) { 2 * 8 } else { 0 };
+    let history = if has_history(settings) { 3 * 8 } else { 0 };
     if fits_short_layout(settings) {
         return SETTINGS_BYTES + history;
     }
@@ -124,7 +124,11 @@ pub(super) mod tests {
         let placement =
             (prop_oneof![Just(PlacementRange::all()), range], prop_oneof![Just(1), any::<u64>()], any::<bool>());
         let number = || prop_oneof![Just(0), any::<u64>()];
-        let history = (number(), number()).prop_map(|(keep_ms, bytes_max)| HistorySettings { keep_ms, bytes_max });
+        let history = (number(), number(), number()).prop_map(|(keep_ms, bytes_max, changed_ms)| HistorySettings {
+            keep_ms,
+            bytes_max,
+            changed_ms,
+        });
         (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history).prop_map(
             |(behaviour, images, request_window_ms, request_outcomes_max, (range, epoch, has_leases), history)| {
                 Settings {
@@ -235,18 +239,18 @@ pub(super) mod tests {
 
     #[test]
     fn history_golden_bytes() {
-        let history = HistorySettings { keep_ms: 7, bytes_max: 8 };
+        let history = HistorySettings { keep_ms: 7, bytes_max: 8, changed_ms: 9 };
         let short = Settings { history, ..crate::cp_shard::suite::settings() };
         let ranged = Settings { feature_version: 5, epoch: 2, ..short.clone() };
         let fixtures = [
-            (Settings { feature_version: 5, ..short }, "1 u32:5 67 u64:600000 u32:64 u64:7 u64:8"),
-            (ranged, "1 u32:5 195 u64:600000 u32:64 u64:2 0 u32:0 u64:7 u64:8"),
+            (Settings { feature_version: 5, ..short }, "1 u32:5 67 u64:600000 u32:64 u64:7 u64:8 u64:9"),
+            (ranged, "1 u32:5 195 u64:600000 u32:64 u64:2 0 u32:0 u64:7 u64:8 u64:9"),
         ];
         for (settings, words) in fixtures {
             assert_eq!(record(&settings), golden(words));
             assert_eq!(read(&golden(words)).unwrap(), settings);
         }
-        assert!(read(&golden("1 u32:5 67 u64:600000 u32:64 u64:0 u64:0")).is_err());
+        assert!(read(&golden("1 u32:5 67 u64:600000 u32:64 u64:0 u64:0 u64:0")).is_err());
     }
 
     #[test]

@@ -50,6 +50,8 @@ pub struct HistorySettings {
     pub keep_ms: u64,
     /// Of this shard; 0 = [`BYTES_MAX_DEFAULT`]. Beyond it the floor rises, past holds too.
     pub bytes_max: u64,
+    /// When they were chosen. Older ones, from a leader with an outdated map, do not replace newer ones.
+    pub changed_ms: u64,
 }
 
 impl HistorySettings {

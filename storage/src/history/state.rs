@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn byte_limit_cuts_little_more_than_it_must() {
-        let settings = HistorySettings { keep_ms: u64::MAX, bytes_max: 100_000 };
+        let settings = HistorySettings { keep_ms: u64::MAX, bytes_max: 100_000, changed_ms: 0 };
         let mut history = History::starting_at(Stamp(0));
         for number in 1..20_000 {
             history.count(Stamp(number), 100);
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn idle_shard_is_due_a_few_times_and_then_never() {
-        let settings = HistorySettings { keep_ms: 86_400_000, bytes_max: 0 };
+        let settings = HistorySettings { keep_ms: 86_400_000, bytes_max: 0, changed_ms: 0 };
         let mut history = History::starting_at(Stamp(0));
         for minute in 1..=1_440 {
             history.count(Stamp::from_ms(minute * 60_000), 100);

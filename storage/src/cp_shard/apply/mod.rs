@@ -205,10 +205,16 @@ impl<'a> ApplyContext<'a> {
             // The keys that it gains have no undo rows.
             history::discard(&mut self.state, proposal, FloorCause::Start);
         }
+        let mut settings = settings.clone();
+        if let Some(applied) = &self.state.settings
+            && applied.history.changed_ms > settings.history.changed_ms
+        {
+            settings.history = applied.history;
+        }
         if settings.history.keep_ms > 0 {
             history::start(&mut self.state, proposal);
         }
-        self.state.settings = Some(settings.clone());
+        self.state.settings = Some(settings);
         Ok(Outcome::Configured)
     }
 
