@@ -98,7 +98,7 @@ pub const ACCESS_LIST_MAX: usize = 64;
 pub const HISTORY_KEEP_DAYS_MAX: u64 = 366;
 
 /// The lowest limit in bytes that a keyspace's history can have.
-pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
+pub const HISTORY_BYTES_MIN: u64 = 4 << 10;
 
 /// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,12 +29,6 @@ pub const SNAPSHOT_KEEP_MAX: Duration = Duration::from_secs(3_600);
 /// The most bytes of one copy of a keyspace's history, unless its settings say otherwise.
 pub const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
 
-/// The lowest limit that a keyspace can set on the bytes of its history.
-pub const HISTORY_BYTES_MIN: u64 = 4 << 10;
-
-/// The longest history that a keyspace can keep.
-pub const HISTORY_KEEP_MAX: Duration = Duration::from_secs(366 * 86_400);
-
 /// The length of the longest id.
 const ID_CHARS_MAX: usize = PREFIX.len() + 2 * (25 + 5 * SNAPSHOT_KEYSPACES_MAX);
 
