@@ -65,13 +65,17 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let is_keyspace_given = args::is_given(matches, "keyspace");
     let output = Output::new(globals.output, globals.quiet);
     match command {
-        Command::Get(get) => commands::kv::get(&globals, &output, get).await,
+        Command::Get(command) => commands::kv::get(&globals, &output, command.get, command.moment.at()).await,
         Command::Put(put) => commands::kv::put(&globals, &output, put).await,
         Command::Del(delete) => commands::kv::delete(&globals, &output, delete).await,
         Command::Cas(cas) => commands::kv::compare_and_set(&globals, &output, cas).await,
         Command::Incr(increment) => commands::kv::increment(&globals, &output, increment).await,
         Command::Set(set) => commands::crdt::run(&globals, &output, set).await,
         Command::Scan(scan) => commands::scan::run(&globals, &output, scan).await,
+        Command::History(history) => commands::history::run(&globals, &output, history).await,
+        Command::Snapshot(command) => {
+            Box::pin(commands::snapshot::run(&globals, &output, command, is_keyspace_given)).await
+        }
         Command::Watch(watch) => commands::watch::run(&globals, &output, watch).await,
         Command::Batch(batch) => commands::batch::run(&globals, &output, batch).await,
         Command::Txn(txn) => commands::txn::run(&globals, &output, txn, is_keyspace_given).await,
@@ -79,12 +83,12 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Lock(lock) => commands::lock::lock(&globals, &output, lock).await,
         Command::Elect(elect) => commands::lock::elect(&globals, &output, elect).await,
         Command::Import(import) => commands::import::run(&globals, &output, import).await,
-        Command::Export(export) => commands::export::run(&globals, &output, export).await,
+        Command::Export(export) => Box::pin(commands::export::run(&globals, &output, export)).await,
         Command::Backup(backup) => Box::pin(commands::backup::run(&globals, &output, backup, is_keyspace_given)).await,
         Command::Aggregate(aggregate) => commands::analytics::aggregate(&globals, &output, &aggregate).await,
         Command::Query(query) => commands::analytics::query(globals, &output, &query, is_keyspace_given).await,
         Command::Correlate(correlate) => commands::analytics::correlate(&globals, &output, &correlate).await,
-        Command::Keyspace(keyspace) => commands::keyspace::run(&globals, &output, keyspace).await,
+        Command::Keyspace(keyspace) => Box::pin(commands::keyspace::run(&globals, &output, keyspace)).await,
         Command::ClusterFile(command) => Box::pin(commands::cluster_file::run(&globals, &output, command)).await,
         Command::Node(node) => commands::node::run(&globals, &output, node).await,
         Command::Shard(shard) => commands::shard::run(&globals, &output, shard, is_keyspace_given).await,

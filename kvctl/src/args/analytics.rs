@@ -1,6 +1,6 @@
 //! Arguments of the analytics commands: `aggregate`, `query` and `correlate`.
 
-use super::{Reading, parse};
+use super::{Moment, Reading, parse};
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
@@ -66,6 +66,8 @@ pub struct Execution {
     /// Print the result as CSV or an Arrow IPC stream instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
     pub form: Option<ResultFormat>,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 #[derive(Debug, Args)]
@@ -91,6 +93,8 @@ pub struct Correlate {
     /// CPU threads [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
+    #[command(flatten)]
+    pub moment: Moment,
     #[command(flatten)]
     pub reading: Reading,
 }

@@ -1,6 +1,6 @@
 //! Arguments of the key-value commands.
 
-use super::parse;
+use super::{Moment, parse};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use kvorum_client::{Version, WriteAck, txn::LeaseId};
@@ -12,6 +12,14 @@ pub struct Get {
     /// Exit with 5 if the key has several siblings (merge rule siblings)
     #[arg(long)]
     pub single: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct GetCommand {
+    #[command(flatten)]
+    pub get: Get,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 /// Commands for an ap keyspace with merge rule `set`.
@@ -181,6 +189,8 @@ pub struct Scan {
     /// Print a JSON object of these fields, separated by commas, instead of each value
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',', conflicts_with = "keys_only")]
     pub select: Vec<String>,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! Arguments of `import` and `export`.
 
-use super::{Reading, parse};
+use super::{Moment, Reading, parse};
 use clap::Args;
 use kvorum_client::WriteAck;
 use std::{ffi::OsString, path::PathBuf};
@@ -28,6 +28,8 @@ pub struct Export {
     /// Start over, even if the file is not empty or holds an interrupted export
     #[arg(long, conflicts_with = "resume")]
     pub overwrite: bool,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 #[derive(Debug, Args)]
@@ -40,6 +42,9 @@ pub struct Import {
     /// Resume an interrupted import of this file into this keyspace
     #[arg(long)]
     pub resume: bool,
+    /// Store only the keys that do not exist, and leave the others as they are (cp)
+    #[arg(long, conflicts_with = "ack")]
+    pub if_absent: bool,
     /// Rows per request
     #[arg(long, value_name = "ROWS", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub batch: u16,

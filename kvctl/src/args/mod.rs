@@ -10,6 +10,7 @@ mod data;
 mod files;
 #[cfg(test)]
 pub(crate) mod fuzz;
+mod moment;
 mod operator;
 pub(crate) mod parse;
 mod reading;
@@ -18,16 +19,20 @@ mod repair;
 mod restore;
 pub(crate) mod security;
 
-use crate::commands::lock::{Elect, LockArgs};
+use crate::commands::{
+    lock::{Elect, LockArgs},
+    snapshot::SnapshotCommand,
+};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
-pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
+pub use data::{Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId, Security};
+pub use moment::Moment;
 pub use operator::{
     Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList,
     PurgeKeyspace, Shard, ShardName, Transfer, UndropKeyspace, Workers,
@@ -78,8 +83,8 @@ pub struct Globals {
     /// keyspace's]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
-    /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply and keyspace
-    /// create: 30s; aggregate: as long as the nodes work on it]
+    /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply, keyspace
+    /// create and snapshot create: 30s; aggregate: as long as the nodes work on it]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
@@ -131,7 +136,7 @@ pub enum TransportArg {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Read one key
-    Get(Get),
+    Get(GetCommand),
     /// Store a value
     Put(Put),
     /// Remove a key, a prefix or a range; succeeds if nothing matches
@@ -145,6 +150,11 @@ pub enum Command {
     Set(SetCommand),
     /// List keys and values in key order
     Scan(Scan),
+    /// List the versions of a key that its keyspace's history keeps
+    History(crate::commands::history::History),
+    /// Create, list, renew and release snapshots: one moment of cp keyspaces, for reads with --at
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
     /// Print the changes to a key or prefix as they happen
     Watch(crate::commands::watch::Watch),
     /// Apply an atomic batch of operations from JSON Lines
@@ -254,6 +264,8 @@ fn unused(command: &Command) -> &'static [&'static str] {
             &["level", "request_id", "keyspace", "endpoints", "session", "transport"]
         }
         Command::Shard(Shard::List)
+        | Command::History(_)
+        | Command::Snapshot(SnapshotCommand::Create { .. } | SnapshotCommand::List(_))
         | Command::Backup(Backup::Create(_) | Backup::Restore(_))
         | Command::Cache(_)
         | Command::Cluster(Cluster::Events(_))
@@ -266,6 +278,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Context(_) | Command::Cert(_) | Command::Audit(_) => UNUSED_BY_FILES,
         Command::Auth(_)
         | Command::Backup(Backup::Prune(_))
+        | Command::Snapshot(_)
         | Command::Quota(_)
         | Command::Cluster(_)
         | Command::Status(_)
@@ -335,6 +348,8 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
         matches!(
             command,
             Command::Batch(_)
+                | Command::History(_)
+                | Command::Snapshot(_)
                 | Command::Lease(_)
                 | Command::Import(_)
                 | Command::Export(_)
@@ -366,7 +381,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     if is_raw && has_no_bytes(&cli.command) {
         return Err(format!("`kvctl {name}` has no keys or values to print raw: use -o table or -o json"));
     }
-    Ok(())
+    moment::check(cli)
 }
 
 #[cfg(test)]
@@ -523,6 +538,32 @@ mod tests {
     }
 
     #[test]
+    fn moment_is_refused_where_it_cannot_apply() {
+        let id = "snap-017d80ca730102030405060708ac0202094ecd";
+        let lines = [
+            ("get a --at -5m".to_owned(), true),
+            ("scan --at=-1.5h --level linearizable".to_owned(), true),
+            (format!("txn - --at {id}"), true),
+            ("export f --at 2026-03-01T15:05:09.5+01:00".to_owned(), true),
+            ("aggregate count() --snapshot --session f".to_owned(), true),
+            ("snapshot create -k a -k b,c --keep 1h --at -5m".to_owned(), true),
+            ("-k a snapshot list".to_owned(), true),
+            ("get a --at -5m --level local".to_owned(), false),
+            ("get a --at -5m --session f".to_owned(), false),
+            ("get a --snapshot --transport unary".to_owned(), false),
+            ("txn list --snapshot".to_owned(), false),
+            (format!("export --snapshot {id}"), false),
+            ("aggregate count() --from f --at -5m".to_owned(), false),
+            ("correlate --from f --snapshot".to_owned(), false),
+            (format!("snapshot release {id} -k a"), false),
+            ("history a -o raw".to_owned(), false),
+        ];
+        for (line, is_valid) in lines {
+            assert_eq!(parse(&format!("kvctl {line}")).unwrap().is_ok(), is_valid, "{line}");
+        }
+    }
+
+    #[test]
     fn invalid_command_lines_exit_with_usage_error() {
         let lines = [
             "kvctl put a b --if-absent --if-present",
@@ -548,6 +589,9 @@ mod tests {
             "kvctl recover execute --lost x --i-accept-data-loss",
             "kvctl import f --key {a} --batch 2000",
             "kvctl get a --level fresh",
+            "kvctl get a --at 5m",
+            "kvctl scan --at -5m --snapshot",
+            "kvctl snapshot release snap-01",
             "kvctl put a b --ttl 30",
             "kvctl put a b --context %",
             "kvctl set a b",

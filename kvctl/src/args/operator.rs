@@ -59,6 +59,8 @@ pub struct KeyspaceFlags {
     pub protect: Option<bool>,
     #[command(flatten)]
     pub options: crate::commands::keyspace::options::OptionFlags,
+    #[command(flatten)]
+    pub history: crate::commands::keyspace::history::HistoryFlags,
 }
 
 #[derive(Debug, Args)]

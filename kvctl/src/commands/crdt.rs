@@ -19,7 +19,7 @@ pub async fn run(globals: &Globals, output: &Output, command: SetCommand) -> any
     match command {
         SetCommand::Add(element) => change(globals, output, element, Sets::add).await,
         SetCommand::Remove(element) => change(globals, output, element, Sets::remove).await,
-        SetCommand::List(get) => super::kv::get(globals, output, get).await,
+        SetCommand::List(get) => super::kv::get(globals, output, get, None).await,
     }
 }
 

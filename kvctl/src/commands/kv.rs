@@ -4,41 +4,51 @@ use super::crdt;
 use crate::{
     args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put, parse},
     exit::{CONDITION_FAILED, NOT_FOUND, Usage, print_stderr},
-    output::{Output, bytes_json, entry_json, escaped, receipt_json, single_json},
+    output::{Output, bytes_json, entry_json, escaped, receipt_json, scope_json, single_json},
     session::KeyspaceAccess,
 };
 use bytes::Bytes;
-use kvorum_client::{ClientError, Condition, OperationStatus, Write, Written};
+use kvorum_client::{ClientError, Condition, OperationStatus, ReadAt, Write, Written};
 use serde_json::json;
 use std::{future::IntoFuture, os::unix::ffi::OsStringExt as _, process::ExitCode};
 
-pub async fn get(globals: &Globals, output: &Output, get: Get) -> anyhow::Result<ExitCode> {
+pub async fn get(globals: &Globals, output: &Output, get: Get, at: Option<ReadAt>) -> anyhow::Result<ExitCode> {
     let key = parse::key(get.key);
     let access = KeyspaceAccess::open(globals)?;
     let mut request = access.get(&key);
     if let Some(level) = globals.level {
         request = request.level(level);
     }
-    let reply = access.finish(request.await)?;
-    output.receipt(&reply.receipt);
-    if crdt::is_multi_value(&reply) {
-        return crdt::print(output, &key, &reply, get.single);
+    let (entry, receipt, scope) = if let Some(at) = at {
+        let reply = access.finish(request.at(at).await)?;
+        (reply.entry, reply.receipt, Some(reply.scope))
+    } else {
+        let reply = access.finish(request.await)?;
+        if crdt::is_multi_value(&reply) {
+            output.receipt(&reply.receipt);
+            return crdt::print(output, &key, &reply, get.single);
+        }
+        (reply.entry, reply.receipt, None)
+    };
+    output.receipt(&receipt);
+    if let Some(scope) = &scope {
+        output.scope(scope);
     }
-    match (&reply.entry, output.format) {
-        (Some(entry), OutputFormat::Table) => output.line(&escaped(&entry.value))?,
-        (Some(entry), OutputFormat::Raw) => output.raw(&entry.value)?,
-        (Some(entry), OutputFormat::Json) => {
-            let mut document = entry_json(entry);
-            document["found"] = json!(true);
-            document["receipt"] = receipt_json(&reply.receipt);
+    match (&entry, output.format) {
+        (_, OutputFormat::Json) => {
+            let mut document = entry.as_ref().map_or_else(|| json!({ "key": bytes_json(&key) }), entry_json);
+            document["found"] = json!(entry.is_some());
+            document["receipt"] = receipt_json(&receipt);
+            if let Some(scope) = &scope {
+                document["scope"] = scope_json(scope);
+            }
             output.json(&document)?;
         }
-        (None, OutputFormat::Json) => {
-            output.json(&json!({ "key": bytes_json(&key), "found": false, "receipt": receipt_json(&reply.receipt) }))?
-        }
+        (Some(entry), OutputFormat::Table) => output.line(&escaped(&entry.value))?,
+        (Some(entry), OutputFormat::Raw) => output.raw(&entry.value)?,
         (None, OutputFormat::Table | OutputFormat::Raw) => print_stderr(&format!("not found: {}", escaped(&key))),
     }
-    Ok(if reply.entry.is_some() { ExitCode::SUCCESS } else { ExitCode::from(NOT_FOUND) })
+    Ok(if entry.is_some() { ExitCode::SUCCESS } else { ExitCode::from(NOT_FOUND) })
 }
 
 pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result<ExitCode> {

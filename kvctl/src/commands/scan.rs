@@ -3,11 +3,11 @@
 use crate::{
     args::{Globals, OutputFormat, Scan, parse},
     exit::print_stderr,
-    output::{Output, Stdout, bytes_json, entry_json, escaped, receipt_json},
+    output::{Output, Stdout, bytes_json, entry_json, escaped, receipt_json, scope_json},
     session::KeyspaceAccess,
 };
 use bytes::Bytes;
-use kvorum_client::{ClientError, Entry, Receipt, ScanStream, query::FilteredStream};
+use kvorum_client::{ClientError, Entry, ReadScope, Receipt, ScanStream, query::FilteredStream};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -16,6 +16,9 @@ pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Resu
     let mut request = access.scan();
     if let Some(level) = globals.level {
         request = request.level(level);
+    }
+    if let Some(at) = scan.moment.at() {
+        request = request.at(at);
     }
     if let Some(prefix) = scan.prefix {
         request = request.prefix(parse::key(prefix));
@@ -74,6 +77,13 @@ impl Source {
             Source::Filtered(stream) => stream.receipts(),
         }
     }
+
+    fn scope(&self) -> &ReadScope {
+        match self {
+            Source::Plain(stream) => stream.scope(),
+            Source::Filtered(stream) => stream.scope(),
+        }
+    }
 }
 
 async fn print_all(
@@ -103,7 +113,7 @@ async fn print_all(
     }
     if output.format == OutputFormat::Json {
         let receipts: Vec<Value> = stream.receipts().iter().map(receipt_json).collect();
-        stdout.json(&json!({ "entries": entries, "receipts": receipts }))?;
+        stdout.json(&json!({ "entries": entries, "receipts": receipts, "scope": scope_json(stream.scope()) }))?;
     }
     stdout.flush()?;
     access.save_session()?;
@@ -113,6 +123,7 @@ async fn print_all(
     for receipt in stream.receipts() {
         output.receipt(receipt);
     }
+    output.scope(stream.scope());
     if output.format == OutputFormat::Table && !output.quiet {
         print_stderr(&format!("{entries} {}", if entries == 1 { "entry" } else { "entries" }));
     }

@@ -3,11 +3,11 @@
 use super::operations::{self, Action, Line};
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Globals, OutputFormat},
+    args::{Globals, Moment, OutputFormat},
     client,
     exit::{self, CONDITION_FAILED, UNAVAILABLE, Usage, print_stderr},
     output::{
-        Output, bytes_json, entry_json, escaped, non_empty, non_zero, status_word,
+        Output, bytes_json, entry_json, escaped, non_empty, non_zero, scope_json, status_word,
         table::{or_dash, table},
     },
     session::KeyspaceAccess,
@@ -27,6 +27,8 @@ pub struct Txn {
     /// the transactions that hold locks now
     #[arg(value_name = "FILE|list")]
     file: PathBuf,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 impl Txn {
@@ -44,9 +46,17 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
         let name = &globals.keyspace;
         return Err(Usage(format!("--session follows {name}, which no line uses: name its keyspace with -k")).into());
     }
+    let write = lines.iter().find(|line| matches!(line.action, Action::Write(_)));
+    if let Some(line) = write.filter(|_| txn.moment.at().is_some()) {
+        let problem = "a transaction with --at or --snapshot can only get and check";
+        return Err(Usage(format!("line {} writes, and {problem}", line.number)).into());
+    }
     let access = KeyspaceAccess::open(globals)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT + limits::transfer_time(bytes));
     let mut transaction = access.client.transaction().timeout(timeout);
+    if let Some(at) = txn.moment.at() {
+        transaction = transaction.at(at);
+    }
     for line in &lines {
         let name = line.keyspace_or(globals);
         let keyspace = if name == globals.keyspace { KeyspaceRef::from(&*access) } else { name.into() };
@@ -161,6 +171,9 @@ fn print_receipt(output: &Output, committed: &Committed) {
             None => format!("cp · nothing written{repeated}"),
         });
     }
+    if let Some(scope) = &committed.scope {
+        output.scope(scope);
+    }
 }
 
 fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyhow::Result<ExitCode> {
@@ -261,6 +274,9 @@ fn committed_json(committed: &Committed, mut document: Value) -> Value {
     document["transaction"] = json!(non_empty(&committed.id));
     document["version"] = json!(committed.version.map(|version| version.to_string()));
     document["request_id"] = json!(committed.request_id.map(|id| id.to_string()));
+    if let Some(scope) = &committed.scope {
+        document["scope"] = scope_json(scope);
+    }
     document
 }
 

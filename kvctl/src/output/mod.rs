@@ -13,8 +13,8 @@ use crate::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::CommandFactory as _;
-use kvorum_api::Mode;
-use kvorum_client::{Entry, OperationResult, OperationStatus, Receipt, WriteAck, Written};
+use kvorum_api::{Mode, snapshot};
+use kvorum_client::{Entry, OperationResult, OperationStatus, ReadScope, Receipt, WriteAck, Written};
 use serde_json::{Map, Value, json};
 use std::{
     fmt::Write as _,
@@ -111,6 +111,16 @@ impl Output {
     pub fn receipt(&self, receipt: &Receipt) {
         if self.format == OutputFormat::Table && !self.quiet {
             print_stderr(&receipt_text(receipt));
+        }
+    }
+
+    /// Prints on stderr what a read's level holds for, as a receipt is. Its warning is printed in every format.
+    pub fn scope(&self, scope: &ReadScope) {
+        if let Some(warning) = &scope.warning {
+            print_stderr(&format!("warning: {warning}"));
+        }
+        if self.format == OutputFormat::Table && !self.quiet {
+            print_stderr(&scope_text(scope));
         }
     }
 
@@ -249,6 +259,23 @@ fn receipt_text(receipt: &Receipt) -> String {
     if receipt.mode == Mode::Cp {
         parts.push(format!("position {}", receipt.position));
     }
+    parts.join(" · ")
+}
+
+pub fn scope_json(scope: &ReadScope) -> Value {
+    json!({
+        "across_shards": scope.across_shards,
+        "snapshot": scope.snapshot.as_ref().map(ToString::to_string),
+        "time_ms": scope.time_ms,
+        "warning": scope.warning,
+    })
+}
+
+pub fn scope_text(scope: &ReadScope) -> String {
+    let mut parts =
+        vec![format!("the level holds {}", if scope.across_shards { "across shards" } else { "per shard" })];
+    parts.extend(scope.time_ms.map(|time_ms| format!("as of {}", snapshot::time_text(time_ms))));
+    parts.extend(scope.snapshot.as_ref().map(ToString::to_string));
     parts.join(" · ")
 }
 

@@ -58,7 +58,7 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
         (None, Some(_)) => return Err(usage("`kvctl correlate` takes --schema only with --from: use --columns")),
         (None, None) => {
             super::keyspace::refuse_file_flags(&correlate.reading, &[])?;
-            super::keyspace::series(globals, output, &correlate.columns).await?
+            super::keyspace::series(globals, output, correlate).await?
         }
     };
     let measure = if correlate.of == Measure::Returns { Of::Returns } else { Of::Levels };

@@ -2,10 +2,14 @@
 
 use super::{Job, correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
 use crate::{
-    args::{Distribution, Globals, Kernel, OutputFormat, Reading},
+    args::{Correlate, Distribution, Globals, Kernel, OutputFormat, Reading},
+    commands::{
+        keyspace::{find, is_leaderless},
+        snapshot,
+    },
     exit::print_stderr,
     output::{
-        Output, escaped, receipt_json,
+        Output, escaped, receipt_json, scope_json,
         table::{table, text_or_dash},
     },
     session::KeyspaceAccess,
@@ -17,7 +21,10 @@ use kvorum_analytics::{
     value::Value,
 };
 use kvorum_api::Mode;
-use kvorum_client::query::{self, Aggregated, ShardReport, Skipped};
+use kvorum_client::{
+    ClientError, ReadAt, ReadLevel, ReadScope, SnapshotId,
+    query::{self, Aggregated, ShardReport, Skipped},
+};
 use serde_json::{Map, Value as Json, json};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -38,12 +45,23 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
 }
 
 /// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
-async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Result<Vec<String>> {
+/// `at` becomes the snapshot that was read, so that the query reads the same.
+async fn star_columns(
+    globals: &Globals,
+    access: &KeyspaceAccess,
+    at: &mut Option<ReadAt>,
+) -> anyhow::Result<Vec<String>> {
     let mut scan = access.scan();
     if let Some(level) = globals.level {
         scan = scan.level(level);
     }
+    if let Some(at) = at.clone() {
+        scan = scan.at(at);
+    }
     let mut stream = scan.limit(STAR_ROWS).await?;
+    if let Some(id) = stream.scope().snapshot.clone() {
+        *at = Some(id.into());
+    }
     let mut names = Vec::<(String, bool)>::new();
     while let Some(entry) = stream.next().await? {
         let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
@@ -68,9 +86,10 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
     let access = KeyspaceAccess::open(globals)?;
     let started = Instant::now();
+    let mut at = flags.moment.at();
     let request = match request {
         Request::Sql(text, false) => access.query(text),
-        Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
+        Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access, &mut at).await?),
         Request::Clauses(it) => {
             let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
             let request = request.having(it.having).order_by(it.order_by);
@@ -100,7 +119,10 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if let Some(timeout) = globals.timeout {
         request = request.timeout(timeout);
     }
-    let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.finish(request.await)?;
+    if let Some(at) = at {
+        request = request.at(at);
+    }
+    let Aggregated { columns, rows, estimates, shards, skipped, scope, .. } = access.finish(request.await)?;
     let elapsed = started.elapsed();
     let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
     print(globals, output, flags.form, &ResultSet::of_rows(columns, rows))?;
@@ -112,8 +134,9 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if flags.explain {
         print_stderr(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
     }
+    output.scope(&scope);
     if !output.quiet {
-        print_stderr(&receipt(output.format, &shards, &skipped));
+        print_stderr(&receipt(output.format, &shards, &skipped, &scope));
     }
     Ok(())
 }
@@ -175,13 +198,19 @@ fn explanation(shards: &[ShardReport]) -> String {
 }
 
 /// One line for stderr, so that stdout is the same as for a file.
-fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped) -> String {
+fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped, scope: &ReadScope) -> String {
     let rows: u64 = shards.iter().map(|shard| shard.rows).sum();
     if form == OutputFormat::Json {
         let receipts: Vec<Json> = shards.iter().map(|shard| receipt_json(&shard.receipt)).collect();
         let mismatched: Map<_, _> = skipped.mismatches.iter().map(|it| (it.column.clone(), json!(it.values))).collect();
-        return json!({ "rows": rows, "not_json": skipped.not_json, "mismatched": mismatched, "receipts": receipts })
-            .to_string();
+        let document = json!({
+            "rows": rows,
+            "not_json": skipped.not_json,
+            "mismatched": mismatched,
+            "receipts": receipts,
+            "scope": scope_json(scope),
+        });
+        return document.to_string();
     }
     let position = |ShardReport { receipt, .. }: &ShardReport| match receipt.mode {
         Mode::Cp => format!("shard {} at {}", receipt.shard, receipt.position),
@@ -220,14 +249,56 @@ fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str
     }
 }
 
-/// The numeric columns of a keyspace in key order. A return depends on the previous row, which may be in another
-/// shard, so the rows are fetched; only the wanted columns travel.
-pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> anyhow::Result<Input> {
+/// The snapshot of a linearizable read of a CP keyspace that names no moment; `None` for other reads.
+async fn default_snapshot(globals: &Globals, access: &KeyspaceAccess) -> Result<Option<SnapshotId>, ClientError> {
+    // The read itself reports an unknown keyspace.
+    let Ok(keyspace) = find(&access.client.admin(), &globals.keyspace).await else { return Ok(None) };
+    let is_linearizable = match globals.level {
+        Some(level) => level == ReadLevel::Linearizable,
+        None => keyspace.wish.as_ref().is_some_and(|spec| spec.read_level == ReadLevel::Linearizable.as_str()),
+    };
+    if is_leaderless(&keyspace) || !is_linearizable {
+        return Ok(None);
+    }
+    snapshot::take_default(&access.client, globals, &keyspace).await.map(Some)
+}
+
+/// The numeric columns of a keyspace in key order.
+pub async fn series(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<Input> {
     let access = KeyspaceAccess::open(globals)?;
-    let wanted: Vec<&str> = wanted.iter().map(|name| name.trim()).collect();
+    let wanted: Vec<&str> = correlate.columns.iter().map(|name| name.trim()).collect();
+    let read = |at| Box::pin(read_series(globals, output, &access, &wanted, at));
+    if let Some(at) = correlate.moment.at() {
+        return read(Some(at)).await;
+    }
+    let cause = match Box::pin(default_snapshot(globals, &access)).await {
+        Ok(None) => return read(None).await,
+        Ok(Some(id)) => match read(Some(id.into())).await {
+            Err(error) if error.downcast_ref::<ClientError>().is_some_and(snapshot::has_ended) => error.to_string(),
+            outcome => return outcome,
+        },
+        Err(error) => error.to_string(),
+    };
+    let input = read(None).await?;
+    super::warn(&snapshot::per_shard_warning("the rows", &cause));
+    Ok(input)
+}
+
+/// A return depends on the previous row, which may be in another shard, so the rows are fetched; only the wanted
+/// columns travel.
+async fn read_series(
+    globals: &Globals,
+    output: &Output,
+    access: &KeyspaceAccess,
+    wanted: &[&str],
+    at: Option<ReadAt>,
+) -> anyhow::Result<Input> {
     let mut scan = access.scan();
     if let Some(level) = globals.level {
         scan = scan.level(level);
+    }
+    if let Some(at) = at {
+        scan = scan.at(at);
     }
     let mut stream = scan.select(wanted.iter().copied()).await?;
     let mut keys = Vec::new();
@@ -249,6 +320,7 @@ pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> an
     for receipt in stream.receipts() {
         output.receipt(receipt);
     }
+    output.scope(stream.scope());
     skipped.not_json += stream.skipped().not_json;
     warn_of_skipped(&skipped);
     let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;

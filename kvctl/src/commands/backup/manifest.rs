@@ -62,6 +62,11 @@ pub struct KeyspaceBackup {
     /// Whether it refuses drops.
     #[serde(default)]
     pub is_protected: bool,
+    /// The settings of its history, whose versions are not in the backup. 0 is the default.
+    #[serde(default)]
+    pub history_keep_ms: u64,
+    #[serde(default)]
+    pub history_bytes_max: u64,
     /// Up to this time it did not exist under its name.
     pub absent_ms: u64,
     /// When it was found to be dropped.

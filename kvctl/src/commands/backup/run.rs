@@ -7,7 +7,10 @@ use super::{
     inventory::{new_id, successor},
     manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
-use crate::exit::{NotFound, print_stderr};
+use crate::{
+    commands::keyspace::history,
+    exit::{NotFound, print_stderr},
+};
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
@@ -28,6 +31,9 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A continuous backup goes on in a new manifest after this many files, since each is rewritten whole.
 const MANIFEST_FILES_MAX: usize = 1_024;
+
+/// The history's settings take a request for each keyspace, so they are read again after this time per keyspace.
+const HISTORY_INTERVAL_PER_KEYSPACE: Duration = Duration::from_millis(50);
 
 const SAVES_AT_ONCE: usize = 16;
 
@@ -60,6 +66,7 @@ pub struct Run {
     pub cluster_ms: u64,
     next_save: Instant,
     next_record: Instant,
+    next_history: Instant,
     warned_at: Option<Instant>,
 }
 
@@ -80,11 +87,12 @@ impl Run {
             cluster_ms: 0,
             next_save: Instant::now() + SAVE_INTERVAL,
             next_record: Instant::now(),
+            next_history: Instant::now(),
             warned_at: None,
         };
         run.write_manifest().await?;
         run.follow_catalog(catalog, true).await?;
-        run.follow_protection().await;
+        run.follow_settings().await;
         Ok(run)
     }
 
@@ -128,7 +136,7 @@ impl Run {
             // The shards that can be read are saved while the cluster's metadata cannot.
             if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await {
                 self.follow_catalog(catalog, self.shared.is_continuous).await?;
-                let _ = timeout(SAVE_INTERVAL, self.follow_protection()).await;
+                let _ = timeout(SAVE_INTERVAL, self.follow_settings()).await;
             }
             self.save().await?;
             self.check_keyspace_exists()?;
@@ -262,12 +270,25 @@ impl Run {
         Ok(())
     }
 
-    /// Notes which keyspaces refuse drops. After a failure the last answer stays.
-    async fn follow_protection(&mut self) {
+    /// Notes the settings that the catalog lacks: protection and history. After a failure the last answer stays.
+    async fn follow_settings(&mut self) {
         let admin = self.shared.connections.cluster().client.admin();
         let Ok(drops) = admin.drops().await else { return };
+        let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             keyspace.is_protected = drops.protected.contains(&keyspace.name);
+            names.push(keyspace.name.as_str());
+        }
+        if !drops.is_enabled || Instant::now() < self.next_history {
+            return;
+        }
+        self.next_history = Instant::now() + HISTORY_INTERVAL_PER_KEYSPACE * names.len() as u32;
+        let Ok(histories) = Box::pin(history::settings_of(&admin, &names)).await else { return };
+        for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+            if let Some(settings) = histories.get(&keyspace.name) {
+                keyspace.history_keep_ms = settings.keep.as_millis() as u64;
+                keyspace.history_bytes_max = settings.bytes_max;
+            }
         }
     }
 

@@ -13,6 +13,7 @@ use kvorum_client::{
     Client, ClientError,
     admin::{DropOptions, KeyspaceDescription},
     auth::Grant,
+    snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ pub enum Action {
     /// With the settings that the file gives.
     CreateKeyspace(Box<Settings>, Vec<(&'static str, Value)>),
     AlterKeyspace(Box<Settings>, Vec<Difference>),
+    ConfigureHistory(HistoryOptions, Vec<Difference>),
     Protect(bool),
     DropKeyspace,
     /// In bytes; 0 is none.
@@ -83,7 +85,7 @@ impl Change {
                 let values: Vec<String> = values.iter().map(|(key, value)| format!("{key} {}", flow(value))).collect();
                 format!("+ create keyspace {name}: {}", values.join(", "))
             }
-            Action::AlterKeyspace(_, differences) => {
+            Action::AlterKeyspace(_, differences) | Action::ConfigureHistory(_, differences) => {
                 let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
                 format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
             }
@@ -111,7 +113,7 @@ impl Change {
             Action::CreateKeyspace(_, values) => {
                 ("create_keyspace", json!({ "settings": Value::from_iter(values.clone()) }))
             }
-            Action::AlterKeyspace(_, differences) => {
+            Action::AlterKeyspace(_, differences) | Action::ConfigureHistory(_, differences) => {
                 let settings = differences.iter().map(|it| (it.setting, json!({ "from": it.from, "to": it.to })));
                 ("alter_keyspace", json!({ "settings": Value::from_iter(settings) }))
             }
@@ -147,7 +149,11 @@ impl Change {
     pub fn is_of_keyspace(&self) -> bool {
         matches!(
             self.action,
-            Action::CreateKeyspace(..) | Action::AlterKeyspace(..) | Action::Protect(_) | Action::DropKeyspace
+            Action::CreateKeyspace(..)
+                | Action::AlterKeyspace(..)
+                | Action::ConfigureHistory(..)
+                | Action::Protect(_)
+                | Action::DropKeyspace
         )
     }
 
@@ -163,6 +169,10 @@ impl Change {
             }
             Action::AlterKeyspace(settings, _) => {
                 admin.alter_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+                return Ok(());
+            }
+            Action::ConfigureHistory(options, _) => {
+                admin.configure_history(name, *options).await?;
                 return Ok(());
             }
             Action::Protect(protect) => return admin.protect_keyspace(name, *protect).await,

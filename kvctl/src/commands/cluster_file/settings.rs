@@ -5,11 +5,14 @@
 
 use crate::{
     args::{Alter, Create},
-    commands::keyspace::{level_text, spec},
+    commands::keyspace::{history, level_text, spec},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
-use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec};
+use kvorum_client::{
+    admin::{KeyspaceOptions, KeyspaceSpec},
+    snapshot::HistoryOptions,
+};
 use serde_json::{Value, json};
 use std::{error::Error as _, ffi::OsString, os::unix::ffi::OsStringExt as _, sync::LazyLock};
 
@@ -25,6 +28,11 @@ fn command<Flags: Args>() -> Command {
 /// The names of all settings.
 pub fn names() -> Vec<&'static str> {
     CREATE.get_arguments().filter_map(Arg::get_long).collect()
+}
+
+/// Whether the setting is one of the history's, which have a request of their own.
+pub fn is_of_history(name: &str) -> bool {
+    matches!(name, "history" | "history-bytes-max")
 }
 
 pub fn is_alterable(name: &str) -> bool {
@@ -83,6 +91,7 @@ pub struct Settings {
     pub spec: KeyspaceSpec,
     pub options: KeyspaceOptions,
     pub protect: Option<bool>,
+    pub history: HistoryOptions,
 }
 
 impl Settings {
@@ -91,7 +100,8 @@ impl Settings {
         let create = parse(given)?;
         let options = create.flags.options.to_options();
         let protect = create.flags.protect;
-        Ok(Settings { spec: spec::of_create(create)?, options, protect })
+        let history = create.flags.history.to_options();
+        Ok(Settings { spec: spec::of_create(create)?, options, protect, history })
     }
 
     /// The request that alters a keyspace.
@@ -99,12 +109,13 @@ impl Settings {
         let Create { flags, replicas, .. } = parse(given)?;
         let options = flags.options.to_options();
         let protect = flags.protect;
-        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect })
+        let history = flags.history.to_options();
+        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history })
     }
 
     /// Every setting in one spelling, so that equal settings have equal values.
     pub fn values(&self) -> Vec<(&'static str, Value)> {
-        let Settings { spec, options, protect } = self;
+        let Settings { spec, options, protect, history } = self;
         let or = |text: &str, default: &str| json!(if text.is_empty() { default } else { text });
         let is_hash = spec.shard_by == "hash";
         let durability = match spec.interval_ms {
@@ -127,6 +138,8 @@ impl Settings {
             ("columnar", json!(options.columnar.unwrap_or(false))),
             ("schema", json!(options.schema.as_deref().unwrap_or_default())),
             ("row-cache", json!(options.row_cache.unwrap_or_default().as_str())),
+            ("history", json!(history::keep_text(*history))),
+            ("history-bytes-max", json!(size_text(history::bytes_limit(*history)))),
             ("protect", json!(protect.unwrap_or(false))),
         ]
     }
@@ -135,7 +148,7 @@ impl Settings {
     pub fn is_dumped(&self, name: &str) -> bool {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
-            "leases" => self.spec.mode == "cp",
+            "leases" | "history" | "history-bytes-max" => self.spec.mode == "cp",
             "split-at" => self.spec.shard_by == "range",
             "schema" => self.options.columnar == Some(true),
             "shards" => false,

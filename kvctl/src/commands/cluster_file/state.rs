@@ -4,7 +4,14 @@
 //! has just caught up with the metadata group.
 
 use super::{ADMIN_ROLE, is_cluster_admin, settings::Settings};
-use crate::{args::Globals, client, client_of, commands::auth::stored_token::StoredToken};
+use crate::{
+    args::Globals,
+    client, client_of,
+    commands::{
+        auth::stored_token::StoredToken,
+        keyspace::{history, is_leaderless},
+    },
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_client::{
     Client, ClientError, FailureKind,
@@ -117,11 +124,17 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         active_nodes: admin.nodes().await?.iter().filter(|node| node.state == "active").count(),
         ..State::default()
     };
-    for description in admin.keyspaces(&[]).await? {
+    let descriptions = admin.keyspaces(&[]).await?;
+    let may_have_history = |keyspace: &&KeyspaceDescription| drops.is_enabled && !is_leaderless(keyspace);
+    let names: Vec<&str> =
+        descriptions.iter().filter(may_have_history).map(|keyspace| keyspace.name.as_str()).collect();
+    let mut histories = Box::pin(history::settings_of(&admin, &names)).await?;
+    for description in descriptions {
         let settings = Settings {
             spec: description.wish.clone().unwrap_or_default(),
             options: options.remove(&description.name).unwrap_or_default(),
             protect: Some(drops.protected.contains(&description.name)),
+            history: history::options_of(histories.remove(&description.name).unwrap_or_default()),
         };
         state.keyspaces.insert(description.name.clone(), Keyspace { settings, description });
     }

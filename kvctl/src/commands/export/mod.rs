@@ -4,35 +4,45 @@
 //! A file is written in parts. Each is synced and then checkpointed in `FILE.resume`, which is removed at the end.
 //!
 //! **Invariant.** `import` restores the entries unchanged. An interrupted export to a file resumes after the last
-//! checkpointed row. The result equals an uninterrupted export, except that its shards were read at two positions.
+//! checkpointed row. The result equals an uninterrupted export if its snapshot lasted until then.
 
 pub mod line;
 pub mod sidecar;
 mod sink;
 mod source;
 
-use super::keyspace::target;
+use super::{keyspace::target, snapshot};
 use crate::{
     TIMEOUT_LONG,
     args::{Export, Globals, OutputFormat, parse},
     client,
     exit::{INTERRUPTED, Usage, print_stderr},
-    output::{Output, Stdout},
+    output::{Output, Stdout, scope_json, scope_text},
 };
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
-use kvorum_api::proto::KeyspaceDescription;
+use kvorum_api::{
+    proto::KeyspaceDescription,
+    snapshot::{SNAPSHOT_KEEP_DEFAULT, time_text},
+};
+use kvorum_client::{Client, ClientError, ReadAt, ReadScope};
 use line::{ExportedEntry, Values};
 use serde_json::json;
 use sidecar::Sidecar;
 use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
-use source::Source;
-use std::{ffi::OsString, fs, process::ExitCode};
-use tokio::time::Instant;
+use source::{Source, Start};
+use std::{ffi::OsString, fs, process::ExitCode, time::Duration};
+use tokio::time::{Instant, timeout};
 
 /// Format version of the checkpoint.
 const FORMAT: u32 = 1;
+
+/// That of an export at a moment that was asked for, which an older kvctl must not continue in the present.
+const FORMAT_AT: u32 = 2;
+
+/// How long an export that stops waits for the renewal of its snapshot.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rows between progress bar updates.
 const PROGRESS_EVERY: u64 = 1_024;
@@ -53,44 +63,91 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         Err(error) => return Err(error),
     };
     let checkpoint = if is_stdout { None } else { Some(load_checkpoint(&keyspace, &export)?) };
-    let mut after = None;
-    if let Some(last_key) = checkpoint.as_ref().and_then(|checkpoint| checkpoint.last_key.as_ref()) {
-        let unreadable =
-            || format!("the checkpoint of {} cannot be read: use --overwrite to start over", export.file.display());
-        after = Some(BASE64_STANDARD.decode(last_key).with_context(unreadable)?.into());
-    }
+    let start = match &checkpoint {
+        None => Start { requested: export.moment.at(), ..Start::default() },
+        Some(checkpoint) => start_of(checkpoint).with_context(|| {
+            format!("the checkpoint of {} cannot be read: use --overwrite to start over", export.file.display())
+        })?,
+    };
+    let is_continued = start.snapshot.is_some();
     let started = Instant::now();
     // The file is not touched until the cluster has responded.
     let mut source = Source::new(&client, globals, &export, &keyspace);
-    source.open(after).await?;
+    match source.start(&keyspace, start).await {
+        Err(error) if is_continued && snapshot::has_ended(&error) => {
+            return Err(cannot_continue(&export, error.into()));
+        }
+        outcome => outcome?,
+    }
     let mut sink = match checkpoint {
         None => Sink::Stdout(Stdout::new()),
-        Some(checkpoint) => Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?)),
+        Some(mut checkpoint) => {
+            checkpoint.snapshot = source.scope().snapshot.as_ref().map(ToString::to_string);
+            Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?))
+        }
     };
-    let copied = copy(source, &mut sink, output, is_stdout).await;
-    let shown = export.file.display();
-    let rows = match copied {
+    let rows = match copy(&mut source, &mut sink, output, is_stdout).await {
         Ok(CopyOutcome::Complete(rows)) => rows,
         Ok(CopyOutcome::Interrupted) => {
             let saved = sink.interrupt()?.unwrap_or(0);
             print_stderr(&format!("interrupted: {saved} rows are saved. Repeat the command with --resume to continue"));
+            keep_for_resume(&client, source.scope()).await;
             return Ok(ExitCode::from(INTERRUPTED));
         }
         Err(error) => {
-            if let Some(saved) = sink.interrupt()? {
-                print_stderr(&format!("{shown} holds {saved} saved rows: use --resume to continue"));
+            let Some(saved) = sink.interrupt()? else { return Err(error) };
+            if error.downcast_ref::<ClientError>().is_some_and(snapshot::has_ended) {
+                return Err(cannot_continue(&export, error));
             }
+            print_stderr(&format!("{} holds {saved} saved rows: use --resume to continue", export.file.display()));
+            keep_for_resume(&client, source.scope()).await;
             return Err(error);
         }
     };
     sink.finish()?;
     let seconds = started.elapsed().as_secs_f64();
     if output.format == OutputFormat::Json {
-        output.json(&json!({ "rows": rows, "seconds": seconds }))?;
+        output.json(&json!({ "rows": rows, "seconds": seconds, "scope": scope_json(source.scope()) }))?;
     } else if !output.quiet {
+        print_stderr(&scope_text(source.scope()));
         print_stderr(&format!("{} rows in {seconds:.1} s", HumanCount(rows)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn start_of(checkpoint: &ExportCheckpoint) -> anyhow::Result<Start> {
+    let mut start = Start::default();
+    if let Some(last_key) = &checkpoint.last_key {
+        start.after = Some(BASE64_STANDARD.decode(last_key)?.into());
+    }
+    if let Some(id) = &checkpoint.snapshot {
+        start.snapshot = Some(id.parse()?);
+    }
+    if let Some(at) = &checkpoint.at {
+        start.requested = Some(at.parse()?);
+    }
+    Ok(start)
+}
+
+/// Leaves time to repeat the command. If this fails, `--resume` reports the lost snapshot.
+async fn keep_for_resume(client: &Client, scope: &ReadScope) {
+    if let Some(id) = scope.snapshot.as_ref().filter(|id| id.hold.is_none()) {
+        let _ = timeout(RENEWAL_TIMEOUT, Box::pin(client.renew_snapshot(id, SNAPSHOT_KEEP_DEFAULT))).await;
+    }
+}
+
+fn cannot_continue(export: &Export, error: anyhow::Error) -> anyhow::Error {
+    error.context(format!("{} cannot be completed at its moment, and --overwrite starts over", export.file.display()))
+}
+
+/// A moment as `--at` takes it.
+fn moment_text(at: ReadAt) -> String {
+    match at {
+        ReadAt::Snapshot(id) => id.to_string(),
+        ReadAt::UnixMs(unix_ms) => time_text(unix_ms),
+        ReadAt::Ago(age) => format!("-{}ms", age.as_millis()),
+        _ => "now".to_owned(),
+    }
 }
 
 enum CopyOutcome {
@@ -100,7 +157,7 @@ enum CopyOutcome {
 
 /// Copies rows until the scan ends or Ctrl-C.
 async fn copy(
-    mut source: Source<'_>,
+    source: &mut Source<'_>,
     sink: &mut Sink,
     output: &Output,
     is_stdout: bool,
@@ -123,6 +180,9 @@ async fn copy(
             }
             next = source.next() => next?,
         };
+        if source.scope().snapshot.is_none() {
+            sink.forget_snapshot();
+        }
         let Some(entry) = next else { break };
         let values = if entry.values.is_empty() { Values::One(entry.value) } else { Values::Several(entry.values) };
         sink.push(&ExportedEntry { key: entry.key, values, expires_ms: entry.expires_ms })?;
@@ -156,6 +216,7 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
         start: prefix.unwrap_or_else(|| bound(&export.from)),
         end: bound(&export.to),
     };
+    let at = export.moment.at().map(moment_text);
     let sidecar = sidecar_of(export);
     let shown = export.file.display();
     let sidecar_path = sidecar.path().display();
@@ -167,7 +228,7 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             );
             return Err(Usage(problem).into());
         }
-        Some(checkpoint) if checkpoint.format != FORMAT => {
+        Some(checkpoint) if ![FORMAT, FORMAT_AT].contains(&checkpoint.format) => {
             return Err(Usage(format!(
                 "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
             ))
@@ -184,6 +245,12 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             };
             return Err(Usage(format!("{shown} was begun with {problem}: use --overwrite to start over")).into());
         }
+        // Without a moment, `--resume` continues at the saved one.
+        Some(checkpoint) if at.is_some() && at != checkpoint.at => {
+            let begun = checkpoint.at.map_or("without --at or --snapshot".to_owned(), |at| format!("with --at {at}"));
+            let fix = "leave the moment out to continue, or use --overwrite to start over";
+            return Err(Usage(format!("{shown} was begun {begun}: {fix}")).into());
+        }
         Some(checkpoint) => checkpoint,
         None if export.resume && export.file.exists() => {
             return Err(Usage(format!(
@@ -194,7 +261,10 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
         None if !export.overwrite && fs::metadata(&export.file).is_ok_and(|file| file.len() > 0) => {
             return Err(Usage(format!("{shown} already exists and is not empty: --overwrite replaces it")).into());
         }
-        None => ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None },
+        None => {
+            let format = if at.is_some() { FORMAT_AT } else { FORMAT };
+            ExportCheckpoint { format, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at }
+        }
     };
     if checkpoint.rows > 0 {
         print_stderr(&format!("resuming after {} rows", HumanCount(checkpoint.rows)));

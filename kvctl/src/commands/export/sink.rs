@@ -44,6 +44,12 @@ pub struct ExportCheckpoint {
     pub bytes: u64,
     /// The key of the last row, in base64.
     pub last_key: Option<String>,
+    /// The id of the snapshot that all these rows are of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
+    /// The moment that the command line asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
 }
 
 pub enum Sink {
@@ -165,6 +171,13 @@ impl Sink {
         }
     }
 
+    /// Makes the later checkpoints name no snapshot.
+    pub fn forget_snapshot(&mut self) {
+        if let Sink::File(writer) = self {
+            writer.checkpoint.snapshot = None;
+        }
+    }
+
     /// Completes the export and removes its checkpoint.
     pub fn finish(&mut self) -> anyhow::Result<()> {
         match self {
@@ -195,7 +208,7 @@ mod tests {
 
     fn empty_checkpoint() -> ExportCheckpoint {
         let scope = Scope { keyspace: "k".to_owned(), keyspace_id: 7, start: String::new(), end: String::new() };
-        ExportCheckpoint { format: 1, scope, rows: 0, bytes: 0, last_key: None }
+        ExportCheckpoint { format: 1, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at: None }
     }
 
     fn entry(number: u64) -> ExportedEntry {
@@ -244,6 +257,12 @@ mod tests {
             }
             assert_eq!(text.lines().count() as u64, 3 * PART_ROWS + 5);
         }
+    }
+
+    #[test]
+    fn released_checkpoint_is_read() {
+        let text = r#"{"format":1,"scope":{"keyspace":"k","keyspace_id":7,"start":"","end":""},"rows":0,"bytes":0,"last_key":null}"#;
+        assert_eq!(serde_json::from_str::<ExportCheckpoint>(text).unwrap(), empty_checkpoint());
     }
 
     #[test]

@@ -1,18 +1,21 @@
-//! The scan behind an export, and its read level.
+//! The scan behind an export: its snapshot and its read level.
 //!
 //! **Invariant.** Without `--level`, the rows include every write that a majority acknowledged before the export
-//! began, or a warning says from which key on they may not.
+//! began, and in a CP keyspace they are of one moment; or a warning says from which key on that may not hold. A moment
+//! that the command line asks for is never given up.
 
 use crate::{
     TIMEOUT_DEFAULT,
     args::{Export, Globals, parse},
-    commands::keyspace::is_leaderless,
+    commands::{keyspace::is_leaderless, snapshot},
     exit::print_stderr,
     output::escaped,
 };
 use bytes::Bytes;
 use kvorum_api::proto::KeyspaceDescription;
-use kvorum_client::{Client, ClientError, Entry, FailureKind, ReadLevel, Scan, ScanStream};
+use kvorum_client::{
+    Client, ClientError, Entry, FailureKind, ReadAt, ReadLevel, ReadScope, Scan, ScanStream, SnapshotId,
+};
 
 /// How the next scan is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,12 +28,39 @@ enum Attempt {
     RaisedAgain(ReadLevel),
 }
 
+/// The moment that the next scan reads.
+#[derive(Clone, Debug)]
+enum Moment {
+    /// Each shard at its own.
+    Present,
+    /// If it fails, the export goes on in the present.
+    Default(SnapshotId),
+    /// If it fails, the export does.
+    Requested(ReadAt),
+}
+
+/// Where an export begins or continues.
+#[derive(Debug, Default)]
+pub struct Start {
+    /// The last key that was checkpointed.
+    pub after: Option<Bytes>,
+    /// The snapshot that the checkpoint names.
+    pub snapshot: Option<SnapshotId>,
+    /// The moment that was asked for.
+    pub requested: Option<ReadAt>,
+}
+
 /// The entries of an export, in placement order.
 pub struct Source<'a> {
     client: &'a Client,
     globals: &'a Globals,
     export: &'a Export,
     attempt: Attempt,
+    moment: Moment,
+    /// Why the default snapshot was given up, until a scan of the present has started.
+    snapshot_failure: Option<String>,
+    /// Of all rows so far.
+    scope: ReadScope,
     stream: Option<ScanStream>,
     /// The last key that was returned or checkpointed.
     after: Option<Bytes>,
@@ -60,6 +90,9 @@ impl<'a> Source<'a> {
             globals,
             export,
             attempt,
+            moment: Moment::Present,
+            snapshot_failure: None,
+            scope: ReadScope::default(),
             stream: None,
             after: None,
             has_progressed: false,
@@ -67,19 +100,56 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Starts after the key `after`, and returns once the cluster has responded.
-    pub async fn open(&mut self, after: Option<Bytes>) -> Result<(), ClientError> {
-        self.after = after;
-        self.has_progressed = false;
-        loop {
-            match self.scan().without_leased().await {
-                Ok(stream) => {
-                    self.stream = Some(stream);
-                    return Ok(());
+    /// Chooses the moment, and returns once the cluster has responded.
+    pub async fn start(&mut self, keyspace: &KeyspaceDescription, start: Start) -> Result<(), ClientError> {
+        self.after = start.after;
+        let is_linearizable = self.globals.level.is_none_or(|level| level == ReadLevel::Linearizable);
+        match (start.requested, start.snapshot) {
+            (Some(_), Some(id)) => self.moment = Moment::Requested(id.into()),
+            (Some(at), None) => self.moment = Moment::Requested(at),
+            (None, _) if is_leaderless(keyspace) || !is_linearizable => {}
+            (None, _) if self.after.is_none() => {
+                match snapshot::take_default(self.client, self.globals, keyspace).await {
+                    Ok(id) => self.moment = Moment::Default(id),
+                    Err(error) => self.snapshot_failure = Some(error.to_string()),
                 }
+            }
+            (None, Some(id)) => self.moment = Moment::Default(id),
+            (None, None) => self.snapshot_failure = Some("the saved rows are not of a snapshot".to_owned()),
+        }
+        self.open().await
+    }
+
+    /// Starts a scan after the last key.
+    async fn open(&mut self) -> Result<(), ClientError> {
+        self.has_progressed = false;
+        let stream = loop {
+            match Box::pin(self.scan().without_leased()).await {
+                Ok(stream) => break stream,
                 Err(error) => self.choose_next_attempt(error)?,
             }
+        };
+        let mut warning = self.scope.warning.take();
+        // Only now, because an export that fails anyway keeps its snapshot for `--resume`.
+        if let Some(cause) = self.snapshot_failure.take() {
+            let text = snapshot::per_shard_warning(&self.rows_text(), &cause);
+            print_stderr(&format!("warning: {text}"));
+            warning = Some(text);
         }
+        self.scope = stream.scope().clone();
+        self.scope.warning = warning;
+        self.stream = Some(stream);
+        Ok(())
+    }
+
+    /// Whether the rows so far are of one moment. Its warning has been printed.
+    pub fn scope(&self) -> &ReadScope {
+        &self.scope
+    }
+
+    /// The rows that remain, for a warning.
+    fn rows_text(&self) -> String {
+        self.after.as_ref().map_or("the rows".to_owned(), |key| format!("the rows after {}", escaped(key)))
     }
 
     /// The next entry; `None` at the end.
@@ -96,7 +166,7 @@ impl<'a> Source<'a> {
                 }
                 Err(error) => self.choose_next_attempt(error)?,
             }
-            self.open(self.after.clone()).await?;
+            self.open().await?;
         }
         Ok(None)
     }
@@ -108,10 +178,14 @@ impl<'a> Source<'a> {
 
     fn scan(&self) -> Scan {
         let mut scan = self.client.keyspace(&self.globals.keyspace).scan();
-        scan = match (self.attempt, self.globals.level) {
-            (Attempt::AsGiven, None) => scan,
-            (Attempt::AsGiven, Some(level)) | (Attempt::RaisedAgain(level), _) => scan.level(level),
-            (Attempt::Raised(level), _) => scan.level(level).timeout(self.globals.timeout.unwrap_or(TIMEOUT_DEFAULT)),
+        scan = match (&self.moment, self.attempt, self.globals.level) {
+            (Moment::Default(id), ..) => scan.at(id.clone()),
+            (Moment::Requested(at), ..) => scan.at(at.clone()),
+            (_, Attempt::AsGiven, None) => scan,
+            (_, Attempt::AsGiven, Some(level)) | (_, Attempt::RaisedAgain(level), _) => scan.level(level),
+            (_, Attempt::Raised(level), _) => {
+                scan.level(level).timeout(self.globals.timeout.unwrap_or(TIMEOUT_DEFAULT))
+            }
         };
         if let Some(prefix) = self.export.prefix.clone() {
             scan = scan.prefix(parse::key(prefix));
@@ -133,9 +207,17 @@ impl<'a> Source<'a> {
 
     /// Decides how to go on after a failed scan, or returns its error.
     fn choose_next_attempt(&mut self, error: ClientError) -> Result<(), ClientError> {
-        let Some(failure) = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable) else {
-            return Err(error);
-        };
+        let unavailable = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable);
+        match self.moment {
+            Moment::Present => {}
+            Moment::Default(_) if unavailable.is_some() || snapshot::has_ended(&error) => {
+                self.moment = Moment::Present;
+                self.snapshot_failure = Some(error.to_string());
+                return Ok(());
+            }
+            Moment::Default(_) | Moment::Requested(_) => return Err(error),
+        }
+        let Some(failure) = unavailable else { return Err(error) };
         let lacks_majority = matches!(failure.reason.as_str(), "NO_QUORUM" | "NOT_LEADER");
         self.attempt = match self.attempt {
             Attempt::AsGiven => return Err(error),
@@ -143,8 +225,7 @@ impl<'a> Source<'a> {
             Attempt::Raised(level) | Attempt::RaisedAgain(level) if self.has_progressed => Attempt::Raised(level),
             Attempt::Raised(level) if !lacks_majority && self.globals.timeout.is_none() => Attempt::RaisedAgain(level),
             Attempt::Raised(level) | Attempt::RaisedAgain(level) => {
-                let rows =
-                    self.after.as_ref().map_or("the rows".to_owned(), |key| format!("the rows after {}", escaped(key)));
+                let rows = self.rows_text();
                 print_stderr(&format!(
                     "warning: no quorum of replicas answers, so {rows} are read from one replica, and may lack \
                      acknowledged writes and deletes: use --level {level} to fail instead ({})",

@@ -1,28 +1,41 @@
-//! The cluster's clock, to convert an export's expiry times into TTLs.
+//! The cluster's clock, to convert an export's expiry times into what a put carries.
 
+use kvorum_api::Expiry;
 use kvorum_client::{Client, ClientError};
-use std::time::Duration;
 use tokio::{sync::OnceCell, time::Instant};
 
-/// One reading of the cluster's clock, taken on first use, and the local time of that reading.
+/// Reads the cluster's clock once, on first use.
 #[derive(Debug)]
-pub struct Clock(Client, OnceCell<(u64, Instant)>);
+pub struct Clock(Client, OnceCell<Reading>);
+
+#[derive(Debug)]
+struct Reading {
+    cluster_ms: u64,
+    taken: Instant,
+    /// Whether a put can carry the time itself. A time to live would end a little later after each import.
+    takes_unix_time: bool,
+}
 
 impl Clock {
     pub fn new(client: Client) -> Self {
         Clock(client, OnceCell::new())
     }
 
-    /// An entry's remaining TTL; `None` if it has expired.
-    pub async fn remaining_ttl(&self, expires_ms: u64) -> Result<Option<Duration>, ClientError> {
-        let (cluster_ms, at) = self.1.get_or_try_init(|| read_cluster_time(&self.0)).await?;
-        let elapsed_ms = u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let remaining_ms = expires_ms.saturating_sub(cluster_ms.saturating_add(elapsed_ms));
-        Ok(if remaining_ms > 0 { Some(Duration::from_millis(remaining_ms)) } else { None })
+    /// The expiry to write an entry with; `None` if it has expired.
+    pub async fn expiry(&self, expires_ms: u64) -> Result<Option<Expiry>, ClientError> {
+        let reading = self.1.get_or_try_init(|| Box::pin(read(&self.0))).await?;
+        let elapsed_ms = u64::try_from(reading.taken.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(match expires_ms.saturating_sub(reading.cluster_ms.saturating_add(elapsed_ms)) {
+            0 => None,
+            _ if reading.takes_unix_time => Some(Expiry::At(expires_ms)),
+            remaining_ms => Some(Expiry::After(remaining_ms)),
+        })
     }
 }
 
 /// From a handshake, because the caller may have no right to read.
-async fn read_cluster_time(client: &Client) -> Result<(u64, Instant), ClientError> {
-    Ok((client.stamp().await?.ms(), Instant::now()))
+async fn read(client: &Client) -> Result<Reading, ClientError> {
+    // Undoable drops came with the same feature version, which only an administrator may ask for.
+    let takes_unix_time = client.admin().drops().await.is_ok_and(|drops| drops.is_enabled);
+    Ok(Reading { cluster_ms: client.stamp().await?.ms(), taken: Instant::now(), takes_unix_time })
 }

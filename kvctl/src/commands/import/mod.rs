@@ -70,6 +70,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         clock: Clock::new(client.clone()),
         batch_rows: usize::from(import.batch),
         mode: write_mode(&client, globals, &import, described.as_ref())?,
+        is_if_absent: import.if_absent,
     });
 
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
@@ -121,6 +122,10 @@ fn write_mode(
     import: &Import,
     described: Option<&KeyspaceDescription>,
 ) -> Result<WriteMode, Usage> {
+    if import.if_absent && described.is_some_and(is_leaderless) {
+        let name = &globals.keyspace;
+        return Err(Usage(format!("--if-absent: {name} is an ap keyspace, which has no conditions: leave it out")));
+    }
     let rule = rule_of(described);
     if rule != MergeRule::Lww && import.key.is_some() {
         return Err(Usage(format!(

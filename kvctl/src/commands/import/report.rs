@@ -34,6 +34,7 @@ pub struct Report {
     imported: AtomicU64,
     bytes: AtomicU64,
     expired: AtomicU64,
+    existed: AtomicU64,
     rejections: Mutex<Rejections>,
     duplicates: Mutex<Duplicates>,
 }
@@ -54,6 +55,8 @@ pub struct Summary {
     pub replaced: Option<u64>,
     /// Rows that had already expired and were not stored.
     pub expired: u64,
+    /// Rows that `--if-absent` left out.
+    pub existed: u64,
     /// Bytes of keys and values stored.
     pub bytes: u64,
     pub elapsed: Duration,
@@ -82,6 +85,7 @@ impl Report {
             imported: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             expired: AtomicU64::new(0),
+            existed: AtomicU64::new(0),
             rejections: Mutex::new(Rejections { count: 0, file, file_error: None }),
             duplicates: Mutex::default(),
         })
@@ -108,6 +112,10 @@ impl Report {
 
     pub fn expired(&self, rows: &[Row]) {
         self.expired.fetch_add(rows.len() as u64, Ordering::Relaxed);
+    }
+
+    pub fn existed(&self) {
+        self.existed.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Reports rejected rows.
@@ -149,6 +157,7 @@ impl Report {
             imported: self.imported.load(Ordering::Relaxed),
             rejected: rejections.count,
             expired: self.expired.load(Ordering::Relaxed),
+            existed: self.existed.load(Ordering::Relaxed),
             bytes: self.bytes.load(Ordering::Relaxed),
             elapsed: self.started.elapsed(),
         })
@@ -169,6 +178,7 @@ impl Summary {
                 "rejected": self.rejected,
                 "replaced": self.replaced,
                 "expired": self.expired,
+                "existed": self.existed,
                 "bytes": self.bytes,
                 "seconds": self.elapsed.as_secs_f64(),
                 "rows_per_second": self.rows_per_second(),
@@ -176,12 +186,13 @@ impl Summary {
         }
         let replaced = self.replaced.filter(|count| *count > 0).map(HumanCount);
         print_stderr(&format!(
-            "{} rows: {} imported, {} rejected{}{}; {} of keys and values in {:.1} s, {} rows/s",
+            "{} rows: {} imported, {} rejected{}{}{}; {} of keys and values in {:.1} s, {} rows/s",
             HumanCount(self.rows),
             HumanCount(self.imported),
             HumanCount(self.rejected),
             replaced.map(|count| format!(", {count} replaced an earlier row with the same key")).unwrap_or_default(),
             if self.expired > 0 { format!(", {} expired", HumanCount(self.expired)) } else { String::new() },
+            if self.existed > 0 { format!(", {} existed", HumanCount(self.existed)) } else { String::new() },
             HumanBytes(self.bytes),
             self.elapsed.as_secs_f64(),
             HumanCount(self.rows_per_second() as u64),

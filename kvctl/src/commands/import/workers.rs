@@ -12,12 +12,12 @@ use super::{
     shard_grouping::ShardGrouping,
 };
 use futures::future::join_all;
-use kvorum_api::proto::KeyspaceDescription;
-use kvorum_client::{ClientError, Cp, Effect, Keyspace, Put, WriteAck};
+use kvorum_api::{Expiry, proto::KeyspaceDescription};
+use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Put, WriteAck};
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash as _, Hasher as _},
-    mem,
+    mem, slice,
     sync::Arc,
     time::Duration,
 };
@@ -42,6 +42,8 @@ pub struct ImportContext {
     /// Rows per request.
     pub batch_rows: usize,
     pub mode: WriteMode,
+    /// Whether a key that exists stays as it is.
+    pub is_if_absent: bool,
 }
 
 /// How rows are stored.
@@ -192,6 +194,12 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
 
 impl ImportContext {
     async fn store_in_order(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+        if self.is_if_absent {
+            for part in requests(rows, self.batch_rows) {
+                Box::pin(self.store_absent(part)).await?;
+            }
+            return Ok(());
+        }
         // A stack: the last part is sent next.
         let mut parts = requests(rows, self.batch_rows);
         parts.reverse();
@@ -222,8 +230,8 @@ impl ImportContext {
         for row in newest.into_values() {
             match row.expires_ms {
                 None => puts.push((row, None)),
-                Some(expires_ms) => match self.clock.remaining_ttl(expires_ms).await? {
-                    Some(remaining) => puts.push((row, Some(remaining))),
+                Some(expires_ms) => match self.clock.expiry(expires_ms).await? {
+                    Some(expiry) => puts.push((row, Some(expiry))),
                     None => expired.push(row.clone()),
                 },
             }
@@ -231,17 +239,12 @@ impl ImportContext {
         match &self.mode {
             WriteMode::Batched if puts.is_empty() => {}
             WriteMode::Batched => {
-                let puts = puts.into_iter().map(|(row, ttl)| {
-                    let put = Put::new(row.key.clone(), row.value.clone());
-                    match ttl {
-                        Some(ttl) => put.ttl(ttl).into(),
-                        None => put.into(),
-                    }
-                });
+                let puts = puts.into_iter().map(|(row, expiry)| put_of(row, expiry).into());
                 self.keyspace.batch().operations(puts).await?;
             }
             WriteMode::Individual(ack, permits) => {
-                worst(join_all(puts.into_iter().map(|(row, ttl)| self.store_row(row, ttl, *ack, permits))).await)?;
+                let writes = puts.into_iter().map(|(row, expiry)| self.store_row(row, expiry, *ack, permits));
+                worst(join_all(writes).await)?;
             }
             WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|(row, _)| writer.store(row))).await)?,
         }
@@ -253,22 +256,71 @@ impl ImportContext {
         Ok(())
     }
 
+    /// Sends one conditional put for each row, because one key that exists would fail a whole batch.
+    async fn store_absent(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+        let mut sent = Vec::with_capacity(rows.len());
+        let mut puts = Vec::with_capacity(rows.len());
+        for row in rows {
+            let mut expiry = None;
+            if let Some(expires_ms) = row.expires_ms {
+                expiry = self.clock.expiry(expires_ms).await?;
+                if expiry.is_none() {
+                    self.report.expired(slice::from_ref(&row));
+                    self.checkpointer.complete(slice::from_ref(&row), false);
+                    continue;
+                }
+            }
+            puts.push(Operation::from(put_of(&row, expiry).condition(Condition::Absent)));
+            sent.push(row);
+        }
+        let replies = self.keyspace.write_many(puts).await;
+        let mut failures = Vec::new();
+        for (row, reply) in sent.iter().zip(replies) {
+            let mut is_rejected = false;
+            match reply {
+                Ok(_) => self.report.stored(slice::from_ref(row)),
+                Err(ClientError::NotApplied(_)) => self.report.existed(),
+                Err(error) if is_row_error(&error) => {
+                    self.report.rejected([rejected_row(row, &error)]);
+                    is_rejected = true;
+                }
+                Err(error) => {
+                    failures.push(Err(error));
+                    continue;
+                }
+            }
+            self.checkpointer.complete(slice::from_ref(row), is_rejected);
+        }
+        worst(failures)
+    }
+
     async fn store_row(
         &self,
         row: &Row,
-        ttl: Option<Duration>,
+        expiry: Option<Expiry>,
         ack: Option<WriteAck>,
         permits: &Semaphore,
     ) -> Result<(), ClientError> {
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
-        let mut write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
-        if let Some(ttl) = ttl {
-            write = write.ttl(ttl);
-        }
+        let write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
+        let write = match expiry {
+            None => write,
+            Some(Expiry::After(ttl_ms)) => write.ttl(Duration::from_millis(ttl_ms)),
+            Some(Expiry::At(unix_ms)) => write.expires_at_ms(unix_ms),
+        };
         match ack {
             Some(ack) => write.ack(ack).await.map(drop),
             None => write.await.map(drop),
         }
+    }
+}
+
+fn put_of(row: &Row, expiry: Option<Expiry>) -> Put {
+    let put = Put::new(row.key.clone(), row.value.clone());
+    match expiry {
+        None => put,
+        Some(Expiry::After(ttl_ms)) => put.ttl(Duration::from_millis(ttl_ms)),
+        Some(Expiry::At(unix_ms)) => put.expires_at_ms(unix_ms),
     }
 }
 

@@ -1,6 +1,10 @@
 //! `kvctl keyspace describe`: a keyspace's settings, and the observed state of each shard.
 
-use super::{find, is_leaderless, merge_rule};
+use super::{
+    find,
+    history::{self, HistoryReport},
+    is_leaderless, merge_rule,
+};
 use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, OutputFormat, parse},
@@ -28,22 +32,29 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let options = super::options::of(&admin, name).await?;
     let mirrors = super::mirrors::of(&admin, name, &options).await;
     let is_protected = admin.drops().await?.protected.contains(&keyspace.name);
+    let history = Box::pin(HistoryReport::of(&admin, &keyspace)).await?;
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
+        document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
-    output.line(&format!(
-        "{} (id {}), map revision {}\nspec: {}\n",
-        keyspace.name,
-        keyspace.id,
-        keyspace.map_revision,
-        spec_text(&keyspace) + &super::options::text(&options) + if is_protected { ", protected" } else { "" }
-    ))?;
+    let mut spec = spec_text(&keyspace) + &super::options::text(&options);
+    if let Some(report) = history.as_ref().filter(|report| !history::is_default(report.options)) {
+        spec += &history::settings_text(report.options);
+    }
+    if is_protected {
+        spec += ", protected";
+    }
+    let KeyspaceDescription { id, map_revision, .. } = &keyspace;
+    output.line(&format!("{} (id {id}), map revision {map_revision}\nspec: {spec}\n", keyspace.name))?;
     output.line(&shards_table([&keyspace], &statuses))?;
     if let Some(mirrors) = &mirrors {
         output.line(&format!("\n{}", super::mirrors::text(mirrors)))?;
+    }
+    if let Some(line) = history.as_ref().and_then(HistoryReport::state_text) {
+        output.line(&format!("\n{line}"))?;
     }
     if is_last_writer_wins(&keyspace) {
         let lost = statuses.lost_updates(&keyspace);

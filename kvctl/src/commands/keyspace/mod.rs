@@ -2,6 +2,7 @@
 
 mod describe;
 pub(super) mod drops;
+pub mod history;
 mod mirrors;
 pub mod options;
 pub(super) mod ready;
@@ -20,6 +21,7 @@ use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,
     admin::{Admin, KeyspaceOptions, KeyspaceSpec},
+    snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -83,12 +85,13 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     let name = create.keyspace.name.clone();
     let options = create.flags.options.to_options();
     let protect = create.flags.protect == Some(true);
+    let history = create.flags.history.to_options();
+    let has_history = !history::is_default(history);
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
-    if protect && !admin.drops().await?.is_enabled {
-        let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
-        return Err(Usage(format!("--protect needs feature version 5: {fix}")).into());
+    if protect || has_history {
+        require_version_5(&admin, if protect { "--protect" } else { "--history" }).await?;
     }
     let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
     if protect {
@@ -96,9 +99,21 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             || format!("{name} was created, but not protected: run `kvctl keyspace alter {name} --protect`");
         admin.protect_keyspace(&name, true).await.with_context(unprotected)?;
     }
+    if has_history {
+        let flags =
+            format!("--history {} --history-bytes-max {}", history::keep_text(history), history::bytes_limit(history));
+        let without = || format!("{name} was created, but keeps no history: run `kvctl keyspace alter {name} {flags}`");
+        admin.configure_history(&name, history).await.with_context(without)?;
+    }
     let ready = ready::wait(&admin, created, timeout, output).await?;
     match output.format {
-        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
+        OutputFormat::Json => {
+            let mut document = options::add_to(keyspace_json(&ready, None), &options);
+            if has_history {
+                document["history"] = history::settings_json(history);
+            }
+            output.json(&document)?;
+        }
         OutputFormat::Table | OutputFormat::Raw => {
             let shards = ready.shards.len();
             let plural = if shards == 1 { "" } else { "s" };
@@ -109,12 +124,29 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
+/// Refuses a flag before anything is changed. Undoable drops came with that version, and any user may ask for them.
+async fn require_version_5(admin: &Admin, flag: &str) -> anyhow::Result<()> {
+    if admin.drops().await?.is_enabled {
+        return Ok(());
+    }
+    let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
+    Err(Usage(format!("{flag} needs feature version 5: {fix}")).into())
+}
+
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
     let options = alter.flags.options.to_options();
     let protect = alter.flags.protect;
+    let history = alter.flags.history.to_options();
+    let changes_history = history != HistoryOptions::default();
     let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let name = &alter.keyspace.name;
+    if changes_history {
+        if is_leaderless(&find(&admin, name).await?) {
+            return Err(Usage(format!("--history: {}", history::NEEDS_CP)).into());
+        }
+        require_version_5(&admin, "--history").await?;
+    }
     // Protection is set first and lifted last, so that a failure in between leaves the keyspace protected.
     if protect == Some(true) {
         admin.protect_keyspace(name, true).await?;
@@ -124,20 +156,32 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     } else {
         admin.alter_keyspace_with(name, spec, options.clone()).await?
     };
+    // After the changes that may be refused, because a shorter history cannot be undone.
+    let mut new_history = None;
+    if changes_history {
+        new_history = Some(history::options_of(admin.configure_history(name, history).await?));
+    }
     if protect == Some(false) {
         admin.protect_keyspace(name, false).await?;
     }
     // The change is made: a failure to read the other options back must not hide that.
     let options = options::of(&admin, &altered.name).await.unwrap_or(options);
     match output.format {
-        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
+        OutputFormat::Json => {
+            let mut document = options::add_to(keyspace_json(&altered, None), &options);
+            if let Some(history) = new_history {
+                document["history"] = history::settings_json(history);
+            }
+            output.json(&document)?;
+        }
         OutputFormat::Table | OutputFormat::Raw => {
             let protection = match protect {
                 Some(true) => ", protected",
                 Some(false) => ", not protected",
                 None => "",
             };
-            let settings = describe::spec_text(&altered) + &options::text(&options) + protection;
+            let history = new_history.map(history::settings_text).unwrap_or_default();
+            let settings = describe::spec_text(&altered) + &options::text(&options) + &history + protection;
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }

@@ -3,6 +3,7 @@
 //! Unsupported combinations are rejected before anything is sent, with the nearest valid alternative. The server checks
 //! what depends on the cluster.
 
+use super::history;
 use crate::args::{Create, KeyspaceFlags};
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceSpec};
 use kvorum_client::ReadLevel;
@@ -42,11 +43,13 @@ pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
 }
 
 pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceSpec, String> {
-    let has_options = flags.options.to_options() != Default::default() || flags.protect.is_some();
+    let has_options = flags.options.to_options() != Default::default()
+        || flags.history.to_options() != Default::default()
+        || flags.protect.is_some();
     let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
-        let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar or \
-             --row-cache";
+        let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
+             --row-cache or --history";
         return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
     }
     Ok(flags)
@@ -98,6 +101,11 @@ fn check_mode(create: &Create) -> Result<(), String> {
         return Err("--durability interval: a cp keyspace acknowledges what is durable, always: leave it out, or use \
                     --mode ap"
             .to_owned());
+    }
+    let options = create.flags.history.to_options();
+    if mode == Mode::Ap && !history::is_default(options) {
+        let flag = if options.keep.unwrap_or_default().is_zero() { "--history-bytes-max" } else { "--history" };
+        return Err(format!("{flag}: {}", history::NEEDS_CP));
     }
     if let Some(name) = &create.merge {
         match MergeRule::parse(name) {
@@ -207,6 +215,7 @@ mod tests {
             ("--split-at p --split-at g", "must ascend"),
             ("--split-at g --split-at g", "must ascend"),
             ("--shards 3", "2 split points"),
+            ("--mode ap --history 1h", "mode cp"),
             ("--changes old", "new_and_old"),
         ];
         for (line, nearest) in refusals {

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     args::{OutputFormat, RestoreBackup},
+    commands::keyspace::history,
     exit::{self, Usage, print_stderr},
     output::{Output, escaped},
 };
@@ -33,7 +34,7 @@ use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
 use kvorum_api::proto::{self, KeyspaceDescription};
-use kvorum_client::{ClientError, FailureKind};
+use kvorum_client::{ClientError, FailureKind, snapshot::HistoryOptions};
 use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
@@ -246,6 +247,13 @@ impl<'a> Restore<'a> {
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
         for (backup, name) in &self.choice.keyspaces {
+            let keep = Duration::from_millis(backup.history_keep_ms);
+            let options = HistoryOptions::default().keep(keep).bytes_max(backup.history_bytes_max);
+            if !history::is_default(options)
+                && let Err(error) = admin.configure_history(name, options).await
+            {
+                print_stderr(&format!("warning: keyspace {name} kept a history, and does not now: {error}"));
+            }
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
                 continue;

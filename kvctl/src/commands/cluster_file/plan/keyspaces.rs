@@ -4,7 +4,7 @@ use super::{Input, Plan, rules};
 use crate::commands::cluster_file::{
     change::{Action, Change, Difference},
     file::{END_MARK, Ending, KeyspaceEntry},
-    settings::{Setting, Settings, is_alterable},
+    settings::{Setting, Settings, is_alterable, is_of_history},
     state::State,
     yaml::{flow, quoted},
 };
@@ -57,9 +57,12 @@ impl FileKeyspace<'_> {
         let Some(wanted) = self.parse(&mut given, plan) else { return };
         let mut values = wanted.values();
         self.check_rules(&wanted, &given, values.iter().cloned().collect(), plan);
-        values.retain(|(name, _)| *name != "protect" && given.iter().any(|setting| setting.name == *name));
+        let history_change = self.history_change(&Settings::default(), &wanted, &given);
+        values.retain(|(name, _)| *name != "protect" && !is_of_history(name));
+        values.retain(|(name, _)| given.iter().any(|setting| setting.name == *name));
         let is_protected = wanted.protect == Some(true);
         plan.changes.push(Change::new(self.name, Action::CreateKeyspace(Box::new(wanted), values)));
+        plan.changes.extend(history_change);
         if is_protected {
             plan.changes.push(Change::new(self.name, Action::Protect(true)));
         }
@@ -95,7 +98,7 @@ impl FileKeyspace<'_> {
                     // These are invalid in one mode or the other, which would only repeat that problem.
                     setting.values = vec![mode.to_vec()];
                     let of_mode = ["merge", "durability", "read-level", "write-ack", "changes", "leases"];
-                    given.retain(|setting| !of_mode.contains(&setting.name));
+                    given.retain(|setting| !of_mode.contains(&setting.name) && !is_of_history(setting.name));
                 }
             }
         }
@@ -128,6 +131,8 @@ impl FileKeyspace<'_> {
         if let Some(protect) = differences.extract_if(.., |difference| difference.setting == "protect").next() {
             plan.changes.push(Change::new(self.name, Action::Protect(protect.to == true)));
         }
+        plan.changes.extend(self.history_change(current, &wanted, &given));
+        differences.retain(|difference| !is_of_history(difference.setting));
         if differences.is_empty() {
             return;
         }
@@ -137,6 +142,20 @@ impl FileKeyspace<'_> {
             }
             Err(problem) => self.refuse(self.entry.line, &problem, plan),
         }
+    }
+
+    /// The change to the history's settings, if those that are `given` differ.
+    fn history_change(&self, current: &Settings, wanted: &Settings, given: &[Setting]) -> Option<Change> {
+        let mut differences = Vec::new();
+        for ((setting, from), (_, to)) in current.values().into_iter().zip(wanted.values()) {
+            if is_of_history(setting) && from != to && given.iter().any(|it| it.name == setting) {
+                differences.push(Difference { setting, from, to });
+            }
+        }
+        if differences.is_empty() {
+            return None;
+        }
+        Some(Change::new(self.name, Action::ConfigureHistory(wanted.history, differences)))
     }
 
     /// Parses the settings together. One that is refused is taken out of `given`, so that the others are checked too.

@@ -3,7 +3,10 @@
 //! The cluster checks them at each change. They are repeated here to refuse a file before its first change, on nodes of
 //! any release.
 
-use crate::commands::cluster_file::settings::{Settings, size_text};
+use crate::commands::{
+    cluster_file::settings::{Settings, size_text},
+    keyspace::history,
+};
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
     limits::{SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
@@ -68,6 +71,7 @@ impl Keyspace<'_> {
             "changes" if self.is("mode", &["ap"]) => 4,
             "columnar" | "schema" | "row-cache" => 4,
             "protect" if self.after["protect"] == true => 5,
+            "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => 5,
             _ => 0,
         }
     }

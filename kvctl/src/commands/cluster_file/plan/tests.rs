@@ -82,6 +82,25 @@ fn features_that_are_not_finalized_are_refused() {
 }
 
 #[test]
+fn history_is_a_change_of_its_own() {
+    let text = "keyspaces:\n  new: {history: 1d}\n  orders: {history: off, history-bytes-max: 2GiB, leases: true}\n";
+    let expected = [
+        "+ create keyspace new",
+        "~ alter keyspace new: history off -> 24h",
+        "~ alter keyspace orders: history-bytes-max 1GiB -> 2GiB",
+        "~ alter keyspace orders: leases false -> true",
+    ];
+    let changes = pruning(&state(), text).unwrap();
+    assert_eq!(changes.iter().map(|line| line.replace('"', "")).collect::<Vec<_>>(), expected);
+
+    let unfinalized = State { feature_version: 4, ..state() };
+    assert!(pruning(&unfinalized, text).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
+    assert!(pruning(&unfinalized, "keyspaces:\n  orders: {}\n  new: {history: off}\n").is_ok());
+    let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, history: 1h}\n";
+    assert!(pruning(&state(), leaderless).unwrap_err()[0].contains("mode cp"));
+}
+
+#[test]
 fn full_role_loses_its_old_grants_before_it_gets_the_new_ones() {
     let mut state = state();
     let held = (0..40).map(|number| Permission::Read.on("orders", format!("old{number}"))).collect();
