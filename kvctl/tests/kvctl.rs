@@ -485,6 +485,25 @@ fn export_and_import_round_trip() {
     assert_eq!((&run["expired"], &run["imported"], to.value("over")), (&json!(1), &json!(0), None));
 }
 
+/// The fake cluster has no snapshots, like a node of an older build.
+#[test]
+fn older_node_refuses_a_moment_and_an_export_goes_on_with_a_warning() {
+    let fake = Fake::start(1);
+    kvctl(&fake, &["put", "k", "v"]);
+    let reads: [&[&str]; 5] = [&["get", "k"], &["scan"], &["export"], &["aggregate", "count()"], &["correlate"]];
+    for read in reads {
+        for moment in [&["--snapshot"][..], &["--at", "-5m"][..]] {
+            let run = kvctl(&fake, &[read, moment].concat());
+            assert_eq!((run.code, run.out.as_str()), (2, ""), "{read:?} {moment:?}: {}", run.err);
+            assert!(run.err.contains("upgrade every node"), "{read:?} {moment:?}: {}", run.err);
+        }
+    }
+    let export = kvctl(&fake, &["export", "-q"]);
+    assert_eq!((export.code, export.out.lines().count()), (0, 1), "{}", export.err);
+    assert!(export.err.starts_with("warning: without a snapshot"), "{}", export.err);
+    assert_eq!(kvctl(&fake, &["export", "-q", "--level", "local"]).err, "");
+}
+
 /// A scan that breaks midway leaves a checkpoint to resume from.
 #[test]
 fn interrupted_export_resumes() {
