@@ -262,21 +262,6 @@ impl QueryRequest for proto::ShardQueryAtRequest {
 }
 
 impl Client {
-    /// For `kvd` only: as [`Client::run_shard_query_at`], of the present.
-    #[doc(hidden)]
-    pub async fn run_shard_query(
-        &self,
-        keyspace: &str,
-        placement: Bytes,
-        request: proto::ShardQueryRequest,
-        preferred: Option<&str>,
-        timeout: Duration,
-    ) -> Result<Vec<proto::ShardQueryReply>, Failure> {
-        let request = proto::ShardQueryAtRequest { query: Some(request), snapshot: String::new() };
-        let replies = self.run_shard_query_at(keyspace, placement, request, preferred, timeout).await?;
-        Ok(replies.into_iter().filter_map(|reply| reply.query).collect())
-    }
-
     /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
     /// `preferred` first and looking for a replica for at most `timeout`. A node of an older build reads only the
     /// present, and reports no commit age.

@@ -51,6 +51,8 @@ mod rocks_raft;
 mod rocks_shard;
 mod rolling_upgrade;
 mod secure_cli;
+mod snapshot_cli;
+mod snapshot_library;
 mod soak;
 mod sql;
 mod starting;
