@@ -5,7 +5,8 @@ use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, pl
 use kvorum_api::{
     AdminError, Mode, RowCachePolicy,
     limits::SCHEMA_BYTES_MAX,
-    snapshot::{HISTORY_BYTES_DEFAULT, HISTORY_BYTES_MIN, HISTORY_KEEP_MAX},
+    limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
+    snapshot::HISTORY_BYTES_DEFAULT,
 };
 use kvorum_storage::{
     codec::{
@@ -23,7 +24,7 @@ const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
 /// The first feature version with history and snapshots.
 pub const HISTORY_FEATURE_VERSION: ClusterVersion = ClusterVersion(history::FEATURE_VERSION_MIN);
 
-const DAY_S: u64 = 86_400;
+const DAY_MS: u64 = 86_400_000;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
@@ -91,8 +92,8 @@ pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> R
         return Err(invalid("history", "an AP keyspace keeps none: history needs a keyspace with --mode cp"));
     }
     require_version(map, HISTORY_FEATURE_VERSION, "history")?;
-    if u128::from(history.keep_ms) > HISTORY_KEEP_MAX.as_millis() {
-        let problem = format!("the limit is {} days: keep older data in backups", HISTORY_KEEP_MAX.as_secs() / DAY_S);
+    if history.keep_ms > HISTORY_KEEP_DAYS_MAX * DAY_MS {
+        let problem = format!("the limit is {HISTORY_KEEP_DAYS_MAX} days: keep older data in backups");
         return Err(invalid("history", problem));
     }
     if (1..HISTORY_BYTES_MIN).contains(&history.bytes_max) {
