@@ -306,6 +306,7 @@ impl World {
             }
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
+            Fault::Resign(node) => self.resign(node),
             Fault::ChangeMetadata => ctx.change_metadata.notify_one(),
             Fault::CrashMetadataLeader => {
                 if let Some(leader) = self.leader_of(METADATA_SHARD) {

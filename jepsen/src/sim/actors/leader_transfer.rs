@@ -17,13 +17,27 @@ impl World {
     /// Transfers the leadership of the shard selected by `draw` to a node.
     pub(crate) fn transfer_leader(&mut self, draw: u64, to: NodeId) {
         let Some((_, replica, boot)) = self.leader(draw) else { return };
+        self.spawn_transfer(replica, boot, Some(to));
+    }
+
+    /// Transfers every leadership of a node to the best follower.
+    pub(crate) fn resign(&mut self, id: NodeId) {
+        let Some((node, boot)) = self.network.node(id) else { return };
+        for status in node.status().replicas.into_iter().filter(|status| status.role == Role::Leader) {
+            if let Some(replica) = node.replica(status.shard) {
+                self.spawn_transfer(replica, boot.clone(), None);
+            }
+        }
+    }
+
+    fn spawn_transfer(&mut self, replica: Arc<CpReplica>, boot: Boot, to: Option<NodeId>) {
         let shard = replica.shard_id();
         let trace = self.trace.clone();
         self.background.spawn(async move {
             tokio::select! {
                 biased;
                 () = boot.ended() => {}
-                moved = replica.transfer(Some(to), TRANSFER_TIMEOUT) => {
+                moved = replica.transfer(to, TRANSFER_TIMEOUT) => {
                     trace.event(format_args!("shard {shard} was moved: {moved:?}"));
                 }
             }

@@ -90,6 +90,9 @@ const FAILING_INSTALLATIONS_PER_MILLE: u32 = 300;
 /// First cut id of faults aimed at membership changes. Other cuts count from 1.
 const FIRST_TARGETED_CUT: CutId = 1_000_000;
 
+/// The cut that makes a leader transfer fail.
+const TRANSFER_CUT: CutId = 3_000_000;
+
 /// Generates the schedule of `seed` for a run of `length`.
 #[must_use]
 pub fn schedule_faults(
@@ -121,6 +124,7 @@ pub fn schedule_faults(
         at += builder.rng.millis(200..interval_ms_max);
     }
     builder.steps.extend(failing_installations(seed, nodes, length));
+    builder.steps.extend(failing_transfers(seed, nodes, length));
     builder
         .steps
         .extend(membership.into_iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
@@ -146,6 +150,25 @@ fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(
             // Restart the node in case its power failed.
             steps.push((at, Fault::Restart(*node)));
         }
+    }
+    steps
+}
+
+/// In seeds that end in 7, a leader with a stalled disk is cut off as it hands over. It then replaces its Raft instance
+/// while the old one still waits to apply what the followers have committed.
+fn failing_transfers(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
+    let mut rng = SimRng::new(seed, "transfers");
+    let mut steps = Vec::new();
+    let mut at = rng.millis(1_000..4_000);
+    while seed % 10 == 7 && at < length {
+        let node = *rng.pick(nodes);
+        let cut_at = at + rng.millis(200..500);
+        steps.push((at, Fault::SlowDisk(node, rng.within(2_500..3_500))));
+        steps.push((cut_at, Fault::Cut(TRANSFER_CUT, around(node, nodes))));
+        steps.push((cut_at, Fault::Resign(node)));
+        steps.push((cut_at, Fault::SlowDisk(node, 1)));
+        steps.push((cut_at + rng.millis(2_000..3_000), Fault::Heal(TRANSFER_CUT)));
+        at += rng.millis(6_000..9_000);
     }
     steps
 }

@@ -55,6 +55,8 @@ pub enum Fault {
     SlowDisk(NodeId, u64),
     /// Transfers a shard's leadership to this node. The number selects the shard.
     TransferLeader(u64, NodeId),
+    /// The node begins to transfer every leadership that it has.
+    Resign(NodeId),
     /// Triggers a metadata change now.
     ChangeMetadata,
     /// The metadata leader loses power.
@@ -92,6 +94,7 @@ impl Fault {
             | Fault::CorruptJournal(node, _)
             | Fault::Pause(node, _)
             | Fault::SlowDisk(node, _)
+            | Fault::Resign(node)
             | Fault::TakeImage(node)
             | Fault::LoseData(node, _) => Some(*node),
             Fault::Cut(..)
@@ -146,6 +149,7 @@ impl fmt::Display for Fault {
             Fault::Pause(node, false) => write!(f, "node {node} resumes"),
             Fault::SlowDisk(node, sync_ms) => write!(f, "a sync on node {node} takes {sync_ms} ms"),
             Fault::TransferLeader(draw, node) => write!(f, "an operator moves leader {draw} to node {node}"),
+            Fault::Resign(node) => write!(f, "an operator moves all leaders away from node {node}"),
             Fault::ChangeMetadata => write!(f, "the metadata is changed"),
             Fault::CrashMetadataLeader => write!(f, "who leads the metadata loses power"),
             Fault::RestartAll => write!(f, "every node that is down starts again"),
