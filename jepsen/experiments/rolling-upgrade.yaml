@@ -1,7 +1,8 @@
 name: rolling-upgrade
 about: >
   The cluster starts on the program that --kvd names. Node by node it is upgraded to the kvd beside jepsen, rolled back,
-  upgraded again, and then the upgrade is finalized, while CP and AP clients work.
+  upgraded again, and then the upgrade is finalized, while CP and AP clients work. Until then a read that is not of one
+  moment must say so.
 nodes: 3
 seconds: 12
 deadline: 5s
@@ -11,6 +12,7 @@ workloads:
   - {workload: retry, rate: 30}
   - {workload: ap-register, rate: 30}
   - {workload: ap-counter, rate: 30}
+  - {workload: snapshot, clients: 3, rate: 30}
 faults:
   - {fault: upgrade, every: 1s, hold: 8s}
 steady_state:

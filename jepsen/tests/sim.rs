@@ -100,11 +100,11 @@ fn seeds_exercise_every_feed_workload() {
     panic!("nothing to check in {missing:?}");
 }
 
-/// The transaction workloads pass, repeat, and give each of their checks results to verify.
+/// The transaction and snapshot workloads pass, repeat, and give each of their checks results to verify.
 #[test]
 fn seeds_exercise_every_transaction_workload() {
     let options = Options { length: Duration::from_secs(10), prints: false };
-    let mut missing = vec!["list-append", "rw-register", "long-fork", "bank", "mutex"];
+    let mut missing = vec!["list-append", "rw-register", "long-fork", "bank", "mutex", "snapshot"];
     for seed in 10_000..10_030 {
         let report = if seed < 10_002 { replay::run_twice(seed, options) } else { replay::run(seed, options) };
         assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
@@ -114,7 +114,9 @@ fn seeds_exercise_every_transaction_workload() {
             };
             let history = History::from_records(records).unwrap();
             let check = check::find(missing[at]).unwrap();
-            if (check.run)(&history, &check::Options::default()).unwrap().coverage.checked > 5 {
+            let report = (check.run)(&history, &check::Options::default()).unwrap();
+            // The snapshot check is vacuous unless each of its paths has answered.
+            if report.coverage.checked > 5 && (report.model != "snapshot" || report.verdict == check::Verdict::Ok) {
                 missing.remove(at);
             }
         }

@@ -6,6 +6,7 @@
 //!   checker take one pass each.
 //! - `watch`, `cache` and `aggregate` compare results with the history's writes.
 //! - `txn` looks for cycles among transactions; `bank` and `mutex` check the invariants of transfers and locks.
+//! - `snapshot` checks reads of one moment by the stamps of the writes.
 //! - `expiry` checks times to live and deletes by the history's own clock.
 //! - `progress` checks that operations succeed within their time limits.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
@@ -37,6 +38,7 @@ mod search;
 mod sessions;
 mod set;
 mod shrink;
+mod snapshot;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod timeline;

@@ -5,7 +5,7 @@ use super::{
     linearizable::{Method, linearizable, register},
     monotonic, mutex, progress, receipts,
     report::{InvalidHistory, Options, Report},
-    sessions, set, txn, unique_ids, versions, watch,
+    sessions, set, snapshot, txn, unique_ids, versions, watch,
 };
 use crate::{
     history::{Function, History, Step, Value},
@@ -93,6 +93,7 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "rw-register", about: "the same for transactions on registers", run: txn::rw_register },
     Check { name: "long-fork", about: "reads agree on the order of independent writes", run: txn::long_fork },
     Check { name: "bank", about: "transfer and read: no money is made or lost", run: bank::check },
+    Check { name: "snapshot", about: "each read of a moment is whole, and always the same", run: snapshot::check },
     Check { name: "mutex", about: "acquire and release: one holder at a time, growing tokens", run: mutex::check },
 ];
 
@@ -130,6 +131,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if steps().any(|step| step.function == Function::Append) => "list-append",
         () if steps().next().is_some() && has("read") && !has("txn") => "long-fork",
         () if steps().next().is_some() => "rw-register",
+        () if has("open") => "snapshot",
         () if has("transfer") || (reads_map && history.operations.iter().all(|o| o.name == "read")) => "bank",
         () if history.operations.iter().any(|o| o.argument.field("ttl_ms").is_some()) && has("write") => "expiry",
         () if has("acquire") => "mutex",

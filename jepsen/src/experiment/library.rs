@@ -38,6 +38,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("slow-disk", include_str!("../../experiments/slow-disk.yaml")),
     ("slow-links", include_str!("../../experiments/slow-links.yaml")),
     ("smoke", include_str!("../../experiments/smoke.yaml")),
+    ("snapshots", include_str!("../../experiments/snapshots.yaml")),
     ("transactions-moves", include_str!("../../experiments/transactions-moves.yaml")),
     ("transactions-power", include_str!("../../experiments/transactions-power.yaml")),
     ("transactions", include_str!("../../experiments/transactions.yaml")),

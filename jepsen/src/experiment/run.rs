@@ -361,7 +361,7 @@ impl Clients {
                 Arc::new(Recorder::create(&cluster.path().join(name), begun)?.with_interval(load.interval()));
             let config = CallerConfig {
                 endpoints: cluster.endpoints(),
-                adapters: cluster.adapters(),
+                adapters: cluster.adapters()?,
                 // Nodes may be lost permanently, so clients need more than one address.
                 knows_all: experiment.joiners > 0,
                 routing: experiment.routing,

@@ -6,7 +6,7 @@ use kvorum_client::{Client, Options, admin::KeyspaceSpec};
 use std::{
     fs,
     path::PathBuf,
-    process::{Command, Stdio},
+    process::{Command, Output, Stdio},
     time::Duration,
 };
 
@@ -24,7 +24,6 @@ pub struct Administrator {
 impl Administrator {
     pub fn of(cluster: &Cluster) -> Result<Self> {
         let directory = cluster.path().join(COPIES);
-        fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let file = |name: &str| cluster.path().join(name).display().to_string();
         let mut environment = vec![("KVCTL_ENDPOINTS", cluster.endpoints().join(","))];
         let mut security = kvorum_client::Security::default();
@@ -39,32 +38,45 @@ impl Administrator {
         Ok(Administrator { client, kvctl: cluster.kvd().with_file_name("kvctl"), directory, environment })
     }
 
+    /// Prefers the `kvctl` beside this program to that beside the nodes' `kvd`, which may be of an earlier release.
+    #[must_use]
+    pub fn with_own_kvctl(self) -> Self {
+        let own = std::env::current_exe().ok().map(|program| program.with_file_name("kvctl"));
+        Administrator { kvctl: own.filter(|path| path.is_file()).unwrap_or(self.kvctl), ..self }
+    }
+
     /// Why `kvctl` cannot be run, if it cannot.
     #[must_use]
     pub fn missing_kvctl(&self) -> Option<String> {
         (!self.kvctl.is_file()).then(|| format!("there is no kvctl at {}", self.kvctl.display()))
     }
 
-    fn command(&self, line: &str) -> Command {
+    fn command(&self, line: &str) -> Result<Command> {
+        fs::create_dir_all(&self.directory).with_context(|| self.directory.display().to_string())?;
         let mut command = Command::new(&self.kvctl);
         command.env_clear().envs(self.environment.clone()).current_dir(&self.directory).stdin(Stdio::null());
         command.args(["--timeout", "20s"]).args(line.split(' '));
-        command
+        Ok(command)
     }
 
     /// Starts `kvctl` with the words of `line`, and kills it after `lifetime`.
     pub async fn kill_kvctl_after(&self, line: &str, lifetime: Duration) -> Result<()> {
-        let mut child = self.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let mut child = self.command(line)?.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         tokio::time::sleep(lifetime).await;
         child.kill()?;
         tokio::task::spawn_blocking(move || child.wait()).await??;
         Ok(())
     }
 
-    /// Runs `kvctl` with the words of `line`, in [`COPIES`]. Any exit code but 0 is an error.
+    /// Runs `kvctl` with the words of `line`, in [`COPIES`].
+    pub async fn kvctl_output(&self, line: &str) -> Result<Output> {
+        let mut command = self.command(line)?;
+        Ok(tokio::task::spawn_blocking(move || command.output()).await??)
+    }
+
+    /// The same, where any exit code but 0 is an error.
     pub async fn kvctl(&self, line: &str) -> Result<()> {
-        let mut command = self.command(line);
-        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        let output = self.kvctl_output(line).await?;
         ensure!(output.status.success(), "kvctl {line}: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }

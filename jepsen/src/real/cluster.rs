@@ -7,6 +7,7 @@
 
 use super::{
     admin_client,
+    administrator::Administrator,
     directory::RunDirectory,
     fault_error::FaultError,
     fault_locks::FaultLock,
@@ -186,14 +187,15 @@ impl Cluster {
         there.map(|node| node.addresses.client.to_string()).collect()
     }
 
-    /// The HTTP and Redis ports of the nodes that [`Cluster::endpoints`] lists.
-    #[must_use]
-    pub fn adapters(&self) -> Adapters {
+    /// The other ways to the nodes that [`Cluster::endpoints`] lists.
+    pub fn adapters(&self) -> Result<Adapters> {
         let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
-        Adapters {
-            addresses: there.map(|node| (node.addresses.listen_http, node.addresses.listen_redis)).collect(),
+        Ok(Adapters {
+            addresses: there.clone().map(|node| (node.addresses.listen_http, node.addresses.listen_redis)).collect(),
             security: self.secure.as_ref().map(|secure| (secure.adapter_tls.clone(), secure.token.clone())),
-        }
+            channels: there.map(Node::channel).collect(),
+            kvctl: Some(Arc::new(Administrator::of(self)?.with_own_kvctl())),
+        })
     }
 
     /// Starts a member's process, unless it is running (another fault may have restarted it) or a fault holds it down.

@@ -110,7 +110,7 @@ pub struct Node {
     log_bytes: usize,
     /// The shim, or why there is none.
     shim: Result<Shim, String>,
-    admin: AdminClient<Channel>,
+    channel: Channel,
     has_tls: bool,
 }
 
@@ -122,7 +122,6 @@ impl Node {
         let endpoint = Endpoint::from_shared(format!("http://{}", addresses.watch))?;
         let channel = endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy();
         let shim = Err("the experiment was started without the shim".to_owned());
-        let admin = AdminClient::new(channel);
         Ok(Node {
             program: None,
             number,
@@ -140,14 +139,14 @@ impl Node {
             is_crash_recorded: false,
             log_bytes: 0,
             shim,
-            admin,
+            channel,
             has_tls: false,
         })
     }
 
     /// Sets the channel to a client port that has TLS. Call this before [`Node::configure`].
     pub fn use_tls(&mut self, channel: Channel) {
-        self.admin = AdminClient::new(channel);
+        self.channel = channel;
         self.has_tls = true;
     }
 
@@ -435,7 +434,13 @@ impl Node {
     /// An admin client that does not borrow the node.
     #[must_use]
     pub fn admin_client(&self) -> AdminClient<Channel> {
-        self.admin.clone()
+        AdminClient::new(self.channel())
+    }
+
+    /// An administrator's channel to its client port, which bypasses network faults.
+    #[must_use]
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
     }
 
     /// The log file of all its processes.

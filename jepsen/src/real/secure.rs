@@ -15,6 +15,7 @@ use crate::workload::{
     expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, FEED},
     progress::{AP_PROGRESS, PROGRESS},
+    snapshot::{SNAPSHOT_HASH, SNAPSHOT_RANGE},
     txn::{TXN_HASH, TXN_RANGE},
 };
 use anyhow::{Context, Result, ensure};
@@ -185,6 +186,8 @@ impl Secure {
             AP_FEED,
             TXN_RANGE,
             TXN_HASH,
+            SNAPSHOT_RANGE,
+            SNAPSHOT_HASH,
             PROGRESS,
             AP_PROGRESS,
             EXPIRY,

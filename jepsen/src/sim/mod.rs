@@ -3,7 +3,7 @@
 //! - Driver: `command` starts runs through `replay`; `world` holds the state of one run.
 //! - Scenario: the cluster, the workloads and the fault schedule, derived from the seed.
 //! - Environment: machines, network, disks, clocks and random streams.
-//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache and transaction workloads,
+//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache, transaction and snapshot workloads,
 //!   administrators.
 //! - Invariants: checked at every step and after all faults are healed. A panic is also a violation.
 //! - Trace: a hash of every event.
@@ -26,6 +26,7 @@ pub mod panics;
 pub mod replay;
 pub mod report;
 pub mod scenario;
+pub mod snapshot;
 pub mod trace;
 pub mod txn;
 pub mod verdict;

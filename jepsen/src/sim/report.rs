@@ -2,7 +2,7 @@
 //!
 //! A run that exercised too little is marked as vacuous.
 
-use super::{expiry, feed, trace::TraceHash, txn};
+use super::{expiry, feed, snapshot, trace::TraceHash, txn};
 use crate::history::{Record, RecordKind};
 use std::{fmt, time::Duration};
 
@@ -52,9 +52,11 @@ impl fmt::Display for Report {
         if let Some(ap_decided) = self.ap_decided {
             write!(f, ", {ap_decided} decided without a leader")?;
         }
-        for (specs, what) in
-            [(&feed::SPECS[..], "watches, caches and aggregates"), (&txn::SPECS, "transactions and locks")]
-        {
+        for (specs, what) in [
+            (&feed::SPECS[..], "watches, caches and aggregates"),
+            (&txn::SPECS, "transactions and locks"),
+            (&snapshot::SPECS, "snapshots"),
+        ] {
             match feed::answered(specs, &self.histories) {
                 0 => {}
                 answered => write!(f, ", {answered} of {what}")?,

@@ -259,6 +259,11 @@ impl World {
             return;
         }
         self.trace.event(format_args!("now: {fault}"));
+        if matches!(fault, Fault::Clock(_, error) | Fault::ClockDrift(_, error) if error != 0) {
+            for workload in &self.feed {
+                workload.record_clock_fault();
+            }
+        }
         match fault {
             Fault::Crash(node) => self.crash(node),
             Fault::Restart(node) => self.start(node),

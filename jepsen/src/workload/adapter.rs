@@ -4,30 +4,38 @@
 //! had no effect.
 
 use super::{Call, CallError, Caller, Workload, keys::KeyRing, value_of};
-use crate::{history::Value, real::cluster::SPREAD};
+use crate::{
+    history::Value,
+    real::{administrator::Administrator, cluster::SPREAD},
+};
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
 use kvorum_client::{Effect, Io};
 use parking_lot::Mutex;
 use rand::Rng as _;
-use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream},
     net::TcpStream,
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
+use tonic::transport::Channel;
 
 const FINAL_READ_ATTEMPTS: usize = 100;
 const FINAL_READ_PAUSE: Duration = Duration::from_millis(100);
 
-/// How to reach the protocol adapters of a cluster.
+/// How to reach a cluster other than through the client library.
 #[derive(Clone, Default)]
 pub struct Adapters {
     /// The HTTP and the Redis address of each node.
     pub addresses: Vec<(SocketAddr, SocketAddr)>,
     /// TLS and a token, in a secure run.
     pub security: Option<(TlsConnector, String)>,
+    /// An administrator's channel to each node's client port, which serves Arrow Flight.
+    pub channels: Vec<Channel>,
+    /// Runs the `kvctl` of this build.
+    pub kvctl: Option<Arc<Administrator>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

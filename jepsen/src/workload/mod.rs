@@ -24,6 +24,7 @@ mod retry;
 mod scan;
 mod sessions;
 mod set;
+pub mod snapshot;
 pub mod txn;
 
 pub use adapter::Adapters;
@@ -234,6 +235,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["bank"],
         clients: 5,
         make: || Box::new(Bank::new(txn::ClusterStore)),
+    },
+    WorkloadKind {
+        name: "snapshot",
+        about: "transfers and other writes, read at one moment by scans, queries, exports, Flight and watches",
+        checks: &["snapshot"],
+        clients: 5,
+        make: || Box::new(snapshot::ClusterStore::workload()),
     },
     WorkloadKind {
         name: "mutex",

@@ -40,7 +40,7 @@ pub enum LedgerCommand {
     Drop,
     /// Backs up under transfers, and restores under another name. The restore is killed once.
     Backup,
-    /// Exports after transfers, and imports into another keyspace.
+    /// Exports under transfers, and imports into another keyspace.
     Export,
 }
 
@@ -85,12 +85,7 @@ impl LedgerEvent {
         match self.command {
             LedgerCommand::Drop => administrator.kvctl(&format!("keyspace drop {to} --yes")).await,
             LedgerCommand::Backup => administrator.kvctl(&format!("backup create {copy} -k {LEDGER}")).await,
-            LedgerCommand::Export => {
-                // An export reads each shard at its own moment.
-                self.transfers.shutdown().await;
-                sleep(TRANSFER_TIMEOUT).await;
-                administrator.kvctl(&format!("-k {LEDGER} export {copy}.jsonl")).await
-            }
+            LedgerCommand::Export => administrator.kvctl(&format!("-k {LEDGER} export {copy}.jsonl")).await,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Trims changelogs at random, so that readers have to resync.
+//! Trims changelogs at random, so that readers have to resync, and sweeps the history below its floor.
 //!
 //! Each replica is trimmed on its own: changelog retention is not replicated.
 
@@ -43,6 +43,8 @@ impl ChangelogTrimmer {
                 let Some(replica) = replica else { continue };
                 let trimmed = replica.shard().trim_changelog(u64::MAX, bytes_max);
                 self.ctx.trace.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
+                // A sweep that fails is repeated by the node.
+                drop(replica.shard().sweep_history());
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Runs the watch, cache and aggregate workloads in a simulated world, and judges their histories.
 //!
 //! The shard watch, the cache, the mirror and the query coordinator are the product's. What connects them over gRPC is
-//! replaced here, and tested on real nodes. The transaction workloads are run and judged in the same way.
+//! replaced here, and tested on real nodes. Transactions and snapshots are run and judged in the same way.
 
 mod query;
 pub(super) mod store;
@@ -9,7 +9,7 @@ mod watch;
 
 use super::{actors::cp_client::WorkloadContext, env::rng::SimRng, scenario::ap, verdict::run_checks_on_events};
 use crate::{
-    history::{Record, RecordKind},
+    history::{Record, RecordKind, Value},
     workload::{
         Caller, CallerConfig, Recorder, Workload,
         feed::{Aggregates, Caches, Watches},
@@ -41,6 +41,8 @@ pub struct Spec {
     pub(super) check: &'static str,
     pub(super) make: fn(SimStore) -> Arc<dyn Workload>,
     pub(super) pause: Pause,
+    /// Whether its check must know from when clocks were wrong.
+    pub(super) records_clock_faults: bool,
 }
 
 /// Draws a client's pause from the time since the start and the workload's think time in milliseconds.
@@ -53,7 +55,7 @@ fn pause(rng: &mut SimRng, _: Duration, think_ms: u64) -> Duration {
 }
 
 pub(super) const fn spec(name: &'static str, mode: Mode, file: &'static str, check: &'static str) -> Spec {
-    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)), pause }
+    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)), pause, records_clock_faults: false }
 }
 
 const CACHES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Caches::new(store));
@@ -127,6 +129,13 @@ async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut pause: impl F
 }
 
 impl Running {
+    /// Notes in the history that a clock is set wrong.
+    pub fn record_clock_fault(&self) {
+        if self.spec.records_clock_faults {
+            self.recorder.record_fault("clock", Value::Nil);
+        }
+    }
+
     /// Runs the final operations in a healed world. Returns the history with its file name.
     pub async fn finish(mut self, violations: &mut Vec<String>) -> (&'static str, Vec<Record>) {
         if let Err(error) = self.workload.final_reads(&mut self.last).await {

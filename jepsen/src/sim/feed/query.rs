@@ -4,6 +4,7 @@ use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::workload::{
     CallError,
     feed::{AGGREGATES, FILTER, GROUP_BY, GroupTotals},
+    snapshot::{MARK, Rows},
 };
 use kvorum_analytics::{
     Value,
@@ -12,13 +13,17 @@ use kvorum_analytics::{
     keyspace::Plan,
     query::{Clauses, Statement},
 };
-use kvorum_api::{NodeId, ReadLevel, ShardId};
-use kvorum_consensus::Clock;
+use kvorum_api::{NodeId, ReadAt, ReadLevel, ShardId, SnapshotId};
+use kvorum_consensus::{
+    Clock,
+    txn::snapshot::{KeepAlive, SnapshotError},
+};
 use kvorum_server::{
     config::QueryConfig,
     services::query::{
         Budget, Pool, QueryFailure,
         coordinator::{self, Shards},
+        isolation::{self, Scope, SnapshotSource},
         mirror::{Mirror, MirrorEnv, MirrorSpec},
         shard::{Job, LocalShard, ShardOutput, ShardRunner, Task},
     },
@@ -26,13 +31,23 @@ use kvorum_server::{
 use kvorum_storage::{Blocking, cp_shard::ScanRange};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
 /// Of a thousand shard tasks, those that may use the mirror.
 const MIRROR_PER_MILLE: u32 = 700;
 
-pub(super) struct Queries {
+/// The longest that a shard task of the snapshot workload is on its way, so that transactions commit in between.
+const DISPATCH_MS_MAX: u64 = 30;
+
+/// The rows of the snapshot workload, as a query returned them.
+pub(in crate::sim) struct KeyTotals {
+    pub(in crate::sim) rows: Rows,
+    pub(in crate::sim) scope: Scope,
+    pub(in crate::sim) is_mirrored: bool,
+}
+
+pub(in crate::sim) struct Queries {
     runner: Arc<ShardRunner>,
     env: MirrorEnv,
     mirrors: Mutex<BTreeMap<(NodeId, ShardId), Arc<Mirror>>>,
@@ -58,21 +73,37 @@ impl Queries {
     }
 
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<GroupTotals, CallError> {
-        let mut clauses = Clauses::default();
-        clauses.aggregates = AGGREGATES;
-        clauses.filter = FILTER;
-        clauses.group_by = GROUP_BY;
-        let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
-        let plan = Arc::new(Plan::new(text, &[], None).map_err(failed)?);
-        let level = store.level(ReadLevel::Quorum);
-        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None };
-        let result = coordinator::aggregate(&self.runner, &Dispatch(self, store), task).await.map_err(failed)?;
+        let task = task([AGGREGATES, FILTER, GROUP_BY], store.level(ReadLevel::Quorum)).map_err(failed)?;
+        let dispatch = Dispatch { queries: self, store, mirror_per_mille: MIRROR_PER_MILLE, is_delayed: false };
+        let result = coordinator::aggregate(&self.runner, &dispatch, task).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
             [Value::Text(name), Value::I64(count), Value::I64(sum)] => (name.to_string(), *count, *sum),
             row => (format!("{row:?}"), 1, 0),
         };
         let receipts = result.shards.into_iter().map(|(receipt, ..)| receipt);
         Ok((result.answer.rows().iter().map(group).collect(), receipts.collect()))
+    }
+
+    /// Sums the snapshot workload's values by key, as the server does by default or at a snapshot.
+    pub(in crate::sim) async fn totals_by_key(
+        &self,
+        store: &SimStore,
+        at: Option<SnapshotId>,
+        uses_mirrors: bool,
+    ) -> Result<KeyTotals, QueryFailure> {
+        let filter = format!("_key LIKE '%{MARK}%'");
+        let task = Task { at, ..task(["sum(_value)", &filter, "_key"], ReadLevel::Linearizable)? };
+        let mirror_per_mille = if uses_mirrors { 1_000 } else { 0 };
+        let dispatch = Dispatch { queries: self, store, mirror_per_mille, is_delayed: true };
+        let (result, scope) = isolation::aggregate(&self.runner, &dispatch, task, store.rng().hits(200)).await?;
+        let mut rows = Rows::new();
+        for row in result.answer.rows().iter() {
+            match &row[..] {
+                [Value::Text(key), Value::I64(sum)] => rows.insert(key.to_string(), *sum),
+                row => return Err(QueryFailure::Invalid(format!("a row has another shape: {row:?}"))),
+            };
+        }
+        Ok(KeyTotals { rows, scope, is_mirrored: result.shards.iter().any(|(_, stats, _)| stats.is_mirror) })
     }
 
     /// The replica's mirror, which starts with the first query and ends with its node.
@@ -101,25 +132,54 @@ impl Queries {
     }
 }
 
-struct Dispatch<'a>(&'a Queries, &'a SimStore);
+/// The task of an aggregate with these aggregates, filter and grouping.
+fn task(texts: [&str; 3], level: ReadLevel) -> Result<Task, QueryFailure> {
+    let mut clauses = Clauses::default();
+    [clauses.aggregates, clauses.filter, clauses.group_by] = texts;
+    let plan = Arc::new(Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &[], None)?);
+    Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None })
+}
+
+struct Dispatch<'a> {
+    queries: &'a Queries,
+    store: &'a SimStore,
+    mirror_per_mille: u32,
+    is_delayed: bool,
+}
+
+impl SnapshotSource for Dispatch<'_> {
+    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+        let store = self.store;
+        let unavailable = || SnapshotError::Unavailable { why: "the node did not answer".to_owned() };
+        let (id, node, boot) = store.any_node(&mut store.rng()).map_err(|_| unavailable())?;
+        let keyspaces = [store.keyspace.id];
+        let open = Box::pin(node.snapshots().resolve(&ReadAt::NewSnapshot, &keyspaces, context().timeout));
+        let snapshot = store.call(id, &boot, open).await.ok_or_else(unavailable)??;
+        let keep_alive = node.snapshots().keep_alive(&snapshot, true);
+        Ok((snapshot, keep_alive))
+    }
+}
 
 impl Shards for Dispatch<'_> {
     fn count(&self) -> usize {
-        self.1.shards.len()
+        self.store.shards.len()
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let Dispatch(queries, store) = *self;
+        let Dispatch { queries, store, mirror_per_mille, is_delayed } = *self;
         let id = store.shards[index];
         let mode = store.keyspace.mode;
         let sharding = store.keyspace.sharding;
         let mut rng = store.rng();
+        if is_delayed {
+            sleep(rng.millis(0..DISPATCH_MS_MAX)).await;
+        }
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
             let spec = MirrorSpec { mode, sharding, schema: None };
-            let mirror = rng.hits(MIRROR_PER_MILLE).then(|| queries.mirror(id, &replica, spec));
+            let mirror = rng.hits(mirror_per_mille).then(|| queries.mirror(id, &replica, spec));
             let replicator = replica.replicator;
-            let snapshots = replica.snapshots;
+            let snapshots = replica.host.snapshots().clone();
             let range = ScanRange::default();
             let shard =
                 LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, context: context() };

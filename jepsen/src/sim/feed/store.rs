@@ -19,7 +19,10 @@ use bytes::Bytes;
 use futures::stream;
 use kvorum_api::{Effect, Mode, NodeId, ReadLevel, Receipt, ShardId};
 use kvorum_client::cache::{Backend, BackendError, Cache, CacheOptions, Invalidation, Record, Stored, Subscription};
-use kvorum_consensus::{Replicator, RequestContext, metadata::KeyspaceRow, txn::snapshot::Snapshots};
+use kvorum_consensus::{
+    Node, Replicator, RequestContext,
+    metadata::{ClusterMap, KeyspaceRow},
+};
 use kvorum_storage::{Condition, Operation, WriteCommand};
 use parking_lot::Mutex;
 use std::{fmt::Display, sync::Arc, time::Duration};
@@ -28,24 +31,26 @@ use tokio::time::{sleep, timeout};
 /// How long one request waits for a node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Nodes that are tried for one operation.
-pub(super) const ATTEMPTS_MAX: usize = 6;
+pub(in crate::sim) const ATTEMPTS_MAX: usize = 6;
 
 /// A handle to the keyspace; clones share it.
 #[derive(Clone)]
 pub struct SimStore {
     pub(in crate::sim) workload: WorkloadContext,
     pub(in crate::sim) keyspace: Arc<KeyspaceRow>,
-    pub(super) shards: Arc<[ShardId]>,
+    pub(in crate::sim) shards: Arc<[ShardId]>,
+    /// As at the start; only its shards' ranges stay true.
+    map: Arc<ClusterMap>,
     rng: Arc<Mutex<SimRng>>,
-    queries: Arc<Queries>,
+    pub(in crate::sim) queries: Arc<Queries>,
 }
 
 /// A replica on a running node.
-pub(super) struct Replica {
-    pub(super) node: NodeId,
-    pub(super) boot: Boot,
-    pub(super) replicator: Arc<dyn Replicator>,
-    pub(super) snapshots: Snapshots,
+pub(in crate::sim) struct Replica {
+    pub(in crate::sim) node: NodeId,
+    pub(in crate::sim) host: Arc<Node>,
+    pub(in crate::sim) boot: Boot,
+    pub(in crate::sim) replicator: Arc<dyn Replicator>,
 }
 
 /// A failure without effect.
@@ -53,7 +58,7 @@ pub(in crate::sim) fn failed(reason: impl Display) -> CallError {
     CallError { reason: reason.to_string(), effect: Effect::None }
 }
 
-pub(super) fn context() -> RequestContext {
+pub(in crate::sim) fn context() -> RequestContext {
     RequestContext { timeout: ATTEMPT_TIMEOUT, ..RequestContext::default() }
 }
 
@@ -65,7 +70,8 @@ impl SimStore {
         let keyspace = Arc::new(map.keyspace(name)?.clone());
         let shards = map.shards_of(keyspace.id).into_iter().map(|row| row.shard).collect();
         let rng = Arc::new(Mutex::new(SimRng::new(seed, "store")));
-        Some(SimStore { workload: workload.clone(), keyspace, shards, rng, queries: Arc::new(Queries::new(seed)) })
+        let queries = Arc::new(Queries::new(seed));
+        Some(SimStore { workload: workload.clone(), keyspace, shards, map, rng, queries })
     }
 
     /// A new stream of random numbers.
@@ -78,11 +84,22 @@ impl SimStore {
         if self.keyspace.mode == Mode::Cp { ReadLevel::Linearizable } else { in_ap }
     }
 
+    pub(in crate::sim) fn shard_of(&self, placement: &Bytes) -> ShardId {
+        self.map.shard_of(self.keyspace.id, placement).expect("the shards cover every key").shard
+    }
+
+    /// A random node, unless it is down.
+    pub(in crate::sim) fn any_node(&self, rng: &mut SimRng) -> Result<(NodeId, Arc<Node>, Boot), CallError> {
+        let id = *rng.pick(&self.workload.nodes());
+        let (node, boot) = self.workload.network.node(id).ok_or_else(|| failed("the node is down"))?;
+        Ok((id, node, boot))
+    }
+
     /// The shard's replica on a random node that has one.
-    pub(super) fn any_replica(&self, shard: ShardId, rng: &mut SimRng) -> Result<Replica, CallError> {
+    pub(in crate::sim) fn any_replica(&self, shard: ShardId, rng: &mut SimRng) -> Result<Replica, CallError> {
         let replica = |node| {
             let (running, boot) = self.workload.network.node(node)?;
-            Some(Replica { node, boot, replicator: running.replicator(shard)?, snapshots: running.snapshots().clone() })
+            Some(Replica { node, boot, replicator: running.replicator(shard)?, host: running })
         };
         let mut replicas: Vec<Replica> = self.workload.nodes().into_iter().filter_map(replica).collect();
         match replicas.len() as u64 {

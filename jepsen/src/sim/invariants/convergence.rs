@@ -191,7 +191,9 @@ impl World {
                 Some(row) => keys::data_range(row.keyspace, &row.range),
                 None => keys::keyspace_range(METADATA_KEYSPACE),
             };
-            let hosted = HostedShards { rows: shards.iter().map(rows).collect(), shards };
+            let placed = shards.iter().filter_map(|shard| map.shards.get(shard));
+            let history = placed.map(|row| keys::history_range(row.keyspace, &row.range)).collect();
+            let hosted = HostedShards { rows: shards.iter().map(rows).collect(), history, shards };
             let found =
                 leaked_data(&*running.engine, &*running.journal, &hosted).unwrap_or_else(|why| vec![why.to_string()]);
             (!found.is_empty()).then_some((id, found))

@@ -15,6 +15,8 @@ pub struct HostedShards {
     pub shards: BTreeSet<ShardId>,
     /// The key ranges of these shards.
     pub rows: Vec<KeyRange>,
+    /// The same in the `history` column.
+    pub history: Vec<KeyRange>,
 }
 
 /// Describes the logs, rows and staged files that belong to other shards.
@@ -34,9 +36,8 @@ pub fn leaked_data(
         let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);
         while let Some((key, _)) = rows.next()? {
             let is_known = match column {
-                ColumnFamily::Data | ColumnFamily::History | ColumnFamily::Locks => {
-                    hosted.rows.iter().any(|range| range.contains(&key))
-                }
+                ColumnFamily::Data | ColumnFamily::Locks => hosted.rows.iter().any(|range| range.contains(&key)),
+                ColumnFamily::History => hosted.history.iter().any(|range| range.contains(&key)),
                 ColumnFamily::Changes => hosted.shards.contains(&shard(&key)),
                 ColumnFamily::Meta => hosted.shards.contains(&shard(&key[1..])),
             };
@@ -72,12 +73,14 @@ mod tests {
 
     #[test]
     fn leaked_data_is_found_in_every_location() {
-        let hosted = HostedShards { shards: [ShardId(1)].into(), rows: vec![keys::keyspace_range(KeyspaceId(1))] };
+        let rows = vec![keys::keyspace_range(KeyspaceId(1))];
+        let hosted = HostedShards { shards: [ShardId(1)].into(), history: rows.clone(), rows };
         let engine = MemEngine::fresh();
         let journal = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
         let put = |shard: u64, keyspace: u32| {
             let mut batch = Batch::new();
             batch.put(ColumnFamily::Data, keys::data_key(KeyspaceId(keyspace), b"k"), "");
+            batch.put(ColumnFamily::History, keys::data_key(KeyspaceId(keyspace), b"k"), "");
             batch.put(ColumnFamily::Changes, keys::change_key(ShardId(shard), 1), "");
             batch.put(ColumnFamily::Meta, keys::meta_key(keys::MetaKind::State, ShardId(shard)), "");
             engine.write(&batch).unwrap();
@@ -88,6 +91,6 @@ mod tests {
         journal.append_meta(NODE_GROUP, MetaRecord::NodeState("n".into()), Completion::None).unwrap();
         assert_eq!(leaked_data(&*engine, &*journal, &hosted), Ok(Vec::new()));
         put(2, 2);
-        assert_eq!(leaked_data(&*engine, &*journal, &hosted).unwrap().len(), 5);
+        assert_eq!(leaked_data(&*engine, &*journal, &hosted).unwrap().len(), 6);
     }
 }

@@ -13,7 +13,7 @@ pub mod wrong_clock;
 
 use super::{
     env::{machine::timing_at, rng::SimRng},
-    feed,
+    feed, snapshot,
     txn::TxnScenario,
 };
 use ap::ApScenario;
@@ -54,6 +54,8 @@ pub struct Scenario {
     pub feed: Vec<&'static feed::Spec>,
     /// The transaction workloads, if any.
     pub txn: Option<TxnScenario>,
+    /// The snapshot workload, if it runs.
+    pub snapshot: Option<&'static feed::Spec>,
     /// The node that boots with a wrong clock, if any.
     pub wrong_clock: Option<WrongClock>,
     /// High-load parameters, if any.
@@ -108,6 +110,7 @@ impl Scenario {
             registers: high_load.map_or(2, |_| high_load::REGISTERS),
             feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
             txn: TxnScenario::new(seed),
+            snapshot: snapshot::draw(seed),
             wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
             leaderless,
             membership,
@@ -147,7 +150,7 @@ fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32
 impl Scenario {
     /// The workloads that also run on real nodes.
     pub fn workloads(&self) -> impl Iterator<Item = &'static feed::Spec> {
-        self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied()
+        self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied().chain(self.snapshot)
     }
 
     /// Whether the AP keyspace needs a changelog.

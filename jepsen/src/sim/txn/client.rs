@@ -50,16 +50,16 @@ pub struct SimCluster {
 }
 
 impl SimCluster {
-    pub(super) fn new(hash: SimStore) -> Self {
+    pub(in crate::sim) fn new(hash: SimStore) -> Self {
         let range = SimStore::new(&hash.workload, RANGE_KEYSPACE, hash.rng().any());
         SimCluster { range: range.expect("both keyspaces are bootstrapped together"), hash, idle_ids: Arc::default() }
     }
 
-    fn store(&self, keyspace: Sharding) -> &SimStore {
+    pub(in crate::sim) fn store(&self, keyspace: Sharding) -> &SimStore {
         if keyspace == Sharding::Range { &self.range } else { &self.hash }
     }
 
-    pub(super) fn id(&self, keyspace: Sharding) -> KeyspaceId {
+    pub(in crate::sim) fn id(&self, keyspace: Sharding) -> KeyspaceId {
         self.store(keyspace).keyspace.id
     }
 
@@ -68,7 +68,7 @@ impl SimCluster {
     }
 
     /// Sends one request to a random node.
-    pub(super) async fn call<T, F: Future<Output = Result<T, TxnError>>>(
+    pub(in crate::sim) async fn call<T, F: Future<Output = Result<T, TxnError>>>(
         &self,
         request: impl FnOnce(Arc<Node>) -> F,
     ) -> Result<T, TxnError> {
@@ -137,7 +137,7 @@ impl SimCluster {
     }
 
     /// Sends a plain request. It goes to random replicas, so one round often misses the leader.
-    async fn send<T, F: Future<Output = Result<T, CallError>>>(
+    pub(in crate::sim) async fn send<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         key: &Key,
         if_unanswered: Effect,

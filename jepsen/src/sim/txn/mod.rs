@@ -11,12 +11,12 @@ use super::{
     feed::{Spec, spec},
 };
 use crate::workload::txn::{Bank, Dependencies, Model, Mutexes};
-use client::SimCluster;
+pub(super) use client::SimCluster;
 use kvorum_api::Mode;
 use std::{sync::Arc, time::Duration};
 
-/// Every seed from this one on runs transactions.
-const FIRST_DEDICATED_SEED: u64 = 10_000;
+/// Every seed from this one on runs transactions and snapshots.
+pub(super) const FIRST_DEDICATED_SEED: u64 = 10_000;
 
 /// Of a thousand seeds with transactions, those that run a given workload.
 const WORKLOAD_PER_MILLE: u32 = 300;
@@ -71,7 +71,7 @@ impl TxnScenario {
 }
 
 /// Clients work fast, which makes them conflict, and rest together, which lets groups hibernate.
-fn pause_between_bursts(rng: &mut SimRng, elapsed: Duration, think_ms: u64) -> Duration {
+pub(super) fn pause_between_bursts(rng: &mut SimRng, elapsed: Duration, think_ms: u64) -> Duration {
     let left_ms = PERIOD_MS - elapsed.as_millis() as u64 % PERIOD_MS;
     Duration::from_millis(if left_ms <= REST_MS { left_ms } else { 0 }) + rng.millis(1..think_ms / 5)
 }
