@@ -97,6 +97,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     let configuration = configuration + &key_file(node, "1");
     start(node, &configuration).await;
     create_keyspaces(&cluster, 1).await;
+    run(&endpoints, "keyspace alter cp --history 1h").await;
     let node = cluster.node(1);
     write_markers(&endpoints, "flushed").await;
     assert!(node.stop().await.success());
@@ -133,6 +134,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     start(&mut joiner, &command).await;
     for key in ["flushed", "logged"] {
         read_markers(&endpoints, key).await;
+        assert!(run(&endpoints, &format!("-k cp history {key}")).await.contains(&format!("{MARKER}-old")));
     }
 }
 

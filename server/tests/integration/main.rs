@@ -53,6 +53,7 @@ mod rolling_upgrade;
 mod secure_cli;
 mod snapshot_cli;
 mod snapshot_library;
+mod snapshots;
 mod soak;
 mod sql;
 mod starting;

@@ -241,6 +241,9 @@ async fn released_cluster_refuses_transactions_until_it_is_finalized() {
     txn(&cluster, put, &[]).await.refused(&[fix]);
     kvctl(&cluster, &["lease", "grant", "--ttl", "5s"]).await.refused(&[fix]);
     kvctl(&cluster, &["lock", "job", "--", "/bin/true"]).await.refused(&[fix]);
+    for command in ["snapshot create", "get plain --at=-1s", "history plain", "keyspace alter default --history 1h"] {
+        kvctl(&cluster, &command.split(' ').collect::<Vec<_>>()).await.refused(&[fix]);
+    }
     wait_until("a transaction", async || {
         kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
         (txn(&cluster, put, &[]).await.code == 0).then_some(())

@@ -1,8 +1,11 @@
 //! Every method that reflection lists, against every kind of caller.
 
 use super::*;
-use crate::cluster::calls::{get_from, header_of, put_in, refusal};
-use kvorum_api::{frame, proto::txn_operation::Kind as Step};
+use crate::cluster::{
+    CLUSTER,
+    calls::{get_from, header_of, put_in, refusal},
+};
+use kvorum_api::{ClusterId, KeyspaceId, ReadAt, SnapshotId, Stamp, frame, proto::txn_operation::Kind as Step};
 use prost::Message;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tonic::Code;
@@ -33,7 +36,22 @@ const FOR_ANY_WRITER: [&str; 6] = [
     "Leases/ListLeases",
 ];
 
-const READS: [&str; 8] = [
+/// What a user may call that can read some key of the keyspace.
+const FOR_ANY_READER: [&str; 5] = [
+    "Snapshots/CreateSnapshot",
+    "Snapshots/RenewSnapshot",
+    "Snapshots/ReleaseSnapshot",
+    "Snapshots/ListSnapshots",
+    "History/DescribeHistory",
+];
+
+const READS: &[&str] = &[
+    "SnapshotReads/GetAt",
+    "SnapshotReads/ScanAt",
+    "SnapshotReads/TransactAt",
+    "SnapshotQueries/AggregateAt",
+    "SnapshotQueries/FilterAt",
+    "History/KeyHistory",
     "Kv/Get",
     "Kv/Scan",
     "KvStream/Exchange",
@@ -58,6 +76,10 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Drops/Undrop",
     "Drops/Purge",
     "Drops/Protect",
+    "Snapshots/CreateSnapshot",
+    "Snapshots/ListSnapshots",
+    "History/ConfigureHistory",
+    "History/DescribeHistory",
     "Admin/CreateKeyspace",
     "Admin/AlterKeyspace",
     "Admin/DropKeyspace",
@@ -148,6 +170,11 @@ fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
     message
 }
 
+/// Wraps a read, as each request with a moment does.
+fn at_present(read: Vec<u8>) -> Vec<u8> {
+    [field(1, read), field(2, proto::ReadAt::from(&ReadAt::NewSnapshot).encode_to_vec())].concat()
+}
+
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
 fn request(method: &str) -> Vec<u8> {
     let header = header_of(SHOP);
@@ -199,6 +226,19 @@ fn request(method: &str) -> Vec<u8> {
         }
         "Query/Filter" => {
             proto::FilterRequest { scan: Some(scan("app/", "app0")), ..Default::default() }.encode_to_vec()
+        }
+        "SnapshotReads/GetAt" => at_present(request("Kv/Get")),
+        "SnapshotReads/ScanAt" => at_present(request("Kv/Scan")),
+        "SnapshotReads/TransactAt" => at_present(transact([Step::Get(proto::TxnGet { key })]).encode_to_vec()),
+        "SnapshotQueries/AggregateAt" => at_present(request("Query/Aggregate")),
+        "SnapshotQueries/FilterAt" => at_present(request("Query/Filter")),
+        "History/KeyHistory" => proto::KeyHistoryRequest { header, key, ..Default::default() }.encode_to_vec(),
+        "Snapshots/RenewSnapshot" | "Snapshots/ReleaseSnapshot" => {
+            // A moment of the second keyspace, which is `SHOP`.
+            field(
+                1,
+                SnapshotId::new(ClusterId::parse(CLUSTER).unwrap(), Stamp(1), None, vec![KeyspaceId(2)]).to_string(),
+            )
         }
         "Auth/CanI" => {
             proto::CanIRequest { grant: Some(grant(Action::Read, "x", "")), user: "".into() }.encode_to_vec()
@@ -269,10 +309,13 @@ async fn no_method_lets_a_user_past_its_grants() {
         for (name, token) in &callers {
             let who = Who::token(token);
             let is_read = READS.contains(&method.as_str());
+            let is_for_writer =
+                FOR_ANY_WRITER.contains(&method.as_str()) && !["wrong keyspace", "read-only"].contains(name);
+            let is_for_reader = FOR_ANY_READER.contains(&method.as_str()) && *name != "wrong keyspace";
             if FOR_ANY_USER.contains(&method.as_str()) {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");
-            } else if FOR_ANY_WRITER.contains(&method.as_str()) && !["wrong keyspace", "read-only"].contains(name) {
+            } else if is_for_writer || is_for_reader {
                 assert!(!secured.is_denied(&who, method, request(method)).await, "{method} as {name}");
             } else if *name == "read-only" && is_read {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
@@ -327,6 +370,8 @@ async fn ranges_are_judged_whole_and_positions_name_no_other_key() {
         assert!(secured.is_denied(&who, "Kv/Scan", scan(start, end).encode_to_vec()).await, "{start}..{end}");
         let filter = proto::FilterRequest { scan: Some(scan(start, end)), ..Default::default() };
         assert!(secured.is_denied(&who, "Query/Filter", filter.encode_to_vec()).await, "{start}..{end}");
+        assert!(secured.is_denied(&who, "SnapshotReads/ScanAt", at_present(scan(start, end).encode_to_vec())).await);
+        assert!(secured.is_denied(&who, "SnapshotQueries/FilterAt", at_present(filter.encode_to_vec())).await);
     }
     assert!(secured.is_denied(&who, "Query/Aggregate", request("Query/Aggregate")).await);
 
@@ -444,7 +489,8 @@ async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
     for method in &[secured.methods().await, FLIGHT.map(str::to_owned).into()].concat() {
         let reads_flight = ["Flight/GetFlightInfo", "Flight/GetSchema", "Flight/DoGet"].contains(&method.as_str());
         let reads_data = reads_flight || READS.contains(&method.as_str()) && method != "Query/Mirrors";
-        let expected = reads_data || secured.is_denied(&reader, method, request(method)).await;
+        let expected =
+            reads_data || method.starts_with("Snapshots/") || secured.is_denied(&reader, method, request(method)).await;
         assert_eq!(secured.is_denied(&monitor, method, request(method)).await, expected, "{method}");
         if !expected && let Ok(reply) = secured.try_method(&monitor, method, request(method)).await {
             assert!(!contains(&reply, KEY) && !contains(&reply, MARKER), "{method} shows data");

@@ -4,6 +4,7 @@ mod credentials;
 mod every_call;
 mod quotas;
 mod revocation;
+mod snapshots;
 
 use crate::cluster::{Cluster, certificates::TestCa};
 use bytes::{Buf as _, BufMut as _, Bytes};

@@ -7,6 +7,7 @@ mod data;
 mod drops;
 mod openapi;
 mod security;
+mod snapshots;
 
 use crate::cluster::{Kvd, WAIT_TIMEOUT};
 use serde_json::Value;
