@@ -212,6 +212,9 @@ impl<'a> Request<'a> {
     pub fn level(&self, session: &Session) -> Result<Option<ReadLevel>, Problem> {
         let requested = self.parse("level", parse_level)?;
         let Some(covering) = session.covering_level() else { return Ok(requested) };
+        if self.parameter("at")?.is_some() {
+            return Ok(requested);
+        }
         let table = self.frontend().router.table();
         let default = table.keyspace(&self.keyspace()?).map_or(ReadLevel::Session, |keyspace| keyspace.row.read_level);
         Ok(if requested.unwrap_or(default) == ReadLevel::Session { Some(covering) } else { requested })

@@ -127,7 +127,9 @@ async fn start(
             None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
         };
         let moment = producer.moment.clone();
-        let keep_alive = moment.as_ref().map(|moment| moment.keep_alive(frontend));
+        // A caller that routes by itself reads shard by shard, and renews its snapshot itself.
+        let is_renewed = producer.request.header.epoch > 0 && matches!(at, Some(ReadAt::Snapshot(_)));
+        let keep_alive = moment.as_ref().filter(|_| !is_renewed).map(|moment| moment.keep_alive(frontend));
         let first = producer.parts.front().expect("every range lies in at least one shard");
         let shard = *observation.shard.insert(first.route.row.shard);
         let source = producer.open_part(first).await?;

@@ -17,6 +17,8 @@ const MAP_REFRESH_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Moment {
     pub id: SnapshotId,
+    /// An id can be made up, so a read takes holds only in the keyspaces that it was authorized for.
+    held_id: SnapshotId,
     /// Whether something keeps it for now, so that a short read need not log a hold.
     is_held: bool,
 }
@@ -38,8 +40,8 @@ impl Moment {
         let needed_until_ms = frontend.node.stamp().ms() + TRANSIENT_KEEP.as_millis() as u64;
         let is_in_history =
             |keyspace: &Arc<Keyspace>| id.stamp.ms() + keyspace.row.options.history.keep_ms >= needed_until_ms;
-        let is_held = matches!(at, ReadAt::Snapshot(_) | ReadAt::NewSnapshot) || keyspaces.iter().all(is_in_history);
-        Ok(Moment { id, is_held })
+        let is_held = *at == ReadAt::NewSnapshot || keyspaces.iter().all(is_in_history);
+        Ok(Moment { held_id: SnapshotId::new(frontend.cluster, id.stamp, id.hold, ids), id, is_held })
     }
 
     /// The moment that another node has resolved, or that a ticket names.
@@ -51,13 +53,20 @@ impl Moment {
         check_mode(keyspace)?;
         check_cluster(frontend, &id)?;
         check_included(&id, keyspace)?;
-        Ok(Moment { id, is_held: true })
+        let held_id = SnapshotId::new(frontend.cluster, id.stamp, id.hold, vec![keyspace.row.id]);
+        Ok(Moment { id, held_id, is_held: true })
+    }
+
+    /// The id under which the read may take a transient hold.
+    #[must_use]
+    pub fn held_id(&self) -> &SnapshotId {
+        &self.held_id
     }
 
     /// Keeps the moment readable until the guard is dropped. If that fails, the read itself is refused.
     #[must_use]
     pub fn keep_alive(&self, frontend: &Arc<Frontend>) -> KeepAlive {
-        frontend.node.snapshots().keep_alive(&self.id, self.is_held)
+        frontend.node.snapshots().keep_alive(&self.held_id, self.is_held)
     }
 
     /// Keeps the moment readable for `keep` from now. A named snapshot is left to its owner.
@@ -66,7 +75,7 @@ impl Moment {
     /// It is gone, or a shard cannot log the hold.
     pub async fn extend(&self, frontend: &Frontend, keep: Duration, timeout: Duration) -> Result<(), Error> {
         if self.id.hold.is_none() {
-            Box::pin(frontend.node.snapshots().renew(&self.id, keep, timeout)).await?;
+            Box::pin(frontend.node.snapshots().renew(&self.held_id, keep, timeout)).await?;
         }
         Ok(())
     }
