@@ -21,6 +21,8 @@ pub mod ids;
 pub mod level;
 pub mod limits;
 pub mod merge;
+#[doc(hidden)]
+pub mod ordered_watch;
 mod permission;
 pub mod placement;
 pub mod receipt;
