@@ -8,6 +8,7 @@
 //! - `recovery`: unsafe recovery after the loss of a majority.
 //! - `txn`: transactions across CP shards, leases and snapshots.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
+//! - `ordered_watch`: that feed in version order, for watches of whole transactions.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
@@ -35,6 +36,7 @@ pub mod health;
 pub mod metadata;
 pub mod net;
 pub mod node;
+pub mod ordered_watch;
 mod rate_limit;
 pub mod recovery;
 pub mod replicas;

@@ -4,8 +4,12 @@ use crate::{Source, dependencies::code_only};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
-const CONSENSUS: [&[&str]; 4] =
-    [&["backup"], &["node"], &["recovery", "replicas", "txn"], &["ap", "cp", "hard_state", "metadata"]];
+const CONSENSUS: [&[&str]; 4] = [
+    &["backup", "ordered_watch"],
+    &["node"],
+    &["recovery", "replicas", "txn"],
+    &["ap", "cp", "hard_state", "metadata"],
+];
 
 /// The imports allowed within a layer of `consensus`, as (importer, imported).
 const WITHIN_LAYER: [(&str, &str); 5] =
