@@ -1,19 +1,24 @@
 //! The cursor of a watch: its position in every shard, as text that can be stored and resumed from.
 //!
 //! ```text
-//!   base64url( format 1 │ protobuf body │ checksum (4) )
+//!   base64url( format │ protobuf body │ checksum (4) )      format 1: a plain watch; 2: one of whole transactions
 //! ```
 //!
 //! Each shard is named with the start of its key range, so that a cursor can outlive a split or merge.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use kvorum_api::{KeyFilter, KeyspaceId, ShardId, WatchPosition, proto};
+use kvorum_api::{
+    KeyFilter, KeyspaceId, ShardId, SnapshotId, Stamp, WatchPosition,
+    ordered_watch::{MergePosition, ShardSeqs},
+    proto,
+};
 use prost::Message;
 use std::{fmt, str::FromStr, sync::Arc};
 use thiserror::Error;
 
-const FORMAT: u8 = 1;
+const PLAIN_FORMAT: u8 = 1;
+const ORDERED_FORMAT: u8 = 2;
 /// Characters of a cursor: far more than 4,096 shards need.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
@@ -21,8 +26,24 @@ const TEXT_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cursor {
     pub(super) scope: Arc<Scope>,
-    /// One for each shard of the scope.
+    /// Of a plain watch: one for each shard of the scope.
     pub(super) positions: Arc<Vec<WatchPosition>>,
+    pub(super) ordered: Option<Arc<OrderedCursor>>,
+}
+
+/// The position of a watch of whole transactions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct OrderedCursor {
+    pub(super) position: MergePosition,
+    /// While initial rows are still to come.
+    pub(super) rows: Option<InitialRows>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct InitialRows {
+    pub(super) snapshot: SnapshotId,
+    /// The key of the last row so far; empty before the first.
+    pub(super) after: Bytes,
 }
 
 /// What a watch covers.
@@ -74,6 +95,21 @@ struct Body {
     filter: u32,
     #[prost(message, repeated, tag = "4")]
     shards: Vec<ShardBody>,
+    #[prost(message, optional, tag = "5")]
+    ordered: Option<OrderedBody>,
+}
+
+#[derive(Message)]
+struct OrderedBody {
+    #[prost(message, required, tag = "1")]
+    after: proto::CommitOrder,
+    #[prost(fixed64, tag = "2")]
+    start: u64,
+    /// Empty without initial rows.
+    #[prost(string, tag = "3")]
+    snapshot: String,
+    #[prost(bytes = "bytes", tag = "4")]
+    row_after: Bytes,
 }
 
 #[derive(Message)]
@@ -86,6 +122,8 @@ struct ShardBody {
     start: Bytes,
     #[prost(message, required, tag = "4")]
     position: proto::ShardPosition,
+    #[prost(uint64, tag = "5")]
+    expiry_seq: u64,
 }
 
 impl Scope {
@@ -115,22 +153,76 @@ impl Scope {
 }
 
 impl Cursor {
+    pub(super) fn of_ordered(scope: Arc<Scope>, ordered: OrderedCursor) -> Self {
+        Cursor { scope, positions: Arc::default(), ordered: Some(Arc::new(ordered)) }
+    }
+
     pub(super) fn position_mut(&mut self, shard: usize) -> &mut WatchPosition {
         &mut Arc::make_mut(&mut self.positions)[shard]
+    }
+
+    pub(super) fn plain(&self) -> Result<&[WatchPosition], CursorError> {
+        match self.ordered {
+            None => Ok(&self.positions),
+            Some(_) => Err(CursorError::Foreign("kind of watch, one of whole transactions")),
+        }
+    }
+
+    pub(super) fn ordered(&self) -> Result<&OrderedCursor, CursorError> {
+        self.ordered.as_deref().ok_or(CursorError::Foreign("kind of watch, one without whole transactions"))
+    }
+
+    fn body(&self) -> Body {
+        let mut shards = Vec::new();
+        for (index, shard) in self.scope.shards.iter().enumerate() {
+            let (position, expiry_seq) = match &self.ordered {
+                None => (proto::ShardPosition::from(&self.positions[index]), 0),
+                Some(ordered) => {
+                    let ShardSeqs { next_seq, expiry_seq } = ordered.position.shards[index];
+                    (proto::ShardPosition { next_seq, ..Default::default() }, expiry_seq)
+                }
+            };
+            let start = shard.start.clone();
+            shards.push(ShardBody { id: shard.id.0, incarnation: shard.incarnation, start, position, expiry_seq });
+        }
+        let ordered = self.ordered.as_deref().map(|OrderedCursor { position, rows }| OrderedBody {
+            after: position.after.into(),
+            start: position.start.0,
+            snapshot: rows.as_ref().map(|rows| rows.snapshot.to_string()).unwrap_or_default(),
+            row_after: rows.as_ref().map(|rows| rows.after.clone()).unwrap_or_default(),
+        });
+        let Scope { cluster, keyspace, filter, .. } = *self.scope;
+        Body { cluster, keyspace: keyspace.0, filter, shards, ordered }
+    }
+
+    fn from_body(body: Body) -> Option<Self> {
+        let scope_of = |shard: &ShardBody| ShardScope {
+            id: ShardId(shard.id),
+            incarnation: shard.incarnation,
+            start: shard.start.clone(),
+        };
+        let shards = body.shards.iter().map(scope_of).collect();
+        let keyspace = KeyspaceId(body.keyspace);
+        let scope = Arc::new(Scope { cluster: body.cluster, keyspace, filter: body.filter, shards });
+        let Some(OrderedBody { after, start, snapshot, row_after }) = body.ordered else {
+            let positions = body.shards.iter().map(|shard| WatchPosition::from_proto(&shard.position));
+            return Some(Cursor { scope, positions: Arc::new(positions.collect::<Option<_>>()?), ordered: None });
+        };
+        let seqs = |shard: &ShardBody| ShardSeqs { next_seq: shard.position.next_seq, expiry_seq: shard.expiry_seq };
+        let shards = body.shards.iter().map(seqs).collect();
+        let position = MergePosition { after: after.into(), start: Stamp(start), shards };
+        let rows = match snapshot.as_str() {
+            "" => None,
+            id => Some(InitialRows { snapshot: id.parse().ok()?, after: row_after }),
+        };
+        Some(Cursor::of_ordered(scope, OrderedCursor { position, rows }))
     }
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shards = self.scope.shards.iter().zip(&*self.positions).map(|(shard, position)| ShardBody {
-            id: shard.id.0,
-            incarnation: shard.incarnation,
-            start: shard.start.clone(),
-            position: position.into(),
-        });
-        let Scope { cluster, keyspace, filter, .. } = *self.scope;
-        let mut bytes = vec![FORMAT];
-        bytes.extend(Body { cluster, keyspace: keyspace.0, filter, shards: shards.collect() }.encode_to_vec());
+        let mut bytes = vec![if self.ordered.is_some() { ORDERED_FORMAT } else { PLAIN_FORMAT }];
+        bytes.extend(self.body().encode_to_vec());
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -152,16 +244,11 @@ impl FromStr for Cursor {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim()).map_err(|_| CursorError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_be_bytes() == **sum);
         let body = match checked.and_then(|(body, _)| body.split_first()) {
-            Some((&FORMAT, body)) => Body::decode(body).map_err(|_| CursorError::Damaged)?,
+            Some((&(PLAIN_FORMAT | ORDERED_FORMAT), body)) => Body::decode(body).map_err(|_| CursorError::Damaged)?,
             Some((format, _)) => return Err(CursorError::UnknownFormat(*format)),
             None => return Err(CursorError::Damaged),
         };
-        let positions: Option<_> = body.shards.iter().map(|shard| WatchPosition::from_proto(&shard.position)).collect();
-        let scope_of =
-            |shard: ShardBody| ShardScope { id: ShardId(shard.id), incarnation: shard.incarnation, start: shard.start };
-        let shards = body.shards.into_iter().map(scope_of).collect();
-        let scope = Scope { cluster: body.cluster, keyspace: KeyspaceId(body.keyspace), filter: body.filter, shards };
-        Ok(Cursor { scope: Arc::new(scope), positions: Arc::new(positions.ok_or(CursorError::Damaged)?) })
+        Cursor::from_body(body).ok_or(CursorError::Damaged)
     }
 }
 
@@ -186,7 +273,7 @@ mod tests {
         first.next_seq = 300;
         first.snapshot_after = Some("k".into());
         second.delivered.add_run(Actor { node: NodeId(2), start: StartCount(1) }, 1, 9);
-        Cursor { scope: Arc::new(scope("c", 7, "", 0)), positions: Arc::new(vec![first, second]) }
+        Cursor { scope: Arc::new(scope("c", 7, "", 0)), positions: Arc::new(vec![first, second]), ordered: None }
     }
 
     #[test]
@@ -195,6 +282,20 @@ mod tests {
             "AQ1v37kGEAcdG98FpSIKCAQiBgisAiIBayItCAUaAW0iJhIkAAEAAAAAAAAAAgAAAAAAAAABAAEAAAAAAAAAAQAAAAAAAAAJfHq2Fg";
         assert_eq!(cursor().to_string(), text);
         assert_eq!(text.parse(), Ok(cursor()));
+    }
+
+    #[test]
+    fn format_2_golden_text() {
+        let shards = vec![ShardSeqs { next_seq: 300, expiry_seq: 7 }, ShardSeqs { next_seq: 1, expiry_seq: 0 }];
+        let position = MergePosition { shards, ..MergePosition::default() }.after_snapshot(Stamp(9));
+        let snapshot = "snap-017d80ca730102030405060708ac0202094ecd".parse().unwrap();
+        let rows = Some(InitialRows { snapshot, after: "k".into() });
+        let ordered = Cursor::of_ordered(Arc::new(scope("c", 7, "", 0)), OrderedCursor { position, rows });
+        let text = "Ag1v37kGEAcdG98FpSIJCAQiAwisAigHIgkIBRoBbSICCAEqRgoLCgkJCgAAAAAAAAARCQAAAAAAAAAaK3NuYXAtMD\
+                    E3ZDgwY2E3MzAxMDIwMzA0MDUwNjA3MDhhYzAyMDIwOTRlY2QiAWv2yO6s";
+        assert_eq!(ordered.to_string(), text);
+        assert_eq!(text.parse(), Ok(ordered.clone()));
+        assert!(ordered.plain().is_err() && cursor().ordered().is_err());
     }
 
     #[test]

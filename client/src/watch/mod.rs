@@ -17,19 +17,24 @@
 //!
 //! In a CP keyspace every change arrives once, in order within its shard. In an AP keyspace every write, or a newer one
 //! of its key, arrives at least once, and never an older version of a key after a newer one.
+//! [`Watch::transactions`] delivers the changes of all CP shards in version order, as whole transactions.
 
 pub(crate) mod connection;
 mod cursor;
 mod follower;
+mod initial;
+mod merger;
 pub(crate) mod relay;
 mod stream;
+mod transactions;
 
 pub use cursor::{Cursor, CursorError};
 pub use stream::{Marker, WatchStream};
+pub use transactions::{TransactionStream, TransactionWatch};
 
 use crate::{ClientError, Entry, Failure, IntoBytes, Keyspace, kv::get::ReadContext};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{Stream, future::BoxFuture};
 use kvorum_api::{KeyFilter, ShardId, Version};
 use std::{fmt, str::FromStr};
 use thiserror::Error;
@@ -81,12 +86,52 @@ pub enum Event {
     /// No replica of a shard could be followed for the keyspace handle's timeout. The watch keeps trying and loses
     /// nothing; this repeats while it lasts.
     Stalled(ShardId, Box<Failure>),
+    /// A transaction has committed. Only with [`Watch::transactions`], where every `Change` is an initial row.
+    Transaction(Transaction),
+    /// Nothing is missing up to a time. Only with [`Watch::transactions`].
+    Resolved(Resolved),
     /// For near caches only: as `Progress`, for one shard.
     #[doc(hidden)]
     ShardProgress(ShardId, Instant),
     /// For near caches only: a shard that was down when the watch began is followed from now on.
     #[doc(hidden)]
     ShardStarted(ShardId),
+}
+
+/// Changes that happened at once: those of a transaction or an atomic batch, or a plain write or an expiry by itself.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Transaction {
+    /// Its place in the order, never below that of an earlier one. That of a batch is the version of its last write.
+    pub version: Version,
+    /// The transaction's id; empty for anything else.
+    pub id: String,
+    /// Its changes to the watched keys; at least one. Those of one key are in order.
+    pub changes: Vec<Change>,
+    /// Resumes right after it.
+    pub cursor: Cursor,
+}
+
+/// A time up to which a watch has delivered every write.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Resolved {
+    /// Every later event has a version after this Unix millisecond.
+    pub time_ms: u64,
+    /// Resumes from there.
+    pub cursor: Cursor,
+}
+
+/// Either kind of stream, for a program that chooses at run time. The methods are those of [`WatchStream`].
+pub trait WatchEvents: Stream<Item = Result<Event, WatchError>> + Send + Unpin {
+    /// Resumes after everything that was returned so far.
+    fn cursor(&self) -> Cursor;
+
+    /// Whether the next event is known to be a change that has arrived already.
+    fn has_buffered_change(&self) -> bool;
+
+    /// Whether a watch from [`Start::Begin`] starts later than the keyspace's first change.
+    fn is_history_trimmed(&self) -> bool;
 }
 
 /// What happened to a key.
@@ -134,7 +179,7 @@ pub struct Change {
     pub principal: String,
     /// The id of the transaction that wrote it; empty for any other change.
     pub transaction: String,
-    /// Resumes right after this change.
+    /// Resumes right after this change; within a [`Transaction`], right before that.
     pub cursor: Cursor,
 }
 
@@ -217,6 +262,27 @@ impl Watch {
     /// Leaves new values out.
     pub fn keys_only(self) -> Self {
         Watch { keys_only: true, ..self }
+    }
+
+    /// Delivers [`Event::Transaction`]s in version order, and initial rows of one moment. For CP keyspaces, from
+    /// feature version 5. Its cursors and those of a plain watch do not mix.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures::TryStreamExt;
+    /// use kvorum_client::watch::Event;
+    ///
+    /// let mut watch = client.keyspace("accounts").watch_prefix("").transactions().await?;
+    /// while let Some(event) = watch.try_next().await? {
+    ///     if let Event::Transaction(transaction) = event {
+    ///         println!("{} changes; resume from {}", transaction.changes.len(), transaction.cursor);
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn transactions(self) -> TransactionWatch {
+        TransactionWatch { watch: self, resolved_every: None }
     }
 
     /// Reports progress for each shard too, and starts without the shards that are down, unless all are. Its cursors

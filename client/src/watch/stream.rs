@@ -3,7 +3,7 @@
 //! **Invariant.** The cursor never passes an event that was not returned.
 
 use super::{
-    Change, ChangeKind, Cursor, Event, Image, Start, Watch, WatchError,
+    Change, ChangeKind, Cursor, Event, Image, Start, Watch, WatchError, WatchEvents,
     cursor::{Scope, ShardScope},
     follower::{Follower, Interruption, WatchContext},
 };
@@ -11,7 +11,7 @@ use crate::{
     ClientError, Entry, Failure,
     kv::{
         get::probe_key,
-        reply::{entry_from, unexpected_response},
+        reply::{entry_from, unexpected_response, version_from},
     },
     routing::refresh::MapRefresher,
 };
@@ -37,7 +37,7 @@ use tokio::{sync::watch, time::Instant};
 const BUFFER_BYTES: u32 = 16 << 20;
 const WINDOW_BYTES: std::ops::RangeInclusive<u32> = 64 << 10..=2 << 20;
 /// Shards that are subscribed to at once.
-const OPENING_MAX: usize = 64;
+pub(super) const OPENING_MAX: usize = 64;
 
 type ShardResult = (usize, Result<proto::ShardUpdate, Interruption>);
 
@@ -61,6 +61,12 @@ pub struct WatchStream {
     is_history_trimmed: bool,
     mode: Mode,
     sharding: Sharding,
+    images: Images,
+}
+
+/// Which sides of a change a watch has requested.
+#[derive(Clone, Copy)]
+pub(super) struct Images {
     with_values: bool,
     with_previous: bool,
 }
@@ -117,7 +123,7 @@ impl WatchStream {
             Start::Cursor(cursor) => {
                 scope.continues(&cursor.scope)?;
                 scope = Scope::clone(&cursor.scope);
-                cursor.positions.iter().map(|position| Some(position.into())).collect()
+                cursor.plain()?.iter().map(|position| Some(position.into())).collect()
             }
         };
         let marker = Marker { epoch: Instant::now(), marks: watch::Sender::new(0) };
@@ -129,7 +135,7 @@ impl WatchStream {
         let mut stream = WatchStream {
             shards: SelectAll::new(),
             map_refresh: None,
-            cursor: Cursor { scope: Arc::new(scope), positions },
+            cursor: Cursor { scope: Arc::new(scope), positions, ordered: None },
             current: None,
             notices: VecDeque::new(),
             marker,
@@ -140,8 +146,7 @@ impl WatchStream {
             is_history_trimmed: false,
             mode,
             sharding,
-            with_values: !watch.keys_only,
-            with_previous: watch.previous,
+            images: Images::of(watch),
         };
         stream.subscribe(followers, watch.start == Start::Begin).await?;
         stream.map_refresh = Some(MapRefresher::start(watch.reading.inner.clone(), watch.reading.keyspace.clone()));
@@ -236,16 +241,7 @@ impl WatchStream {
             self.finish_update();
             return Ok(None);
         };
-        let kind = match event.kind() {
-            Kind::Insert => ChangeKind::Insert,
-            Kind::Modify => ChangeKind::Modify,
-            Kind::Remove => ChangeKind::Remove,
-            Kind::Expire => ChangeKind::Expire,
-        };
-        let entry = entry_from(event.entry.ok_or_else(damaged)?);
-        let previous = event.previous.map(entry_from);
-        let key = entry.key.clone();
-        let version = entry.version;
+        let entry = event.entry.as_ref().ok_or_else(damaged)?;
         if current.events.len() == 0 {
             self.finish_update();
         } else {
@@ -253,29 +249,18 @@ impl WatchStream {
             match self.mode {
                 _ if event.initial => {
                     position.clone_from(&current.end);
-                    position.snapshot_after = Some(self.sharding.placement_key(&key));
+                    position.snapshot_after = Some(self.sharding.placement_key(&entry.key));
                 }
                 Mode::Cp => position.next_seq = event.seq + 1,
                 Mode::Ap => {
                     position.required.clone_from(&current.end.required);
                     if event.seq > 0 {
-                        position.delivered.add(Dot { actor: version.actor, number: event.seq });
+                        position.delivered.add(Dot { actor: version_from(entry.version).actor, number: event.seq });
                     }
                 }
             }
         }
-        let has_entry = matches!(kind, ChangeKind::Insert | ChangeKind::Modify);
-        Ok(Some(Change {
-            kind,
-            key,
-            version,
-            entry: image(if event.has_value { Some(entry) } else { None }, has_entry, self.with_values),
-            previous: image(previous, !event.previous_absent, self.with_previous),
-            is_initial: event.initial,
-            principal: event.principal,
-            transaction: event.transaction,
-            cursor: self.cursor(),
-        }))
+        Ok(Some(self.images.change(event, self.cursor())?))
     }
 
     fn finish_update(&mut self) {
@@ -345,9 +330,66 @@ impl Stream for WatchStream {
     }
 }
 
+impl WatchEvents for WatchStream {
+    fn cursor(&self) -> Cursor {
+        WatchStream::cursor(self)
+    }
+
+    fn has_buffered_change(&self) -> bool {
+        WatchStream::has_buffered_change(self)
+    }
+
+    fn is_history_trimmed(&self) -> bool {
+        self.is_history_trimmed
+    }
+}
+
 impl fmt::Debug for WatchStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WatchStream").field("cursor", &self.cursor).finish_non_exhaustive()
+    }
+}
+
+impl Images {
+    pub(super) fn of(watch: &Watch) -> Self {
+        Images { with_values: !watch.keys_only, with_previous: watch.previous }
+    }
+
+    pub(super) fn change(self, event: proto::WatchEvent, cursor: Cursor) -> Result<Change, WatchError> {
+        let kind = match event.kind() {
+            Kind::Insert => ChangeKind::Insert,
+            Kind::Modify => ChangeKind::Modify,
+            Kind::Remove => ChangeKind::Remove,
+            Kind::Expire => ChangeKind::Expire,
+        };
+        let entry = entry_from(event.entry.ok_or_else(damaged)?);
+        let has_entry = matches!(kind, ChangeKind::Insert | ChangeKind::Modify);
+        Ok(Change {
+            kind,
+            key: entry.key.clone(),
+            version: entry.version,
+            entry: image(if event.has_value { Some(entry) } else { None }, has_entry, self.with_values),
+            previous: image(event.previous.map(entry_from), !event.previous_absent, self.with_previous),
+            is_initial: event.initial,
+            principal: event.principal,
+            transaction: event.transaction,
+            cursor,
+        })
+    }
+
+    /// An initial row that a scan has read.
+    pub(super) fn initial(self, entry: Entry, cursor: Cursor) -> Change {
+        Change {
+            kind: ChangeKind::Insert,
+            key: entry.key.clone(),
+            version: entry.version,
+            entry: if self.with_values { Image::Present(entry) } else { Image::NotRequested },
+            previous: Image::Absent,
+            is_initial: true,
+            principal: String::new(),
+            transaction: String::new(),
+            cursor,
+        }
     }
 }
 
@@ -360,7 +402,7 @@ fn image(entry: Option<Entry>, exists: bool, is_requested: bool) -> Image {
     }
 }
 
-fn damaged() -> WatchError {
+pub(super) fn damaged() -> WatchError {
     ClientError::from(unexpected_response("a replica")).into()
 }
 
@@ -368,7 +410,7 @@ fn position_of(position: Option<&proto::ShardPosition>) -> Result<WatchPosition,
     position.and_then(WatchPosition::from_proto).ok_or_else(damaged)
 }
 
-fn shared_of(watch: &Watch, scope: &Scope) -> WatchContext {
+pub(super) fn shared_of(watch: &Watch, scope: &Scope) -> WatchContext {
     let request = proto::ShardSubscribe {
         keyspace: watch.reading.keyspace.to_string(),
         key: watch.filter.key.clone(),
@@ -389,7 +431,7 @@ fn shared_of(watch: &Watch, scope: &Scope) -> WatchContext {
 }
 
 /// Checks the request, and finds the shards that it covers.
-async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> {
+pub(super) async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> {
     let inner = &watch.reading.inner;
     let name = &watch.reading.keyspace;
     let filter = &watch.filter;
