@@ -12,6 +12,7 @@ mod kv;
 mod query;
 mod snapshot_reads;
 mod stream;
+mod transaction_watch;
 mod txn;
 mod watch;
 
@@ -26,7 +27,8 @@ use kvorum_api::proto::{
     locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
     recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, txn_server::TxnServer, watch_server::WatchServer,
+    snapshots_server::SnapshotsServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
+    watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -48,6 +50,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(LocksServer::new(txn.clone()))
         .add_service(LeasesServer::new(txn))
         .add_service(WatchServer::new(watch.clone()))
+        .add_service(TransactionWatchServer::new(watch.clone()))
         .add_service(ShardWatchServer::new(watch))
         .add_service(QueryServer::new(query.clone()))
         .add_service(SnapshotQueriesServer::new(query))

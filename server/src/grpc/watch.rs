@@ -21,7 +21,7 @@ use kvorum_api::{
 };
 use kvorum_client::{
     Entry,
-    watch::{Change, ChangeKind, Event, Image, WatchError, WatchStream},
+    watch::{Change, ChangeKind, Event, Image, WatchError, WatchEvents},
 };
 use prost::Message as _;
 use std::sync::Arc;
@@ -29,9 +29,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Bytes of events after which a reply is sent even though more are ready.
-const REPLY_BYTES: usize = 256 << 10;
+pub(super) const REPLY_BYTES: usize = 256 << 10;
 
-/// Serves both services.
+/// Serves the services of watches.
 #[derive(Clone)]
 pub struct WatchService(pub Arc<ServerContext>);
 
@@ -54,8 +54,7 @@ impl proto::watch_server::Watch for WatchService {
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Reply<Self::WatchStream> {
         let frontend = &self.0.frontend;
         let caller = rpc::caller(&frontend.access, request.extensions());
-        let proto::WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only } = request.into_inner();
-        let request = WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only };
+        let request = request_from(request.into_inner());
         let watch = match watch::open(frontend, &caller, request).await {
             Ok(watch) => watch,
             Err(failure) => return Ok(Response::new(stream::iter([Ok(last_reply(failure)?)]).boxed())),
@@ -65,6 +64,11 @@ impl proto::watch_server::Watch for WatchService {
         let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
         Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
     }
+}
+
+pub(super) fn request_from(request: proto::WatchRequest) -> WatchRequest {
+    let proto::WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only } = request;
+    WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only, ..WatchRequest::default() }
 }
 
 struct OpenWatch {
@@ -85,7 +89,7 @@ impl OpenWatch {
 }
 
 /// Waits for an event, and adds the changes that are ready behind it.
-async fn next_reply(watch: &mut WatchStream) -> Option<Result<proto::WatchReply, WatchError>> {
+async fn next_reply(watch: &mut Box<dyn WatchEvents>) -> Option<Result<proto::WatchReply, WatchError>> {
     let mut reply = proto::WatchReply::default();
     let mut bytes = 0;
     loop {
@@ -106,7 +110,7 @@ async fn next_reply(watch: &mut WatchStream) -> Option<Result<proto::WatchReply,
     }
 }
 
-fn event(change: Change) -> proto::WatchEvent {
+pub(super) fn event(change: Change) -> proto::WatchEvent {
     let kind = match change.kind {
         ChangeKind::Insert => Kind::Insert,
         ChangeKind::Remove => Kind::Remove,
@@ -135,7 +139,7 @@ fn event(change: Change) -> proto::WatchEvent {
     }
 }
 
-fn last_reply(failure: WatchFailure) -> Result<proto::WatchReply, Status> {
+pub(super) fn last_reply(failure: WatchFailure) -> Result<proto::WatchReply, Status> {
     match failure {
         WatchFailure::Truncated { oldest, .. } => {
             Ok(proto::WatchReply { cursor: oldest, truncated: true, ..Default::default() })

@@ -27,8 +27,8 @@ use hyper::{
     header::{ACCEPT, HeaderValue},
     http::request::Parts,
 };
-use kvorum_api::{Refused, Retry};
-use kvorum_client::watch::{Change, Cursor, Event, Image, WatchStream};
+use kvorum_api::{Refused, Retry, snapshot::time_text, units};
+use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
 use serde_json::{Value, json};
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -61,7 +61,7 @@ struct Follower {
     frontend: Arc<Frontend>,
     wanted: WatchRequest,
     /// `None` until the watch is established.
-    watch: Option<WatchStream>,
+    watch: Option<Box<dyn WatchEvents>>,
     /// Whether to keep trying when a shard is unavailable at the start. A watch from now must not: its client may take
     /// the response for that moment, and would miss the changes in between.
     is_persistent: bool,
@@ -127,6 +127,8 @@ fn parse(request: &Request<'_>) -> Result<WatchRequest, Problem> {
         initial: request.flag("initial")?,
         previous: request.flag("prev")?,
         keys_only: request.flag("keys_only")?,
+        transactions: request.flag("transactions")?,
+        resolved_every: request.parse("resolved_every", |text| units::duration(text).map_err(|it| it.to_string()))?,
     })
 }
 
@@ -188,7 +190,7 @@ impl Follower {
     /// Writes `ready`, or `stalled` if it must be called again.
     async fn open(&mut self) -> Result<(), WatchFailure> {
         // Boxed, so that an idle watch is small.
-        match Box::pin(watch::open_as_node(&self.frontend, self.wanted.clone())).await {
+        match Box::pin(watch::open_admitted(&self.frontend, self.wanted.clone())).await {
             Ok(watch) => {
                 self.writer.event("ready", Some(watch.cursor()), &json!({ "trimmed": watch.is_history_trimmed() }));
                 self.watch = Some(watch);
@@ -212,7 +214,7 @@ impl Follower {
             };
             match timeout(ID_INTERVAL, watch.next()).await {
                 Ok(event) => {
-                    self.writer.watch_event(event.expect("a watch ends only after an error")?, watch);
+                    self.writer.watch_event(event.expect("a watch ends only after an error")?, &**watch);
                     if self.writer.text.len() < CHUNK_BYTES && watch.has_buffered_change() {
                         continue;
                     }
@@ -228,7 +230,7 @@ impl Follower {
 
     /// A block without data is no event, but a client remembers its id.
     fn write_id_if_moved(&mut self) {
-        let Some(cursor) = self.watch.as_ref().map(WatchStream::cursor) else { return };
+        let Some(cursor) = self.watch.as_ref().map(|watch| watch.cursor()) else { return };
         if self.writer.cursor.as_ref() != Some(&cursor) {
             self.writer.id(cursor);
             self.writer.text.push('\n');
@@ -271,9 +273,21 @@ impl EventWriter {
         _ = writeln!(self.text, "data: {}\n", json::encode(data));
     }
 
-    fn watch_event(&mut self, event: Event, watch: &WatchStream) {
+    fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
         match event {
             Event::Change(change) => self.event("", Some(change.cursor.clone()), &change_json(&change)),
+            Event::Transaction(transaction) => {
+                let changes: Vec<Value> = transaction.changes.iter().map(change_json).collect();
+                let mut data = json!({ "version": transaction.version.to_string(), "changes": changes });
+                if !transaction.id.is_empty() {
+                    data["transaction"] = transaction.id.into();
+                }
+                self.event("transaction", Some(transaction.cursor), &data);
+            }
+            Event::Resolved(resolved) => {
+                let data = json!({ "time": time_text(resolved.time_ms), "time_ms": resolved.time_ms });
+                self.event("resolved", Some(resolved.cursor), &data);
+            }
             Event::SnapshotDone => self.event("snapshot_done", Some(watch.cursor()), &json!({})),
             Event::Stalled(shard, failure) => {
                 let data = json!({ "shard": shard.0, "detail": failure.to_string() });

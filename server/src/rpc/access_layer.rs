@@ -64,6 +64,7 @@ const METHODS: &[(&str, Judge)] = &[
     ("Leases/ListLeases", Judge::Handler),
     ("Locks/ClaimLock", Judge::Handler),
     ("Watch/Watch", Judge::Stream),
+    ("TransactionWatch/WatchTransactions", Judge::Stream),
     ("ShardWatch/Follow", Judge::Subscriptions),
     ("Query/Aggregate", Judge::Stream),
     ("Query/Filter", Judge::Stream),

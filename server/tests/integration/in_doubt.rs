@@ -2,10 +2,11 @@
 
 use crate::{
     cluster::{Cluster, calls, program::kvctl_at, wait_until},
+    transaction_watch::{next_event, next_transaction},
     txn_library::QUICK,
 };
 use futures::StreamExt as _;
-use kvorum_client::{Client, Options, admin::KeyspaceSpec};
+use kvorum_client::{Client, Options, admin::KeyspaceSpec, watch::Event};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -75,6 +76,9 @@ async fn transaction_in_doubt_blocks_only_its_own_keys() {
     // A watch from now on starts even if it covers the key, and requests that wait for the key let others pass.
     client.admin().create_keyspace("later", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
     let mut watch = client.keyspace("data").watch_prefix("").await.unwrap();
+    let data = client.keyspace("data").with_timeout(Duration::from_secs(3));
+    let mut whole = data.watch_prefix("").transactions().await.unwrap();
+    let mut beside = data.watch("other").transactions().await.unwrap();
     let waiting =
         client.transaction().put("data", "locked", "x").put("data", "other", "x").timeout(Duration::from_secs(60));
     let scanning = client.keyspace("data").scan().timeout(Duration::from_secs(60));
@@ -90,7 +94,11 @@ async fn transaction_in_doubt_blocks_only_its_own_keys() {
         () = passing => {}
     }
     watch.next().await.unwrap().unwrap();
+    next_transaction(&mut beside).await;
+    let stalled = next_event(&mut whole).await;
+    assert!(matches!(&stalled, Event::Stalled(_, why) if why.message.contains("undecided")), "{stalled:?}");
 
     cluster.node(primary).start();
+    next_transaction(&mut whole).await;
     wait_until("the decision", || async { client.keyspace("data").get("locked").await.ok() }).await;
 }

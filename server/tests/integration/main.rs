@@ -60,6 +60,7 @@ mod starting;
 mod stream;
 mod telemetry;
 mod tls;
+mod transaction_watch;
 mod txn_cli;
 mod txn_library;
 mod watch;

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use kvorum_api::{Refused, Retry};
 use kvorum_client::{
     ClientError, FailureKind,
-    watch::{Start, WatchError, WatchStream},
+    watch::{Start, WatchError, WatchEvents, WatchStream},
 };
+use std::time::Duration;
 
 #[derive(Clone, Debug, Default)]
 pub struct WatchRequest {
@@ -25,11 +26,15 @@ pub struct WatchRequest {
     /// Whether a change has the entry that it replaced.
     pub previous: bool,
     pub keys_only: bool,
+    /// Whether it delivers whole transactions.
+    pub transactions: bool,
+    /// The interval of its resolved times, if not the default.
+    pub resolved_every: Option<Duration>,
 }
 
 /// An open watch. It counts against its user's share until it is dropped.
 pub struct Watch {
-    pub events: WatchStream,
+    pub events: Box<dyn WatchEvents>,
     _pass: Pass,
 }
 
@@ -68,10 +73,10 @@ impl From<WatchError> for WatchFailure {
 /// Admits and opens a watch.
 ///
 /// # Errors
-/// As [`admit`] and [`open_as_node`].
+/// As [`admit`] and [`open_admitted`].
 pub async fn open(frontend: &Frontend, caller: &Caller, request: WatchRequest) -> Result<Watch, WatchFailure> {
     let pass = admit(frontend, caller, &request)?;
-    Ok(Watch { events: open_as_node(frontend, request).await?, _pass: pass })
+    Ok(Watch { events: open_admitted(frontend, request).await?, _pass: pass })
 }
 
 /// Passes the gate for a watch.
@@ -87,11 +92,33 @@ pub fn admit(frontend: &Frontend, caller: &Caller, request: &WatchRequest) -> Re
     frontend.admit(&caller.authorizer()?, [intent], Cost::Watch { shards })
 }
 
-/// Opens a watch with the node's own rights: one that is already admitted, or that the node needs itself.
+/// Opens a watch of either kind that is already admitted, with the node's own rights.
 ///
 /// # Errors
 /// The request is invalid, its cursor is too old, or a shard cannot be reached.
+pub async fn open_admitted(frontend: &Frontend, request: WatchRequest) -> Result<Box<dyn WatchEvents>, WatchFailure> {
+    match (request.transactions, request.resolved_every) {
+        (false, None) => Ok(Box::new(open_as_node(frontend, request).await?)),
+        (false, Some(_)) => {
+            let problem = "is for a watch of whole transactions: set transactions too".to_owned();
+            Err(Error::from(Refused::Malformed { field: "resolved_every", problem }).into())
+        }
+        (true, None) => Ok(Box::new(build(frontend, request).await?.transactions().await?)),
+        (true, Some(every)) => {
+            Ok(Box::new(build(frontend, request).await?.transactions().resolved_every(every).await?))
+        }
+    }
+}
+
+/// Opens a plain watch that the node needs itself.
+///
+/// # Errors
+/// As [`open_admitted`].
 pub async fn open_as_node(frontend: &Frontend, request: WatchRequest) -> Result<WatchStream, WatchFailure> {
+    Ok(build(frontend, request).await?.await?)
+}
+
+async fn build(frontend: &Frontend, request: WatchRequest) -> Result<kvorum_client::watch::Watch, WatchFailure> {
     let start: Start =
         if request.from.is_empty() { Start::Now } else { request.from.parse().map_err(WatchError::from)? };
     frontend.keyspace(&request.keyspace).await.map_err(Error::from)?;
@@ -101,5 +128,5 @@ pub async fn open_as_node(frontend: &Frontend, request: WatchRequest) -> Result<
     let watch = if request.initial { watch.initial() } else { watch };
     let watch = if request.previous { watch.previous() } else { watch };
     let watch = if request.keys_only { watch.keys_only() } else { watch };
-    Ok(watch.from(start).await?)
+    Ok(watch.from(start))
 }

@@ -14,7 +14,8 @@ use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator,
-    feed::{Changes, FeedError, Point, ShardWatch, Subscription, TRAILING_MAX, WatchSpec},
+    feed::{Changes, FeedError, Point, Subscription, TRAILING_MAX, WatchSpec},
+    ordered_watch::BarrierPacer,
 };
 use parking_lot::Mutex;
 use std::{
@@ -43,6 +44,7 @@ pub(super) struct Dispatchers(Arc<Mutex<BTreeMap<ShardId, Arc<Dispatcher>>>>);
 
 struct Dispatcher {
     replicator: Arc<dyn Replicator>,
+    barriers: Arc<BarrierPacer>,
     sharding: Sharding,
     state: Mutex<State>,
 }
@@ -113,8 +115,12 @@ impl Dispatchers {
         let dispatcher = all.get(&shard).filter(is_usable).cloned().unwrap_or_else(|| {
             let state =
                 State { examined: Point { next_seq: subscription.next_seq(), ..Point::default() }, ..State::default() };
-            let dispatcher =
-                Arc::new(Dispatcher { replicator: replicator.clone(), sharding, state: Mutex::new(state) });
+            let dispatcher = Arc::new(Dispatcher {
+                replicator: replicator.clone(),
+                barriers: Arc::default(),
+                sharding,
+                state: Mutex::new(state),
+            });
             frontend.tasks.spawn(dispatcher.clone().run(
                 subscription,
                 retention,
@@ -304,20 +310,20 @@ impl State {
 }
 
 impl Registration {
-    /// Moves the watch over the changes that are known not to match it.
+    /// Has `skip_to` move a watch at `next_seq` over the changes that are known not to match it.
     ///
     /// # Errors
     /// The replica can no longer be followed.
-    pub(super) fn fast_forward(&self, watch: &mut ShardWatch) -> Result<(), ReadError> {
+    pub(super) fn fast_forward(&self, next_seq: u64, skip_to: impl FnOnce(&Point)) -> Result<(), ReadError> {
         let state = self.dispatcher.state.lock();
         if let Some(failure) = &state.failure {
             return Err(failure.clone());
         }
         let member = &state.members[&self.id];
-        let gap = member.gap.as_deref().filter(|(from, _)| watch.next_seq() >= *from).map(|(_, end)| end);
-        let point = if watch.next_seq() >= member.unmatched_from { Some(&state.examined) } else { gap };
+        let gap = member.gap.as_deref().filter(|(from, _)| next_seq >= *from).map(|(_, end)| end);
+        let point = if next_seq >= member.unmatched_from { Some(&state.examined) } else { gap };
         if let Some(point) = point {
-            watch.skip_to(point);
+            skip_to(point);
         }
         Ok(())
     }
@@ -327,9 +333,9 @@ impl Registration {
         &self.dispatcher.replicator
     }
 
-    /// How the keyspace places its keys.
-    pub(super) fn sharding(&self) -> Sharding {
-        self.dispatcher.sharding
+    /// Shared by the watches of the replica.
+    pub(super) fn barriers(&self) -> Arc<BarrierPacer> {
+        self.dispatcher.barriers.clone()
     }
 }
 

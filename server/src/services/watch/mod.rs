@@ -11,10 +11,11 @@
 
 mod client;
 mod dispatcher;
+mod ordered;
 mod retention;
 mod subscription;
 
-pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_as_node};
+pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_admitted, open_as_node};
 pub use subscription::open_watch;
 
 use crate::{

@@ -3,6 +3,7 @@
 use super::{
     STALL_MAX, Updates, Watches,
     dispatcher::{LocalReplica, Registration},
+    ordered::{OrderedFollower, OrderedRequest},
 };
 use crate::{
     access::Share,
@@ -23,6 +24,7 @@ use kvorum_consensus::{
     Replicator, RequestContext,
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
     metadata::{ClusterMap, KeyspaceRow},
+    ordered_watch::OrderedSource,
 };
 use kvorum_storage::{cp_shard::Row, txn::Footprint};
 use std::{
@@ -43,7 +45,7 @@ use tokio::{
 /// How long a read barrier may take, at the start and for a progress mark.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a position is sent without events, so that the cursor of a quiet watch does not grow too old.
-const POSITION_EVERY: Duration = Duration::from_secs(5);
+pub(super) const POSITION_EVERY: Duration = Duration::from_secs(5);
 /// The window of a client that names none.
 const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 /// What an entry or an update costs a client in memory, besides keys and values.
@@ -77,6 +79,15 @@ impl Control {
         self.wake();
     }
 
+    /// The newest mark since the last call; 0 = none.
+    pub(super) fn take_mark(&self) -> u64 {
+        self.mark.swap(0, Ordering::Relaxed)
+    }
+
+    pub(super) async fn woken(&self) {
+        self.wakeup.notified().await;
+    }
+
     async fn until_credit(&self) {
         while self.credit_bytes.load(Ordering::Relaxed) <= 0 {
             self.wakeup.notified().await;
@@ -96,14 +107,14 @@ impl Control {
 }
 
 /// Why a subscription ends.
-enum End {
+pub(super) enum End {
     Feed(FeedError),
     /// The client granted no credit in time.
     NoCredit,
     /// The connection took nothing in time, or is gone.
     Stalled,
-    /// The last update of a relayed subscription.
-    Relayed(Box<proto::ShardUpdate>),
+    /// With its last update.
+    Last(Box<proto::ShardUpdate>),
 }
 
 impl<E: Into<FeedError>> From<E> for End {
@@ -120,20 +131,32 @@ pub(super) struct Subscriber {
     pub updates: Updates,
 }
 
-struct Follower {
-    id: u64,
-    watch: ShardWatch,
-    registration: Registration,
-    control: Arc<Control>,
+/// Encodes the updates of a subscription, and sends them within its window.
+pub(super) struct Sink {
+    pub id: u64,
+    pub control: Arc<Control>,
     updates: Updates,
     mode: Mode,
+    sharding: Sharding,
+    with_values: bool,
+    with_previous: bool,
+}
+
+/// An open subscription.
+enum AnyFollower {
+    Plain(Box<Follower>),
+    Ordered(Box<OrderedFollower>),
+}
+
+struct Follower {
+    watch: ShardWatch,
+    registration: Registration,
+    sink: Sink,
     /// What it watches. A progress mark waits only for the transactions on these keys.
     keys: Arc<Footprint>,
     /// The read barrier of a progress mark, which gives the mark if it passes. A task, so that neither it nor the
     /// delivery of changes waits for the other.
     barrier: JoinSet<Option<u64>>,
-    with_values: bool,
-    with_previous: bool,
     /// When the position was last sent, and the replica's seq then.
     reported: (Instant, u64),
 }
@@ -151,7 +174,11 @@ pub(super) async fn run(
     let forwardable = if request.forward { Some(request.clone()) } else { None };
     let opened = Box::pin(open(&watches, subscriber.clone(), request, &mut mode)).await;
     let end = match (opened, forwardable) {
-        (Ok(mut follower), _) => follower.follow(&watches, pass.share.as_ref()).await,
+        (Ok(AnyFollower::Plain(mut follower)), _) => follower.follow(&watches, pass.share.as_ref()).await,
+        (Ok(AnyFollower::Ordered(mut follower)), _) => {
+            let Err(end) = Box::pin(follower.follow()).await;
+            end
+        }
         (Err(End::Feed(FeedError::Unavailable(ReadError::NotLeader { .. }))), Some(request)) => {
             let Err(end) = Box::pin(relay(&watches, &subscriber, *request)).await;
             end
@@ -159,7 +186,7 @@ pub(super) async fn run(
         (Err(end), _) => end,
     };
     let last = match end {
-        End::Relayed(last) => *last,
+        End::Last(last) => *last,
         End::Stalled => return None,
         End::NoCredit => {
             let refused = Refused::Overloaded { limit: "watch_stall_ms_max", max: STALL_MAX.as_millis() as u64 };
@@ -213,7 +240,7 @@ async fn open(
     subscriber: Subscriber,
     request: Box<proto::ShardSubscribe>,
     mode: &mut Mode,
-) -> Result<Box<Follower>, End> {
+) -> Result<AnyFollower, End> {
     let Subscriber { id, control, updates } = subscriber;
     let frontend = &watches.frontend;
     let shard = ShardId(request.shard);
@@ -228,7 +255,15 @@ async fn open(
     frontend.router.update(&frontend.node.map());
     let resolved = frontend.resolve(&RequestHeader::of(&request.keyspace))?;
     let row = &resolved.keyspace.row;
-    let start = start_of(&request)?;
+    let ordered = OrderedRequest::of(&request).map_err(ReadError::from)?;
+    let start = match &ordered {
+        None => start_of(&request)?,
+        Some(_) if row.mode != Mode::Cp => {
+            return Err(malformed("transactions", format!("{} is ap: use a plain watch", row.name)).into());
+        }
+        Some(ordered) if ordered.start.is_none() => WatchStart::Now,
+        Some(_) => WatchStart::At(WatchPosition::default()),
+    };
     *mode = row.mode;
     check_changelog(row)?;
     // Copied, so that the watch does not hold the connection's buffer.
@@ -254,22 +289,26 @@ async fn open(
     let replica = LocalReplica { shard, sharding: row.sharding, replicator: &replicator };
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
     let registration = watches.dispatchers.register(frontend, replica, &spec, control.clone()).await?;
-    let watch = open_watch(&*replicator, row.mode, spec, start).await?;
-    let mut follower = Box::new(Follower {
+    let sink = Sink {
         id,
-        reported: (Instant::now(), watch.next_seq()),
-        watch,
-        registration,
         control,
         updates,
         mode: row.mode,
-        keys,
-        barrier: JoinSet::new(),
+        sharding: row.sharding,
         with_values: !request.keys_only,
         with_previous: request.previous,
-    });
+    };
+    if let Some(ordered) = ordered {
+        let barriers = registration.barriers();
+        let source = OrderedSource { node: frontend.node.clone(), shard, replica: replicator, barriers };
+        let follower = Box::pin(OrderedFollower::open(source, spec, ordered, registration, sink)).await?;
+        return Ok(AnyFollower::Ordered(follower));
+    }
+    let watch = open_watch(&*replicator, row.mode, spec, start).await?;
+    let reported = (Instant::now(), watch.next_seq());
+    let mut follower = Box::new(Follower { watch, registration, sink, keys, barrier: JoinSet::new(), reported });
     follower.send_position().await?;
-    Ok(follower)
+    Ok(AnyFollower::Plain(follower))
 }
 
 /// Catches a CP replica up. Only initial rows need the transactions on their keys to be decided: any other watch
@@ -310,7 +349,7 @@ fn check_usable(replicator: &dyn Replicator, mode: Mode, shard: ShardId) -> Resu
 /// Passes on the updates of a replica on another node, and the client's progress marks to it.
 async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::ShardSubscribe) -> Result<Infallible, End> {
     let Subscriber { id, ref control, ref updates } = *subscriber;
-    let end = |error| End::Relayed(Box::new(failed(id, error)));
+    let end = |error| End::Last(Box::new(failed(id, error)));
     let table = watches.frontend.router.table();
     let shard = ShardId(request.shard);
     let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
@@ -321,7 +360,7 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
     loop {
         let mut next = pin!(relay.next());
         let update = loop {
-            let mark = control.mark.swap(0, Ordering::Relaxed);
+            let mark = control.take_mark();
             if mark > 0 {
                 marks.send_replace(mark);
             }
@@ -332,7 +371,7 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
         };
         let update = proto::ShardUpdate { id, ..update };
         if update.truncated {
-            return Err(End::Relayed(Box::new(update)));
+            return Err(End::Last(Box::new(update)));
         }
         let permit = control.reserve(updates).await?;
         control.credit_bytes.fetch_sub(update.bytes.into(), Ordering::Relaxed);
@@ -405,7 +444,7 @@ impl Follower {
                     self.watch.mark(mark);
                 }
             }
-            () = self.control.wakeup.notified() => {}
+            () = self.sink.control.wakeup.notified() => {}
             Some(()) = OptionFuture::from(report_due) => {}
         }
     }
@@ -418,9 +457,9 @@ impl Follower {
         if !self.barrier.is_empty() {
             return;
         }
-        let mark = self.control.mark.swap(0, Ordering::Relaxed);
+        let mark = self.sink.control.take_mark();
         if mark > 0 {
-            let level = if self.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
+            let level = if self.sink.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
             let context = RequestContext { keys: Some(self.keys.clone()), ..barrier_context() };
             let replicator = self.registration.replicator().clone();
             self.barrier.spawn(async move { replicator.read_barrier(level, context).await.ok().map(|_| mark) });
@@ -430,7 +469,8 @@ impl Follower {
     /// Does what there is to do. Returns whether there may be more.
     async fn step(&mut self) -> Result<bool, End> {
         self.advance_barrier();
-        self.registration.fast_forward(&mut self.watch)?;
+        let next_seq = self.watch.next_seq();
+        self.registration.fast_forward(next_seq, |point| self.watch.skip_to(point))?;
         if !self.watch.is_ready() {
             if self.reported.1 != self.watch.next_seq() && self.reported.0.elapsed() >= POSITION_EVERY {
                 self.send_position().await?;
@@ -453,6 +493,19 @@ impl Follower {
     }
 
     async fn send(&mut self, WatchUpdate { events, position, mark }: WatchUpdate) -> Result<(), End> {
+        self.sink.send(events, (&position).into(), mark.unwrap_or(0)).await?;
+        self.reported = (Instant::now(), self.watch.next_seq());
+        Ok(())
+    }
+}
+
+impl Sink {
+    pub(super) async fn send(
+        &self,
+        events: Vec<WatchEvent>,
+        position: proto::ShardPosition,
+        mark: u64,
+    ) -> Result<(), End> {
         let permit = self.control.reserve(&self.updates).await?;
         let events: Vec<_> = events.into_iter().map(|event| self.encode(event)).collect();
         let entry_bytes = |entry: &proto::Entry| {
@@ -462,15 +515,13 @@ impl Follower {
         let principals = events.iter().map(|event| event.principal.len() + event.transaction.len());
         let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
         self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
-        let position = Some((&position).into());
-        let mark = mark.unwrap_or(0);
+        let position = Some(position);
         permit.send(Ok(proto::ShardUpdate { id: self.id, events, position, mark, bytes, ..Default::default() }));
-        self.reported = (Instant::now(), self.watch.next_seq());
         Ok(())
     }
 
     fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {
-        let sharding = self.registration.sharding();
+        let sharding = self.sharding;
         let image = |entry| to_proto::row(Row { key: change.key.clone(), entry }, sharding);
         let new = change.new.filter(|_| self.with_values).map(image);
         let kind = match change.kind {

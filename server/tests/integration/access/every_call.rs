@@ -56,6 +56,7 @@ const READS: &[&str] = &[
     "Kv/Scan",
     "KvStream/Exchange",
     "Watch/Watch",
+    "TransactionWatch/WatchTransactions",
     "ShardWatch/Follow",
     "Query/Aggregate",
     "Query/Filter",
@@ -216,6 +217,10 @@ fn request(method: &str) -> Vec<u8> {
         "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
         "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
         "Watch/Watch" => proto::WatchRequest { keyspace, key, initial: true, ..Default::default() }.encode_to_vec(),
+        "TransactionWatch/WatchTransactions" => {
+            let watch = Some(proto::WatchRequest { keyspace, key, initial: true, ..Default::default() });
+            proto::WatchTransactionsRequest { watch, resolved_every_ms: None }.encode_to_vec()
+        }
         "ShardWatch/Follow" => {
             let subscribe = proto::ShardSubscribe { keyspace, key, shard: 2, initial: true, ..Default::default() };
             proto::FollowRequest { id: 1, kind: Some(proto::follow_request::Kind::Subscribe(subscribe)) }
