@@ -10,12 +10,13 @@ use crate::{
 use anyhow::Context as _;
 use clap::{ArgGroup, Args};
 use futures::{FutureExt as _, TryStreamExt as _};
+use kvorum_api::{snapshot::time_text, units};
 use kvorum_client::{
     ClientError, Entry,
-    watch::{Change, Event, Image, Start, WatchError, WatchStream},
+    watch::{Change, Event, Image, Resolved, Start, Transaction, WatchError, WatchEvents},
 };
 use serde_json::{Value, json};
-use std::{ffi::OsString, fs::File, io::Read as _, process::ExitCode};
+use std::{ffi::OsString, fs::File, io::Read as _, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 
 const CURSOR_FILE_BYTES_MAX: u64 = 64 << 20;
@@ -37,7 +38,13 @@ pub struct Watch {
     /// Also print what each change replaced
     #[arg(long)]
     prev: bool,
-    /// Stop after so many events; 0 prints only the cursor
+    /// Print the changes of all shards in version order, with a `commit` line after each transaction
+    #[arg(long)]
+    transactions: bool,
+    /// How often to print the time up to which nothing is missing; 0s for never [default: 1s]
+    #[arg(long, value_name = "TIME", requires = "transactions", value_parser = units::duration)]
+    resolved_every: Option<Duration>,
+    /// Stop after so many changes, or initial rows and transactions; 0 prints only the cursor
     #[arg(long, value_name = "N")]
     count: Option<u64>,
 }
@@ -45,6 +52,10 @@ pub struct Watch {
 pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Result<ExitCode> {
     if args.prev && output.format == OutputFormat::Raw {
         return Err(Usage("-o raw prints only keys and values: use --prev with -o table or -o json".to_owned()).into());
+    }
+    if args.transactions && output.format == OutputFormat::Raw {
+        let text = "-o raw cannot mark where a transaction ends: use --transactions with -o table or -o json";
+        return Err(Usage(text.to_owned()).into());
     }
     let start = start_of(&args.from)?;
     let note = |text: &str| {
@@ -67,7 +78,11 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     if args.prev {
         watch = watch.previous();
     }
-    let mut stream = watch.await.map_err(explain)?;
+    let mut stream: Box<dyn WatchEvents> = match (args.transactions, args.resolved_every) {
+        (false, _) => Box::new(watch.await.map_err(explain)?),
+        (true, None) => Box::new(watch.transactions().await.map_err(explain)?),
+        (true, Some(every)) => Box::new(watch.transactions().resolved_every(every).await.map_err(explain)?),
+    };
     if stream.is_history_trimmed() {
         print_stderr("warning: older changes are no longer kept; starting with the oldest that is");
     }
@@ -127,7 +142,7 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    async fn follow(&mut self, stream: &mut WatchStream, mut left: u64) -> anyhow::Result<ExitCode> {
+    async fn follow(&mut self, stream: &mut Box<dyn WatchEvents>, mut left: u64) -> anyhow::Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         while left > 0 {
@@ -151,9 +166,14 @@ impl Printer<'_> {
                 None => return Ok(ExitCode::from(exit::INTERRUPTED)),
                 Some(None) => break,
                 Some(Some(Event::Change(change))) => {
-                    self.print(&change)?;
+                    self.print(&change, true)?;
                     left -= 1;
                 }
+                Some(Some(Event::Transaction(transaction))) => {
+                    self.print_transaction(&transaction)?;
+                    left -= 1;
+                }
+                Some(Some(Event::Resolved(resolved))) => self.print_resolved(&resolved)?,
                 Some(Some(Event::SnapshotDone)) if !self.output.quiet => {
                     self.stdout.flush()?;
                     print_stderr("all initial rows are printed; following changes");
@@ -167,7 +187,43 @@ impl Printer<'_> {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn print(&mut self, change: &Change) -> anyhow::Result<()> {
+    fn print_transaction(&mut self, transaction: &Transaction) -> anyhow::Result<()> {
+        let Transaction { version, id, changes, cursor, .. } = transaction;
+        for change in changes {
+            self.print(change, false)?;
+        }
+        let line = if self.output.format == OutputFormat::Json {
+            let mut document = json!({
+                "kind": "commit",
+                "version": version.to_string(),
+                "changes": changes.len(),
+                "cursor": cursor.to_string(),
+            });
+            if !id.is_empty() {
+                document["transaction"] = json!(id);
+            }
+            format!("{document}\n")
+        } else if id.is_empty() {
+            format!("commit\t{version}\n")
+        } else {
+            format!("commit\t{version}\ttransaction {id}\n")
+        };
+        self.stdout.write(line.as_bytes())
+    }
+
+    fn print_resolved(&mut self, resolved: &Resolved) -> anyhow::Result<()> {
+        let time = time_text(resolved.time_ms);
+        let line = if self.output.format == OutputFormat::Json {
+            let cursor = resolved.cursor.to_string();
+            format!("{}\n", json!({ "kind": "resolved", "time": time, "time_ms": resolved.time_ms, "cursor": cursor }))
+        } else {
+            format!("resolved\t{time}\n")
+        };
+        self.stdout.write(line.as_bytes())
+    }
+
+    /// Unless the change `is_alone`, the `commit` line that follows has the cursor.
+    fn print(&mut self, change: &Change, is_alone: bool) -> anyhow::Result<()> {
         for (side, image, images) in [(0, &change.entry, "new"), (1, &change.previous, "new_and_old")] {
             if *image == Image::NotKept && !std::mem::replace(&mut self.hinted[side], true) {
                 let what = ["values", "previous values"][side];
@@ -179,7 +235,7 @@ impl Printer<'_> {
             }
         }
         let mut line = match self.output.format {
-            OutputFormat::Json => change_json(change).to_string().into_bytes(),
+            OutputFormat::Json => change_json(change, is_alone).to_string().into_bytes(),
             OutputFormat::Raw => match change.entry.entry() {
                 Some(entry) => [&change.key[..], b"\t", &values(entry).join(&b'\t')].concat(),
                 None => change.key.to_vec(),
@@ -188,7 +244,7 @@ impl Printer<'_> {
                 let previous = if self.prev { format!("\t{}", image_text(&change.previous)) } else { String::new() };
                 let mut line =
                     format!("{}\t{}\t{}{previous}", change.kind, escaped(&change.key), image_text(&change.entry));
-                if !change.transaction.is_empty() {
+                if is_alone && !change.transaction.is_empty() {
                     line.push_str(&format!("\ttransaction {}", escaped(change.transaction.as_bytes())));
                 }
                 line.trim_end_matches('\t').as_bytes().to_vec()
@@ -213,7 +269,7 @@ fn image_text(image: &Image) -> String {
     }
 }
 
-fn change_json(change: &Change) -> Value {
+fn change_json(change: &Change, with_cursor: bool) -> Value {
     let entry = change.entry.entry();
     let previous = change.previous.entry();
     let mut document = json!({
@@ -224,8 +280,10 @@ fn change_json(change: &Change) -> Value {
         "version": change.version.to_string(),
         "expires_ms": entry.and_then(|entry| entry.expires_ms),
         "initial": change.is_initial,
-        "cursor": change.cursor.to_string(),
     });
+    if with_cursor {
+        document["cursor"] = json!(change.cursor.to_string());
+    }
     if !change.principal.is_empty() {
         document["principal"] = json!(change.principal);
     }
