@@ -8,18 +8,25 @@ import logging
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, Unpack, cast
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast
 
 from . import _native
 from ._records import (
     CacheStats,
     Change,
+    Commit,
     Committed,
     Entry,
     FailedWrite,
+    HistoryInfo,
+    KeyVersion,
     Leader,
     LeaseInfo,
+    ReadScope,
+    Resolved,
     SnapshotDone,
+    SnapshotInfo,
     Stalled,
     import_pyarrow,
 )
@@ -37,6 +44,16 @@ if TYPE_CHECKING:
 Ack: TypeAlias = Literal["one", "local_quorum", "quorum", "all"]
 LeaseRef: TypeAlias = "str | Lease | LeaseInfo"
 """A lease, or its id."""
+SnapshotRef: TypeAlias = "str | Snapshot | SnapshotInfo"
+"""A snapshot, or its id."""
+Moment: TypeAlias = "SnapshotRef | datetime | timedelta"
+"""A snapshot, a time with its zone, an age, or text such as "-5m", "2026-03-01T12:00:00Z" or "now"."""
+Keyspaces: TypeAlias = "str | Keyspace | Iterable[str | Keyspace] | None"
+"""One or several CP keyspaces; None is all that the caller may read."""
+TransactionEvent: TypeAlias = Change | Commit | Resolved
+"""An initial row, a whole transaction, or a resolved time."""
+
+E = TypeVar("E", bound=TransactionEvent)
 
 STAR_ROWS = 1_000
 """`*` stands for the fields of this many rows."""
@@ -60,6 +77,7 @@ class Selection(TypedDict, total=False):
     end: Data
     schema: str
     raw: bool
+    at: Moment | None
 
 
 def _check_names(given: Mapping[str, object], known: Iterable[str]) -> None:
@@ -99,6 +117,36 @@ def _limit(limit: int | None) -> int:
 
 def _listed(names: str | Iterable[str]) -> list[str]:
     return [names] if isinstance(names, str) else list(names)
+
+
+def _moment(at: Moment | None) -> str | None:
+    """Its text. An age may have either sign."""
+    if isinstance(at, timedelta):
+        return f"-{abs(at) // timedelta(milliseconds=1)}ms"
+    if isinstance(at, datetime):
+        if at.utcoffset() is None:
+            raise ValueError("at needs a time zone: use datetime.now(UTC), or call astimezone()")
+        return at.isoformat()
+    if isinstance(at, str | Snapshot | SnapshotInfo):
+        return str(at)
+    if at is not None:
+        raise TypeError(f"at is a snapshot, a datetime, a timedelta or text such as '-5m', not {type(at).__name__}")
+    return None
+
+
+def _names(keyspaces: Keyspaces) -> list[str]:
+    if keyspaces is None:
+        return []
+    listed = [keyspaces] if isinstance(keyspaces, str | Keyspace) else list(keyspaces)
+    if not listed:
+        raise ValueError("the list of keyspaces is empty: leave it out for all of them")
+    return [keyspace.name if isinstance(keyspace, Keyspace) else keyspace for keyspace in listed]
+
+
+def _watched(key: Data | None, prefix: Data | None) -> Data:
+    if key is not None and prefix is not None:
+        raise ValueError("give a key or a prefix, not both")
+    return key or prefix or b""
 
 
 def has_star(sql: str) -> bool:
@@ -156,6 +204,42 @@ class Client:
         """The names of the keyspaces that the caller may see."""
         return self._native.keyspaces()
 
+    def _configure_history(self, name: str, keep: Seconds | None = None, *, bytes_max: int | None = None) -> Op[None]:
+        """Sets how far back a CP keyspace can be read, from now on; 0 is off. What is left out stays as it is."""
+        return self._native.configure_history(name, keep, bytes_max)
+
+    def _describe_history(self, name: str) -> Op[HistoryInfo]:
+        """The settings of a keyspace's history, its size and its oldest time."""
+        return self._native.describe_history(name)
+
+    def _snapshot(
+        self, keyspaces: Keyspaces = None, *, keep: Seconds = 600.0, at: Moment | None = None
+    ) -> Op[_native.Snapshot]:
+        """Takes a snapshot, and renews it in the background. Pass it to reads as `at`.
+
+        It holds every write acknowledged before the call, or with `at` a moment that is still kept. If this process
+        dies, the snapshot ends after `keep`, which is at most an hour.
+        """
+        return self._native.snapshot(_names(keyspaces), keep, _moment(at))
+
+    def _create_snapshot(
+        self, keyspaces: Keyspaces = None, *, keep: Seconds = 600.0, at: Moment | None = None
+    ) -> Op[SnapshotInfo]:
+        """Takes a snapshot that expires after `keep` unless the caller renews it."""
+        return self._native.create_snapshot(_names(keyspaces), keep, _moment(at))
+
+    def _renew_snapshot(self, snapshot: SnapshotRef, keep: Seconds = 600.0) -> Op[SnapshotInfo]:
+        """Keeps a snapshot for at least `keep` from now."""
+        return self._native.renew_snapshot(str(snapshot), keep)
+
+    def _release_snapshot(self, snapshot: SnapshotRef) -> Op[bool]:
+        """Ends a snapshot, and returns whether it existed."""
+        return self._native.release_snapshot(str(snapshot))
+
+    def _snapshots(self, keyspaces: Keyspaces = None) -> Op[list[SnapshotInfo]]:
+        """The caller's snapshots, oldest first; all of them for an administrator of the keyspace."""
+        return self._native.snapshots(_names(keyspaces))
+
 
 class Keyspace:
     def __init__(
@@ -186,19 +270,29 @@ class Keyspace:
         """What this session has seen, for `session` in another process; None outside of a session."""
         return self._handle.token()
 
-    def _get(self, key: Data) -> Op[bytes | None]:
-        """The value of a key; None if it is absent."""
-        return self._handle.get(key)
+    def _reader(self, at: Moment | None) -> _native.Keyspace:
+        return self._handle if at is None else self._handle.at(cast(str, _moment(at)))
 
-    def _entry(self, key: Data) -> Op[Entry | None]:
+    def _get(self, key: Data, *, at: Moment | None = None) -> Op[bytes | None]:
+        """The value of a key; None if it is absent.
+
+        Here and in other reads, `at` reads a snapshot or the past, which lacks a session's later writes too.
+        """
+        return self._reader(at).get(key)
+
+    def _entry(self, key: Data, *, at: Moment | None = None) -> Op[Entry | None]:
         """The value of a key with its version and expiry; None if it is absent."""
-        return self._handle.entry(key)
+        return self._reader(at).entry(key)
 
-    def _get_many(self, keys: Iterable[Data]) -> Op[list[bytes | None]]:
-        """The values of many keys, in their order. They are read independently, not at one instant."""
+    def _get_many(self, keys: Iterable[Data], *, at: Moment | None = None) -> Op[list[bytes | None]]:
+        """The values of many keys, in their order. They are of one instant only with `at`, such as "now"."""
         if isinstance(keys, str | bytes):
             raise TypeError("get_many takes a list of keys: for one key, use get")
-        return self._handle.get_many(list(keys))
+        return self._reader(at).get_many(list(keys))
+
+    def _history(self, key: Data, *, limit: int | None = 100) -> Op[list[KeyVersion]]:
+        """The versions of a key that are kept, newest first; with `limit=None` all of them."""
+        return self._handle.history(key, _limit(limit) or None)
 
     def _put(
         self,
@@ -250,15 +344,17 @@ class Keyspace:
         keys_only: bool = False,
         where: str = "",
         select: Sequence[str] = (),
-    ) -> _native.Stream[Entry]:
+        at: Moment | None = None,
+    ) -> _native.Stream[Entry | ReadScope]:
         """Iterates over entries: in key order, unless the keyspace is sharded by hash, where it reads every shard.
 
         `end` is exclusive, and `after` resumes behind the last key of an earlier scan. `where` is an SQL condition on
-        JSON fields, and `select` replaces each value by an object of those fields.
+        JSON fields, and `select` replaces each value by an object of those fields. Only with `at`, such as "now",
+        are all shards read at one moment.
         """
         _check_bounds(prefix, start, end)
         bounds = (prefix, start, end, after)
-        return self._handle.scan(bounds, _limit(limit), (reverse, keys_only), where, _listed(select))
+        return self._reader(at).scan(bounds, _limit(limit), (reverse, keys_only), where, _listed(select))
 
     def _watch(
         self,
@@ -274,9 +370,26 @@ class Keyspace:
 
         `start` is "now", "begin" or a cursor. With `initial` the current rows come first.
         """
-        if key is not None and prefix is not None:
-            raise ValueError("give a key or a prefix, not both")
-        return self._handle.watch(key or prefix or b"", start, [key is None, initial, previous, keys_only])
+        return self._handle.watch(_watched(key, prefix), start, [key is None, initial, previous, keys_only])
+
+    def _watch_transactions(
+        self,
+        key: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        start: str = "now",
+        initial: bool = False,
+        previous: bool = False,
+        keys_only: bool = False,
+        resolved_every: Seconds | None = None,
+    ) -> Op[tuple[_native.Stream[TransactionEvent | SnapshotDone | Stalled], str]]:
+        """As `watch` in a CP keyspace, but yields a `Commit` for each whole transaction, in version order.
+
+        A `Change` by itself is an initial row; all are of one moment. A `Resolved` comes about once a second, or at
+        `resolved_every`; 0 is never.
+        """
+        flags = [key is None, initial, previous, keys_only]
+        return self._handle.watch_transactions(_watched(key, prefix), start, flags, resolved_every)
 
     def _lock(self, name: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
         """Acquires a lock, waiting in line for at most `wait`. A holder that dies blocks the others for `ttl`."""
@@ -340,11 +453,12 @@ class Keyspace:
         limit: int | None = None,
         schema: str = "",
         timeout: Seconds | None = None,
+        at: Moment | None = None,
     ) -> Op[pyarrow.Table]:
         """Computes aggregates such as `count(), avg(dep_delay) as delay` on the nodes."""
         import_pyarrow()
         clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
-        return self._handle.query((clauses, limit), schema, timeout)
+        return self._reader(at).query((clauses, limit), schema, timeout)
 
     def _flight_settings(self) -> Settings:
         """The client's settings, with this handle's timeout and all the nodes that it knows as endpoints."""
@@ -356,31 +470,31 @@ class Keyspace:
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
 
         The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
-        version and expires, whatever the values hold.
+        version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`.
         """
         import_pyarrow()
         from .flight import plan
 
         _check_names(rows, Selection.__annotations__)
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
-        command.update(keyspace=self.name, level=self._level, session=self.session_token)
+        command.update(keyspace=self.name, level=self._level, session=self.session_token, at=_moment(rows.get("at")))
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:
         """Reads `dataset(...)` into an Arrow table, the shards in parallel."""
-        return self._dataset(columns, **rows).to_arrow()
+        return self._dataset(columns, **rows).pinned().to_arrow()
 
     def _to_polars(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> polars.DataFrame:
         """Reads `dataset(...)` into a Polars frame, the shards in parallel."""
-        return self._dataset(columns, **rows).to_polars()
+        return self._dataset(columns, **rows).pinned().to_polars()
 
     def _to_dask(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> dask.dataframe.DataFrame:
         """`dataset(...)` as a Dask frame with a partition for each shard, which the workers read."""
-        return self._dataset(columns, **rows).to_dask()
+        return self._dataset(columns, **rows).pinned().to_dask()
 
     def _to_ray(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> ray.data.Dataset:
         """`dataset(...)` as a Ray dataset with a task for each shard."""
-        return self._dataset(columns, **rows).to_ray()
+        return self._dataset(columns, **rows).pinned().to_ray()
 
     def _load(self, data: object, *, key: str | None = None, raw: bool = False, ttl: Seconds | None = None) -> int:
         """Stores each row of a table or frame as a JSON object, and returns the number of rows. Not atomic.
@@ -453,9 +567,14 @@ class Transaction:
         self._native.holding(lock._native)
         return self
 
-    def _commit(self, *, timeout: Seconds | None = None, request_id: str | None = None) -> Op[Committed]:
-        """Applies all operations at one instant, or raises `ConditionFailed` and applies none."""
-        return self._native.commit(timeout, request_id)
+    def _commit(
+        self, *, timeout: Seconds | None = None, request_id: str | None = None, at: Moment | None = None
+    ) -> Op[Committed]:
+        """Applies all operations at one instant, or raises `ConditionFailed` and applies none.
+
+        With `at` it must only read, and takes no locks.
+        """
+        return self._native.commit(timeout, request_id, _moment(at))
 
 
 class Txn:
@@ -520,6 +639,52 @@ class Lease:
     def _revoke(self) -> Op[None]:
         """Ends it and deletes its keys; a second time does nothing. Raises `InvalidRequest` if it had ended."""
         return self._native.revoke()
+
+
+class Snapshot:
+    def __init__(self, native: _native.Snapshot) -> None:
+        self._native = native
+        self._info = native.info()
+        self._is_released = False
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __repr__(self) -> str:
+        return f"<kvorum snapshot {self.id}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy is a `SnapshotInfo`: it names the snapshot, and only the original renews it."""
+        return SnapshotInfo, tuple(self._info)
+
+    @property
+    def id(self) -> str:
+        """Its id, as `at` and `kvctl` take it."""
+        return self._info.id
+
+    @property
+    def keyspaces(self) -> list[str]:
+        """The names of its keyspaces."""
+        return self._info.keyspaces
+
+    @property
+    def time(self) -> datetime:
+        """Its moment, by the cluster's clock."""
+        return self._info.time
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it was released, or the cluster has refused to renew it."""
+        return self._is_released or self._native.is_lost()
+
+    def _release(self) -> Op[None]:
+        """Ends it. Safe to repeat."""
+        self._is_released = True
+        return self._native.release()
+
+    def _log_unreleased(self, error: Exception) -> None:
+        """The work of a `with` block is done, and the snapshot ends by itself."""
+        logging.getLogger("kvorum").warning("snapshot %s was not released, and will expire: %s", self.id, error)
 
 
 class Lock:
@@ -609,13 +774,23 @@ class Buffered:
         return self._items.popleft() if self._items else None
 
 
-class Watch(Buffered):
+class Scan(Buffered):
+    scope: ReadScope | None = None
+    """Whether the entries are of one moment, and of which. Known once the first was requested."""
+
+    def _is_waiting(self) -> bool:
+        if self._items and isinstance(self._items[0], ReadScope):
+            self.scope = self._items.popleft()
+        return super()._is_waiting()
+
+
+class Watch(Buffered, Generic[E]):
     cursor: str
-    """Resumes a watch after the last change that was taken."""
+    """Resumes a watch after the last event that was taken."""
     has_initial_rows: bool
     """Whether a watch that was opened with `initial` has delivered all of those rows."""
 
-    def __init__(self, opened: tuple[_native.Stream[Change | SnapshotDone | Stalled], str]) -> None:
+    def __init__(self, opened: tuple[_native.Stream[E | SnapshotDone | Stalled], str]) -> None:
         super().__init__(opened[0])
         self.cursor, self.has_initial_rows = opened[1], False
 
@@ -628,12 +803,12 @@ class Watch(Buffered):
                 self.has_initial_rows = True
         return super()._is_waiting()
 
-    def _take_change(self) -> Change | None:
-        change: Change | None = self._take()
-        if change is not None:
-            self.cursor = change.cursor
+    def _take_event(self) -> E | None:
+        event: E | None = self._take()
+        if event is not None:
+            self.cursor = event.cursor
             self._is_waiting()
-        return change
+        return event
 
 
 class Attempts:

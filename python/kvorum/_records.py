@@ -6,12 +6,16 @@ import json
 import warnings
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from . import errors
 
 if TYPE_CHECKING:
     import pyarrow
+
+T = TypeVar("T")
+
+_SCOPE_KEY = b"kvorum.scope"
 
 
 class Entry(NamedTuple):
@@ -39,7 +43,74 @@ class Change(NamedTuple):
     transaction: str
     """The id of the transaction that wrote it, or empty."""
     cursor: str
-    """Resumes a watch right after this change."""
+    """Resumes a watch right after this change; within a `Commit`, right before that."""
+
+
+class Commit(NamedTuple):
+    """Changes that happened at once: those of a transaction or a batch, or a plain write or an expiry by itself."""
+
+    version: str
+    transaction: str
+    """The id of the transaction, or empty."""
+    changes: list[Change]
+    cursor: str
+    """Resumes a watch right after it."""
+
+
+class Resolved(NamedTuple):
+    """A watch has delivered every write up to a time."""
+
+    time: datetime
+    cursor: str
+
+
+class ReadScope(NamedTuple):
+    """What the level of a read holds for."""
+
+    across_shards: bool
+    """Whether all rows are of one moment. Otherwise each shard's are, and a transaction may show in part."""
+    snapshot: str | None
+    """The snapshot that was read. Pass it as `at` to continue or repeat the read."""
+    time: datetime | None
+    warning: str | None
+    """Why a read that takes a snapshot by default has none."""
+
+
+class SnapshotInfo(NamedTuple):
+    """A snapshot. Its `str` is its id."""
+
+    id: str
+    keyspaces: list[str]
+    time: datetime
+    expires: datetime
+    owner: str
+    """Empty without access control."""
+
+    def __str__(self) -> str:
+        return self.id
+
+
+class KeyVersion(NamedTuple):
+    """What a key held for a time."""
+
+    entry: Entry | None
+    """None if it did not exist."""
+    since: datetime | None
+    """None if that is before the history."""
+    until: datetime | None
+    """None for the current version."""
+
+
+class HistoryInfo(NamedTuple):
+    """The settings and the state of a keyspace's history."""
+
+    keep: float
+    """Seconds; 0 if the keyspace records only while a snapshot is open."""
+    bytes_max: int
+    size_bytes: int
+    oldest: datetime | None
+    """The oldest time that can be read; None if nothing is recorded."""
+    is_cut_by_bytes: bool
 
 
 class Result(NamedTuple):
@@ -50,12 +121,18 @@ class Result(NamedTuple):
     entries: list[Entry]
 
 
-class Committed(NamedTuple):
-    """A transaction that committed."""
-
+class _CommittedFields(NamedTuple):
     id: str
     version: str | None
     results: list[Result]
+
+
+class Committed(_CommittedFields):
+    """A transaction that committed."""
+
+    # Not a field of the tuple, which programs unpack.
+    scope: ReadScope | None = None
+    """The moment that it read, if it had `at`."""
 
 
 class LeaseInfo(NamedTuple):
@@ -120,6 +197,27 @@ def incomplete(count: int, failures: list[tuple[bytes, errors.KvorumError]]) -> 
     return error("Incomplete", message, first.reason, [("failures", dict(failures))])
 
 
+def committed(id: str, version: str | None, results: list[Result], scope: ReadScope | None) -> Committed:
+    made = Committed(id, version, results)
+    made.scope = scope
+    return made
+
+
+def partial(result: T, unreachable_shards: int) -> T:
+    if unreachable_shards:
+        warnings.warn(f"the result leaves out {unreachable_shards} shards that did not answer", errors.DataWarning, 3)
+    return result
+
+
+def scope_of(result: pyarrow.Table) -> ReadScope | None:
+    """The scope of a table that `query` or `aggregate` returned; None for any other."""
+    text = (result.schema.metadata or {}).get(_SCOPE_KEY)
+    if text is None:
+        return None
+    fields = json.loads(text)
+    return ReadScope(**fields | {"time": fields["time"] and datetime.fromisoformat(fields["time"])})
+
+
 def timestamp(micros: int) -> datetime:
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=micros)
 
@@ -141,7 +239,12 @@ def import_pyarrow() -> Any:
 
 
 def table(
-    names: list[str], rows: list[list[Any]], not_json: int, mismatched: list[tuple[str, int]], estimates: list[str]
+    names: list[str],
+    rows: list[list[Any]],
+    not_json: int,
+    mismatched: list[tuple[str, int]],
+    estimates: list[str],
+    scope: ReadScope,
 ) -> pyarrow.Table:
     """The result of a query. As in `kvctl --as arrow`, lists are JSON text and sums beyond 64 bits are decimals."""
     arrow = import_pyarrow()
@@ -154,4 +257,7 @@ def table(
     warn_of_nulls(not_json, mismatched)
     if estimates:
         warnings.warn(f"these are estimates, for lack of memory: {', '.join(estimates)}", errors.DataWarning, 3)
-    return arrow.table([array(index) for index in range(len(names))], names=names)
+    if scope.warning:
+        warnings.warn(scope.warning, errors.DataWarning, 3)
+    metadata = {_SCOPE_KEY: json.dumps(scope._asdict(), default=datetime.isoformat)}
+    return arrow.table([array(index) for index in range(len(names))], names=names, metadata=metadata)

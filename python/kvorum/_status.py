@@ -10,6 +10,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from . import errors
+from ._records import timestamp
 
 FLIGHT_ERRORS = (flight.FlightError, pa.ArrowException)
 
@@ -23,6 +24,7 @@ class Status:
     has_effect: bool
     rows_stored: int
     """The first rows of a load, which are stored."""
+    oldest_ms: int | None
 
 
 class Trailers(flight.ClientMiddlewareFactory):  # type: ignore[misc, unused-ignore]
@@ -49,6 +51,11 @@ class Trailers(flight.ClientMiddlewareFactory):  # type: ignore[misc, unused-ign
         else:
             failure = errors.InvalidRequest(message)
         if status := self.status_of(failure):
+            if status.reason == "SNAPSHOT_NOT_FOUND":
+                failure = errors.SnapshotNotFound(message)
+            elif status.reason == "HISTORY_UNAVAILABLE":
+                failure = errors.HistoryUnavailable(message)
+                failure.oldest = None if status.oldest_ms is None else timestamp(status.oldest_ms * 1_000)
             failure.reason = status.reason
         return failure
 
@@ -79,6 +86,7 @@ def _decode(encoded: bytes) -> Status:
         reason=dict(info).get(1, b"").decode(errors="replace"),
         has_effect=metadata.get(b"effect") != b"none",
         rows_stored=int(metadata.get(b"rows") or 0),
+        oldest_ms=int(oldest_ms) if (oldest_ms := metadata.get(b"oldest_ms")) else None,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native
+from . import _calls, _native, errors
 from ._records import Change, Entry, Leader, import_pyarrow
 from ._settings import Seconds, Settings, settings
 from ._wait import awaitable, in_thread, run, wrapped, wrapped_async
@@ -14,16 +14,17 @@ if TYPE_CHECKING:
     import pyarrow
 
 T = TypeVar("T")
+E = TypeVar("E", bound=_calls.TransactionEvent)
 
 
-class Scan(_calls.Buffered):
+class Scan(_calls.Scan):
     """An asynchronous iterator over entries. It starts when the first is requested."""
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Entry:
-        if self._is_waiting():
+        while self._is_waiting():
             self._receive(await run(self._stream.next(None)))
         entry: Entry | None = self._take()
         if entry is None:
@@ -31,24 +32,30 @@ class Scan(_calls.Buffered):
         return entry
 
 
-class Watch(_calls.Watch):
-    """An asynchronous iterator over changes. Cancelling the wait for one loses none."""
-
+class _Watch(_calls.Watch[E]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change:
+    async def __anext__(self) -> E:
         while self._is_waiting():
             self._receive(await run(self._stream.next(None)))
-        if (change := self._take_change()) is None:
+        if (event := self._take_event()) is None:
             raise StopAsyncIteration
-        return change
+        return event
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+class Watch(_Watch[Change]):
+    """An asynchronous iterator over changes. Cancelling the wait for one loses none."""
+
+
+class TransactionWatch(_Watch[_calls.TransactionEvent]):
+    """As `Watch`, over initial rows, whole transactions and resolved times."""
 
 
 class LeaderWatch(_calls.Buffered):
@@ -83,6 +90,21 @@ class Lease(_calls.Lease):
 
     async def __aexit__(self, *_: object) -> None:
         await self.revoke()
+
+
+class Snapshot(_calls.Snapshot):
+    """A snapshot that is renewed in the background until it is released or garbage collected. Its `str` is its id."""
+
+    release = awaitable(_calls.Snapshot._release)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self.release()
+        except errors.KvorumError as error:
+            self._log_unreleased(error)
 
 
 class Lock(_calls.Lock):
@@ -133,6 +155,7 @@ class Keyspace(_calls.Keyspace):
     get = awaitable(_calls.Keyspace._get)
     entry = awaitable(_calls.Keyspace._entry)
     get_many = awaitable(_calls.Keyspace._get_many)
+    history = awaitable(_calls.Keyspace._history)
     put = awaitable(_calls.Keyspace._put)
     put_many = awaitable(_calls.Keyspace._put_many)
     delete = awaitable(_calls.Keyspace._delete)
@@ -142,6 +165,7 @@ class Keyspace(_calls.Keyspace):
     aggregate = awaitable(_calls.Keyspace._aggregate)
     scan = wrapped(Scan, _calls.Keyspace._scan)
     watch = wrapped_async(Watch, awaitable(_calls.Keyspace._watch))
+    watch_transactions = wrapped_async(TransactionWatch, awaitable(_calls.Keyspace._watch_transactions))
     lock = wrapped_async(Lock, awaitable(_calls.Keyspace._lock))
     elect = wrapped_async(Lock, awaitable(_calls.Keyspace._elect))
     watch_leader = wrapped_async(LeaderWatch, awaitable(_calls.Keyspace._watch_leader))
@@ -160,13 +184,15 @@ class Keyspace(_calls.Keyspace):
     to_ray = in_thread(_calls.Keyspace._to_ray)
     load = in_thread(_calls.Keyspace._load)
 
-    async def query(self, sql: str, *, schema: str = "", timeout: Seconds | None = None) -> pyarrow.Table:
+    async def query(
+        self, sql: str, *, schema: str = "", timeout: Seconds | None = None, at: _calls.Moment | None = None
+    ) -> pyarrow.Table:
         """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
         import_pyarrow()
         star = []
         if _calls.has_star(sql):
-            star = _calls.star_columns([entry async for entry in self.scan(limit=_calls.STAR_ROWS)])
-        return await run(self._handle.query((sql, star), schema, timeout))
+            star = _calls.star_columns([entry async for entry in self.scan(limit=_calls.STAR_ROWS, at=at)])
+        return await run(self._reader(at).query((sql, star), schema, timeout))
 
 
 class Client(_calls.Client):
@@ -175,6 +201,13 @@ class Client(_calls.Client):
     create_keyspace = awaitable(_calls.Client._create_keyspace)
     drop_keyspace = awaitable(_calls.Client._drop_keyspace)
     keyspaces = awaitable(_calls.Client._keyspaces)
+    configure_history = awaitable(_calls.Client._configure_history)
+    describe_history = awaitable(_calls.Client._describe_history)
+    snapshot = wrapped_async(Snapshot, awaitable(_calls.Client._snapshot))
+    create_snapshot = awaitable(_calls.Client._create_snapshot)
+    renew_snapshot = awaitable(_calls.Client._renew_snapshot)
+    release_snapshot = awaitable(_calls.Client._release_snapshot)
+    snapshots = awaitable(_calls.Client._snapshots)
 
     def keyspace(
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native
+from . import _calls, _native, errors
 from ._records import Change, Entry, Leader, import_pyarrow
 from ._settings import Seconds, Settings, settings
 from ._wait import blocking, wrapped
@@ -14,16 +14,17 @@ if TYPE_CHECKING:
     import pyarrow
 
 T = TypeVar("T")
+E = TypeVar("E", bound=_calls.TransactionEvent)
 
 
-class Scan(_calls.Buffered):
+class Scan(_calls.Scan):
     """An iterator over entries. It starts when the first is requested."""
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Entry:
-        if self._is_waiting():
+        while self._is_waiting():
             self._receive(self._stream.next(None).wait())
         entry: Entry | None = self._take()
         if entry is None:
@@ -31,28 +32,34 @@ class Scan(_calls.Buffered):
         return entry
 
 
-class Watch(_calls.Watch):
-    """An iterator over changes, which resumes by itself across failures."""
-
-    def next(self, timeout: Seconds | None = None) -> Change | None:
-        """The next change; None once the watch is closed. Raises `TimeoutError` after `timeout` of silence."""
+class _Watch(_calls.Watch[E]):
+    def next(self, timeout: Seconds | None = None) -> E | None:
+        """The next event; None once the watch is closed. Raises `TimeoutError` after `timeout` of silence."""
         while self._is_waiting():
             self._receive(self._stream.next(timeout).wait())
-        return self._take_change()
+        return self._take_event()
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change:
-        if (change := self.next()) is None:
+    def __next__(self) -> E:
+        if (event := self.next()) is None:
             raise StopIteration
-        return change
+        return event
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class Watch(_Watch[Change]):
+    """An iterator over changes, which resumes by itself across failures."""
+
+
+class TransactionWatch(_Watch[_calls.TransactionEvent]):
+    """As `Watch`, over initial rows, whole transactions and resolved times."""
 
 
 class LeaderWatch(_calls.Buffered):
@@ -91,6 +98,21 @@ class Lease(_calls.Lease):
 
     def __exit__(self, *_: object) -> None:
         self.revoke()
+
+
+class Snapshot(_calls.Snapshot):
+    """A snapshot that is renewed in the background until it is released or garbage collected. Its `str` is its id."""
+
+    release = blocking(_calls.Snapshot._release)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self.release()
+        except errors.KvorumError as error:
+            self._log_unreleased(error)
 
 
 class Lock(_calls.Lock):
@@ -141,6 +163,7 @@ class Keyspace(_calls.Keyspace):
     get = blocking(_calls.Keyspace._get)
     entry = blocking(_calls.Keyspace._entry)
     get_many = blocking(_calls.Keyspace._get_many)
+    history = blocking(_calls.Keyspace._history)
     put = blocking(_calls.Keyspace._put)
     put_many = blocking(_calls.Keyspace._put_many)
     delete = blocking(_calls.Keyspace._delete)
@@ -150,6 +173,7 @@ class Keyspace(_calls.Keyspace):
     aggregate = blocking(_calls.Keyspace._aggregate)
     scan = wrapped(Scan, _calls.Keyspace._scan)
     watch = wrapped(Watch, blocking(_calls.Keyspace._watch))
+    watch_transactions = wrapped(TransactionWatch, blocking(_calls.Keyspace._watch_transactions))
     lock = wrapped(Lock, blocking(_calls.Keyspace._lock))
     elect = wrapped(Lock, blocking(_calls.Keyspace._elect))
     watch_leader = wrapped(LeaderWatch, blocking(_calls.Keyspace._watch_leader))
@@ -168,11 +192,13 @@ class Keyspace(_calls.Keyspace):
     to_ray = _calls.Keyspace._to_ray
     load = _calls.Keyspace._load
 
-    def query(self, sql: str, *, schema: str = "", timeout: Seconds | None = None) -> pyarrow.Table:
+    def query(
+        self, sql: str, *, schema: str = "", timeout: Seconds | None = None, at: _calls.Moment | None = None
+    ) -> pyarrow.Table:
         """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
         import_pyarrow()
-        star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS)) if _calls.has_star(sql) else []
-        return self._handle.query((sql, star), schema, timeout).wait()
+        star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS, at=at)) if _calls.has_star(sql) else []
+        return self._reader(at).query((sql, star), schema, timeout).wait()
 
 
 class Client(_calls.Client):
@@ -181,6 +207,13 @@ class Client(_calls.Client):
     create_keyspace = blocking(_calls.Client._create_keyspace)
     drop_keyspace = blocking(_calls.Client._drop_keyspace)
     keyspaces = blocking(_calls.Client._keyspaces)
+    configure_history = blocking(_calls.Client._configure_history)
+    describe_history = blocking(_calls.Client._describe_history)
+    snapshot = wrapped(Snapshot, blocking(_calls.Client._snapshot))
+    create_snapshot = blocking(_calls.Client._create_snapshot)
+    renew_snapshot = blocking(_calls.Client._renew_snapshot)
+    release_snapshot = blocking(_calls.Client._release_snapshot)
+    snapshots = blocking(_calls.Client._snapshots)
 
     def keyspace(
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None

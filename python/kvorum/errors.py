@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 from . import _wait
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from ._native import Op, Unknown
     from ._records import Entry
 
@@ -26,6 +28,17 @@ class NotApplied(KvorumError):
 
 class InvalidRequest(NotApplied):
     """The request itself is at fault, so repeating it will not help."""
+
+
+class SnapshotNotFound(InvalidRequest):
+    """The snapshot has expired, was released, or is of another cluster or keyspace."""
+
+
+class HistoryUnavailable(InvalidRequest):
+    """The moment is before what the keyspace keeps, or in the future."""
+
+    oldest: datetime | None = None
+    """The oldest time that the refusing shard can read, if it keeps any."""
 
 
 class Denied(NotApplied):
@@ -105,7 +118,8 @@ class Incomplete(OutcomeUnknown):
 
 
 class DataWarning(UserWarning):
-    """Some values counted as null because they could not be read, or a result is an estimate."""
+    """Some values counted as null because they could not be read, or a result is an estimate, partial or not of one
+    moment."""
 
 
 class DuplicateKeyWarning(UserWarning):

@@ -1,15 +1,17 @@
 //! The client: connecting, keyspace administration, and the start of transactions.
 
 use crate::{
-    convert::{self, Data, NONE, Seconds, invalid},
+    convert::{self, Data, Deferred, NONE, Seconds, invalid},
     keyspace::Keyspace,
     op::{Op, Stream},
     runtime::Owned,
+    snapshot::{self, Snapshot},
     txn::{self, Transaction},
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
     admin::{KeyspaceOptions, KeyspaceSpec},
+    snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
 use pyo3::prelude::*;
@@ -41,6 +43,16 @@ struct Spec {
 
 #[pyclass(frozen, module = "kvorum._native")]
 pub struct Client(Owned<kvorum_client::Client>);
+
+impl Client {
+    fn snapshot_request(&self, keyspaces: Vec<String>, keep: Seconds, at: Option<&str>) -> PyResult<CreateSnapshot> {
+        let create = self.0.get()?.create_snapshot(keyspaces).keep(keep.0);
+        match at {
+            Some(at) => Ok(create.at(snapshot::moment(at)?)),
+            None => Ok(create),
+        }
+    }
+}
 
 #[pymethods]
 impl Client {
@@ -118,6 +130,52 @@ impl Client {
     fn keyspaces(&self) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
         Ok(Op::new(async move { Ok(admin.keyspaces(&[]).await?.into_iter().map(|it| it.name).collect::<Vec<_>>()) }))
+    }
+
+    fn configure_history(&self, name: String, keep: Option<Seconds>, bytes_max: Option<u64>) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        let mut options = HistoryOptions::default();
+        options.keep = keep.map(|keep| keep.0);
+        options.bytes_max = bytes_max;
+        Ok(Op::new(async move { Ok(admin.configure_history(&name, options).await.map(|_| NONE)?) }))
+    }
+
+    fn describe_history(&self, name: String) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move { Ok(snapshot::history_info(admin.describe_history(&name).await?)) }))
+    }
+
+    fn snapshot(&self, keyspaces: Vec<String>, keep: Seconds, at: Option<&str>) -> PyResult<Op> {
+        let create = self.snapshot_request(keyspaces, keep, at)?;
+        let client = self.0.get()?.clone();
+        Ok(Op::new(async move { Ok(Snapshot::new(create.keep_alive().await?, client)) }))
+    }
+
+    fn create_snapshot(&self, keyspaces: Vec<String>, keep: Seconds, at: Option<&str>) -> PyResult<Op> {
+        let create = self.snapshot_request(keyspaces, keep, at)?;
+        Ok(Op::new(async move { Ok(snapshot::info(create.await?)) }))
+    }
+
+    fn renew_snapshot(&self, id: &str, keep: Seconds) -> PyResult<Op> {
+        let client = self.0.get()?.clone();
+        let id = snapshot::id(id)?;
+        Ok(Op::new(async move { Ok(snapshot::info(client.renew_snapshot(&id, keep.0).await?)) }))
+    }
+
+    fn release_snapshot(&self, id: &str) -> PyResult<Op> {
+        let client = self.0.get()?.clone();
+        let id = snapshot::id(id)?;
+        Ok(Op::new(async move { Ok(client.release_snapshot(&id).await?) }))
+    }
+
+    fn snapshots(&self, keyspaces: Vec<String>) -> PyResult<Op> {
+        let client = self.0.get()?.clone();
+        Ok(Op::new(async move {
+            let names: Vec<&str> = keyspaces.iter().map(String::as_str).collect();
+            let list = client.snapshots(&names).await?;
+            let snapshots: Vec<Deferred> = list.snapshots.into_iter().map(snapshot::info).collect();
+            Ok(Deferred::record("partial", (snapshots, list.unreachable_shards.len())))
+        }))
     }
 
     fn transaction(&self) -> PyResult<Transaction> {

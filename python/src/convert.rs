@@ -159,3 +159,8 @@ pub fn entry(Entry { key, value, values, version, expires_ms }: Entry) -> Deferr
     let expires = expires_ms.map(|ms| ms as f64 / 1e3);
     Deferred::record("Entry", (Data(key), Data(value), version.to_string(), expires, values))
 }
+
+/// An aware `datetime`.
+pub fn time(unix_ms: u64) -> Deferred {
+    Deferred::record("timestamp", (unix_ms.saturating_mul(1_000),))
+}

@@ -38,13 +38,19 @@ impl Error {
     fn failed(failure: &Failure, message: impl Display) -> Self {
         let class = match failure.kind {
             _ if failure.effect == Effect::Unknown => "OutcomeUnknown",
+            _ if failure.is_snapshot_not_found() => "SnapshotNotFound",
+            _ if failure.is_history_unavailable() => "HistoryUnavailable",
             FailureKind::Request => "InvalidRequest",
             FailureKind::Denied => "Denied",
             FailureKind::Throttled => "Throttled",
             FailureKind::Conflict => "Conflict",
             FailureKind::Unavailable => "Unavailable",
         };
-        Error::new(class, &failure.reason, message, vec![attempts(failure)])
+        let mut details = vec![attempts(failure)];
+        if let Some(Ok(oldest_ms)) = failure.details().and_then(|(_, all)| all.get("oldest_ms")).map(|it| it.parse()) {
+            details.push(("oldest", convert::time(oldest_ms)));
+        }
+        Error::new(class, &failure.reason, message, details)
     }
 
     fn not_applied(message: impl Display, operation: usize, status: OperationStatus, current: Option<Entry>) -> Self {

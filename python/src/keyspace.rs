@@ -7,13 +7,13 @@ use crate::{
     lease::{self, Lease},
     op::{Op, Stream},
     runtime::Owned,
+    snapshot,
     txn::Lock,
+    watch,
 };
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::ready};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_client::{
-    Ap, ClientError, Cp, Effect, Put, Scan, Session, Write, WriteAck, Written,
-    query::Value,
-    watch::{Change, Event, Start},
+    Ap, ClientError, Cp, Effect, Entry, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written, query::Value,
 };
 use pyo3::prelude::*;
 
@@ -24,6 +24,8 @@ pub struct Keyspace {
     handle: Owned<Handle>,
     ack: Option<WriteAck>,
     session: Option<Owned<Session<Cp>>>,
+    /// The moment of its gets, scans and queries.
+    at: Option<ReadAt>,
 }
 
 /// The prefix, the start and the end of a scan, and the key after which it resumes.
@@ -38,7 +40,7 @@ enum Query {
 
 impl Keyspace {
     pub fn new(handle: Handle, ack: Option<WriteAck>) -> Self {
-        Keyspace { handle: Owned::new(handle), ack, session: None }
+        Keyspace { handle: Owned::new(handle), ack, session: None, at: None }
     }
 
     pub fn handle(&self) -> PyResult<&Handle> {
@@ -53,6 +55,14 @@ impl Keyspace {
             }
             ack => Ok(ack),
         }
+    }
+
+    fn read(&self, key: Data) -> PyResult<BoxFuture<'static, Result<Option<Entry>, ClientError>>> {
+        let get = self.handle()?.get(key.0);
+        Ok(match self.at.clone() {
+            Some(at) => Box::pin(get.at(at).into_future().map_ok(|reply| reply.entry)),
+            None => Box::pin(get.into_future().map_ok(|reply| reply.entry)),
+        })
     }
 
     fn acked<O>(&self, write: Write<O, Ap>) -> Write<O, Ap> {
@@ -75,7 +85,11 @@ impl Keyspace {
             None => self.handle()?.session(),
         };
         let handle = Owned::new(Handle::clone(&session));
-        Ok(Keyspace { handle, ack: self.ack, session: Some(Owned::new(session)) })
+        Ok(Keyspace { handle, ack: self.ack, session: Some(Owned::new(session)), at: None })
+    }
+
+    fn at(&self, moment: &str) -> PyResult<Keyspace> {
+        Ok(Keyspace { at: Some(snapshot::moment(moment)?), ..Keyspace::new(self.handle()?.clone(), self.ack) })
     }
 
     fn token(&self) -> PyResult<Option<Data>> {
@@ -88,22 +102,32 @@ impl Keyspace {
     }
 
     fn get(&self, key: Data) -> PyResult<Op> {
-        let get = self.handle()?.get(key.0);
-        Ok(Op::new(async move { Ok(get.await?.entry.map(|entry| Data(entry.value))) }))
+        let read = self.read(key)?;
+        Ok(Op::new(async move { Ok(read.await?.map(|entry| Data(entry.value))) }))
     }
 
     fn entry(&self, key: Data) -> PyResult<Op> {
-        let get = self.handle()?.get(key.0);
-        Ok(Op::new(async move { Ok(get.await?.entry.map(convert::entry)) }))
+        let read = self.read(key)?;
+        Ok(Op::new(async move { Ok(read.await?.map(convert::entry)) }))
     }
 
     fn get_many(&self, keys: Vec<Data>) -> PyResult<Op> {
         let handle = self.handle()?.clone();
         let keys = keys.into_iter().map(|key| key.0).collect::<Vec<_>>();
+        let value = |entry: Option<Entry>| entry.map(|entry| Data(entry.value));
+        if let Some(at) = self.at.clone() {
+            return Ok(Op::new(async move {
+                Ok(handle.get_many_at(keys, at).await?.into_iter().map(|reply| value(reply.entry)).collect::<Vec<_>>())
+            }));
+        }
         Ok(Op::new(async move {
             let replies = handle.get_many(keys).await.into_iter();
-            replies.map(|reply| Ok(reply?.entry.map(|entry| Data(entry.value)))).collect::<Result<Vec<_>, Error>>()
+            replies.map(|reply| Ok(value(reply?.entry))).collect::<Result<Vec<_>, Error>>()
         }))
+    }
+
+    fn history(&self, key: Data, limit: Option<usize>) -> PyResult<Op> {
+        Ok(Op::new(snapshot::versions(self.handle()?.clone(), key.0, limit.unwrap_or(usize::MAX))))
     }
 
     fn put(&self, key: Data, value: Data, ttl: Option<Seconds>, test: Option<Test>, id: Option<&str>) -> PyResult<Op> {
@@ -220,34 +244,28 @@ impl Keyspace {
         if keys_only {
             scan = scan.keys_only();
         }
-        let entries = if filter.is_empty() && select.is_empty() {
-            scan.into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed()
-        } else {
-            scan.filter(filter).select(select).into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed()
-        };
-        Ok(Stream::new(entries.map_ok(convert::entry)))
+        if let Some(at) = self.at.clone() {
+            scan = scan.at(at);
+        }
+        if filter.is_empty() && select.is_empty() {
+            let items = scan.into_future().map_ok(|it| with_scope(it.scope().clone(), it.into_stream()));
+            return Ok(Stream::new(items.try_flatten_stream()));
+        }
+        let filtered = scan.filter(filter).select(select).into_future();
+        Ok(Stream::new(filtered.map_ok(|it| with_scope(it.scope().clone(), it.into_stream())).try_flatten_stream()))
     }
 
-    /// The stream, and the cursor of its start. `flags` are `is_prefix`, `initial`, `previous` and `keys_only`.
     fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
-        let handle = self.handle()?;
-        let [is_prefix, initial, previous, keys_only] = flags;
-        let watch = if is_prefix { handle.watch_prefix(key.0) } else { handle.watch(key.0) };
-        let mut watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
-        if initial {
-            watch = watch.initial();
+        let request = watch::request(self.handle()?, key, start, flags)?;
+        Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
+    }
+
+    fn watch_transactions(&self, key: Data, start: &str, flags: [bool; 4], every: Option<Seconds>) -> PyResult<Op> {
+        let mut request = watch::request(self.handle()?, key, start, flags)?.transactions();
+        if let Some(every) = every {
+            request = request.resolved_every(every.0);
         }
-        if previous {
-            watch = watch.previous();
-        }
-        if keys_only {
-            watch = watch.keys_only();
-        }
-        Ok(Op::new(async move {
-            let events = watch.await?;
-            let cursor = events.cursor().to_string();
-            Ok((Stream::new(events.try_filter_map(|it| ready(Ok(event(it))))), cursor))
-        }))
+        Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
     }
 
     fn query(&self, query: Query, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
@@ -266,11 +284,16 @@ impl Keyspace {
         if let Some(timeout) = timeout {
             query = query.timeout(timeout.0);
         }
+        if let Some(at) = self.at.clone() {
+            query = query.at(at);
+        }
         Ok(Op::new(async move {
             let answer = query.await?;
             let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();
             let mismatched: Vec<_> = answer.skipped.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
-            Ok(Deferred::record("table", (answer.columns, rows, answer.skipped.not_json, mismatched, answer.estimates)))
+            let scope = snapshot::scope(&answer.scope);
+            let fields = (answer.columns, rows, answer.skipped.not_json, mismatched, answer.estimates, scope);
+            Ok(Deferred::record("table", fields))
         }))
     }
 
@@ -356,22 +379,12 @@ impl Keyspace {
     }
 }
 
-fn event(event: Event) -> Option<Deferred> {
-    match event {
-        Event::Change(Change { kind, key, version, entry, previous, is_initial, transaction, cursor, .. }) => {
-            let [entry, previous] = [entry, previous].map(|image| image.entry().cloned().map(convert::entry));
-            let kind = kind.to_string();
-            let version = version.to_string();
-            let cursor = cursor.to_string();
-            Some(Deferred::record(
-                "Change",
-                (kind, Data(key), version, entry, previous, is_initial, transaction, cursor),
-            ))
-        }
-        Event::SnapshotDone => Some(Deferred::record("SnapshotDone", ())),
-        Event::Stalled(shard, failure) => Some(Deferred::record("Stalled", (format!("shard {shard}: {failure}"),))),
-        _ => None,
-    }
+/// The items of a scan: its scope, then its entries.
+fn with_scope<E>(
+    scope: ReadScope,
+    entries: impl futures::Stream<Item = Result<Entry, E>>,
+) -> impl futures::Stream<Item = Result<Deferred, E>> {
+    stream::iter([Ok(snapshot::scope(&scope))]).chain(entries.map_ok(convert::entry))
 }
 
 fn cell(value: Value) -> Deferred {

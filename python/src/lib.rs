@@ -17,7 +17,9 @@ mod keyspace;
 mod lease;
 mod op;
 mod runtime;
+mod snapshot;
 mod txn;
+mod watch;
 
 #[pyo3::pymodule(name = "_native")]
 mod native {
@@ -29,6 +31,7 @@ mod native {
         keyspace::Keyspace,
         lease::Lease,
         op::{Op, Stream, Wakeups},
+        snapshot::Snapshot,
         txn::{Attempt, Lock, Transaction},
     };
 }

@@ -9,6 +9,7 @@ use crate::{
     lease,
     op::{Op, Stream},
     runtime::{self, Owned},
+    snapshot,
 };
 use futures::stream;
 use kvorum_client::{
@@ -53,7 +54,8 @@ pub fn committed(committed: Committed) -> Deferred {
         Deferred::record("Result", (result.entry.map(convert::entry), result.number, entries))
     };
     let results: Vec<Deferred> = committed.results.into_iter().map(result).collect();
-    Deferred::record("Committed", (committed.id, committed.version.map(|version| version.to_string()), results))
+    let version = committed.version.map(|version| version.to_string());
+    Deferred::record("committed", (committed.id, version, results, committed.scope.as_ref().map(snapshot::scope)))
 }
 
 /// A one-shot transaction that is being built.
@@ -116,13 +118,16 @@ impl Transaction {
         self.add(|it| it.holding(&lock))
     }
 
-    fn commit(&self, timeout: Option<Seconds>, id: Option<&str>) -> PyResult<Op> {
+    fn commit(&self, timeout: Option<Seconds>, id: Option<&str>, at: Option<&str>) -> PyResult<Op> {
         let mut transaction = self.0.get()?.lock().clone().expect("a step puts it back");
         if let Some(timeout) = timeout {
             transaction = transaction.timeout(timeout.0);
         }
         if let Some(id) = convert::request_id(id)? {
             transaction = transaction.request_id(id);
+        }
+        if let Some(at) = at {
+            transaction = transaction.at(snapshot::moment(at)?);
         }
         Ok(Op::new(async move { Ok(committed(transaction.await?)) }))
     }
