@@ -7,7 +7,7 @@ use crate::{
     runtime::Owned,
 };
 use bytes::Bytes;
-use kvorum_api::limits::HISTORY_BYTES_DEFAULT;
+use kvorum_api::snapshot::HISTORY_BYTES_DEFAULT;
 use kvorum_client::{
     Client, Cp, Keyspace, ReadAt, ReadScope, SnapshotId,
     snapshot::{self, HistoryDescription, SnapshotKeeper},
