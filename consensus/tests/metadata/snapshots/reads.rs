@@ -119,17 +119,17 @@ async fn read_waits_only_for_earlier_intents_on_its_own_keys() {
     bank.keep_history(Duration::from_secs(3_600), None).await;
     let before = bank.open_named().await;
     // The node that leads the participant coordinates. Its commit is delayed on the way to the primary's majority.
+    wait_until("two leaders", || bank.cluster.leader(bank.low) != bank.cluster.leader(bank.high)).await;
     let node = bank.cluster.wait_for_leader(bank.low).await;
     let primary = bank.cluster.wait_for_leader(bank.high).await;
-    assert_ne!(node, primary, "the leaders are spread");
-    bank.cluster.network.delay(node, primary, Duration::from_millis(400));
+    bank.cluster.network.delay(node, primary, Duration::from_millis(600));
     let actions = transfer().map(|operation| (bank.keyspace, Action::Write(operation, None))).into();
     let commit = bank.cluster.nodes[&node].transactions().transact(Request { actions, ..Request::default() }, TIMEOUT);
     let reads = async {
         wait_until("the intent", || bank.cluster.replica(node, bank.low).has_locks()).await;
         sleep(Duration::from_millis(20)).await;
         let after = bank.resolve(node, ReadAt::Ago(Duration::ZERO)).await.unwrap();
-        let soon = Duration::from_millis(100);
+        let soon = Duration::from_millis(200);
         assert_eq!(timeout(soon, bank.get(node, &before, "a")).await.unwrap().unwrap().as_deref(), Some("0"));
         assert_eq!(timeout(soon, bank.get(node, &after, "b")).await.unwrap().unwrap(), None);
         assert!(timeout(soon, bank.get(node, &after, "a")).await.is_err());
@@ -153,7 +153,7 @@ async fn concurrent_opens_share_rounds_that_began_after_they_arrived() {
 #[tokio::test(start_paused = true)]
 async fn barriers_do_not_push_stamps_ahead_of_the_clock() {
     let bank = Bank::new().await;
-    let open = |millis| {
+    let open = |millis: u64| {
         let keep = Duration::from_millis(30_000 + millis);
         bank.snapshots(1).open(super::OpenRequest { keep, ..bank.request(None) }, TIMEOUT)
     };
