@@ -10,6 +10,7 @@
 mod commit_age;
 mod error;
 mod holds;
+mod keep_alive;
 mod metrics;
 mod moment;
 mod open;
@@ -23,12 +24,14 @@ pub(super) mod wire;
 pub use commit_age::must_repeat_at_snapshot;
 pub use error::SnapshotError;
 pub use holds::{HistoryStatus, SnapshotList};
+pub use keep_alive::KeepAlive;
 pub use moment::check_supported;
 pub use reader::{SnapshotReader, SnapshotScan};
 
 use super::{Action, Reply, coordinator::Coordinator, router::Router};
 use crate::replicator::{ReadResult, RequestContext, Rows};
 use bytes::Bytes;
+use keep_alive::Renewals;
 use kvorum_api::{KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
 use kvorum_storage::{
     cp_shard::{KeyVersions, ScanRange, VersionsPage},
@@ -36,15 +39,10 @@ use kvorum_storage::{
 };
 use shared_open::SharedOpens;
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep},
-};
+use tokio::time::Instant;
 
 /// How long the snapshot of a single read is held without a renewal.
 pub const TRANSIENT_KEEP: Duration = Duration::from_secs(30);
-
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A snapshot to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,22 +64,17 @@ pub struct SnapshotInfo {
     pub owner: String,
 }
 
-/// Renews a transient hold until it is dropped.
-#[derive(Debug)]
-pub struct KeepAlive {
-    _stop: oneshot::Sender<()>,
-}
-
 /// A node's snapshot service. It authorizes nothing. Keys are placement keys, except in an [`Action`].
 #[derive(Clone)]
 pub struct Snapshots {
     coordinator: Arc<Coordinator>,
     shared_opens: Arc<SharedOpens>,
+    renewals: Arc<Renewals>,
 }
 
 impl Snapshots {
     pub(super) fn new(coordinator: Arc<Coordinator>) -> Self {
-        Snapshots { coordinator, shared_opens: Arc::default() }
+        Snapshots { coordinator, shared_opens: Arc::default(), renewals: Arc::default() }
     }
 
     fn router(&self) -> &Router {
@@ -135,22 +128,11 @@ impl Snapshots {
         holds::renew(self.router(), id, keep, Instant::now() + time_limit).await
     }
 
-    /// Renews a transient hold at the id's stamp in the background, beginning at once unless it `is_held`. A named
+    /// Renews a transient hold at the id's stamp in the background, beginning soon unless it `is_held`. A named
     /// snapshot is left to its owner. If the hold is lost, reads are refused.
     #[must_use]
     pub fn keep_alive(&self, id: &SnapshotId, is_held: bool) -> KeepAlive {
-        let (stop, stopped) = oneshot::channel();
-        if id.hold.is_none() {
-            let renewals = renew_for_ever(self.clone(), id.clone(), is_held);
-            self.coordinator.spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = stopped => {}
-                    () = renewals => {}
-                }
-            });
-        }
-        KeepAlive { _stop: stop }
+        self.renewals.join(&self.coordinator, id, is_held)
     }
 
     /// Ends a named snapshot, and returns whether it existed. Safe to repeat.
@@ -276,17 +258,5 @@ impl Snapshots {
         context: RequestContext,
     ) -> Result<KeyVersions, SnapshotError> {
         read::key_history(self.router(), shard, key, page, context).await
-    }
-}
-
-async fn renew_for_ever(snapshots: Snapshots, id: SnapshotId, is_held: bool) {
-    let mut pause = if is_held { RENEW_INTERVAL } else { Duration::ZERO };
-    loop {
-        sleep(pause).await;
-        let started = Instant::now();
-        if let Err(error) = snapshots.renew(&id, TRANSIENT_KEEP, RENEW_INTERVAL).await {
-            tracing::debug!(snapshot = %id, %error, "could not renew a transient hold");
-        }
-        pause = RENEW_INTERVAL.saturating_sub(started.elapsed());
     }
 }

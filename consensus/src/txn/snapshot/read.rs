@@ -41,8 +41,9 @@ fn moment_of(id: &SnapshotId) -> Moment {
     Moment { stamp: id.stamp, hold: id.hold }
 }
 
-fn wanted(id: &SnapshotId) -> Wanted<'_> {
-    Wanted { keyspaces: &id.keyspaces, stamp: Some(id.stamp) }
+/// Only the keyspaces that are read count: the caller may have no grant on the id's others.
+fn wanted<'a>(id: &SnapshotId, keyspaces: &'a [KeyspaceId]) -> Wanted<'a> {
+    Wanted { keyspaces, stamp: Some(id.stamp) }
 }
 
 fn local_replica(router: &Router, shard: ShardId) -> Result<Arc<CpReplica>, SnapshotError> {
@@ -80,13 +81,14 @@ pub(super) async fn open_reader(
 ) -> Result<SnapshotReader, SnapshotError> {
     let deadline = Instant::now() + context.timeout;
     let replica = local_replica(router, shard)?;
-    check_id(router, id, &[replica.shard.spec().keyspace])?;
+    let keyspaces = [replica.shard.spec().keyspace];
+    check_id(router, id, &keyspaces)?;
     replica.refuse_stale_epoch(&context)?;
     let _ = router.context.hlc.observe(context.stamp);
     let footprint = context.keys.unwrap_or_else(|| Arc::new(Footprint::of_scan(PlacementRange::all())));
     let view = match pin_local(router, &replica, moment_of(id), &footprint, deadline).await {
         Ok(view) => view,
-        Err(denial) => return Err(Box::pin(explain(router, denial, wanted(id), deadline)).await),
+        Err(denial) => return Err(Box::pin(explain(router, denial, wanted(id, &keyspaces), deadline)).await),
     };
     let receipt = replica.hibernated_receipt(ReadLevel::Linearizable, view.position().unwrap_or_default(), None);
     Ok(SnapshotReader { view, stamp: id.stamp, receipt })
@@ -115,7 +117,9 @@ pub(super) async fn transact(
     deadline: Instant,
 ) -> Result<Reply, SnapshotError> {
     let router = &coordinator.router;
-    let keyspaces: Vec<KeyspaceId> = actions.iter().map(|(keyspace, _)| *keyspace).collect();
+    let mut keyspaces: Vec<KeyspaceId> = actions.iter().map(|(keyspace, _)| *keyspace).collect();
+    keyspaces.sort_unstable();
+    keyspaces.dedup();
     check_id(router, id, &keyspaces)?;
     let only_reads = |action: &Action| match action {
         Action::Get(_) | Action::Check(..) | Action::Scan(..) | Action::CheckRange(_) => true,
@@ -139,7 +143,7 @@ pub(super) async fn transact(
                 verdict = join(verdict, own);
                 positions.insert(shard, position);
             }
-            Err(denial) => return Err(explain(router, denial, wanted(id), deadline).await),
+            Err(denial) => return Err(explain(router, denial, wanted(id, &keyspaces), deadline).await),
         }
     }
     let finished = FinalOutcome { id: coordinator.new_id(), version: None, repeated: false, verdict };
