@@ -368,7 +368,7 @@ mod tests {
     fn recording_state() -> ShardState {
         let mut history = History::starting_at(Stamp(3));
         history.count(Stamp(4), 5);
-        history.check_clock(6, Stamp::from_ms(20_000));
+        history.check_clock(6, 20_000);
         ShardState { history: Some(history), ..ShardState::default() }
     }
 

@@ -43,6 +43,9 @@ pub(crate) const KEEP_MS_MAX: u64 = 3_600_000;
 /// How far beyond its logged time a command can move a shard's versions.
 pub(crate) const STAMP_AHEAD_MS_MAX: u64 = 600_000;
 
+/// Times that are further apart than this come from a wrong clock, not from skew.
+pub(crate) const CLOCK_ERROR_MS_MIN: u64 = 10_000;
+
 /// How much history a shard keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistorySettings {
@@ -59,6 +62,12 @@ impl HistorySettings {
     #[must_use]
     pub fn bytes_limit(&self) -> u64 {
         if self.bytes_max == 0 { BYTES_MAX_DEFAULT } else { self.bytes_max }
+    }
+
+    /// How far the floor stays behind the logged time. It is more than `keep_ms`, so that a read of exactly that age
+    /// has time to take a hold.
+    pub(crate) fn floor_age_ms(&self) -> u64 {
+        self.keep_ms.saturating_add((self.keep_ms / 4).min(60_000))
     }
 }
 
@@ -143,7 +152,7 @@ pub enum HistoryRefusal {
     #[error("the shard's history begins at {floor}")]
     BelowFloor { floor: Stamp, cause: FloorCause },
     /// Writes of that period may have stamps of a later time, so a read by time could miss them.
-    #[error("the shard's versions were ahead of its leader's clock from {from_ms} to {until_ms} ms")]
+    #[error("the shard's time was ahead of its leader's clock from {from_ms} to {until_ms} ms")]
     ClockError { from_ms: u64, until_ms: u64 },
     /// A later write could still fall into the moment.
     #[error("the replica has not reached that moment")]

@@ -5,16 +5,13 @@
 //!
 //! **Invariant.** The floor is at most the shard's last stamp, and below the end of every bucket.
 
-use super::{FloorCause, HistoryRefusal, HistorySettings, Moment, NamedHold, holds::Holds};
+use super::{CLOCK_ERROR_MS_MIN, FloorCause, HistoryRefusal, HistorySettings, Moment, NamedHold, holds::Holds};
 use crate::planted;
 use kvorum_api::Stamp;
 use std::sync::Arc;
 
 /// The byte limit removes a bucket at a time, which is about a sixteenth of the history or less.
 const BUCKETS_MAX: usize = 32;
-
-/// Stamps further ahead of the leader's clock than this come from a wrong clock, not from skew.
-const CLOCK_ERROR_MS_MIN: u64 = 10_000;
 
 /// Beyond this, the oldest two clock errors count as one.
 const CLOCK_ERRORS_MAX: usize = 8;
@@ -121,7 +118,8 @@ impl History {
             return hold_ms;
         }
         let step_ms = (settings.keep_ms / WAKES_MAX).max(1_000);
-        let aged_ms = (oldest.end.ms() + 1).saturating_add(settings.keep_ms).div_ceil(step_ms).saturating_mul(step_ms);
+        let aged_ms = (oldest.end.ms() + 1).saturating_add(settings.floor_age_ms());
+        let aged_ms = aged_ms.div_ceil(step_ms).saturating_mul(step_ms);
         Some(aged_ms.min(hold_ms.unwrap_or(u64::MAX)))
     }
 
@@ -141,16 +139,16 @@ impl History {
         self.buckets.remove(at - 1);
     }
 
-    /// Notes it if the shard's last stamp is far ahead of the leader's clock. Either may be the wrong one.
-    pub(crate) fn check_clock(&mut self, clock_ms: u64, last: Stamp) {
-        if last.ms().saturating_sub(clock_ms) <= CLOCK_ERROR_MS_MIN {
+    /// Notes it if the shard's stamps or logged time are far ahead of the leader's clock. Either may be the wrong one.
+    pub(crate) fn check_clock(&mut self, clock_ms: u64, shard_ms: u64) {
+        if shard_ms.saturating_sub(clock_ms) <= CLOCK_ERROR_MS_MIN {
             return;
         }
         match self.clock_errors.last_mut() {
             Some(newest) if clock_ms <= newest.until_ms => {
-                *newest = ClockError { from_ms: newest.from_ms.min(clock_ms), until_ms: last.ms() };
+                *newest = ClockError { from_ms: newest.from_ms.min(clock_ms), until_ms: shard_ms };
             }
-            Some(_) | None => self.clock_errors.push(ClockError { from_ms: clock_ms, until_ms: last.ms() }),
+            Some(_) | None => self.clock_errors.push(ClockError { from_ms: clock_ms, until_ms: shard_ms }),
         }
         if self.clock_errors.len() > CLOCK_ERRORS_MAX {
             let oldest = self.clock_errors.remove(0);
@@ -165,7 +163,7 @@ impl History {
         }
         let mut floor = self.holds.oldest().unwrap_or(last).min(last);
         if settings.keep_ms > 0 {
-            floor = floor.min(Stamp::from_ms(time_ms.saturating_sub(settings.keep_ms)));
+            floor = floor.min(Stamp::from_ms(time_ms.saturating_sub(settings.floor_age_ms())));
         }
         self.raise_floor(floor, FloorCause::Age);
         while self.bytes() > settings.bytes_limit() {
@@ -222,7 +220,7 @@ mod tests {
     fn many_clock_errors_stay_refused() {
         let mut history = History::starting_at(Stamp(0));
         for hour in 1..30 {
-            history.check_clock(hour * 3_600_000, Stamp::from_ms(hour * 3_600_000 + 60_000));
+            history.check_clock(hour * 3_600_000, hour * 3_600_000 + 60_000);
         }
         assert_eq!(history.clock_errors.len(), CLOCK_ERRORS_MAX);
         let check = |ms| history.check(Moment { stamp: Stamp::from_ms(ms), hold: None });

@@ -7,9 +7,8 @@ use crate::{
     command::Proposal,
     cp_shard::ShardState,
     history::{
-        FloorCause, History, HistoryCommand, HistoryGrant, HistoryRefusal, HoldName, Moment, NamedHold,
-        STAMP_AHEAD_MS_MAX,
-        holds::{Holds, deadline_ms},
+        CLOCK_ERROR_MS_MIN, FloorCause, History, HistoryCommand, HistoryGrant, HistoryRefusal, HoldName, Moment,
+        NamedHold, STAMP_AHEAD_MS_MAX, holds::deadline_ms,
     },
 };
 use kvorum_api::{Stamp, Version};
@@ -45,6 +44,14 @@ pub(super) fn apply(
             Ok(HistoryGrant { stamp: state.last_version.stamp, held: state.last_version.stamp, expires_ms: 0 })
         }
     }
+}
+
+/// Prepares a shard that records for the commands of an entry, so that none renews a hold that is due.
+pub(super) fn begin_entry(state: &mut ShardState, proposal: &Proposal) {
+    if state.logged_time_ms > proposal.stamp.ms() {
+        raise_version(state, proposal, Stamp::default());
+    }
+    state.advance_history();
 }
 
 /// Assigns a version that no write has, and returns its stamp.
@@ -90,7 +97,7 @@ fn keep(
     };
     let time_ms = state.logged_time_ms;
     let history = state.history.get_or_insert_with(|| History::starting_at(stamp));
-    let holds: &mut Holds = Arc::make_mut(&mut history.holds);
+    let holds = Arc::make_mut(&mut history.holds);
     let mut grant = match name {
         Some(name) => {
             let expires_ms = deadline_ms(time_ms, keep_ms);
@@ -133,9 +140,13 @@ fn refuse_future(state: &ShardState, stamp: Stamp) -> Result<(), HistoryRefusal>
     Ok(())
 }
 
-/// Raises the last version to `stamp` and to the leader's clock.
+/// Raises the last version to `stamp`, to the leader's clock, and to the logged time, so that what a later write finds
+/// expired is expired at its stamp too. A logged time from a wrong clock is not followed.
 fn raise_version(state: &mut ShardState, proposal: &Proposal, stamp: Stamp) {
-    let stamp = stamp.max(proposal.stamp);
+    let mut stamp = stamp.max(proposal.stamp);
+    if state.logged_time_ms.saturating_sub(proposal.time_ms) <= CLOCK_ERROR_MS_MIN {
+        stamp = stamp.max(Stamp::from_ms(state.logged_time_ms));
+    }
     if stamp > state.last_version.stamp {
         state.last_version = Version { stamp, actor: proposal.actor };
     }

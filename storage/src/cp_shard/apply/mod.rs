@@ -46,7 +46,7 @@ use undo::UndoWriter;
 /// - 3: the changelog has multi-change pages.
 /// - 4: applies like 3; every node supports keyspace options, AP changelogs, writes with a principal
 ///   and transactions.
-/// - 5: an expired entry with an intent is not removed; every node supports the formats that
+/// - 5: an expiry yields to an intent on its key; every node supports the formats that
 ///   `docs/internals/storage-format.md` lists for version 5.
 pub const FEATURE_VERSION: u32 = 5;
 
@@ -159,9 +159,8 @@ impl<'a> ApplyContext<'a> {
 
     fn proposal(&mut self, proposal: &Proposal, index: u64) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
-        // Before the commands, so that none renews a hold that is due.
         if self.state.history.is_some() {
-            self.state.advance_history();
+            history::begin_entry(&mut self.state, proposal);
         }
         self.dedup.evict_idle(&mut self.overlay, &self.state)?;
         // Before the commands, so that a new watcher of an idle shard gets no marker that is already due.
@@ -400,11 +399,15 @@ impl<'a> ApplyContext<'a> {
     /// Whether an entry that expired before it was locked must stay. Its transaction may commit below the shard's last
     /// stamp, and the removal would then follow that write in the order of stamps.
     fn must_wait_for_intent(&self, key: &Bytes) -> bool {
-        let is_ordered = self.state.history.is_some()
-            || self.state.settings.as_ref().is_some_and(|it| it.feature_version >= crate::history::FEATURE_VERSION_MIN);
-        is_ordered
+        self.orders_expiry()
             && self.txns.has_locks()
             && self.txns.read().blocks(&Footprint::of_get(key.clone()), None, self.state.logged_time_ms)
+    }
+
+    /// Whether expiries must agree with the order of stamps, in which snapshots and watches show transactions.
+    fn orders_expiry(&self) -> bool {
+        let feature_version = self.state.settings.as_ref().map_or(0, |settings| settings.feature_version);
+        self.state.history.is_some() || feature_version >= crate::history::FEATURE_VERSION_MIN
     }
 
     /// Keeps the expiry index in step with a row.

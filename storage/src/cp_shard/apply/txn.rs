@@ -313,7 +313,12 @@ impl TxnApply<'_, '_> {
                 continue;
             }
             let stored = context.overlay.get(column, &row)?.map(Entry::decode).transpose()?;
-            let was_expired = stored.as_ref().is_some_and(|entry| entry.is_expired_at(context.state.logged_time_ms));
+            let mut time_ms = context.state.logged_time_ms;
+            if after.is_none() && context.orders_expiry() {
+                // An entry that expired after the commit must still be deleted, or the moments between would show it.
+                time_ms = time_ms.min(version.stamp.ms());
+            }
+            let was_expired = stored.as_ref().is_some_and(|entry| entry.is_expired_at(time_ms));
             // A put followed by a delete changes nothing if the key was absent.
             if after.is_some() || stored.is_some() && !was_expired {
                 rows.push(RowChange { key, stored, was_expired, after, version });

@@ -73,7 +73,7 @@ impl UndoWriter {
         index: u64,
     ) {
         if let Some(history) = &mut state.history {
-            history.check_clock(proposal.time_ms, state.last_version.stamp);
+            history.check_clock(proposal.time_ms, state.last_version.stamp.ms().max(state.logged_time_ms));
             if !self.keys.is_empty() {
                 let stamp = std::mem::take(&mut self.stamp);
                 let key = keys::undo_index_key(self.spec.shard, stamp, index);
