@@ -42,6 +42,8 @@ mod apply;
 mod change_source;
 mod changelog_retention;
 mod destroy;
+#[cfg(test)]
+mod history_proptests;
 mod history_sweep;
 #[cfg(test)]
 mod isolation_tests;

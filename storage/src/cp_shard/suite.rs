@@ -5,7 +5,7 @@
 //!   expiry     logged time, the index, `expire`         snapshots   chunks, installing, power lost at every step
 //!   requests   deduplication                     crashes     flush and replay
 //!   ranges     shards of one keyspace                   orphans     leftovers of dropped shards
-//!   transactions   locks and decisions
+//!   transactions   locks and decisions                  history     reads in the past, holds, floor, sweep
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -17,6 +17,8 @@ mod crashes;
 mod expiry;
 mod failpoint;
 mod fixture;
+pub(super) mod history;
+mod holds;
 mod orphans;
 mod ranges;
 mod requests;
@@ -45,7 +47,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
     let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
-    [data, lifecycle].concat()
+    [&data, &lifecycle, history::CASES, holds::CASES].concat()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::{
     Case, Fixture,
     failpoint::FaultyEngine,
     fixture::{SPEC, TestReplica, apply_next, bytes, contents_of, put, put_ttl, settings},
+    history::keeping,
     ranges::everything,
 };
 use crate::{
@@ -40,7 +41,7 @@ fn orphans() -> Orphans {
     Orphans { shards: vec![SPEC.shard, TWIN.shard], stages: vec![7, 9] }
 }
 
-/// A shard with every kind of data: rows at both ends, an expiry, a client with an outcome, and a changelog.
+/// A shard with every kind of data: rows at both ends, an expiry, a client with an outcome, history, a changelog.
 fn fill(replica: &TestReplica<'_>, spec: ShardSpec, range: PlacementRange) -> Arc<CpShard> {
     let shard = CpShard::open(replica.engine.clone(), spec).unwrap();
     let (first, last) = if range.start.is_empty() { ("\0", "lzz") } else { ("m", "\u{7f}") };
@@ -48,7 +49,7 @@ fn fill(replica: &TestReplica<'_>, spec: ShardSpec, range: PlacementRange) -> Ar
         RequestId { client: 5, sequence: 1, first_sent: Stamp::from_ms(replica.time_ms), lowest_unanswered: 0 };
     let operations = vec![put(first, "first"), put(last, "last"), put_ttl(first, "expires", 60_000)];
     let commands = vec![
-        Command::Configure(Settings { range, ..settings() }),
+        Command::Configure(Settings { range, ..keeping(60_000) }),
         Command::Write(WriteCommand { request: Some(request), principal: None, operations }),
     ];
     apply_next(&shard, replica.time_ms, commands);

@@ -30,30 +30,30 @@ pub(super) const CASES: &[Case] = &[
     ("load_keeps_versions_and_replaces_nothing", load_keeps_versions_and_replaces_nothing),
 ];
 
-fn id(replica: &TestReplica<'_>, number: u64) -> TxnId {
+pub(super) fn id(replica: &TestReplica<'_>, number: u64) -> TxnId {
     TxnId(Version { stamp: Stamp(Stamp::from_ms(replica.time_ms).0 + number), actor: Actor::default() })
 }
 
-fn write(operation: Operation) -> Step {
+pub(super) fn write(operation: Operation) -> Step {
     Step::Write(Table::Data, operation)
 }
 
-fn get(key: &str) -> Step {
+pub(super) fn get(key: &str) -> Step {
     Step::Get(Key(Table::Data, bytes(key)))
 }
 
-fn part(steps: Vec<Step>) -> Part {
+pub(super) fn part(steps: Vec<Step>) -> Part {
     Part { steps: (0..).zip(steps).collect(), ..Part::default() }
 }
 
-fn run(replica: &mut TestReplica<'_>, command: TxnCommand) -> TxnOutcome {
+pub(super) fn run(replica: &mut TestReplica<'_>, command: TxnCommand) -> TxnOutcome {
     match replica.apply(vec![Command::Txn(command.into())]).remove(0) {
         Outcome::Txn(outcome) => *outcome,
         other => panic!("{other:?}"),
     }
 }
 
-fn prepare(replica: &mut TestReplica<'_>, id: TxnId, steps: Vec<Step>) -> TxnOutcome {
+pub(super) fn prepare(replica: &mut TestReplica<'_>, id: TxnId, steps: Vec<Step>) -> TxnOutcome {
     run(replica, TxnCommand::Prepare { id, primary: ShardId(99), part: part(steps) })
 }
 
