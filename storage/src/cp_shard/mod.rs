@@ -170,10 +170,11 @@ impl CpShard {
     }
 
     /// Applies log entries in order and writes rows, change records, outcomes, rolling hash and position as one batch.
-    /// Returns one outcome per command for each entry. The caller replays from `applied`.
+    /// Large undo rows make it several, each of whole entries. Returns one outcome per command for each entry. The
+    /// caller replays from `applied`.
     ///
     /// # Errors
-    /// An engine error, `Installing`, or an unsupported feature version. Nothing is applied then.
+    /// An engine error, `Installing`, or an unsupported feature version. Nothing of that batch is applied then.
     ///
     /// # Panics
     /// If an entry was applied before, or a write precedes the group's first `Configure`.
@@ -258,17 +259,33 @@ impl CpShard {
 
     fn apply_to(
         &self,
-        state: ShardState,
+        mut state: ShardState,
         entries: &[LoggedEntry],
         first_awaited: usize,
         dedup: &mut DedupTable,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let mut context = ApplyContext::new(self, state, dedup);
-        if self.ring.get().is_some() {
-            context.collect_changes();
+        let mut outcomes = Vec::with_capacity(entries.len());
+        loop {
+            let mut context = ApplyContext::new(self, state, dedup);
+            if self.ring.get().is_some() {
+                context.collect_changes();
+            }
+            while let Some(entry) = entries.get(outcomes.len())
+                && !context.is_full()
+            {
+                let applied = context.entry(entry)?;
+                outcomes.push(if outcomes.len() < first_awaited { Vec::new() } else { applied });
+            }
+            self.write_batch(context)?;
+            if outcomes.len() == entries.len() {
+                return Ok(outcomes);
+            }
+            state = self.state();
         }
-        let apply = |(at, entry)| context.entry(entry).map(|it| if at < first_awaited { Vec::new() } else { it });
-        let outcomes = entries.iter().enumerate().map(apply).collect::<Result<_, _>>()?;
+    }
+
+    /// Writes the batch of `context`, and publishes its state.
+    fn write_batch(&self, context: ApplyContext<'_>) -> Result<(), StorageError> {
         let oldest_undo = context.oldest_undo_index();
         let (batch, state, changes) = context.finish()?;
         self.batches.fetch_add(1, Ordering::SeqCst);
@@ -281,7 +298,7 @@ impl CpShard {
             self.txns.end_batch();
         });
         self.batches.fetch_add(1, Ordering::SeqCst);
-        written.map(|()| outcomes)
+        written
     }
 
     /// Drops the deduplication cache of an idle shard; the next write reloads it. Does nothing during a write.

@@ -5,7 +5,10 @@
 //!
 //! **Invariant.** The floor is at most the shard's last stamp, and below the end of every bucket.
 
-use super::{CLOCK_ERROR_MS_MIN, FloorCause, HistoryRefusal, HistorySettings, Moment, NamedHold, holds::Holds};
+use super::{
+    CLOCK_ERROR_MS_MIN, FloorCause, HistoryRefusal, HistorySettings, Moment, NamedHold,
+    holds::{Holds, TransientHold},
+};
 use crate::planted;
 use kvorum_api::Stamp;
 use std::sync::Arc;
@@ -101,9 +104,12 @@ impl History {
             return Err(HistoryRefusal::BelowFloor { floor: self.floor, cause: self.floor_cause });
         }
         // A snapshot is a cut by stamps, which no clock can tear. Only a time can be mistaken.
-        let is_held = at.hold.is_some() || self.transient_expiry_ms(at.stamp).is_some();
+        let is_held_since = |from_ms| {
+            let is_own = |hold: &TransientHold| (Stamp::from_ms(from_ms)..=at.stamp).contains(&hold.stamp);
+            at.hold.is_some() || self.holds.transient.iter().any(is_own)
+        };
         match self.clock_errors.iter().find(|error| (error.from_ms..=error.until_ms).contains(&at.stamp.ms())) {
-            Some(&ClockError { from_ms, until_ms }) if !is_held => {
+            Some(&ClockError { from_ms, until_ms }) if !is_held_since(from_ms) => {
                 Err(HistoryRefusal::ClockError { from_ms, until_ms })
             }
             Some(_) | None => Ok(()),

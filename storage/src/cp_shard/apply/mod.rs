@@ -115,6 +115,11 @@ impl<'a> ApplyContext<'a> {
         self.undo.oldest_index()
     }
 
+    /// Whether the batch should be written before the next entry is applied.
+    pub(super) fn is_full(&self) -> bool {
+        self.undo.is_batch_full()
+    }
+
     /// Applies one entry. One outcome per command.
     pub(super) fn entry(&mut self, entry: &LoggedEntry) -> Result<Vec<Outcome>, StorageError> {
         let last = self.state.applied.position;
@@ -367,7 +372,7 @@ impl<'a> ApplyContext<'a> {
         let mut cursor =
             self.overlay.cursor(ColumnFamily::Meta, keys::expiry_range(self.spec.shard, from_ms, up_to_ms));
         while let Some((index_key, _)) = cursor.next(&mut self.overlay)? {
-            if scanned == EXPIRED_PER_COMMAND_MAX {
+            if scanned == EXPIRED_PER_COMMAND_MAX || self.undo.is_entry_full() {
                 return Ok(Outcome::Expired { removed, more: true });
             }
             scanned += 1;

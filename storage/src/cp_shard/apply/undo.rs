@@ -21,6 +21,14 @@ use bytes::Bytes;
 use kvorum_api::Stamp;
 use std::sync::Arc;
 
+// A delete or an expiry of a few logged bytes copies a whole value, so the size of the log does not bound these.
+
+/// An `Expire` stops once its entry has this many bytes of undo rows.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
+
+/// A batch takes no further entry once it has this many.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+
 /// Collects the undo rows of one log entry after another.
 pub(super) struct UndoWriter {
     spec: ShardSpec,
@@ -32,6 +40,8 @@ pub(super) struct UndoWriter {
     bytes: usize,
     /// Their highest stamp.
     stamp: Stamp,
+    /// The bytes of the batch's earlier entries.
+    batch_bytes: usize,
     /// The lowest stamp of an index row in the batch.
     oldest_index: Option<Stamp>,
 }
@@ -39,11 +49,27 @@ pub(super) struct UndoWriter {
 impl UndoWriter {
     pub(super) fn new(spec: ShardSpec, state: &ShardState) -> Self {
         let stored_holds = holds_of(state).cloned();
-        UndoWriter { spec, stored_holds, keys: Vec::new(), bytes: 0, stamp: Stamp::default(), oldest_index: None }
+        UndoWriter {
+            spec,
+            stored_holds,
+            keys: Vec::new(),
+            bytes: 0,
+            stamp: Stamp::default(),
+            batch_bytes: 0,
+            oldest_index: None,
+        }
     }
 
     pub(super) fn oldest_index(&self) -> Option<Stamp> {
         self.oldest_index
+    }
+
+    pub(super) fn is_entry_full(&self) -> bool {
+        self.bytes >= ENTRY_BYTES_MAX
+    }
+
+    pub(super) fn is_batch_full(&self) -> bool {
+        self.batch_bytes >= BATCH_BYTES_MAX
     }
 
     /// Whether the current entry has to be finished with [`UndoWriter::end_entry`].
@@ -78,6 +104,7 @@ impl UndoWriter {
                 let stamp = std::mem::take(&mut self.stamp);
                 let key = keys::undo_index_key(self.spec.shard, stamp, index);
                 let value = encode_undo_index(&self.keys);
+                self.batch_bytes += self.bytes;
                 history.count(stamp, (std::mem::take(&mut self.bytes) + key.len() + value.len()) as u64);
                 overlay.put_new(ColumnFamily::Meta, key, value);
                 self.keys.clear();

@@ -23,6 +23,7 @@ pub(super) const CASES: &[Case] = &[
     ("scan_skips_the_versions_of_hot_keys", scan_skips_the_versions_of_hot_keys),
     ("page_ends_among_keys_that_did_not_exist", page_ends_among_keys_that_did_not_exist),
     ("expiry_changes_no_moment", expiry_changes_no_moment),
+    ("large_undo_rows_end_commands_and_batches", large_undo_rows_end_commands_and_batches),
     ("late_resolve_takes_its_place_among_the_stamps", late_resolve_takes_its_place_among_the_stamps),
     ("expiry_does_not_overtake_a_transaction", expiry_does_not_overtake_a_transaction),
     ("read_only_part_is_evaluated_in_the_past", read_only_part_is_evaluated_in_the_past),
@@ -187,6 +188,20 @@ fn expiry_changes_no_moment(fixture: &mut dyn Fixture) {
         assert_eq!(rows_at(&replica, expiry), "");
         assert_eq!(pass(&mut replica, 1), Outcome::Expired { removed, more: false });
     }
+}
+
+fn large_undo_rows_end_commands_and_batches(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::with_settings(fixture, keeping(HOUR_MS));
+    let large = "v".repeat(1 << 20);
+    replica.write_ok((0..18).map(|number| put_ttl(&number.to_string(), &large, 10)).collect());
+    let stamp = last(&replica);
+    let expire = Command::Expire { up_to_ms: replica.time_ms + 10 };
+    let entries: Vec<_> = (0..5).map(|_| replica.log(vec![expire.clone()])).collect();
+    let mut expected = vec![Outcome::Expired { removed: 4, more: true }; 4];
+    expected.push(Outcome::Expired { removed: 2, more: false });
+    assert_eq!(replica.shard.apply(&entries).unwrap().concat(), expected);
+    let past = replica.shard.read_at(Moment { stamp, hold: None }).unwrap().unwrap();
+    assert_eq!(scan_all(&past, &ScanRange { keys_only: true, ..ScanRange::default() }, 99).len(), 18);
 }
 
 fn late_resolve_takes_its_place_among_the_stamps(fixture: &mut dyn Fixture) {

@@ -184,6 +184,7 @@ fn wrong_clock_leads_to_refusals(fixture: &mut dyn Fixture) {
         replica.time_ms = time_ms;
         replica.write_ok(vec![put("a", value)]);
     }
+    command(&mut replica, transient(Some(before))).expect("an earlier hold excuses no later time");
     let misleading = Stamp::from_ms(from_ms + 1_000);
     let refusal = HistoryRefusal::ClockError { from_ms, until_ms };
     assert_eq!(read(&replica.shard, misleading, None), Err(refusal), "it would miss the earlier write of 3");
