@@ -1,8 +1,8 @@
 //! Renews a snapshot in the background.
 
 use super::Snapshot;
-use crate::{Client, ClientError};
-use kvorum_api::{ReadAt, Retry, SnapshotId};
+use crate::{Client, ClientError, FailureKind};
+use kvorum_api::{ReadAt, SnapshotId};
 use std::time::Duration;
 use tokio::{
     task::{AbortHandle, JoinSet},
@@ -39,7 +39,7 @@ impl SnapshotKeeper {
         &self.snapshot.id
     }
 
-    /// Whether it is no longer renewed: the cluster refused a renewal, or the keeper was stopped. No read needs this
+    /// Whether it is no longer renewed: the cluster reported that it has ended, or the keeper was stopped. No read needs this
     /// check, because a read at a snapshot that has ended fails.
     #[must_use]
     pub fn is_lost(&self) -> bool {
@@ -84,7 +84,8 @@ async fn renew_until_refused(client: Client, id: SnapshotId, keep: Duration, mut
         sleep(pause).await;
         pause = match Box::pin(client.renew_snapshot(&id, keep)).await {
             Ok(_) => keep / 3,
-            Err(error) if error.failure().is_none_or(|failure| failure.retry == Retry::Never) => return,
+            // A denial may pass, when the caller replaces its token.
+            Err(error) if error.failure().is_none_or(|failure| failure.kind == FailureKind::Request) => return,
             Err(_) => (keep / 10).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX),
         };
     }
