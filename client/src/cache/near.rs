@@ -232,7 +232,7 @@ fn invalidation_of(event: Result<Event, WatchError>) -> Option<Invalidation> {
         Ok(Event::ShardProgress(shard, instant)) => Some(Invalidation::PartitionProgress(shard.0, instant)),
         Ok(Event::ShardStarted(_)) => Some(Invalidation::All),
         // A stalled shard loses nothing, and confirms no mark until it has caught up.
-        Ok(Event::Stalled(..) | Event::SnapshotDone) => None,
+        Ok(Event::Stalled(..) | Event::SnapshotDone | Event::Transaction(_) | Event::Resolved(_)) => None,
         Err(error) => {
             tracing::warn!(%error, "the watch of a near cache ended; its entries are dropped");
             None

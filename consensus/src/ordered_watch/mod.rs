@@ -40,6 +40,8 @@ const SORTED_BYTES_MAX: usize = 2 << 20;
 const UPDATE_BYTES: usize = 256 << 10;
 /// Bytes of values that are looked up for one update. Changes past it are reported without their value.
 const FILLED_BYTES_MAX: usize = 32 << 20;
+/// The same for the previous values of one commit, which the size of its request does not bound.
+const PREVIOUS_BYTES_MAX: usize = 64 << 20;
 
 /// How long a barrier, or the wait for intents, may take before it is reported.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -275,7 +277,8 @@ impl OrderedWatch {
         let now_ms = self.now_ms();
         while self.sorter.next_seq() >= end_seq && bytes < UPDATE_BYTES {
             match self.sorter.next(stamp, now_ms) {
-                Step::Commit(commit) => {
+                Step::Commit(mut commit) => {
+                    limit_previous(&mut commit.changes);
                     bytes += bytes_of(&commit.changes);
                     commits.push(commit);
                 }
@@ -363,6 +366,17 @@ fn bound_of_earlier(page: &Changes) -> Option<Stamp> {
     }
     let last = page.iter().last()?;
     Some(Stamp::from_ms(last.time_ms.max(last.version.stamp.ms()) + STAMP_AHEAD_MS_MAX))
+}
+
+/// A commit is sent in one message, and one that a client cannot take would stop the watch for good.
+fn limit_previous(changes: &mut [Change]) {
+    let mut bytes = 0;
+    for change in changes {
+        bytes += change.old.as_ref().and_then(|old| old.value.as_ref()).map_or(0, |value| value.len());
+        if bytes > PREVIOUS_BYTES_MAX {
+            change.old = None;
+        }
+    }
 }
 
 fn lacks_value(change: &Change) -> bool {
