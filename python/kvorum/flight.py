@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -37,17 +36,6 @@ _SHARDS_AT_ONCE = 8
 def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
     # Bytes are sent as arrays of numbers.
     return flight.FlightDescriptor.for_command(json.dumps(command, default=list))
-
-
-def _moment(at: object) -> str:
-    """The text of a snapshot, a time or an age."""
-    if isinstance(at, timedelta):
-        return f"-{abs(at) // timedelta(milliseconds=1)}ms"
-    if isinstance(at, datetime):
-        if at.utcoffset() is None:
-            raise errors.InvalidRequest("`at` needs a time zone: use datetime.now(UTC), or call astimezone()")
-        return at.isoformat()
-    return str(at)
 
 
 def _warn_of_scope(metadata: Mapping[str, Any]) -> bool:
@@ -220,12 +208,9 @@ class Dataset:
 
 
 def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
-    """Requests the schema and the shards of a read. Its `at` may be a snapshot, a time, an age or None."""
-    at = command.get("at")
-    # Older nodes refuse the name, whatever its value.
-    command = {name: value for name, value in command.items() if name != "at"}
-    if at is not None:
-        command = {**command, "at": _moment(at)}
+    """Requests the schema and the shards of a read."""
+    # Older nodes refuse the name `at`, even with a null.
+    command = {name: value for name, value in command.items() if name != "at" or value is not None}
 
     def request(connection: Connection) -> flight.FlightInfo:
         with connection:
@@ -241,7 +226,7 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     # The oldest supported pyarrow lacks the attribute; the streams then warn.
     has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
     keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "schema")}
-    snapshot_command = {**keys, "raw": True} if at is None else None
+    snapshot_command = None if "at" in command else {**keys, "raw": True}
     return Dataset(info.schema, [shard(endpoint) for endpoint in info.endpoints], snapshot_command)
 
 

@@ -137,7 +137,7 @@ def test_reads_stay_at_their_moment_and_warn_if_they_lose_it(create: Create, kvc
     assert planned.to_arrow()["_value"].to_pylist() == [2]
     assert keyspace.to_arrow(["_value"], at=snapshot)["_value"].to_pylist() == [1]
     assert keyspace.to_arrow(["_value"], at=timedelta(0))["_value"].to_pylist() == [2]
-    for moment in (timedelta(days=1), datetime(2020, 1, 1, tzinfo=UTC), datetime(2020, 1, 1), "yesterday"):
+    for moment in (timedelta(days=1), datetime(2020, 1, 1, tzinfo=UTC), "yesterday"):
         with pytest.raises(kvorum.KvorumError):
             keyspace.to_arrow(at=moment)
     kvctl("snapshot", "release", snapshot)

@@ -42,23 +42,19 @@ pub async fn get(
             (ticket, ids, None)
         }
         GetRequest::Whole(read) => {
-            let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, read, Purpose::Stream)).await?;
+            let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, read, Purpose::Rows)).await?;
             (ticket, routes.iter().map(|route| route.row.shard).collect(), Some(scope))
         }
     };
     let frontend = &queries.frontend;
     let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
     let mut prepared = PreparedQuery::new(queries.clone(), request).await?;
-    let is_ticket = planned.is_none();
-    let scope = match (ticket.read.moment()?, planned) {
-        (_, Some(scope)) => scope,
-        (Some(at), None) => Scope::Snapshot(prepared.read_at(&at).await?.id),
+    let scope = match (planned, ticket.read.moment()?) {
+        (Some(scope), _) => scope,
+        (None, Some(at)) => Scope::Snapshot(prepared.read_at(&at).await?.id),
         (None, None) => default_scope(&queries, &prepared, &ticket),
     };
-    let _keep_alive = scope.snapshot().map(|id| frontend.node.snapshots().keep_alive(id, true));
-    if is_ticket && let Some(id) = scope.snapshot() {
-        holds.renew(frontend, id);
-    }
+    let _renewal = scope.snapshot().map(|id| holds.keep(frontend, id, prepared.resolved.keyspace_id()));
     let gone =
         |id| malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
     let shards = ids.into_iter().map(|id| prepared.shard(id).map(|shard| (id, shard)).ok_or_else(|| gone(id)));

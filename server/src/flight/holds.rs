@@ -1,10 +1,11 @@
 //! Keeps the snapshots of tickets readable between the calls of a job, which may be minutes apart.
 
 use crate::frontend::Frontend;
-use kvorum_api::{SnapshotId, snapshot::SNAPSHOT_KEEP_DEFAULT};
+use kvorum_api::{KeyspaceId, SnapshotId, snapshot::SNAPSHOT_KEEP_DEFAULT};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, time::Duration};
-use tokio::time::Instant;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// How long a ticket's snapshot lasts after it was planned or renewed.
 pub const TICKET_KEEP: Duration = SNAPSHOT_KEEP_DEFAULT;
@@ -20,22 +21,32 @@ const RENEWALS_MAX: usize = 4_096;
 pub struct TicketHolds(Mutex<BTreeMap<String, Instant>>);
 
 impl TicketHolds {
-    /// Renews the snapshot in the background, unless it is young or was renewed a moment ago. A named one is left to
-    /// its owner.
-    pub fn renew(&self, frontend: &Frontend, id: &SnapshotId) {
-        let age = Duration::from_millis(frontend.node.stamp().ms().saturating_sub(id.stamp.ms()));
-        if id.hold.is_some() || age < RENEW_INTERVAL || !self.is_due(id) {
-            return;
+    /// Renews the snapshot in the background until the guard is dropped. A named one is left to its owner. An id can be
+    /// made up, so the hold is only in the keyspace that is read.
+    pub fn keep(self: Arc<Self>, frontend: &Arc<Frontend>, id: &SnapshotId, keyspace: KeyspaceId) -> DropGuard {
+        let stop = CancellationToken::new();
+        if id.hold.is_none() {
+            let id = SnapshotId::new(frontend.cluster, id.stamp, None, vec![keyspace]);
+            frontend.tasks.spawn(self.renew_until(frontend.clone(), id, stop.clone()));
         }
-        let snapshots = frontend.node.snapshots().clone();
-        let id = id.clone();
-        let time_limit = frontend.limits.request_timeout_default;
-        frontend.tasks.spawn(async move {
-            // If the snapshot is lost, the reads at it say so.
-            if let Err(error) = snapshots.renew(&id, TICKET_KEEP, time_limit).await {
-                tracing::debug!(snapshot = %id, %error, "snapshot of a ticket not renewed");
+        stop.drop_guard()
+    }
+
+    /// The first renewal outlasts a short call.
+    async fn renew_until(self: Arc<Self>, frontend: Arc<Frontend>, id: SnapshotId, stop: CancellationToken) {
+        loop {
+            let age = Duration::from_millis(frontend.node.stamp().ms().saturating_sub(id.stamp.ms()));
+            if age >= RENEW_INTERVAL && self.is_due(&id) {
+                let time_limit = frontend.limits.request_timeout_default;
+                // If the snapshot is lost, the reads at it say so.
+                if let Err(error) = Box::pin(frontend.node.snapshots().renew(&id, TICKET_KEEP, time_limit)).await {
+                    tracing::debug!(snapshot = %id, %error, "snapshot of a ticket not renewed");
+                }
             }
-        });
+            if timeout(RENEW_INTERVAL, stop.cancelled()).await.is_ok() {
+                return;
+            }
+        }
     }
 
     fn is_due(&self, id: &SnapshotId) -> bool {
@@ -56,7 +67,7 @@ impl TicketHolds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{ClusterId, KeyspaceId, Stamp};
+    use kvorum_api::{ClusterId, Stamp};
 
     #[tokio::test(start_paused = true)]
     async fn each_snapshot_is_renewed_once_in_an_interval() {

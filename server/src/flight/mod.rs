@@ -129,7 +129,7 @@ impl FlightService {
     async fn route(self, request: http::Request<Body>) -> http::Response<Body> {
         let scheme = if request.uri().scheme_str() == Some("https") { "grpc+tls" } else { "grpc+tcp" };
         match request.uri().path().strip_prefix(FLIGHT_PATH).unwrap_or_default() {
-            "GetFlightInfo" => answer(request, move |request| self.plan(request, Purpose::Tickets, scheme)).await,
+            "GetFlightInfo" => answer(request, move |request| self.plan(request, Purpose::Rows, scheme)).await,
             "GetSchema" => answer(request, move |request| self.schema(request, scheme)).await,
             "DoGet" => answer(request, move |request| self.get(request)).await,
             "ListFlights" => answer(request, move |request| self.list(request)).await,

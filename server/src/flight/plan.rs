@@ -26,7 +26,7 @@ use kvorum_api::{
     ReadAt, ReadLevel, Refused, Retry, SnapshotId,
     proto::{QueryDistribution, ShardQueryRequest},
 };
-use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest, TRANSIENT_KEEP};
+use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A shard lists its field names only when a column is missing, so the search for fields includes this one.
@@ -43,10 +43,8 @@ const TICKETS_BYTES_MAX: usize = 64 << 20;
 pub enum Purpose {
     /// No rows will be read.
     Schema,
-    /// The rows are read by later calls.
-    Tickets,
-    /// The rows are read by this call.
-    Stream,
+    /// The rows will be read at the moment of the plan.
+    Rows,
 }
 
 /// The rows that a plan looks at.
@@ -149,7 +147,7 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
     if let Some(at) = read.moment()? {
         let moment = prepared.read_at(&at).await?;
         let _keep_alive = moment.keep_alive(&queries.frontend);
-        if purpose == Purpose::Tickets {
+        if purpose == Purpose::Rows {
             match moment.extend(&queries.frontend, TICKET_KEEP, prepared.replica_timeout()).await {
                 Err(error) if error.retry() == Retry::Never => return Err(QueryFailure::Snapshot(error)),
                 // A full disk logs no hold, and yet serves the moment while its history has it.
@@ -162,11 +160,11 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
     if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
         return plan_in(queries, &prepared, read, Scope::PerShard).await;
     }
-    let mut opened = open_snapshot(&queries.frontend, &prepared, purpose).await;
+    let mut opened = open_snapshot(&queries.frontend, &prepared).await;
     if opened.as_ref().is_err_and(QueryFailure::is_transient) {
         // An election must not cost the read its snapshot.
         wait_for_shards(queries, &read).await?;
-        opened = open_snapshot(&queries.frontend, &prepared, purpose).await;
+        opened = open_snapshot(&queries.frontend, &prepared).await;
     }
     let fallback = match opened {
         Ok((id, _keep_alive)) => match plan_in(queries, &prepared, read.clone(), Scope::Snapshot(id)).await {
@@ -178,15 +176,10 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
     plan_in(queries, &prepared, read, fallback).await
 }
 
-async fn open_snapshot(
-    frontend: &Frontend,
-    prepared: &PreparedQuery,
-    purpose: Purpose,
-) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
+async fn open_snapshot(frontend: &Frontend, prepared: &PreparedQuery) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
     let snapshots = frontend.node.snapshots();
     let keyspaces = vec![prepared.resolved.keyspace_id()];
-    let keep = if purpose == Purpose::Tickets { TICKET_KEEP } else { TRANSIENT_KEEP };
-    let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep, owner: None };
+    let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep: TICKET_KEEP, owner: None };
     let id = Box::pin(snapshots.open(request, prepared.replica_timeout() / 2)).await?.id;
     let keep_alive = snapshots.keep_alive(&id, true);
     Ok((id, keep_alive))

@@ -57,12 +57,6 @@ impl Moment {
         Ok(Moment { id, held_id, is_held: true })
     }
 
-    /// The id under which the read may take a transient hold.
-    #[must_use]
-    pub fn held_id(&self) -> &SnapshotId {
-        &self.held_id
-    }
-
     /// Keeps the moment readable until the guard is dropped. If that fails, the read itself is refused.
     #[must_use]
     pub fn keep_alive(&self, frontend: &Arc<Frontend>) -> KeepAlive {
