@@ -72,13 +72,15 @@ impl HistoryOptions {
         if self.bytes_max == 0 { HISTORY_BYTES_DEFAULT } else { self.bytes_max }
     }
 
-    /// Each shard's share. A keyspace that was never configured leaves its shards their own default, and so their
-    /// settings as they were before version 5.
+    /// Whether the shards share a limit. Otherwise they record only for snapshots, each up to its own default.
+    pub(crate) fn has_shared_limit(&self) -> bool {
+        self.keep_ms > 0 || self.bytes_max > 0
+    }
+
+    /// Each shard's share. A keyspace that was never configured leaves its shards' settings as before version 5.
     pub(crate) fn shard_settings(&self, count_shards: impl FnOnce() -> usize) -> HistorySettings {
-        if *self == HistoryOptions::default() {
-            return HistorySettings::default();
-        }
-        let bytes_max = self.bytes_limit().div_ceil(count_shards().max(1) as u64);
+        let bytes_max =
+            if self.has_shared_limit() { self.bytes_limit().div_ceil(count_shards().max(1) as u64) } else { 0 };
         HistorySettings { keep_ms: self.keep_ms, bytes_max, changed_ms: self.changed_ms }
     }
 }

@@ -17,6 +17,7 @@ use crate::{
         write::proposer::needs_disk_space,
     },
 };
+use kvorum_api::Stamp;
 use kvorum_storage::{
     Operation,
     command::Command,
@@ -73,15 +74,16 @@ pub(super) fn admit_entries(core: &GroupState, entries: &[Entry], has_deletes_ah
     if entries.is_empty() || core.shard_id() == METADATA_SHARD || core.no_space_reason().is_some() {
         return Ok(());
     }
+    let is_recording = is_recording(core);
     let mut data_bytes = 0;
     let mut leads_to_delete = has_deletes_ahead;
     for entry in entries {
         let EntryPayload::Normal(encoded) = &entry.payload else { continue };
         let Ok(proposal) = decode_proposal(encoded) else { return Err(RpcError::DiskFull(why)) };
-        if proposal.commands.iter().any(needs_disk_space) {
+        if proposal.commands.iter().any(|it| needs_disk_space(it) || is_recording && deletes_keys(it)) {
             data_bytes += encoded.bytes.len() as u64;
         }
-        leads_to_delete |= proposal.commands.iter().any(deletes_rows);
+        leads_to_delete |= !is_recording && proposal.commands.iter().any(deletes_rows);
     }
     if data_bytes == 0 || leads_to_delete && core.context.disk_reserve.take(WRITES_PER_ENTRY * data_bytes) {
         return Ok(());
@@ -111,12 +113,27 @@ fn disk_full(core: &GroupState) -> Option<String> {
     if health.is_clear() { None } else { health.causes().disk_full }
 }
 
+/// Whether a delete stores the row that it removes, and so takes space. Holds that are due do not count: a leader with a
+/// full disk may log no expiry, and the delete's own entry ends them.
+pub(crate) fn is_recording(core: &GroupState) -> bool {
+    let state = core.store.shard.state();
+    let Some(history) = &state.history else { return false };
+    let named = history.named_holds().iter().map(|hold| hold.expires_ms);
+    let held_until_ms = named.chain(history.transient_expiry_ms(Stamp(u64::MAX))).max();
+    held_until_ms > Some(core.context.hlc.physical_ms())
+        || state.settings.is_some_and(|settings| settings.history.keep_ms > 0)
+}
+
 /// Whether a command can free disk space.
 pub(crate) fn deletes_rows(command: &Command) -> bool {
+    matches!(command, Command::Expire { .. }) || deletes_keys(command)
+}
+
+/// Whether a command has a client's delete.
+pub(crate) fn deletes_keys(command: &Command) -> bool {
     match command {
         Command::Write(write) => write.operations.iter().any(|operation| matches!(operation, Operation::Delete { .. })),
-        Command::Expire { .. } => true,
-        Command::Configure(_) => false,
+        Command::Expire { .. } | Command::Configure(_) => false,
         Command::Txn(command) => command
             .part()
             .iter()

@@ -23,7 +23,7 @@ use crate::{
     cp::{
         codec::raft::encode_proposal,
         metrics,
-        replication::full_follower::deletes_rows,
+        replication::full_follower::{deletes_keys, deletes_rows, is_recording},
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
@@ -179,12 +179,19 @@ impl Proposer {
                 return Some(WriteError::ClockSuspect { why });
             }
             if shard != METADATA_SHARD
-                && needs_disk_space(command)
-                && !self.changes_history(command)
                 && matches!(self.core.role(), RaftRole::Leader { .. })
                 && let Some(why) = causes.disk_full.or_else(|| self.core.no_space_reason())
             {
-                return Some(WriteError::DiskFull { why });
+                if needs_disk_space(command) && !self.changes_history(command) {
+                    return Some(WriteError::DiskFull { why });
+                }
+                if deletes_keys(command) && is_recording(&self.core) {
+                    let why = format!(
+                        "{why}; a delete frees nothing while history or a snapshot keeps the old row: run `kvctl \
+                         keyspace alter --history off`, and release what `kvctl snapshot list` shows"
+                    );
+                    return Some(WriteError::DiskFull { why });
+                }
             }
             if causes.draining && is_client_request(command) {
                 return Some(Refused::Draining.into());
@@ -237,7 +244,9 @@ impl Proposer {
             Proposal { time_ms: hlc.physical_ms(), stamp: hlc.now(), actor: self.core.context.actor, commands };
         let encoded = EncodedProposal { trace, ..encode_proposal(&proposal) };
         // Only a full follower needs to know, so a healthy cluster skips the search.
-        let has_deletes = !self.core.context.health.is_clear() && proposal.commands.iter().any(deletes_rows);
+        let has_deletes = !self.core.context.health.is_clear()
+            && proposal.commands.iter().any(deletes_rows)
+            && !is_recording(&self.core);
         drop(proposal);
         let (log_id, applied_result) = match self.attempt(encoded.clone()).await {
             Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
@@ -339,8 +348,8 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Configure(_) => true,
         Command::Txn(command) => match &**command {
             TxnCommand::Load { .. } => true,
-            // A new snapshot would keep the rows that deletes are meant to free. A read under way may finish.
-            TxnCommand::History(HistoryCommand::Keep { at, name, .. }) => at.is_none() || name.is_some(),
+            // A hold would keep the rows that deletes are meant to free.
+            TxnCommand::History(HistoryCommand::Keep { .. }) => true,
             // Ending a transaction or a lease must be possible on a full disk.
             other => other.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
                 matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))

@@ -7,7 +7,7 @@ use super::{
     wire::Floor,
 };
 use crate::{
-    metadata::{ClusterMap, HistoryOptions},
+    metadata::ClusterMap,
     txn::{TxnError, router::Router},
 };
 use futures::StreamExt as _;
@@ -152,7 +152,7 @@ fn describe_cause(map: &ClusterMap, shard: ShardId, cause: FloorCause) -> String
         }
         FloorCause::Start => format!("the history of keyspace {name} began later"),
         FloorCause::Age => format!("keyspace {name} keeps {} s of history", history.keep_ms as f64 / 1e3),
-        FloorCause::Bytes if history == HistoryOptions::default() => {
+        FloorCause::Bytes if !history.has_shared_limit() => {
             format!("a shard of keyspace {name} reached its limit history_bytes_max of {BYTES_MAX_DEFAULT} bytes")
         }
         FloorCause::Bytes => format!(

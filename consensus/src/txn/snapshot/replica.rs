@@ -96,10 +96,16 @@ async fn log(
     let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
     let active = active.map_err(|error| replica.write_error(error, timeout))?;
     let group = &active.group;
-    if let HistoryCommand::Keep { at: Some(stamp), .. } | HistoryCommand::AtLeast { stamp, .. } = command
-        && group.core.is_leading()
-        && is_in_future(&replica.context, *stamp)
-    {
+    let stamp = match command {
+        HistoryCommand::Keep { at: Some(stamp), .. } | HistoryCommand::AtLeast { stamp, .. } => *stamp,
+        // A hold that is taken while the logged time is ahead would last until that time has come.
+        HistoryCommand::Keep { at: None, .. } => {
+            let state = replica.shard.state();
+            state.last_version.stamp.max(Stamp::from_ms(state.logged_time_ms))
+        }
+        HistoryCommand::Renew { .. } | HistoryCommand::Release { .. } | HistoryCommand::Reset => Stamp::default(),
+    };
+    if group.core.is_leading() && is_in_future(&replica.context, stamp) {
         return Ok(SnapshotAnswer::Refused(HistoryRefusal::Future));
     }
     let logged = Command::Txn(Arc::new(TxnCommand::History(command.clone())));

@@ -8,9 +8,9 @@ use crate::{
 use kvorum_api::{NodeId, ReadAt, ReadError};
 use kvorum_consensus::{
     metadata::{ClusterVersion, DropCommand, MetadataCommand, OperatorSpec, OperatorState, Origin},
-    txn::{DropRequest, snapshot::SnapshotError},
+    txn::{Action, DropRequest, Request, snapshot::SnapshotError},
 };
-use kvorum_storage::cp_shard::ScanRange;
+use kvorum_storage::{Condition, Operation, cp_shard::ScanRange};
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
@@ -101,9 +101,14 @@ async fn full_disks_refuse_a_new_snapshot_and_allow_what_frees_space() {
     sleep(Duration::from_secs(3)).await;
     assert!(matches!(bank.resolve(1, ReadAt::NewSnapshot).await, Err(SnapshotError::DiskFull { .. })));
     assert_eq!(bank.balances(2, &id).await.unwrap(), [0, 0]);
+    let delete = Operation::Delete { key: "a".into(), condition: Condition::Always, return_previous: false };
+    let request = Request { actions: vec![(bank.keyspace, Action::Write(delete.clone(), None))], ..Request::default() };
+    let refused = bank.cluster.nodes[&1].transactions().transact(request, TIMEOUT).await.unwrap_err();
+    assert!(refused.to_string().contains("a delete frees nothing"), "{refused}");
     assert!(bank.snapshots(3).release(&id, TIMEOUT).await.unwrap());
     bank.keep_history(Duration::ZERO, None).await;
     wait_until("the recording ends", || !bank.is_recording()).await;
+    bank.write(1, vec![delete]).await;
 }
 
 #[tokio::test(start_paused = true)]
