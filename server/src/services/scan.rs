@@ -122,7 +122,7 @@ async fn start(
         frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
     let time_limit = deadline.shard_timeout;
     let opening = async {
-        let mut producer = match at {
+        let producer = match at {
             Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
             None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
         };
