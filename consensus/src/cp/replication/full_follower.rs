@@ -113,8 +113,8 @@ fn disk_full(core: &GroupState) -> Option<String> {
     if health.is_clear() { None } else { health.causes().disk_full }
 }
 
-/// Whether a delete stores the row that it removes, and so takes space. Holds that are due do not count: a leader with a
-/// full disk may log no expiry, and the delete's own entry ends them.
+/// Whether a delete stores the row that it removes, and so takes space. Holds that are due do not count: a leader with
+/// a full disk may log no expiry, and the delete's own entry ends them.
 pub(crate) fn is_recording(core: &GroupState) -> bool {
     let state = core.store.shard.state();
     let Some(history) = &state.history else { return false };

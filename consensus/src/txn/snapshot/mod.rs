@@ -197,7 +197,7 @@ impl Snapshots {
         shard: ShardId,
         context: RequestContext,
     ) -> Result<SnapshotReader, SnapshotError> {
-        read::open_reader(self.router(), id, shard, context).await
+        Box::pin(read::open_reader(self.router(), id, shard, context)).await
     }
 
     /// Reads one key from the local replica.
