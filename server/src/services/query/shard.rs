@@ -259,7 +259,7 @@ impl ShardRunner {
             Job::Filter { .. } => {
                 let barrier = barrier(&shard, &task).await?;
                 let page = Page::new(self.clone(), &shard, task.clone());
-                self.scan(&shard, &task, barrier, page).await?
+                Box::pin(self.scan(&shard, &task, barrier, page)).await?
             }
             Job::Aggregate | Job::Profile => self.fold(&shard, task).await?,
         };
@@ -275,7 +275,7 @@ impl ShardRunner {
         let MirrorRows { view, overlay, receipt } = match from_mirror(shard, barrier, task.plan.clone()).await {
             Ok(rows) => rows,
             Err(NoMirror { barrier, reason }) => {
-                let mut output = self.scan(shard, &task, barrier, fold).await?;
+                let mut output = Box::pin(self.scan(shard, &task, barrier, fold)).await?;
                 output.stats.source_reason = reason;
                 return Ok(output);
             }
