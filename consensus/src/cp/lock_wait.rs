@@ -323,6 +323,18 @@ pub(super) async fn propose_unlocked(
 ) -> Result<AppliedCommand, WriteError> {
     let deadline = time.deadline();
     let began = group.core.context.hlc.now();
+    // A reservation holds a write back before it is deduplicated. A retry of one that was applied must not wait.
+    if let Some(request) = write.request
+        && group.lock_queue.reservations.may_have_any()
+    {
+        let store = group.shard().clone();
+        if let Ok(true) = group.core.context.env.blocking.run(move || store.has_outcome(&request)).await {
+            match group.writes.propose(Command::Write(write), left(deadline), span::current()).await? {
+                AppliedCommand { outcome: Outcome::Locked(again), .. } => write = *again,
+                applied => return Ok(applied),
+            }
+        }
+    }
     loop {
         let place = group.lock_queue.join(Footprint::of_write(&write), began);
         if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {

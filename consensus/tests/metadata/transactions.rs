@@ -8,7 +8,7 @@ use kvorum_consensus::{
     Replicator as _,
     txn::{Action, PendingState, Reply, Request},
 };
-use kvorum_storage::{Condition, Operation, WriteCommand};
+use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -25,8 +25,8 @@ async fn with_keyspaces<const N: usize>() -> (TestCluster, [Keyspace; N]) {
     let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let mut keyspaces = Vec::new();
     for number in 0..N {
-        let made = run_command(&cluster.nodes[&1], create(&format!("keyspace{number}"), 1)).await.unwrap();
-        let id = made.keyspace.unwrap();
+        let made = run_command(&cluster.nodes[&1], create(&format!("keyspace{number}"), 1)).await.expect("a new name");
+        let id = made.keyspace.expect("it was made");
         let shard = cluster.nodes[&1].map().shards_of(id)[0].shard;
         wait_until("the replicas", || cluster.nodes.values().all(|node| node.replica(shard).is_some())).await;
         cluster.put_anywhere(shard, "first", "1").await;
@@ -50,7 +50,7 @@ fn plain_put(key: &str) -> WriteCommand {
 
 async fn transact(cluster: &TestCluster, actions: Vec<(KeyspaceId, Action)>) -> Reply {
     let request = Request { actions, ..Request::default() };
-    cluster.nodes[&1].transactions().transact(request, TIMEOUT).await.unwrap()
+    cluster.nodes[&1].transactions().transact(request, TIMEOUT).await.expect("an outcome")
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,4 +144,18 @@ async fn reservation_is_granted_after_the_writes_in_flight() {
     };
     let (written, version_at_grant) = tokio::join!(replica.write(plain_put("held"), context(1_000)), reserve);
     assert_eq!(written.unwrap().receipt.version, Some(version_at_grant));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_of_an_applied_write_passes_a_reservation() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let replica = cluster.replica(cluster.wait_for_leader(keyspace.shard).await, keyspace.shard);
+    let first_sent = replica.shard().state().last_version.stamp;
+    let request = Some(RequestId { client: 7, sequence: 1, first_sent, lowest_unanswered: 1 });
+    let write = WriteCommand { request, ..plain_put("held") };
+    replica.write(write.clone(), context(300)).await.unwrap();
+    let keys = vec![(keyspace.id, Action::Get("held".into()))];
+    cluster.nodes[&1].transactions().reserve(keys, TIMEOUT).await.unwrap();
+    let retried = replica.write(write, context(300)).await.unwrap();
+    assert!(matches!(retried.outcome, Outcome::Written { repeated: true, .. }), "{retried:?}");
 }

@@ -8,9 +8,11 @@ use super::{
     },
 };
 use crate::{
+    command::RequestId,
+    engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
-    planted,
+    keys, planted,
     txn::{
         Footprint, Hold, Part, Pending, Release, Table, TxnId, Verdict,
         lease::{Checkpoint, LeaseId},
@@ -80,6 +82,15 @@ impl CpShard {
         }
         let evaluated = evaluate_steps(&mut BatchOverlay::new(&*self.engine), self.spec, &state, 0, &part.steps)?;
         Ok(Some((evaluated.verdict, state.applied.position.unwrap_or_default())))
+    }
+
+    /// Whether the outcome of a request is stored, so that a retry of it needs no lock. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn has_outcome(&self, request: &RequestId) -> Result<bool, StorageError> {
+        let row = keys::outcome_key(self.spec.shard, request.client, request.sequence);
+        Ok(self.engine.get(ColumnFamily::Meta, &row)?.is_some())
     }
 
     /// The reservations, prepared transactions and commit records.
