@@ -183,7 +183,7 @@ impl Shards for Dispatch<'_> {
             let range = ScanRange::default();
             let shard =
                 LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, context: context() };
-            match store.call(replica.node, &replica.boot, queries.runner.run(shard, task.clone())).await {
+            match store.call(replica.node, &replica.boot, Box::pin(queries.runner.run(shard, task.clone()))).await {
                 Some(Err(failure)) if failure.is_transient() => {}
                 Some(outcome) => return outcome,
                 None => {}
