@@ -61,13 +61,10 @@ pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Proble
     }
     let history_change = HistoryChange::take(request.route, &mut document)?;
     let message = message(&method.input(), document)?.encode_to_vec();
-    if let Some(change) = &history_change {
-        change.check(request).await?;
-    }
-    let reply = rpc::call(request, request.route.call, message).await?;
-    if let Some(change) = history_change {
-        change.apply(request).await?;
-    }
+    let reply = match history_change {
+        Some(change) => Box::pin(change.apply_with(request, message)).await?,
+        None => rpc::call(request, request.route.call, message).await?,
+    };
     let mut reply = message_json(&DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?);
     history::add_settings(request, &mut reply);
     Ok(body::json_response(&reply, HeaderMap::new()))

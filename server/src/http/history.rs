@@ -13,11 +13,13 @@ use super::{
 };
 use crate::{
     access::Need,
+    error::Error,
     services::{
         admin::history,
         snapshot::point_read::{self, VersionsRequest},
     },
 };
+use bytes::Bytes;
 use hyper::HeaderMap;
 use kvorum_api::{Mode, Permission, proto};
 use prost::Message as _;
@@ -53,11 +55,13 @@ pub fn is_taken_by(route: &Route) -> bool {
     [CREATE, "Keyspaces/Alter"].contains(&route.call)
 }
 
-/// A change of the history settings that follows the route's own call.
+/// A change of the history settings that comes with the route's own call.
 pub struct HistoryChange {
     request: proto::ConfigureHistoryRequest,
     /// Of the keyspace that is created; `None` for one that exists.
     mode: Option<Mode>,
+    /// The body alters nothing else, which the route's own call would refuse.
+    is_alone: bool,
 }
 
 impl HistoryChange {
@@ -76,11 +80,27 @@ impl HistoryChange {
         settings.finish()?;
         let named = document.members.get("spec").and_then(|spec| spec["mode"].as_str()).and_then(Mode::parse);
         let mode = if route.call == CREATE { Some(named.unwrap_or(Mode::Cp)) } else { None };
-        Ok(Some(HistoryChange { request, mode }))
+        let is_empty = |value: &Value| value.as_object().is_some_and(|members| members.values().all(Value::is_null));
+        let is_alone = mode.is_none() && document.members.iter().all(|(name, value)| name == "name" || is_empty(value));
+        Ok(Some(HistoryChange { request, mode, is_alone }))
+    }
+
+    /// Makes the route's own call with `message`, and this change. Returns the keyspace's encoded description.
+    pub async fn apply_with(self, request: &Request<'_>, message: Vec<u8>) -> Result<Bytes, Problem> {
+        let configure = rpc::call(request, "History/ConfigureHistory", self.request.encode_to_vec());
+        if self.is_alone {
+            configure.await?;
+            return description(request, self.request.keyspace).await.map_err(Problem::with_unknown_effect);
+        }
+        self.check(request).await?;
+        let description = rpc::call(request, request.route.call, message).await?;
+        let context = "all but `history` was applied, so send that again with PATCH";
+        configure.await.map_err(|problem| problem.with_context(context).with_unknown_effect())?;
+        Ok(description)
     }
 
     /// Refuses settings before the first call has changed anything. What that call refuses itself is left to it.
-    pub async fn check(&self, request: &Request<'_>) -> Result<(), Problem> {
+    async fn check(&self, request: &Request<'_>) -> Result<(), Problem> {
         let frontend = request.frontend();
         let name = &self.request.keyspace;
         if !request.caller.authorizer()?.allows(Need::keyspace(Permission::Admin, name)) {
@@ -93,16 +113,13 @@ impl HistoryChange {
         let timeout = request.timeout()?.unwrap_or(frontend.limits.request_timeout_default);
         Ok(history::check(frontend, mode, &self.request, timeout).await?)
     }
+}
 
-    pub async fn apply(self, request: &Request<'_>) -> Result<(), Problem> {
-        match rpc::call(request, "History/ConfigureHistory", self.request.encode_to_vec()).await {
-            Ok(_) => Ok(()),
-            Err(problem) => {
-                let context = "all but `history` was applied, so send that again with PATCH";
-                Err(problem.with_context(context).with_unknown_effect())
-            }
-        }
-    }
+async fn description(request: &Request<'_>, name: String) -> Result<Bytes, Problem> {
+    let list = proto::ListKeyspacesRequest { names: vec![name] };
+    let reply = rpc::call(request, "Admin/ListKeyspaces", list.encode_to_vec()).await?;
+    let mut reply = proto::ListKeyspacesReply::decode(reply).map_err(Error::internal)?;
+    Ok(reply.keyspaces.pop().unwrap_or_default().encode_to_vec().into())
 }
 
 /// Adds `history` to the descriptions of CP keyspaces in the reply of an admin route.

@@ -80,6 +80,7 @@ fn history_is_part_of_a_keyspace(curl: &Curl) {
     create(json!({ "mode": "ap" })).fails(400, "INVALID");
     assert_eq!(create(json!({ "shard_by": "hash:3" })).json()["history"]["keep_ms"], 60_000);
     curl.json("PATCH", SHOP, json!({ "history": { "keep": "1h" } })).refuses("history");
-    curl.json("PATCH", SHOP, json!({ "history": { "keep_ms": 3_600_000 } })).is(200);
+    curl.json("PATCH", SHOP, json!({ "history": { "bytes_max": 1 } })).fails(400, "INVALID");
+    assert_eq!(curl.json("PATCH", SHOP, json!({ "history": { "keep_ms": 3_600_000 } })).json()["name"], "shop");
     assert_eq!(curl.get(SHOP).json()["keyspaces"][0]["history"], json!({ "keep_ms": 3_600_000, "bytes_max": 0 }));
 }
