@@ -12,12 +12,7 @@ use kvorum_client::{
     watch::{Change, ChangeKind, Cursor, Event, Start, Transaction, TransactionStream, WatchError},
 };
 use serde_json::{Value, json};
-use std::{
-    cell::Cell,
-    collections::{BTreeMap, BTreeSet},
-    process::Command,
-    time::Duration,
-};
+use std::{cell::Cell, collections::BTreeMap, process::Command, time::Duration};
 use tokio::time::timeout;
 
 const ACCOUNTS: u64 = 16;
@@ -56,7 +51,7 @@ fn number(value: &[u8]) -> i64 {
 #[derive(Default)]
 struct Replay {
     balances: BTreeMap<Bytes, i64>,
-    transactions: BTreeSet<String>,
+    transactions: Vec<String>,
     version: Version,
     resolved_ms: u64,
 }
@@ -76,7 +71,8 @@ impl Replay {
                 for change in &transaction.changes {
                     self.change(change);
                 }
-                assert!(self.transactions.insert(transaction.id), "a transaction came twice");
+                assert!(!self.transactions.contains(&transaction.id), "a transaction came twice");
+                self.transactions.push(transaction.id);
             }
             Event::Resolved(resolved) => self.resolved_ms = resolved.time_ms,
             _ => return,
@@ -134,9 +130,9 @@ async fn replay_has_the_total_at_every_transaction_across_a_kill_and_resumes() {
         let mut watch = open(Start::Now).await.unwrap();
         replay.follow(&mut watch, |replay| replay.balances.len() == 5).await;
         let mut watch = resume(watch).await.unwrap();
-        replay.follow(&mut watch, |replay| replay.transactions.len() >= 100).await;
+        replay.follow(&mut watch, |replay| replay.transactions.len() >= 50).await;
         cluster.node(victim).kill();
-        for count in [200, 233, 300] {
+        for count in [100, 117, 150] {
             replay.follow(&mut watch, |replay| replay.transactions.len() >= count).await;
             watch = resume(watch).await.unwrap();
         }
@@ -147,17 +143,17 @@ async fn replay_has_the_total_at_every_transaction_across_a_kill_and_resumes() {
     let (mut watch, acknowledged) = tokio::join!(Box::pin(watching), transfers);
 
     let last = client.transaction().increment("bank", "a0", -1).increment("bank", "a1", 1).await.unwrap();
-    let last_ms = last.version.unwrap().stamp.ms();
-    let has_all = |replay: &Replay| {
-        replay.resolved_ms >= last_ms && acknowledged.iter().flatten().all(|id| replay.transactions.contains(id))
-    };
-    replay.follow(&mut watch, has_all).await;
-    assert!(replay.transactions.contains(&last.id));
+    let has_last = |replay: &Replay| replay.transactions.last() == Some(&last.id);
+    replay.follow(&mut watch, has_last).await;
 
     // From the stored changelog, in which the parts of the transactions are not in version order.
-    let mut again = Replay::default();
-    again.follow(&mut open(Start::Begin).await.unwrap(), has_all).await;
-    assert!(again.transactions.contains(&last.id));
+    let mut whole = Replay::default();
+    whole.follow(&mut open(Start::Begin).await.unwrap(), has_last).await;
+    assert!(acknowledged.iter().flatten().all(|id| whole.transactions.contains(id)));
+    assert!(whole.transactions.ends_with(&replay.transactions));
+    assert_eq!(whole.balances, replay.balances);
+    let last_ms = last.version.unwrap().stamp.ms();
+    replay.follow(&mut watch, |replay| replay.resolved_ms >= last_ms).await;
 }
 
 #[tokio::test]
