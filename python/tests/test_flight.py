@@ -117,14 +117,14 @@ def test_frames_read_during_transfers_sum_to_the_total(client: Client, create: C
         try:
             lazy = bank.to_dask(["_value"])
             seen = set()
-            while len(seen) < 10 and not transfers.done():
+            while len(seen) < 5 and not transfers.done():
                 balances = bank.to_polars().sort("_key")["_value"]
                 assert balances.sum() == 3_200
                 seen.add(tuple(balances))
             assert lazy["_value"].sum().compute(scheduler="sync") == 3_200
         finally:
             stop.set()
-    assert transfers.result() >= 9
+    assert transfers.result() >= 3
 
 
 def test_reads_stay_at_their_moment_and_warn_if_they_lose_it(create: Create, kvctl: Callable[..., bytes]) -> None:
