@@ -44,6 +44,9 @@ async function prepare() {
   kvctl("keyspace create orders --shard-by hash:6 --changes new");
   const flights = path.join(__dirname, "../../../data/flights-sample.csv.gz");
   kvctl("-k flights import --null NA --key {time_hour}/{carrier}{flight}/{origin}", flights);
+  kvctl("keyspace alter flights --history 1h");
+  kvctl("keyspace alter default --history 1h");
+  await put("default", "big", MARKUP);
   await put("default", MARKUP, MARKUP);
   await put("default", "../a/./b\u202e\u001b", JSON.stringify({ [MARKUP]: 1, name: MARKUP, n: 2 }));
   await put("default", "big", '{"name":"big","n":9007199254740993}');
@@ -102,6 +105,7 @@ async function keyspacesByKeyboard(page) {
   await row(page, "Shards", "2013-07")
     .getByText(/node \d/)
     .waitFor();
+  await see(page, /1 h: .*, back to/);
   await screenshot(page, "keyspace");
 }
 
@@ -180,6 +184,7 @@ async function keys(page) {
   await see(page, "\\xfe<", "pre");
   await press(page, "big");
   await see(page, "9007199254740993", "pre");
+  await row(page, "Versions", MARKUP).waitFor();
 
   await page.getByLabel("Keyspace").selectOption("flights");
   const first = await page.locator("button.link").getByText("2013-01-01").first().innerText();
