@@ -266,7 +266,7 @@ mod tests {
     fn part_of_a_transaction_is_found_unless_the_caller_was_told() {
         assert_eq!(anomalies(&scan_at(20, r#""a":2,"b":1"#)), ["torn-write"]);
         assert_eq!(anomalies(r#"7-8 c3 aggregate:k - {"views":[{"rows":{"a":2,"b":2,"x":-3}}]}"#), ["wrong-total"]);
-        assert!(anomalies(r#"7-8 c3 aggregate:k - {"per_shard":"not finalized"}"#).is_empty());
+        assert!(anomalies(r#"7-8 c3 aggregate:k - {"per_shard":"unfinalized"}"#).is_empty());
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn path_without_a_whole_answer_is_vacuous() {
         let verdict = |more: &str| report(&history(&format!("{WRITES}\n{}\n{more}", scan_at(9, "")))).verdict;
-        assert_eq!(verdict(r#"9-10 c3 flight:k - {"per_shard":"full disk"}"#), Verdict::Vacuous);
+        assert_eq!(verdict(r#"9-10 c3 flight:k - {"per_shard":"unfinalized"}"#), Verdict::Vacuous);
         assert_eq!(verdict(r#"9-10 c3 mirror:l - {"views":[{"rows":{"c":2}}],"scanned":true}"#), Verdict::Vacuous);
         assert_eq!(report(&history(WRITES)).verdict, Verdict::Vacuous);
     }

@@ -41,6 +41,7 @@ pub struct Spec {
     pub(super) check: &'static str,
     pub(super) make: fn(SimStore) -> Arc<dyn Workload>,
     pub(super) pause: Pause,
+    pub(super) clients: u64,
     /// Whether its check must know from when clocks were wrong.
     pub(super) records_clock_faults: bool,
 }
@@ -55,7 +56,16 @@ fn pause(rng: &mut SimRng, _: Duration, think_ms: u64) -> Duration {
 }
 
 pub(super) const fn spec(name: &'static str, mode: Mode, file: &'static str, check: &'static str) -> Spec {
-    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)), pause, records_clock_faults: false }
+    Spec {
+        name,
+        mode,
+        file,
+        check,
+        make: |store| Arc::new(Watches::new(store)),
+        pause,
+        clients: CLIENTS,
+        records_clock_faults: false,
+    }
 }
 
 const CACHES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Caches::new(store));
@@ -95,7 +105,7 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         let recorder = Arc::new(Recorder::in_memory(ctx.began));
         let endpoints = Vec::new();
         let deadline = Duration::ZERO;
-        let callers = CLIENTS + 1;
+        let callers = spec.clients + 1;
         let setting = CallerConfig {
             adapters: crate::workload::Adapters::default(),
             endpoints,
@@ -109,14 +119,14 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         };
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
-        for number in 0..CLIENTS {
+        for number in 0..spec.clients {
             let mut rng = SimRng::new(seed, &format!("{} {number}", spec.name));
             let pause = spec.pause;
             let began = ctx.began;
             let pause = move || pause(&mut rng, began.elapsed(), think_ms);
             clients.spawn(work(workload.clone(), caller(number)?, pause, ctx.until));
         }
-        Some(Running { spec, workload, recorder, last: caller(CLIENTS)? })
+        Some(Running { spec, workload, recorder, last: caller(spec.clients)? })
     };
     ctx.scenario.workloads().filter_map(start).collect()
 }

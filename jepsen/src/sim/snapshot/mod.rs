@@ -19,11 +19,15 @@ use kvorum_api::Mode;
 use std::{sync::Arc, time::Duration};
 
 /// The workload's pace does not vary, because it runs beside the others in every seed.
-const THINK_MS: u64 = 400;
+const THINK_MS: u64 = 800;
+
+/// Many, so that some get on while others wait for a lock or a leader.
+const CLIENTS: u64 = 10;
 
 pub(super) static SPECS: [Spec; 1] = [Spec {
     make: workload,
     pause: |rng, elapsed, _| pause_between_bursts(rng, elapsed, THINK_MS),
+    clients: CLIENTS,
     records_clock_faults: true,
     ..spec("snapshot", Mode::Cp, "snapshot.jsonl", "snapshot")
 }];
@@ -49,5 +53,5 @@ fn settings(rng: &mut SimRng) -> Settings {
             histories.push(History { keyspace, keep, bytes_max });
         }
     }
-    Settings { histories, keep_ms_max: *rng.pick(&[400, 2_000, 10_000]), reads_present: rng.hits(650) }
+    Settings { histories, keep_ms_max: *rng.pick(&[1_000, 4_000, 10_000]), reads_present: rng.hits(650) }
 }

@@ -27,7 +27,7 @@ const WATCH_MS: Range<u64> = 50..1_000;
 const AHEAD_MS_MAX: u64 = 200;
 
 /// Most reads name one of this many newest snapshots or writes.
-const RECENT: usize = 6;
+const RECENT: usize = 4;
 
 /// The history setting of a keyspace.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ fn pick<'a, T>(choices: &'a [T], rng: &mut SmallRng) -> &'a T {
 
 /// Usually one of the newest.
 fn pick_recent<'a, T>(choices: &'a [T], rng: &mut SmallRng) -> Option<&'a T> {
-    let first = if rng.random_ratio(2, 3) { choices.len().saturating_sub(RECENT) } else { 0 };
+    let first = if rng.random_ratio(3, 4) { choices.len().saturating_sub(RECENT) } else { 0 };
     if choices.is_empty() { None } else { Some(pick(&choices[first..], rng)) }
 }
 
@@ -278,6 +278,8 @@ impl<S: Store> Snapshots<S> {
             self.read(caller, Read { path, keyspace, at: path.present() }, Value::Nil).await;
         } else if let Some((at, argument)) = drawn {
             self.read(caller, Read { path, keyspace, at: Some(at) }, argument).await;
+        } else {
+            self.open(caller).await;
         }
     }
 
