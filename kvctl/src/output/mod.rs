@@ -14,7 +14,7 @@ use crate::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::CommandFactory as _;
 use kvorum_api::{Mode, snapshot};
-use kvorum_client::{Entry, OperationResult, OperationStatus, ReadScope, Receipt, WriteAck, Written};
+use kvorum_client::{Entry, OperationResult, OperationStatus, ReadLevel, ReadScope, Receipt, WriteAck, Written};
 use serde_json::{Map, Value, json};
 use std::{
     fmt::Write as _,
@@ -241,6 +241,8 @@ fn receipt_text(receipt: &Receipt) -> String {
         parts.push(level.to_string());
         match (receipt.staleness, receipt.mode) {
             (Some(staleness), _) => parts.push(format!("no older than {} ms", staleness.as_millis())),
+            // A read at a snapshot names its time instead.
+            (None, Mode::Cp) if level == ReadLevel::Linearizable => {}
             (None, Mode::Cp) => parts.push("staleness unknown".to_owned()),
             // In AP the read level is the whole guarantee.
             (None, Mode::Ap) => {}
@@ -366,7 +368,7 @@ mod tests {
         let document = receipt_json(&receipt);
         assert_eq!((&document["ack"], &document["durable_replicas"]), (&json!("quorum"), &json!(2)));
         assert_eq!(document.get("position"), None);
-        let read = Receipt { level: Some(kvorum_client::ReadLevel::One), ack: None, durable_replicas: 0, ..receipt };
+        let read = Receipt { level: Some(ReadLevel::One), ack: None, durable_replicas: 0, ..receipt };
         assert!(receipt_text(&read).starts_with("ap · one · version"));
     }
 
