@@ -41,7 +41,7 @@ def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
 def _warn_of_scope(metadata: Mapping[str, Any]) -> bool:
     """Warns if the read has lost the snapshot that it takes by default, and returns whether it has."""
     if warning := metadata.get("scope", {}).get("warning"):
-        warnings.warn(warning, errors.DataWarning, stacklevel=2)
+        warnings.warn(warning, errors.DataWarning, stacklevel=3)
     return bool(warning)
 
 
