@@ -39,8 +39,8 @@ impl SnapshotKeeper {
         &self.snapshot.id
     }
 
-    /// Whether it is no longer renewed: the cluster reported that it has ended, or the keeper was stopped. No read needs this
-    /// check, because a read at a snapshot that has ended fails.
+    /// Whether it is no longer renewed: the cluster reported that it has ended, or the keeper was stopped. No read
+    /// needs this check, because a read at a snapshot that has ended fails.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.renewals.task.is_finished()
