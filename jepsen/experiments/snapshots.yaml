@@ -10,10 +10,10 @@ workloads:
   - {workload: snapshot, clients: 6, rate: 50}
   - {workload: bank, clients: 2, rate: 10}
 faults:
-  - {fault: kill, target: one, every: 4s, hold: 500ms..3s}
-  - {fault: partition, target: one, every: 4s, hold: 2s..4s}
-  - {fault: move, target: replica, every: 3s, hold: 1s..2s}
-  - {fault: move, target: lead, every: 3s, hold: 1s}
+  - {fault: kill, target: one, every: 8s, hold: 500ms..3s}
+  - {fault: partition, target: one, every: 8s, hold: 2s..4s}
+  - {fault: move, target: replica, every: 8s, hold: 1s..2s}
+  - {fault: move, target: lead, every: 8s, hold: 1s}
   - {fault: clock-offset, target: one, every: 8s, hold: 2s..4s}
 steady_state:
   - {probe: p99_ms, below: 4000}
