@@ -328,6 +328,17 @@ impl Registration {
         Ok(())
     }
 
+    /// Waits until the replica can no longer be followed. It uses up the wakeups of `control` meanwhile.
+    pub(super) async fn failure(&self, control: &Control) -> ReadError {
+        loop {
+            let failure = self.dispatcher.state.lock().failure.clone();
+            match failure {
+                Some(failure) => return failure,
+                None => control.woken().await,
+            }
+        }
+    }
+
     /// The replica that is followed.
     pub(super) fn replicator(&self) -> &Arc<dyn Replicator> {
         &self.dispatcher.replicator

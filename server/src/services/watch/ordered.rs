@@ -128,7 +128,13 @@ impl OrderedFollower {
     }
 
     async fn step(&mut self, wanted: Stamp) -> Result<(), End> {
-        match self.watch.next(wanted).await {
+        // On a replica that was cut off or removed, resolving a stamp would only time out.
+        let next = tokio::select! {
+            biased;
+            next = self.watch.next(wanted) => next,
+            failure = self.registration.failure(&self.sink.control) => return Err(failure.into()),
+        };
+        match next {
             Ok(update) => {
                 let is_awaited = self.last.resolved < wanted.min(update.resolved);
                 if is_awaited || !update.commits.is_empty() {
