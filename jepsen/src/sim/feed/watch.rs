@@ -14,12 +14,13 @@ use futures::{
     future::try_join_all,
     stream::{self, BoxStream, SelectAll},
 };
-use kvorum_api::{KeyFilter, Mode, ReadLevel, ShardId, Sharding};
+use kvorum_api::{KeyFilter, Mode, ReadError, ReadLevel, ShardId, Sharding};
 use kvorum_consensus::feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
 use kvorum_server::services::watch::open_watch;
 use std::{collections::VecDeque, time::Duration};
 use tokio::{
     sync::watch,
+    task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };
 
@@ -118,6 +119,15 @@ impl Watch for SimWatch {
     }
 }
 
+/// Passes a read barrier in a task of its own, as the server does. A watcher polls its followers only now and then, and
+/// a barrier that is suspended in the middle can hold a lock that the shard's other reads need.
+async fn barrier(replica: &Replica, level: ReadLevel) -> Result<(), ReadError> {
+    let replicator = replica.replicator.clone();
+    let mut task = JoinSet::new();
+    task.spawn(async move { replicator.read_barrier(level, context()).await.map(drop) });
+    task.join_all().await.pop().expect("one task was spawned")
+}
+
 impl Follower {
     /// Tries some replicas. Fails only if those that answer have trimmed their changelogs past the position.
     async fn connect(&mut self) -> Result<(), CallError> {
@@ -130,7 +140,7 @@ impl Follower {
             let start = self.start.clone();
             let open = async {
                 if mode == Mode::Cp {
-                    replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await?;
+                    barrier(&replica, ReadLevel::Linearizable).await?;
                 }
                 open_watch(&*replica.replicator, mode, spec, start).await
             };
@@ -163,7 +173,7 @@ impl Follower {
             };
             let level = self.store.level(ReadLevel::All);
             let step = async {
-                if mark > 0 && replica.replicator.read_barrier(level, context()).await.is_ok() {
+                if mark > 0 && barrier(&replica, level).await.is_ok() {
                     watch.mark(mark);
                 }
                 watch.next().await
