@@ -2,7 +2,7 @@
 
 use super::{
     Client as _, Failure, KEYSPACES, Path, Read, Rows, Store, Write,
-    keys::{EXPIRING, GROUPS, Group, accounts_of},
+    keys::{EXPIRING, GROUPS, Group, HASH_KEY, RANGE_BATCH, accounts_of},
 };
 use crate::{
     history::Value,
@@ -23,8 +23,8 @@ use tokio::time::Instant;
 const TTL_MS: Range<u64> = 800..1_500;
 const WATCH_MS: Range<u64> = 50..1_000;
 
-/// A read at a stamp this far ahead, as from a node with a fast clock, moves its shards' stamps ahead of the others'.
-const AHEAD_MS_MAX: u64 = 200;
+/// How far a node with a fast clock may be ahead.
+const AHEAD_MS: u64 = 200;
 
 /// Most reads name one of this many newest snapshots or writes.
 const RECENT: usize = 4;
@@ -137,26 +137,37 @@ impl Path {
 }
 
 impl Moments {
+    /// The cluster's time, unless a clock was wrong.
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.stamps.first()?.ms() + self.first_ack?.elapsed().as_millis() as u64)
+    }
+
+    /// Any stamp as an id without a hold, with the argument that records it.
+    fn at_stamp(&self, stamp: Stamp) -> Option<(ReadAt, Value)> {
+        let mut id = self.snapshots.last()?.clone();
+        id.stamp = stamp;
+        id.hold = None;
+        Some((id.into(), map([("stamp", int(stamp.0))])))
+    }
+
     /// A snapshot, a stamp or a time, with the argument that records it. Many are no longer kept.
     fn draw(&self, rng: &mut SmallRng) -> Option<(ReadAt, Value)> {
-        let mut id = pick_recent(&self.snapshots, rng)?.clone();
+        let id = pick_recent(&self.snapshots, rng)?.clone();
         let written = *pick_recent(&self.stamps, rng)?;
-        let now_ms = self.stamps.first()?.ms() + self.first_ack?.elapsed().as_millis() as u64;
-        let ahead_ms = now_ms + rng.random_range(0..AHEAD_MS_MAX);
-        id.stamp = match rng.random_range(0..20) {
+        match rng.random_range(0..20) {
             0..10 => {
                 let argument = map([("snapshot", Value::Text(id.to_string())), ("stamp", int(id.stamp.0))]);
-                return Some((id.into(), argument));
+                Some((id.into(), argument))
             }
-            10..12 => return Some(end_of(written.ms())),
-            12 => return Some(end_of(ahead_ms)),
-            13 => Stamp::from_ms(ahead_ms),
+            10..12 => Some(end_of(written.ms())),
+            12 => Some(end_of(self.now_ms()? + rng.random_range(0..AHEAD_MS))),
             // At a write, just before it, or between the operations of a batch.
-            _ => Stamp(written.0 - rng.random_range(0..3)),
-        };
-        id.hold = None;
-        let argument = map([("stamp", int(id.stamp.0))]);
-        Some((id.into(), argument))
+            _ => self.at_stamp(Stamp(written.0 - rng.random_range(0..3))),
+        }
+    }
+
+    fn ahead(&self) -> Option<(ReadAt, Value)> {
+        self.at_stamp(Stamp::from_ms(self.now_ms()? + AHEAD_MS))
     }
 }
 
@@ -197,7 +208,8 @@ impl<S: Store> Snapshots<S> {
             .await;
     }
 
-    async fn write_group(&self, caller: &mut Caller, group: &Group, ttl: Option<Duration>) {
+    /// A transaction also gets a key of `read`.
+    async fn write_group(&self, caller: &mut Caller, group: &Group, ttl: Option<Duration>, read: &Group) {
         let keys = group.keys();
         let is_delete = group.is_deleted && caller.rng.random_ratio(1, 3);
         let value = if is_delete { None } else { Some(caller.unique()) };
@@ -207,11 +219,19 @@ impl<S: Store> Snapshots<S> {
             ("value", value.map_or(Value::Nil, Value::Int)),
             ("ttl_ms", ttl.map_or(Value::Nil, millis)),
         ]);
-        let other = pick(&GROUPS, &mut caller.rng);
-        let get = Some(pick(&other.keys(), &mut caller.rng).clone()).filter(|_| other.name != group.name);
+        let get = Some(pick(&read.keys(), &mut caller.rng).clone()).filter(|_| read.name != group.name);
         let write =
             if group.is_batch { Write::Batch { keys, value, ttl } } else { Write::Transaction { keys, value, get } };
         self.write(caller, Call::write("write", group.name, argument), write).await;
+    }
+
+    /// A read moves the hash keyspace's stamps ahead of the other's, as a fast clock would. A transaction there then
+    /// reads a key of the other, whose next write must still get a higher stamp.
+    async fn write_after_skewed_reader(&self, caller: &mut Caller) {
+        let Some((at, argument)) = self.moments.lock().ahead() else { return };
+        self.read(caller, Read { path: Path::Txn, keyspace: Sharding::Hash, at: Some(at) }, argument).await;
+        self.write_group(caller, &HASH_KEY, None, &RANGE_BATCH).await;
+        self.write_group(caller, &RANGE_BATCH, None, &RANGE_BATCH).await;
     }
 
     async fn write(&self, caller: &mut Caller, call: Call, write: Write) {
@@ -322,12 +342,13 @@ impl<S: Store> Workload for Snapshots<S> {
                 0..14 => self.transfer(caller).await,
                 14..50 => {
                     let group = pick(&GROUPS, &mut caller.rng);
-                    self.write_group(caller, group, None).await;
+                    let read = pick(&GROUPS, &mut caller.rng);
+                    self.write_group(caller, group, None, read).await;
                 }
                 50..54 => {
                     let group = pick(&EXPIRING, &mut caller.rng);
                     let ttl = Duration::from_millis(caller.rng.random_range(TTL_MS));
-                    self.write_group(caller, group, Some(ttl)).await;
+                    self.write_group(caller, group, Some(ttl), group).await;
                 }
                 54..58 => {
                     self.configure(caller).await;
@@ -339,6 +360,7 @@ impl<S: Store> Workload for Snapshots<S> {
                 66..68 => {
                     self.watch(caller).await;
                 }
+                68..70 => self.write_after_skewed_reader(caller).await,
                 _ => self.read_any(caller).await,
             }
         })

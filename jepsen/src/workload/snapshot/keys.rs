@@ -29,13 +29,16 @@ const fn batch(name: &'static str, places: &'static str) -> Group {
     Group { name, places, is_batch: true, is_deleted: false }
 }
 
+pub(super) const HASH_KEY: Group = transaction("single", "#");
+pub(super) const RANGE_BATCH: Group = batch("batch", "bbb");
+
 pub(super) const GROUPS: [Group; 8] = [
     transaction("range", "bmt"),
     transaction("hash", "###"),
     transaction("both", "m#"),
-    transaction("single", "#"),
+    HASH_KEY,
     Group { is_deleted: true, ..transaction("deleted", "bt##") },
-    batch("batch", "bbb"),
+    RANGE_BATCH,
     batch("plain", "#"),
     Group { is_deleted: true, ..batch("deleted-batch", "mm") },
 ];
