@@ -134,9 +134,16 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if flags.explain {
         print_stderr(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
     }
-    output.scope(&scope);
+    // A JSON receipt is the last line on stderr. In a table the scope follows the receipt, as it does for a scan.
+    let is_table = output.format == OutputFormat::Table;
+    if !is_table {
+        output.scope(&scope);
+    }
     if !output.quiet {
         print_stderr(&receipt(output.format, &shards, &skipped, &scope));
+    }
+    if is_table {
+        output.scope(&scope);
     }
     Ok(())
 }
