@@ -54,6 +54,6 @@ impl ReplyAt for proto::ShardQueryAtReply {
     type Plain = proto::ShardQueryReply;
 
     fn wrap(plain: Self::Plain) -> Self {
-        proto::ShardQueryAtReply { query: Some(plain), commit_age_micros: None }
+        proto::ShardQueryAtReply { query: Some(plain), ..Default::default() }
     }
 }

@@ -19,7 +19,8 @@ use crate::{
         transport::Lane,
     },
     replicator::{
-        MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult, get_each,
+        CommitAge, MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult,
+        get_each,
     },
 };
 use bytes::Bytes;
@@ -240,8 +241,8 @@ impl Replicator for CpReplica {
         self.shard.has_locks()
     }
 
-    fn commit_age(&self) -> Option<Duration> {
-        Some(self.commit_timer.elapsed())
+    fn commit_age(&self) -> Option<CommitAge> {
+        Some(self.commit_timer.age())
     }
 
     fn scan(

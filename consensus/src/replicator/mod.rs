@@ -179,6 +179,15 @@ pub struct PeerRepairStatus {
     pub failure: Option<String>,
 }
 
+/// How long ago a replica may last have applied a commit across shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommitAge {
+    /// No such commit is younger.
+    pub age: Duration,
+    /// Whether it applied one then. Otherwise it was opened or installed a Raft snapshot, which may bring some unseen.
+    pub is_seen: bool,
+}
+
 /// Replicated reads and writes of one shard.
 pub trait Replicator: Send + Sync {
     /// Submits writes in order, and returns their results in the same order once all are known. Each succeeds or fails
@@ -215,7 +224,7 @@ pub trait Replicator: Send + Sync {
 
     /// How long ago this replica may last have applied a commit across shards; `None` if it does not know. Read it
     /// after pinning the rows.
-    fn commit_age(&self) -> Option<Duration> {
+    fn commit_age(&self) -> Option<CommitAge> {
         None
     }
 

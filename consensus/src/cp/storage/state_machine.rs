@@ -149,7 +149,7 @@ impl StateMachine {
             let _guard = token.enter().ok_or(StorageError::Stopped)?;
             note_leases(&store, entries);
             if entries.iter().any(LoggedEntry::has_cross_shard_commit) {
-                commit_timer.restart();
+                commit_timer.restart_for_commit();
             }
             store.shard.apply_awaited_from(entries, first_awaited)
         };
@@ -275,7 +275,7 @@ impl RaftStateMachine<Types> for StateMachine {
         if meta_of(&staged.applied).map_err(to_io)?.as_ref() != Some(meta) {
             return Err(io::Error::other("a staged snapshot is not the one that was announced"));
         }
-        self.commit_timer.restart();
+        self.commit_timer.restart_for_install();
         self.store.install(staged, &self.token).await.map_err(to_io)?;
         metrics::snapshot_installed();
         Ok(())

@@ -5,20 +5,39 @@
 //!
 //! **Invariant.** Only durations are compared, so the nodes' wall clocks do not matter.
 
+use crate::replicator::CommitAge;
 use kvorum_storage::planted;
 use std::time::Duration;
 
 /// Monotonic clocks may differ in rate by one part in this many.
 const DRIFT_PARTS: u32 = 10;
 
-/// Whether a query must be repeated at a snapshot. `query_time` covers all its rounds and retries. `commit_ages` has
-/// each shard's [`commit_age`](crate::Replicator::commit_age), read after its rows were pinned behind a linearizable
-/// barrier; `None` if its node did not report one.
+/// Whether a transaction across shards committed while a query ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Race {
+    /// None did.
+    None,
+    /// A replica cannot tell. It can for a query that begins now.
+    Unknown,
+    /// One did, or a node does not report it.
+    Seen,
+}
+
+/// `query_time` covers all rounds and retries of the query. `commit_ages` has each shard's
+/// [`commit_age`](crate::Replicator::commit_age), read after its rows were pinned behind a linearizable barrier; `None`
+/// if its node did not report one.
 #[must_use]
-pub fn must_repeat_at_snapshot(query_time: Duration, commit_ages: &[Option<Duration>]) -> bool {
+pub fn race_during(query_time: Duration, commit_ages: &[Option<CommitAge>]) -> Race {
+    if commit_ages.len() < 2 || planted!("commit-age-ignored") {
+        return Race::None;
+    }
     let window = query_time.saturating_add(query_time / DRIFT_PARTS);
-    let may_be_torn = commit_ages.len() > 1 && commit_ages.iter().any(|age| age.is_none_or(|age| age <= window));
-    may_be_torn && !planted!("commit-age-ignored")
+    let race_in = |commit: &Option<CommitAge>| match commit {
+        Some(commit) if commit.age > window => Race::None,
+        Some(commit) if !commit.is_seen => Race::Unknown,
+        Some(_) | None => Race::Seen,
+    };
+    commit_ages.iter().map(race_in).max().unwrap_or(Race::None)
 }
 
 #[cfg(test)]
@@ -26,12 +45,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_commit_during_a_query_of_several_shards_repeats_it() {
-        let age = |ms| Some(Duration::from_millis(ms));
-        let repeats = |ages: &[Option<Duration>]| must_repeat_at_snapshot(Duration::from_millis(100), ages);
-        assert!(!repeats(&[age(111), age(5_000)]));
-        assert!(repeats(&[age(110), age(5_000)]));
-        assert!(repeats(&[None, age(5_000)]));
-        assert!(!repeats(&[age(0)]));
+    fn only_a_commit_during_a_query_of_several_shards_is_a_race() {
+        let seen = |ms| Some(CommitAge { age: Duration::from_millis(ms), is_seen: true });
+        let opened = |ms| Some(CommitAge { age: Duration::from_millis(ms), is_seen: false });
+        let race = |ages: &[Option<CommitAge>]| race_during(Duration::from_millis(100), ages);
+        assert_eq!(race(&[seen(111), opened(111)]), Race::None);
+        assert_eq!(race(&[seen(110), opened(0)]), Race::Seen);
+        assert_eq!(race(&[seen(111), opened(110)]), Race::Unknown);
+        assert_eq!(race(&[None, seen(5_000)]), Race::Seen);
+        assert_eq!(race(&[seen(0)]), Race::None);
     }
 }

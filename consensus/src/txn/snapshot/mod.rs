@@ -21,7 +21,7 @@ mod shards;
 mod shared_open;
 pub(super) mod wire;
 
-pub use commit_age::must_repeat_at_snapshot;
+pub use commit_age::{Race, race_during};
 pub use error::SnapshotError;
 pub use holds::{HistoryStatus, SnapshotList};
 pub use keep_alive::KeepAlive;

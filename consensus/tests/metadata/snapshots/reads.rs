@@ -171,8 +171,8 @@ async fn only_a_commit_across_shards_restarts_the_commit_age() {
     bank.put("a", "0").await;
     bank.put("z", "0").await;
     sleep(Duration::from_secs(1)).await;
-    assert!(ages().iter().all(|age| *age >= started.elapsed()));
+    assert!(ages().iter().all(|commit| commit.age >= started.elapsed() && !commit.is_seen));
     bank.transfer(1).await;
     sleep(Duration::from_secs(1)).await;
-    assert!(ages().iter().all(|age| *age < Duration::from_secs(2)));
+    assert!(ages().iter().all(|commit| commit.age < Duration::from_secs(2) && commit.is_seen));
 }

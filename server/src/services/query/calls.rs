@@ -258,7 +258,7 @@ async fn aggregate(
     let keyspace = prepared.resolved.keyspace_id();
     queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
     if at.is_none() && scope != Scope::PerShard {
-        queries.races.remember(keyspace, result.is_raced);
+        queries.races.remember(keyspace, result.race);
     }
     metrics::aggregate_answered(&scope);
     for reply in wire::aggregate_replies(&result, keyspace) {

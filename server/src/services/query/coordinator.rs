@@ -20,7 +20,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
-use kvorum_consensus::txn::snapshot::must_repeat_at_snapshot;
+use kvorum_consensus::txn::snapshot::{Race, race_during};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
@@ -69,8 +69,8 @@ pub struct AggregateResult {
     pub skipped: UnreadableValues,
     /// The types of the plan's columns.
     pub kinds: Vec<ValueType>,
-    /// Whether a cross-shard transaction may have committed while the shards were read.
-    pub is_raced: bool,
+    /// Whether a cross-shard transaction committed while the shards were read.
+    pub race: Race,
     /// Accounts for the rows until they are sent.
     _memory: super::budget::Reservation,
 }
@@ -138,10 +138,10 @@ pub async fn aggregate(
             let is_heavy =
                 plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
             let commit_ages: Vec<_> = outputs.values().map(|output| output.stats.commit_age).collect();
-            let is_raced = must_repeat_at_snapshot(started.elapsed(), &commit_ages);
+            let race = race_during(started.elapsed(), &commit_ages);
             let merging = runner.clone();
             let job = move || merge(&merging, &plan, outputs, &profile, kinds);
-            return Ok(AggregateResult { is_raced, ..runner.pool().run_if(is_heavy, job).await? });
+            return Ok(AggregateResult { race, ..runner.pool().run_if(is_heavy, job).await? });
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();
@@ -196,7 +196,7 @@ fn merge(
         shards,
         skipped: UnreadableValues::new(plan, profile, &kinds),
         kinds,
-        is_raced: false,
+        race: Race::None,
         _memory: memory,
     })
 }

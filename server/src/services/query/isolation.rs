@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A shard's barrier waits for the intents that it has. So a transaction that one shard shows and another lacks has
-//! committed after the query began, and the first of them reports a commit that is younger than the query.
+//! committed after the query began, and the first of them reports a commit that is younger than the query. A replica
+//! that has just started cannot tell. The pass is then repeated at the present, whose receipts name exact positions.
 //!
 //! **Invariant.** An answer that may show part of a transaction has the scope `PerShard` or `Fallback`.
 
@@ -17,13 +18,19 @@ use super::{
 };
 use crate::error::{Error, Reason};
 use kvorum_api::{KeyspaceId, ReadLevel, SnapshotId, proto};
-use kvorum_consensus::txn::snapshot::{KeepAlive, SnapshotError};
+use kvorum_consensus::{
+    replicator::CommitAge,
+    txn::snapshot::{KeepAlive, Race, SnapshotError},
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Snapshots that one query tries. Between two of them every shard has answered, so the next is likely to open.
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
+
+/// Passes that are repeated at the present because a replica cannot tell whether a transaction committed.
+const PRESENT_REPEATS_MAX: u32 = 3;
 
 /// A keyspace whose last cross-shard commit is older than this is taken to have none running.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
@@ -111,6 +118,7 @@ pub async fn aggregate(
     let mut raced = None;
     let mut needs_snapshot = starts_with_snapshot && shards.count() > 1;
     let mut attempts = 0;
+    let mut present_repeats = 0;
     loop {
         let mut fallback = None;
         if needs_snapshot {
@@ -135,8 +143,12 @@ pub async fn aggregate(
             Some(result) => result,
             None => coordinator::aggregate(runner, shards, task.clone()).await?,
         };
-        if !result.is_raced {
+        if result.race == Race::None {
             return Ok((result, Scope::Whole));
+        }
+        if result.race == Race::Unknown && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
+            present_repeats += 1;
+            continue;
         }
         if let Some(scope) = fallback {
             return Ok((result, scope));
@@ -153,18 +165,19 @@ pub struct RaceCache(Mutex<BTreeMap<KeyspaceId, Instant>>);
 
 impl RaceCache {
     /// Whether the next aggregate will probably need a snapshot. `commit_ages` are those of the local replicas.
-    pub fn expects_race(&self, keyspace: KeyspaceId, mut commit_ages: impl Iterator<Item = Duration>) -> bool {
+    pub fn expects_race(&self, keyspace: KeyspaceId, mut commit_ages: impl Iterator<Item = CommitAge>) -> bool {
         let raced_at = self.0.lock().get(&keyspace).copied();
-        raced_at.is_some_and(|at| at.elapsed() < QUIET_AFTER || commit_ages.any(|age| age < QUIET_AFTER))
+        let is_recent = |commit: CommitAge| commit.is_seen && commit.age < QUIET_AFTER;
+        raced_at.is_some_and(|at| at.elapsed() < QUIET_AFTER || commit_ages.any(is_recent))
     }
 
     /// Remembers how an aggregate went.
-    pub fn remember(&self, keyspace: KeyspaceId, is_raced: bool) {
+    pub fn remember(&self, keyspace: KeyspaceId, race: Race) {
         let mut races = self.0.lock();
         if races.len() > RACES_MAX {
             races.clear();
         }
-        if is_raced {
+        if race == Race::Seen {
             races.insert(keyspace, Instant::now());
         } else {
             races.remove(&keyspace);

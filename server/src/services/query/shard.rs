@@ -28,7 +28,7 @@ use kvorum_api::{
 use kvorum_consensus::{
     Replicator, RequestContext,
     feed::{FeedError, Point},
-    replicator::Rows,
+    replicator::{CommitAge, Rows},
     txn::snapshot::{SnapshotReader, Snapshots},
 };
 use kvorum_storage::{
@@ -120,7 +120,7 @@ pub struct ShardStats {
     /// Time on the shard's node.
     pub elapsed: Duration,
     /// How long ago the replica last applied a cross-shard commit, once the rows were read. `None` = unknown.
-    pub commit_age: Option<Duration>,
+    pub commit_age: Option<CommitAge>,
     /// How often the coordinator queried the shard.
     pub rounds: u32,
 }

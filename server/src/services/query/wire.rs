@@ -18,6 +18,7 @@ use kvorum_api::{
     frame::WireReceipt,
     proto::{self, query_value},
 };
+use kvorum_consensus::replicator::CommitAge;
 use prost::Message as _;
 use std::time::Duration;
 
@@ -136,11 +137,13 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
     let mut replies = Vec::new();
     while partial.len() > MESSAGE_BYTES {
         let query = Some(proto::ShardQueryReply { partial: partial.split_to(MESSAGE_BYTES), result: None });
-        replies.push(proto::ShardQueryAtReply { query, commit_age_micros: None });
+        replies.push(proto::ShardQueryAtReply { query, ..Default::default() });
     }
     let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
-    let commit_age_micros = output.stats.commit_age.map(|age| age.as_micros().try_into().unwrap_or(u64::MAX));
-    replies.push(proto::ShardQueryAtReply { query, commit_age_micros });
+    let commit = output.stats.commit_age;
+    let commit_age_micros = commit.map(|commit| commit.age.as_micros().try_into().unwrap_or(u64::MAX));
+    let commit_seen = commit.is_some_and(|commit| commit.is_seen);
+    replies.push(proto::ShardQueryAtReply { query, commit_age_micros, commit_seen });
     replies
 }
 
@@ -152,7 +155,9 @@ pub fn read_output(
     runner: &ShardRunner,
 ) -> Result<ShardOutput, QueryFailure> {
     let malformed = || QueryFailure::ShardUnavailable { shard, why: "its reply is malformed".to_owned() };
-    let commit_age = replies.iter().find_map(|reply| reply.commit_age_micros).map(Duration::from_micros);
+    let commit_age = replies.iter().find_map(|reply| {
+        Some(CommitAge { age: Duration::from_micros(reply.commit_age_micros?), is_seen: reply.commit_seen })
+    });
     let mut replies: Vec<proto::ShardQueryReply> = replies.into_iter().filter_map(|reply| reply.query).collect();
     let mut memory = runner.memory().reservation();
     runner.reserve(&mut memory, replies.iter().map(|reply| reply.partial.len()).sum())?;

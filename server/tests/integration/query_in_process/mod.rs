@@ -16,6 +16,7 @@ use kvorum_consensus::{
     Clock, Env, IdleProbe, Node, NodeConfig, RequestContext,
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     net::transport::{Lane, Transport, TransportError},
+    replicator::CommitAge,
     txn::snapshot::{KeepAlive, OpenRequest, SnapshotError},
 };
 use kvorum_server::{
@@ -76,9 +77,10 @@ impl Shards for OneShard {
     }
 }
 
-/// One shard taken twice, as if both had just applied a cross-shard commit.
+/// One shard taken twice, whose replicas report a commit age for each pass.
 struct RacedShards {
     fixture: OneShard,
+    commit_age: fn(usize) -> CommitAge,
     /// The answers to the next requests for a snapshot, the last one first.
     refusals: Mutex<Vec<SnapshotError>>,
     passes: AtomicUsize,
@@ -90,9 +92,9 @@ impl Shards for RacedShards {
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        self.passes.fetch_add(index, Relaxed);
+        let pass = self.passes.fetch_add(index, Relaxed);
         let mut output = self.fixture.run(0, task).await?;
-        output.stats.commit_age = Some(Duration::ZERO);
+        output.stats.commit_age = Some((self.commit_age)(pass));
         Ok(output)
     }
 }
@@ -363,7 +365,8 @@ async fn mirror_judges_expiry_by_the_time_of_the_snapshot() {
 async fn raced_aggregate_is_repeated_at_a_snapshot_and_warns_only_if_none_can_be_had() {
     let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
     fixture.put(0..10).await;
-    let shards = RacedShards { fixture, refusals: Mutex::default(), passes: AtomicUsize::new(0) };
+    let commit_age = |_| CommitAge { age: Duration::ZERO, is_seen: true };
+    let shards = RacedShards { fixture, commit_age, refusals: Mutex::default(), passes: AtomicUsize::new(0) };
     let unavailable = SnapshotError::Unavailable { why: "an election".to_owned() };
     let full = SnapshotError::DiskFull { why: "no space".to_owned() };
     let cases = [
@@ -387,4 +390,17 @@ async fn raced_aggregate_is_repeated_at_a_snapshot_and_warns_only_if_none_can_be
         }
         assert_eq!(shards.passes.swap(0, Relaxed), passes, "{scope:?}");
     }
+}
+
+#[tokio::test]
+async fn aggregate_that_meets_a_restarted_replica_is_repeated_at_the_present() {
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
+    fixture.put(0..10).await;
+    let commit_age = |pass| CommitAge { age: Duration::from_secs(1_000 * pass as u64), is_seen: false };
+    let shards = RacedShards { fixture, commit_age, refusals: Mutex::default(), passes: AtomicUsize::new(0) };
+    let aggregate = isolation::aggregate(&shards.fixture.runner, &shards, sum_of("a", KernelChoice::Cpu), false);
+    let (result, scope) = Box::pin(aggregate).await.unwrap();
+    assert_eq!(result.answer.rows(), [[Value::I64(90)]]);
+    assert_eq!(scope, Scope::Whole);
+    assert_eq!(shards.passes.load(Relaxed), 2);
 }
