@@ -82,10 +82,8 @@ pub(super) async fn release(router: &Router, id: &SnapshotId, deadline: Instant)
     check_whole_id(router, id)?;
     let Some(hold) = id.hold else { return Ok(false) };
     let map = router.map();
-    // Also in a dropped keyspace, so that an undrop does not bring the snapshot back.
-    let shards = map.shards.values().filter(|row| id.keyspaces.contains(&row.keyspace)).map(|row| row.shard).collect();
     let command = HistoryCommand::Release { hold, owner: None };
-    let results: Vec<_> = log_each(router, shards, &command, deadline).collect().await;
+    let results: Vec<_> = log_each(router, all_shards(&map, id), &command, deadline).collect().await;
     let mut released = Vec::new();
     for (shard, result) in results {
         match result {
@@ -96,6 +94,11 @@ pub(super) async fn release(router: &Router, id: &SnapshotId, deadline: Instant)
     }
     update_followers(router, &released, deadline).await;
     Ok(!released.is_empty())
+}
+
+/// With those of dropped keyspaces, so that an undrop does not bring a released snapshot back.
+fn all_shards(map: &ClusterMap, id: &SnapshotId) -> Vec<ShardId> {
+    map.shards.values().filter(|row| id.keyspaces.contains(&row.keyspace)).map(|row| row.shard).collect()
 }
 
 /// A replica serves what it holds without asking its leader, so those in reach must learn of a release before the
@@ -125,7 +128,7 @@ pub(super) async fn describe(
         return Err(SnapshotError::NotFound { why });
     }
     let mut error = has_ended();
-    let mut answers = status_of_each(router, live_shards(&router.map(), &id.keyspaces), deadline);
+    let mut answers = status_of_each(router, all_shards(&router.map(), id), deadline);
     while let Some((shard, history)) = answers.next().await {
         let Some(history) = history else {
             error = SnapshotError::Unavailable { why: format!("shard {shard} did not answer in time") };
