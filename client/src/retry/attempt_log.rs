@@ -95,7 +95,7 @@ impl AttemptLog {
             }
             DEADLINE_EXCEEDED if cause.effect == Effect::None && cause.details().is_some() => format!(
                 "{shard} did not get to the request within {timeout:?}, because a transaction holds the key or the \
-                 shard is busy: see `kvctl txn list`, or allow more time"
+                 shard is busy or has lost its majority: see `kvctl txn list` and `kvctl doctor`, or allow more time"
             ),
             DEADLINE_EXCEEDED => format!(
                 "{shard} did not finish the request within {timeout:?}: allow more time, or run `kvctl doctor` to see \

@@ -110,7 +110,8 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         output.json(&json!({ "rows": rows, "seconds": seconds, "scope": scope_json(source.scope()) }))?;
     } else if !output.quiet {
         print_stderr(&scope_text(source.scope()));
-        print_stderr(&format!("{} rows in {seconds:.1} s", HumanCount(rows)));
+        let noun = if rows == 1 { "row" } else { "rows" };
+        print_stderr(&format!("{} {noun} in {seconds:.1} s", HumanCount(rows)));
     }
     Ok(ExitCode::SUCCESS)
 }
