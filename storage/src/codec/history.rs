@@ -49,6 +49,7 @@ tagged!(HistoryCommand {
     3 => Renew { hold, owner, keep_ms },
     4 => Release { hold, owner },
     5 => Reset {},
+    6 => EndTransient {},
 });
 tagged!(HistoryRefusal {
     1 => NoHold {},
@@ -118,6 +119,7 @@ mod tests {
             (HistoryCommand::Renew { hold: 7, owner: None, keep_ms: 9 }, "11 3 u64:7 u32:0 u64:9"),
             (HistoryCommand::Release { hold: 7, owner: Some("al".into()) }, "11 4 u64:7 text:al"),
             (HistoryCommand::Reset, "11 5"),
+            (HistoryCommand::EndTransient, "11 6"),
         ];
         commands.into_iter().map(|(command, words)| (TxnCommand::History(command), words)).collect()
     }

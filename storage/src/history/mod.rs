@@ -89,7 +89,7 @@ pub enum HistoryCommand {
         at: Option<Stamp>,
         /// At most an hour counts.
         keep_ms: u64,
-        /// `None` = a transient hold, which counts towards no limit and ends only by expiry.
+        /// `None` = a transient hold, which counts towards no limit and is not released.
         name: Option<HoldName>,
     },
     /// Makes every later version larger than `stamp`.
@@ -113,6 +113,8 @@ pub enum HistoryCommand {
     },
     /// Ends all holds and raises the floor to the present, because an unsafe recovery may have lost writes.
     Reset,
+    /// Ends the transient holds, so that deletes free the space of a full disk. It comes first in its log entry.
+    EndTransient,
 }
 
 /// The result of a [`HistoryCommand`].

@@ -118,9 +118,15 @@ fn disk_full(core: &GroupState) -> Option<String> {
 pub(crate) fn is_recording(core: &GroupState) -> bool {
     let state = core.store.shard.state();
     let Some(history) = &state.history else { return false };
-    let named = history.named_holds().iter().map(|hold| hold.expires_ms);
-    let held_until_ms = named.chain(history.transient_expiry_ms(Stamp(u64::MAX))).max();
-    held_until_ms > Some(core.context.hlc.physical_ms())
+    history.transient_expiry_ms(Stamp(u64::MAX)) > Some(core.context.hlc.physical_ms()) || is_recording_by_request(core)
+}
+
+/// Whether the shard records for a history or a named snapshot. The holds of running reads give way to a full disk.
+pub(crate) fn is_recording_by_request(core: &GroupState) -> bool {
+    let state = core.store.shard.state();
+    let Some(history) = &state.history else { return false };
+    let now_ms = core.context.hlc.physical_ms();
+    history.named_holds().iter().any(|hold| hold.expires_ms > now_ms)
         || state.settings.is_some_and(|settings| settings.history.keep_ms > 0)
 }
 

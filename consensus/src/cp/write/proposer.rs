@@ -23,7 +23,7 @@ use crate::{
     cp::{
         codec::raft::encode_proposal,
         metrics,
-        replication::full_follower::{deletes_keys, deletes_rows, is_recording},
+        replication::full_follower::{deletes_keys, deletes_rows, is_recording, is_recording_by_request},
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
@@ -185,7 +185,7 @@ impl Proposer {
                 if needs_disk_space(command) && !self.changes_history(command) {
                     return Some(WriteError::DiskFull { why });
                 }
-                if deletes_keys(command) && is_recording(&self.core) {
+                if deletes_keys(command) && is_recording_by_request(&self.core) {
                     let why = format!(
                         "{why}; a delete frees nothing while history or a snapshot keeps the old row: run `kvctl \
                          keyspace alter --history off`, and release what `kvctl snapshot list` shows"
@@ -237,16 +237,24 @@ impl Proposer {
     }
 
     /// Proposes commands as one entry. Retries once if openraft first needs an acknowledgement from a majority.
-    async fn propose_commands(&self, commands: Vec<Command>, trace: Bytes) -> Result<Vec<AppliedCommand>, WriteError> {
+    async fn propose_commands(
+        &self,
+        mut commands: Vec<Command>,
+        trace: Bytes,
+    ) -> Result<Vec<AppliedCommand>, WriteError> {
         metrics::proposed(commands.len());
+        // Only a full disk needs to know, so a healthy cluster skips the searches.
+        let is_healthy = self.core.context.health.is_clear();
+        let ends_holds = !is_healthy && self.must_end_transient_holds(&commands);
+        if ends_holds {
+            commands.insert(0, Command::Txn(Arc::new(TxnCommand::History(HistoryCommand::EndTransient))));
+        }
         let hlc = &self.core.context.hlc;
         let proposal =
             Proposal { time_ms: hlc.physical_ms(), stamp: hlc.now(), actor: self.core.context.actor, commands };
         let encoded = EncodedProposal { trace, ..encode_proposal(&proposal) };
-        // Only a full follower needs to know, so a healthy cluster skips the search.
-        let has_deletes = !self.core.context.health.is_clear()
-            && proposal.commands.iter().any(deletes_rows)
-            && !is_recording(&self.core);
+        let has_deletes =
+            !is_healthy && proposal.commands.iter().any(deletes_rows) && (ends_holds || !is_recording(&self.core));
         drop(proposal);
         let (log_id, applied_result) = match self.attempt(encoded.clone()).await {
             Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
@@ -268,7 +276,14 @@ impl Proposer {
             self.core.pending_deletes.record(log_id.index);
         }
         let position = position(&log_id);
-        Ok(applied_result.outcomes.into_iter().map(|outcome| AppliedCommand { outcome, position }).collect())
+        let outcomes = applied_result.outcomes.into_iter().skip(usize::from(ends_holds));
+        Ok(outcomes.map(|outcome| AppliedCommand { outcome, position }).collect())
+    }
+
+    /// Whether these commands delete keys on a full disk, and only the holds of reads would keep the old rows.
+    fn must_end_transient_holds(&self, commands: &[Command]) -> bool {
+        let is_full = self.core.context.health.causes().disk_full.is_some() || self.core.no_space_reason().is_some();
+        is_full && commands.iter().any(deletes_keys) && is_recording(&self.core) && !is_recording_by_request(&self.core)
     }
 
     async fn attempt(&self, encoded: EncodedProposal) -> Attempt {

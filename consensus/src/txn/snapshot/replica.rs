@@ -103,7 +103,10 @@ async fn log(
             let state = replica.shard.state();
             state.last_version.stamp.max(Stamp::from_ms(state.logged_time_ms))
         }
-        HistoryCommand::Renew { .. } | HistoryCommand::Release { .. } | HistoryCommand::Reset => Stamp::default(),
+        HistoryCommand::Renew { .. }
+        | HistoryCommand::Release { .. }
+        | HistoryCommand::Reset
+        | HistoryCommand::EndTransient => Stamp::default(),
     };
     if group.core.is_leading() && is_in_future(&replica.context, stamp) {
         return Ok(SnapshotAnswer::Refused(HistoryRefusal::Future));

@@ -72,6 +72,22 @@ async fn dropped_keyspace_is_refused_until_an_undrop_brings_its_history_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn snapshot_of_a_dropped_keyspace_can_be_released() {
+    let bank = Bank::new().await;
+    let id = bank.open_named().await;
+    let node = &bank.cluster.nodes[&1];
+    let request = DropRequest { name: "bank".to_owned(), is_immediate: false, is_forced: false };
+    let dropped = node.transactions().drop_keyspace(request, TIMEOUT).await.unwrap();
+    bank.cluster.wait_for_revision(dropped.revision).await;
+    assert_eq!(bank.snapshots(1).describe(&id, TIMEOUT).await.unwrap().id, id);
+    assert!(bank.snapshots(1).release(&id, TIMEOUT).await.unwrap());
+    let drop = node.map().keyspaces[&bank.keyspace].drop_id();
+    let undrop = MetadataCommand::Drop(DropCommand::Undrop { id: drop, name: "bank".to_owned() });
+    bank.cluster.wait_for_revision(run_command(node, undrop).await.unwrap().revision).await;
+    assert!(bank.list().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn unsafe_recovery_ends_holds_and_history() {
     let configure = |cluster: &mut TestCluster| cluster.limits.recover_after = Duration::from_secs(5);
     let mut bank = Bank::on(TestCluster::bootstrapped_with(Setup::Metadata(3), configure).await).await;
@@ -109,6 +125,21 @@ async fn full_disks_refuse_a_new_snapshot_and_allow_what_frees_space() {
     bank.keep_history(Duration::ZERO, None).await;
     wait_until("the recording ends", || !bank.is_recording()).await;
     bank.write(1, vec![delete]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn delete_on_full_disks_ends_the_snapshot_of_a_read() {
+    let bank = Bank::new().await;
+    let id = bank.resolve(1, ReadAt::NewSnapshot).await.unwrap();
+    for node in bank.cluster.nodes.values() {
+        node.set_disk_full(Some("no space".to_owned()));
+    }
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(bank.balances(2, &id).await.unwrap(), [0, 0]);
+    let delete = Operation::Delete { key: "a".into(), condition: Condition::Always, return_previous: false };
+    bank.write(1, vec![delete]).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(bank.balances(2, &id).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -41,7 +41,14 @@ pub(super) fn apply(
                 history.holds = Arc::default();
             }
             discard(state, proposal, FloorCause::Recovery);
-            Ok(HistoryGrant { stamp: state.last_version.stamp, held: state.last_version.stamp, expires_ms: 0 })
+            Ok(grant_without_hold(state))
+        }
+        HistoryCommand::EndTransient => {
+            if let Some(history) = &mut state.history {
+                Arc::make_mut(&mut history.holds).transient.clear();
+            }
+            state.advance_history();
+            Ok(grant_without_hold(state))
         }
     }
 }
@@ -150,6 +157,10 @@ fn raise_version(state: &mut ShardState, proposal: &Proposal, stamp: Stamp) {
     if stamp > state.last_version.stamp {
         state.last_version = Version { stamp, actor: proposal.actor };
     }
+}
+
+fn grant_without_hold(state: &ShardState) -> HistoryGrant {
+    HistoryGrant { stamp: state.last_version.stamp, held: state.last_version.stamp, expires_ms: 0 }
 }
 
 fn grant_of(hold: &NamedHold) -> HistoryGrant {
