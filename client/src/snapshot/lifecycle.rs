@@ -129,7 +129,7 @@ impl CreateSnapshot {
         self
     }
 
-    /// For one job: the snapshot is not listed, counts towards no limit, and ends only by expiry.
+    /// For one job: the snapshot is not listed, counts towards no limit, and cannot be released.
     pub fn transient(mut self) -> Self {
         self.request.transient = true;
         self
