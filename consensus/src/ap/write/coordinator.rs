@@ -19,7 +19,7 @@ use super::{
     disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     removal_read,
-    waiter::{PlannedWrite, Waiter, write_result},
+    waiter::{rewrite_error, PlannedWrite, Waiter, write_result},
 };
 use crate::{
     ap::{
@@ -531,7 +531,8 @@ impl WriteCoordinator {
             let seen = waiter.session_vector(&self.core);
             let results = waiter.writes.into_iter().map(|write| match write {
                 Ok(planned) if superseded.contains(&planned.index) => {
-                    again.next().expect("every rewritten command has a result")
+                    let result = again.next().expect("every rewritten command has a result");
+                    result.map_err(|error| rewrite_error(&self.core, waiter.ack, planned, error))
                 }
                 Ok(planned) => Ok(write_result(&self.core, waiter.ack, planned, &seen, &acks)),
                 Err(refused) => Err(refused),

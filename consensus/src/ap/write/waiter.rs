@@ -12,7 +12,7 @@ use crate::{
     ap::{read::replicated_dots::session_vector, replica_core::ReplicaCore},
     replicator::WriteResult,
 };
-use kvorum_api::{Dot, Receipt, Version, VersionVector, WriteAck, WriteError};
+use kvorum_api::{Dot, Effect, Receipt, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     OperationResult, Outcome,
     command::{OperationStatus, Previous},
@@ -113,4 +113,20 @@ pub(crate) fn write_result(
     let durable_replicas = if at_risk.is_some() { 0 } else { acks.durable() as u32 };
     let receipt = Receipt { ack: Some(ack), durable_replicas, at_risk, ..core.receipt(Some(version), seen.clone()) };
     WriteResult { outcome, receipt }
+}
+
+/// The error of a superseded write whose rewrite failed. The first write stays on the replicas that had nothing newer,
+/// so it may be read even if the rewrite was refused.
+pub(crate) fn rewrite_error(core: &ReplicaCore, ack: WriteAck, first: PlannedWrite, error: WriteError) -> WriteError {
+    if error.effect() != Effect::None {
+        return error;
+    }
+    WriteError::NotAcknowledged {
+        shard: core.shard_id(),
+        ack,
+        durable: 0,
+        replicas: core.config().replicas.len(),
+        version: first.version,
+        why: format!("a replica has a newer version, and writing again failed: {error}"),
+    }
 }
