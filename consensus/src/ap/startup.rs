@@ -36,23 +36,26 @@ pub(super) async fn recover(
     let journal = shared.env.journal.clone();
     let me = shared.me();
     let recover = move || {
-        sync_peers(&shard, &others, &initial_members)?;
+        let is_log_whole = journal.group(shard.spec().shard.into()).purged.is_none();
+        sync_peers(&shard, &others, &initial_members, is_log_whole)?;
         replay_log(&*journal, &shard, &others, me)
     };
     shared.env.blocking.run(recover).await
 }
 
 /// Registers unknown peers and drops removed ones. A new peer gets hints for the whole remaining log, and also a full
-/// repair unless it is an initial member.
+/// repair unless it is an initial member and the log is whole. A node that starts with an old map can meet an initial
+/// member that it has already dropped, and whose records it has purged.
 fn sync_peers(
     shard: &ApShard,
     others: &[ReplicaId],
     initial_members: &BTreeSet<ReplicaId>,
+    is_log_whole: bool,
 ) -> Result<(), StorageError> {
     let has_rows = shard.merged() > 0;
     let known = shard.state().hints;
     let hints_for = |replica: &ReplicaId| PeerHints {
-        needs_full_repair: has_rows && !initial_members.contains(replica),
+        needs_full_repair: has_rows && !(is_log_whole && initial_members.contains(replica)),
         ..PeerHints::default()
     };
     shard.add_peers(&others.iter().map(|replica| (*replica, hints_for(replica))).collect::<Vec<_>>());

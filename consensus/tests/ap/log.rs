@@ -27,3 +27,29 @@ async fn log_is_purged_once_flushed_and_acknowledged() {
     cluster.wait_converged().await;
     assert_eq!(cluster.entries(1).len(), 7);
 }
+
+/// Hints come from the log, so they cannot cover what was purged while the peer was not a member.
+#[tokio::test(start_paused = true)]
+async fn dropped_peer_that_an_old_map_brings_back_gets_a_full_repair() {
+    let mut cluster = ApCluster::start_lww().await;
+    let old_map = cluster.map.lock().clone();
+    let dropped = cluster.replica(3).id();
+    cluster.crash(3).await;
+    cluster
+        .change(|map| {
+            let shard = map.shards.get_mut(&SHARD).unwrap();
+            shard.replicas.retain(|row| row.node.0 != 3);
+            shard.epoch.0 += 1;
+        })
+        .await;
+    for number in 0..300 {
+        cluster.put(1, &format!("k{}", number % 7), "v", WriteAck::All).await.unwrap();
+    }
+    cluster.engines[&1].flush().unwrap();
+    sleep(Duration::from_secs(3)).await;
+    assert!(cluster.journals[&1].group(GroupId::from(SHARD)).purged.is_some());
+    cluster.crash(1).await;
+    cluster.saved_maps.insert(1, old_map.clone());
+    cluster.start_from(1, &old_map).await;
+    assert!(cluster.replica(1).shard().state().hints[&dropped].needs_full_repair);
+}
