@@ -19,7 +19,7 @@ use super::{
     disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     removal_read,
-    waiter::{rewrite_error, PlannedWrite, Waiter, write_result},
+    waiter::{PlannedWrite, Waiter, rewrite_error, write_result},
 };
 use crate::{
     ap::{

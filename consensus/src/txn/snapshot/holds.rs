@@ -88,7 +88,8 @@ pub(super) async fn release(router: &Router, id: &SnapshotId, deadline: Instant)
     for (shard, result) in results {
         match result {
             Ok(_) => released.push(shard),
-            Err(Denial::Failed(error)) if map.drop_of(shard).is_none() => return Err(error),
+            // A shard that was purged meanwhile cannot come back with its hold.
+            Err(Denial::Failed(error)) if router.map().shards.contains_key(&shard) => return Err(error),
             Err(_) => {}
         }
     }

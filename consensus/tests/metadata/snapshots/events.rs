@@ -80,7 +80,11 @@ async fn snapshot_of_a_dropped_keyspace_can_be_released() {
     let dropped = node.transactions().drop_keyspace(request, TIMEOUT).await.unwrap();
     bank.cluster.wait_for_revision(dropped.revision).await;
     assert_eq!(bank.snapshots(1).describe(&id, TIMEOUT).await.unwrap().id, id);
-    assert!(bank.snapshots(1).release(&id, TIMEOUT).await.unwrap());
+    bank.cluster.network.isolate(1);
+    bank.snapshots(1).release(&id, TIMEOUT).await.unwrap_err();
+    bank.cluster.network.heal();
+    sleep(Duration::from_secs(5)).await;
+    bank.snapshots(1).release(&id, TIMEOUT).await.unwrap();
     let drop = node.map().keyspaces[&bank.keyspace].drop_id();
     let undrop = MetadataCommand::Drop(DropCommand::Undrop { id: drop, name: "bank".to_owned() });
     bank.cluster.wait_for_revision(run_command(node, undrop).await.unwrap().revision).await;
