@@ -39,7 +39,7 @@ async fn dropped_peer_that_an_old_map_brings_back_gets_a_full_repair() {
         .change(|map| {
             let shard = map.shards.get_mut(&SHARD).unwrap();
             shard.replicas.retain(|row| row.node.0 != 3);
-            shard.epoch.0 += 1;
+            shard.epoch += 1;
         })
         .await;
     for number in 0..300 {
@@ -49,7 +49,6 @@ async fn dropped_peer_that_an_old_map_brings_back_gets_a_full_repair() {
     sleep(Duration::from_secs(3)).await;
     assert!(cluster.journals[&1].group(GroupId::from(SHARD)).purged.is_some());
     cluster.crash(1).await;
-    cluster.saved_maps.insert(1, old_map.clone());
     cluster.start_from(1, &old_map).await;
     assert!(cluster.replica(1).shard().state().hints[&dropped].needs_full_repair);
 }
