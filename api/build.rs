@@ -17,6 +17,7 @@ const FILES: &[&str] = &[
     "query.proto",
     "recovery.proto",
     "snapshots.proto",
+    "sql.proto",
     "transaction_watch.proto",
     "txn.proto",
     "watch.proto",
