@@ -16,6 +16,11 @@ impl Expiry {
     /// The first feature version whose shards understand [`Expiry::At`].
     pub const AT_FEATURE_VERSION: u32 = 5;
 
+    /// The time of expiry that flags a row as a lock's, which queries leave out. It is a millisecond of the last day of
+    /// the year 9999, and not the last one, which a program might write for "never". Unlike a new field, an expiry is
+    /// kept by backups and exports, and means nothing to a client that does not know the flag.
+    pub const LOCK_ROW_MS: u64 = 253_402_214_407_101;
+
     /// Reads the `ttl_ms` of a put.
     #[must_use]
     pub const fn from_ttl_ms(ttl_ms: u64) -> Self {
