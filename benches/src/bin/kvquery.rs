@@ -1,4 +1,4 @@
-//! `kvquery`: the timed client of `benches/queries.py`. Each run measures one thing and prints one line of JSON.
+//! `kvquery`: the timed client of `benches/queries.py` and `lookups.py`. Each run prints one line of JSON.
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
@@ -32,6 +32,8 @@ enum Command {
     Aggregate { repeats: usize },
     /// Times the same group-by as a scan that the client adds up
     ClientSum { repeats: usize },
+    /// Times gets, and queries by key and by `email`, in turn, over the users that `lookups.py` has loaded
+    Lookup { users: u64, repeats: u64 },
     /// Puts flights at a fixed rate
     Put {
         rate: u64,
@@ -85,6 +87,34 @@ async fn time(repeats: usize, run: impl AsyncFn() -> anyhow::Result<(Groups, Str
         seconds.push(started.elapsed().as_secs_f64());
     }
     Ok(json!({ "seconds": seconds, "groups": groups, "source": source }))
+}
+
+/// The seconds of a query that must find exactly this user.
+async fn time_lookup(keyspace: &Keyspace<Cp>, condition: String, user: u64) -> anyhow::Result<f64> {
+    let started = Instant::now();
+    let answer = keyspace.query(format!("SELECT id, email, carrier WHERE {condition}")).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    let is_found = answer.rows.len() == 1 && answer.rows[0][0].as_i64() == Some(user as i64);
+    anyhow::ensure!(is_found, "{condition} gave {:?}", answer.rows);
+    Ok(seconds)
+}
+
+/// Each call reads another user, so that none finds its row cached by the call before.
+async fn lookup(keyspace: &Keyspace<Cp>, users: u64, repeats: u64) -> anyhow::Result<Value> {
+    let user = |call: u64| call.wrapping_mul(2_654_435_761) % users.max(1);
+    let mut gets = Vec::new();
+    let mut by_key = Vec::new();
+    let mut by_index = Vec::new();
+    for repeat in 0..repeats {
+        let started = Instant::now();
+        keyspace.get(format!("user/{}", user(3 * repeat))).await?;
+        gets.push(started.elapsed().as_secs_f64());
+        let second = user(3 * repeat + 1);
+        by_key.push(time_lookup(keyspace, format!("_key = 'user/{second}'"), second).await?);
+        let third = user(3 * repeat + 2);
+        by_index.push(time_lookup(keyspace, format!("email = 'user{third}@example.com'"), third).await?);
+    }
+    Ok(json!({ "get": gets, "key": by_key, "index": by_index }))
 }
 
 fn flight(n: u64) -> (String, String) {
@@ -147,6 +177,7 @@ async fn main() -> anyhow::Result<()> {
     let result = match command {
         Command::Aggregate { repeats } => time(repeats, async || aggregate(&keyspace).await).await?,
         Command::ClientSum { repeats } => time(repeats, async || client_sum(&keyspace).await).await?,
+        Command::Lookup { users, repeats } => lookup(&keyspace, users, repeats).await?,
         Command::Put { rate, seconds, query } => {
             let queries = async {
                 let Some(queried) = query.map(|name| client.keyspace(&name)) else {
