@@ -65,7 +65,7 @@ test_all() {
     warn "the tests that need them are skipped"
   fi
   local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
-  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python::); fi
+  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance::); fi
   if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential); fi
   if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
   # This builds the programs that tests start, too. A separate `cargo build` would compile them with other features.
@@ -89,6 +89,13 @@ test_clients() {
   prepare
   install_clients || die "the third-party clients could not be installed: see above"
   test_integration python:: http::openapi resp::clients resp::differential
+}
+
+test_queries() {
+  prepare
+  # It fails without Valkey too, which these tests do not need.
+  install_clients || [[ -n "${KVORUM_TEST_PYTHON:-}" ]] || die "DuckDB could not be installed: see above"
+  KVORUM_SEEDS=$1 test_integration sql_acceptance::
 }
 
 test_s3() {
@@ -148,7 +155,7 @@ lint_python() {
     python3 -m pip install -q --target "$tools" "ruff==$RUFF_VERSION" "mypy==$MYPY_VERSION" ||
       die "pip could not install ruff and mypy: see above"
   fi
-  local sources=(benches/queries.py analytics/tests/flights/ask_statements.py deploy/tests python/kvorum)
+  local sources=(benches/{queries,lookups}.py analytics/tests/flights/ask_statements.py deploy/tests python/kvorum)
   "$tools/bin/ruff" check --no-cache --line-length 120 "${sources[@]}" python/tests server/tests/integration
   PYTHONPATH="$tools" python3 -m mypy --strict --ignore-missing-imports --cache-dir "$tools/cache" "${sources[@]}"
 }

@@ -56,6 +56,7 @@ mod snapshot_library;
 mod snapshots;
 mod soak;
 mod sql;
+mod sql_acceptance;
 mod starting;
 mod stream;
 mod telemetry;

@@ -17,7 +17,7 @@ fn python_directory() -> PathBuf {
 }
 
 /// Lays the package out as a wheel does, from the sources and the library that this `cargo test` has built.
-fn install(directory: &Path) {
+pub fn install(directory: &Path) {
     let package = directory.join("kvorum");
     fs::create_dir(&package).unwrap();
     for file in fs::read_dir(python_directory().join("kvorum")).unwrap().map(|file| file.unwrap().path()) {

@@ -1,0 +1,225 @@
+"""Generated queries over generated documents: each answer equals DuckDB's, has a warning, or is refused.
+
+A query over clean columns must be equal. A file, a scan, a mirror and an index must give the same rows and warnings.
+Conditions on `_key` or on an indexed field select rows before types are decided, so such a query is compared with the
+rest of it over a file of the selected rows.
+"""
+
+import json
+import os
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import documents
+import duckdb
+import grammar
+import pytest
+from answers import (
+    Answer,
+    are_same_rows,
+    ask_duckdb,
+    ask_kvctl,
+    ask_python,
+    clear,
+    connect_duckdb,
+    kvctl,
+    sources,
+    wait_until,
+)
+from documents import Document, key_of
+from grammar import Query
+
+import kvorum
+
+INDEXES = {"email": "text", "account": "i64", "ref": "i64"}
+QUERIES_OF_ALL_ROWS = 48
+QUERIES_OF_A_SELECTION = 4
+EXPLAINED_ONE_IN = 8
+MIXED_EQUAL_SHARE_MIN = 0.2
+
+
+def seeds() -> list[int]:
+    """`KVORUM_SEEDS` is a count, or a range such as `17..18`, which excludes its end."""
+    first, _, end = os.environ.get("KVORUM_SEEDS", "6").rpartition("..")
+    return list(range(int(first or 0), int(end)))
+
+
+@dataclass
+class Selection:
+    condition: str
+    selects: Callable[[Document], bool]
+    is_indexed: bool
+
+
+def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
+    """Two conditions on the key, and one on each index."""
+    keys = [key_of(row) for row in rng.sample(rows, rng.choice([1, 5]))]
+    listed = ", ".join(f"'{key}'" for key in keys)
+    low, high = sorted(key_of(row) for row in rng.sample(rows, 2))
+    email = rng.choice(documents.EMAILS)
+    accounts = tuple(rng.sample(range(8), 2))
+    ranges = [
+        Selection("_key LIKE 'doc/00%'", lambda row: row["id"] < 10, False),
+        Selection(f"_key > '{low}' AND _key <= '{high}'", lambda row: low < key_of(row) <= high, False),
+    ]
+    return [
+        Selection(f"_key IN ({listed})", lambda row: key_of(row) in keys, False),
+        rng.choice(ranges),
+        Selection(f"email = '{email}'", lambda row: row.get("email") == email, True),
+        Selection(f"account IN {accounts}", lambda row: row.get("account") in accounts, True),
+        Selection("ref = 2", lambda row: row.get("ref") in (2, "2"), True),
+    ]
+
+
+def has_field(row: object, column: str) -> bool:
+    for name in column.split("."):
+        if not isinstance(row, dict) or name not in row:
+            return False
+        row = row[name]
+    return True
+
+
+class Table:
+    """Documents as a file, and as a table of DuckDB."""
+
+    def __init__(self, database: duckdb.DuckDBPyConnection, path: Path, rows: list[Document]) -> None:
+        self.database = database
+        self.path = path
+        self.rows = rows
+        path.write_text("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows), encoding="utf-8")
+        source = f"read_json('{path}', format = 'newline_delimited', columns = {documents.DUCKDB_TYPES})"
+        database.execute(f"CREATE OR REPLACE TABLE {path.stem} AS FROM {source}")
+
+    def absent_columns(self, query: Query) -> set[str]:
+        return {column for column in query.columns if not any(has_field(row, column) for row in self.rows)}
+
+
+class Mismatch(Exception):
+    """An answer that breaks the safety bound."""
+
+
+def judge(query: Query, table: Table, answer: Answer) -> str:
+    """Whether the answer is "equal", "warned" or "refused"."""
+    doubtful = query.mixed_columns | table.absent_columns(query)
+    if answer.refusal is not None:
+        if not any(column in answer.refusal for column in query.mixed_columns):
+            raise Mismatch(f"refused without naming a mixed column: {answer.refusal}")
+        return "refused"
+    for warning in answer.warnings:
+        if not any(f"`{column}`" in warning for column in doubtful):
+            raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
+    if answer.warnings and query.mixed_columns:
+        return "warned"
+    expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
+    if expected.refusal is not None or not are_same_rows(answer.rows, expected.rows, is_ordered=query.is_ordered):
+        raise Mismatch(f"silently different\n  Kvorum: {answer}\n  DuckDB: {expected}")
+    return "equal"
+
+
+def compare_sources(query: Query, answers: dict[str, Answer]) -> None:
+    (first_source, first), *others = answers.items()
+    for source, answer in others:
+        is_same = (
+            (first.refusal is None) == (answer.refusal is None)
+            and (first.refusal is not None or first.warnings == answer.warnings)
+            and are_same_rows(first.rows, answer.rows, is_ordered=query.is_ordered)
+        )
+        if not is_same:
+            raise Mismatch(f"sources differ\n  {first_source}: {first}\n  {source}: {answer}")
+
+
+@dataclass
+class Keyspaces:
+    scanned: kvorum.Keyspace
+    mirrored: kvorum.Keyspace
+    indexed: kvorum.Keyspace
+
+    def replace_rows(self, client: kvorum.Client, earlier: list[Document], rows: list[Document]) -> None:
+        """Writes other documents first: what a mirror or an index keeps of replaced rows must not show."""
+        for keyspace in self.scanned, self.mirrored, self.indexed:
+            for version in earlier, rows:
+                keyspace.put_many({key_of(row): json.dumps(row, ensure_ascii=False) for row in version})
+            clear(client, keyspace, keep=[key_of(row) for row in rows])
+
+    def answers(self, query: Query, table: Table, selection: Selection | None) -> dict[str, Answer]:
+        def ask(keyspace: kvorum.Keyspace, at: str | None = None) -> Answer:
+            return ask_python(
+                keyspace, query.for_kvorum(keyspace.name, selection.condition if selection else ""), at=at
+            )
+
+        if selection and selection.is_indexed:
+            # No index is used at a snapshot.
+            answers = {"index": ask(self.indexed), "snapshot": ask(self.indexed, "now")}
+        else:
+            answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored)}
+        # Over a file, a column that no row has is an error.
+        if not table.absent_columns(query) and table.rows:
+            answers["file"] = ask_kvctl(query.for_kvorum(f"'{table.path}'"))
+        return answers
+
+
+@pytest.fixture(scope="module")
+def keyspaces(client: kvorum.Client, scanned: kvorum.Keyspace, mirrored: kvorum.Keyspace) -> Keyspaces:
+    client.create_keyspace("indexed", shards=2)
+    client.keyspace("indexed").put("first", '{"email": "a", "account": 1, "ref": 1}')
+    for field, kind in INDEXES.items():
+        kvctl("index", "create", "indexed", f"{field}:{kind}")
+    wait_until("the indexes are built", lambda: sources("SELECT ref FROM indexed WHERE ref = 1") == {"index"})
+    return Keyspaces(scanned, mirrored, client.keyspace("indexed"))
+
+
+@pytest.fixture(scope="module")
+def verdicts(request: pytest.FixtureRequest) -> Iterator[Counter[str]]:
+    """Counts the verdicts of all seeds. Warning of everything, or refusing it, must not pass."""
+    counts = Counter[str]()
+    yield counts
+    with request.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
+        print("\nqueries: " + ", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items())))
+    mixed = sum(count for verdict, count in counts.items() if verdict.startswith("mixed"))
+    # The share of a single seed depends too much on its documents.
+    if len(seeds()) >= 5:
+        assert counts["mixed equal"] >= MIXED_EQUAL_SHARE_MIN * mixed
+        assert counts["mixed warned"] > counts["mixed refused"]
+
+
+def generate_query(rng: random.Random, number: int, selection: Selection | None) -> Query:
+    """Every second query is mixed. Beside an index's condition, none selects further or uses the declared `ref`."""
+    while True:
+        query = grammar.generate(rng, is_mixed=number % 2 == 1)
+        uses_index = "ref" in query.columns or any(f"<{field}>" in query.condition for field in INDEXES)
+        if query.columns and not (selection and selection.is_indexed and uses_index):
+            return query
+
+
+@pytest.mark.parametrize("seed", seeds())
+def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keyspaces, verdicts: Counter[str]) -> None:
+    rng = random.Random(seed)
+    rows = documents.generate(rng)
+    keyspaces.replace_rows(client, documents.generate(rng), rows)
+    database = connect_duckdb()
+    failures = []
+    for position, selection in enumerate([None, *selections(rng, rows)]):
+        selected = [row for row in rows if selection is None or selection.selects(row)]
+        table = Table(database, tmp_path / f"rows{position}.jsonl", selected)
+        for number in range(QUERIES_OF_A_SELECTION if selection else QUERIES_OF_ALL_ROWS):
+            query = generate_query(rng, number, selection)
+            condition = selection.condition if selection else ""
+            try:
+                answers = keyspaces.answers(query, table, selection)
+                compare_sources(query, answers)
+                verdict = judge(query, table, next(iter(answers.values())))
+            except Mismatch as mismatch:
+                failures.append(f"{query.for_kvorum('t', condition)}\n  over {table.path}\n  {mismatch}")
+                continue
+            verdicts[f"{'mixed' if query.mixed_columns else 'clean'} {verdict}"] += 1
+            if number % EXPLAINED_ONE_IN > 1 or verdict == "refused":
+                continue
+            if selection is None:
+                assert sources(query.for_kvorum("mirrored")) == {"mirror"}, query
+            elif selection.is_indexed:
+                assert sources(query.for_kvorum("indexed", condition)) == {"index"}, query
+    if failures:
+        pytest.fail(f"replay with ./dev queries {seed}..{seed + 1}\n\n" + "\n\n".join(failures), pytrace=False)
