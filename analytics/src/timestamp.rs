@@ -8,7 +8,8 @@
 
 use chrono::format::{Parsed, StrftimeItems, parse_and_remainder};
 
-const DAY_MICROS: i64 = 86_400_000_000;
+/// Microseconds in a day.
+pub const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Days since 1970-01-01 of a date of the proleptic Gregorian calendar (Hinnant, `days_from_civil`).
 #[must_use]
@@ -142,6 +143,103 @@ pub fn format(micros: i64) -> String {
     let (year, month, day) = date;
     let whole = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     if fraction == 0 { format!("{whole}Z") } else { format!("{whole}.{fraction:06}Z") }
+}
+
+/// Formats the day of a timestamp: `2013-07-04`.
+#[must_use]
+pub fn format_date(micros: i64) -> String {
+    let (year, month, day) = civil(micros.div_euclid(DAY_MICROS));
+    format!("{year:04}-{month:02}-{day:02}")
+}
+
+/// Reads a time of day such as `09:30` or `09:30:00.25` as microseconds since midnight.
+#[must_use]
+pub fn parse_time(text: &str) -> Option<i64> {
+    parse_clock(text).filter(|micros| *micros < DAY_MICROS)
+}
+
+/// Reads `H:MM[:SS[.fraction]]` with any number of hours.
+fn parse_clock(text: &str) -> Option<i64> {
+    let (hours, rest) = text.split_once(':').filter(|(hours, _)| (1..=10).contains(&hours.len()))?;
+    let bytes = rest.as_bytes();
+    let minute = digits(bytes.get(..2)?)?;
+    let (second, micros, end) = match bytes.get(2) {
+        Some(b':') => {
+            let second = digits(bytes.get(3..5)?)?;
+            let (micros, end) = fraction(bytes, 5)?;
+            (second, micros, end)
+        }
+        _ => (0, 0, 2),
+    };
+    if end != bytes.len() || minute > 59 || second > 59 {
+        return None;
+    }
+    let seconds = (digits(hours.as_bytes())? * 60 + minute) * 60 + second;
+    seconds.checked_mul(1_000_000)?.checked_add(micros)
+}
+
+/// Formats microseconds as `09:30:00`, with a fraction only if it is not zero.
+#[must_use]
+pub fn format_time(micros: i64) -> String {
+    let sign = if micros < 0 { "-" } else { "" };
+    let seconds = micros.unsigned_abs() / 1_000_000;
+    let fraction = format!(".{:06}", micros.unsigned_abs() % 1_000_000);
+    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
+    format!("{sign}{:02}:{:02}:{:02}{fraction}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
+}
+
+/// A unit of time.
+pub(crate) enum Unit {
+    Months(i64),
+    Micros(i64),
+}
+
+impl Unit {
+    pub fn named(name: &str) -> Option<Unit> {
+        let name = name.to_ascii_lowercase();
+        Some(match name.strip_suffix('s').unwrap_or(&name) {
+            "year" => Unit::Months(12),
+            "quarter" => Unit::Months(3),
+            "month" | "mon" => Unit::Months(1),
+            "week" => Unit::Micros(7 * DAY_MICROS),
+            "day" => Unit::Micros(DAY_MICROS),
+            "hour" => Unit::Micros(3_600_000_000),
+            "minute" | "min" => Unit::Micros(60_000_000),
+            "second" | "sec" => Unit::Micros(1_000_000),
+            "millisecond" => Unit::Micros(1_000),
+            "microsecond" => Unit::Micros(1),
+            _ => return None,
+        })
+    }
+}
+
+/// Reads `2 days 3 hours`, `1.5 hours` or `1 day 02:30:00` as microseconds. Months have no fixed length.
+#[must_use]
+pub fn parse_interval(text: &str) -> Option<i64> {
+    parse_months_and_micros(text).filter(|(months, _)| *months == 0).map(|(_, micros)| micros)
+}
+
+/// As [`parse_interval`], with months and years too.
+pub(crate) fn parse_months_and_micros(text: &str) -> Option<(i64, i64)> {
+    let mut months = 0_i64;
+    let mut micros = 0_i64;
+    let mut words = text.split_whitespace().peekable();
+    words.peek()?;
+    while let Some(word) = words.next() {
+        if word.contains(':') {
+            let clock = parse_clock(word.strip_prefix('-').unwrap_or(word))?;
+            micros = micros.checked_add(if word.starts_with('-') { -clock } else { clock })?;
+            continue;
+        }
+        match (Unit::named(words.next()?)?, word.parse::<i64>()) {
+            (Unit::Months(step), count) => months = months.checked_add(count.ok()?.checked_mul(step)?)?,
+            (Unit::Micros(step), Ok(count)) => micros = micros.checked_add(count.checked_mul(step)?)?,
+            (Unit::Micros(step), Err(_)) => {
+                micros = micros.checked_add(crate::query::whole(word.parse::<f64>().ok()? * step as f64)?)?;
+            }
+        }
+    }
+    Some((months, micros))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! A function is applied only to arguments that have its parameter types and are not null.
 
 use crate::{
-    timestamp,
+    timestamp::{self, DAY_MICROS, Unit},
     value::{
         Value,
         ValueType::{self, Bool, F64, I64, Text, Timestamp},
@@ -11,8 +11,6 @@ use crate::{
 };
 use chrono::{DateTime, Datelike as _, Months, NaiveDate, NaiveDateTime, Timelike as _};
 use std::fmt::Write as _;
-
-pub const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Characters that `lpad` and `rpad` fill up to at most.
 const PAD_MAX: usize = 1_024;
@@ -223,31 +221,6 @@ fn strftime(value: &Value, format: &str) -> Option<Value> {
 
 fn midnight(date: NaiveDate) -> Option<Value> {
     Some(Value::Timestamp(date.and_hms_opt(0, 0, 0)?.and_utc().timestamp_micros()))
-}
-
-/// A unit of time.
-pub enum Unit {
-    Months(i64),
-    Micros(i64),
-}
-
-impl Unit {
-    pub fn named(name: &str) -> Option<Unit> {
-        let name = name.to_ascii_lowercase();
-        Some(match name.strip_suffix('s').unwrap_or(&name) {
-            "year" => Unit::Months(12),
-            "quarter" => Unit::Months(3),
-            "month" | "mon" => Unit::Months(1),
-            "week" => Unit::Micros(7 * DAY_MICROS),
-            "day" => Unit::Micros(DAY_MICROS),
-            "hour" => Unit::Micros(3_600_000_000),
-            "minute" | "min" => Unit::Micros(60_000_000),
-            "second" | "sec" => Unit::Micros(1_000_000),
-            "millisecond" => Unit::Micros(1_000),
-            "microsecond" => Unit::Micros(1),
-            _ => return None,
-        })
-    }
 }
 
 fn months_since_year_0(value: &Value) -> Option<i64> {

@@ -10,12 +10,15 @@ use super::{
     translate::{Scope, Translator},
 };
 use crate::{
+    chunk::{Builder, Cell},
+    kernel::{Kernel as _, Scalar, ScanError},
     limits::Limits,
+    result::ResultSet,
     schema::Schema,
     value::{Value, ValueType},
 };
 use sqlparser::ast::Expr as Syntax;
-use std::cell::RefCell;
+use std::{cell::RefCell, sync::Arc};
 
 /// In expressions over groups, the inputs are the group's key and then its aggregates. Their number is known only at
 /// the end, so computed columns are numbered from here.
@@ -54,6 +57,24 @@ impl Statement {
         let outputs = Scope::new(OUTPUT_COMPUTED_FIRST);
         let (keys, groups, calls) = Default::default();
         Compiler { statement: self, schema, options, rows, outputs, keys, groups, calls }.compile()
+    }
+
+    /// The result of a statement that [reads no table](Statement::reads_no_table).
+    ///
+    /// # Errors
+    /// It names a column, or an expression is invalid or fails.
+    pub fn evaluate(&self) -> Result<ResultSet, QueryError> {
+        let schema = Schema::of([("", ValueType::I64)]).expect("one column is a schema");
+        let program = self.compile(&schema, CompileOptions::default())?;
+        let mut row = Builder::new([ValueType::I64]);
+        row.push(0, Cell::Missing);
+        row.end_row();
+        let chunk = program.prepare(&Arc::new(row.seal(0)))?;
+        match Scalar.scan(program.query(), &[chunk], &Limits::default()) {
+            Ok((partial, _)) => program.finish(&partial),
+            Err(ScanError::Query(error)) => Err(error),
+            Err(ScanError::Unable(_)) => unreachable!("the scalar kernel supports every query"),
+        }
     }
 }
 
@@ -111,7 +132,7 @@ impl<'a> Compiler<'a> {
     fn name_of(&self, item: &Item) -> String {
         let column = column_name(bare(&item.term.syntax)).and_then(|name| self.schema.find(&name.value));
         let column = column.map(|index| self.schema.fields()[index].name.clone());
-        item.alias.clone().or(column).unwrap_or_else(|| item.term.syntax.to_string())
+        item.alias.as_ref().map(|alias| alias.value.clone()).or(column).unwrap_or_else(|| item.term.syntax.to_string())
     }
 
     /// The index of a column that holds `expr`.

@@ -1,13 +1,15 @@
 //! Translation of function calls, `CASE`, casts and date arithmetic.
 
 use super::{
-    Arithmetic, Comparison, DatePart, Expr, QueryError, aggregates,
-    builtins::{self, DAY_MICROS, Unit},
+    Arithmetic, Comparison, DatePart, Expr, QueryError, aggregates, builtins,
     computed::Operation,
     syntax::{is_date, string_of},
     translate::{Translator, as_float, is_null, is_number, nearest},
 };
-use crate::value::{Value, ValueType};
+use crate::{
+    timestamp::{DAY_MICROS, Unit},
+    value::{Value, ValueType},
+};
 use sqlparser::ast::{
     CaseWhen, CastKind, DataType, ExactNumberInfo, Expr as Syntax, FunctionArguments, Interval, Spanned as _,
 };
@@ -261,4 +263,9 @@ fn steps_of(it: &Translator<'_>, interval: &Interval, syntax: &Syntax) -> Result
     let is_valid = |steps: &Vec<_>| (1..=10).contains(&steps.len()) && steps.iter().all(is_step);
     let steps = steps.filter(|steps| interval.last_field.is_none() && is_valid(steps));
     steps.ok_or_else(|| it.mismatch(format!("`{syntax}` is no whole number of units, like interval 7 day"), syntax))
+}
+
+/// Whether the released rules refuse this node, whatever the types of its operands.
+pub fn is_current_only(syntax: &Syntax) -> bool {
+    matches!(syntax, Syntax::CompoundFieldAccess { .. } | Syntax::SimilarTo { .. } | Syntax::AnyOp { .. })
 }

@@ -4,14 +4,18 @@
 //! escaped form.
 
 use super::{
-    Statement,
-    syntax::{call_of, string_of},
+    Comparison, Rules, Statement,
+    syntax::{bare, call_of, column_name, comparison_of, digits_of, string_of},
 };
-use crate::keyspace::KEY_COLUMN;
-use sqlparser::ast::{BinaryOperator, Expr as Syntax};
+use crate::{
+    keyspace::KEY_COLUMN,
+    timestamp::{self, DAY_MICROS},
+    value::Value,
+};
+use sqlparser::ast::{BinaryOperator, DataType, Expr as Syntax, UnaryOperator, Value as Literal};
 
-/// Beyond this, an intersection keeps one of its sides.
-const RANGES_MAX: usize = 1_024;
+/// An upper bound that is longer than this limits nothing.
+const BOUND_BYTES_MAX: usize = 1_024;
 
 /// A range of keys; by default all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,65 +38,212 @@ impl KeyRange {
     }
 }
 
-/// `None` = any key.
+/// Ascending and disjoint; `None` = any key.
 type Ranges = Option<Vec<KeyRange>>;
 
 pub(crate) fn of_statement(statement: &Statement) -> Ranges {
-    if statement.items.iter().any(|item| item.alias.as_deref() == Some(KEY_COLUMN)) {
-        return None;
-    }
-    of_condition(&statement.filter.as_ref()?.syntax)
+    of_condition(&statement.filter.as_ref()?.syntax, false)
 }
 
-fn of_condition(syntax: &Syntax) -> Ranges {
-    match syntax {
-        Syntax::Nested(inner) => of_condition(inner),
-        Syntax::BinaryOp { left, op: BinaryOperator::And, right } => {
-            intersection(of_condition(left), of_condition(right))
-        }
+/// Whether the filter has only conditions on the key, such that the matching rows are the first of the ranges.
+pub(crate) fn is_exact(statement: &Statement) -> bool {
+    statement.rules() == Rules::Current && statement.conjuncts().into_iter().all(|it| is_expressed(it, true))
+}
+
+/// An upper bound also admits keys above it, so it must not be one of several alternatives.
+fn is_expressed(syntax: &Syntax, admits_bounds: bool) -> bool {
+    let is_plain = |operand| literal(operand).is_some_and(|text| !text.contains("\\x"));
+    let is_bounded = || of_condition(syntax, false).is_some();
+    match bare(syntax) {
         Syntax::BinaryOp { left, op: BinaryOperator::Or, right } => {
-            Some([of_condition(left)?, of_condition(right)?].concat())
+            is_expressed(left, false) && is_expressed(right, false)
         }
         Syntax::BinaryOp { left, op, right } => {
-            let is_key_left = is_key(left);
-            if !is_key_left && !is_key(right) {
-                return None;
-            }
-            let text = literal(if is_key_left { right } else { left })?;
-            match op {
-                BinaryOperator::Eq => Some(vec![matching(text.as_bytes(), false)]),
-                BinaryOperator::Lt | BinaryOperator::LtEq if is_key_left => at_most(text),
-                BinaryOperator::Gt | BinaryOperator::GtEq if !is_key_left => at_most(text),
-                BinaryOperator::Lt | BinaryOperator::LtEq | BinaryOperator::Gt | BinaryOperator::GtEq => at_least(text),
+            (admits_bounds || *op == BinaryOperator::Eq) && (is_plain(left) || is_plain(right)) && is_bounded()
+        }
+        Syntax::Between { negated: false, low, high, .. } => {
+            let is_short = literal(high).is_some_and(|text| text.len() < BOUND_BYTES_MAX);
+            admits_bounds && is_plain(low) && is_plain(high) && is_short && is_bounded()
+        }
+        Syntax::InList { list, .. } => list.iter().all(is_plain) && is_bounded(),
+        Syntax::Like { negated: false, pattern, .. } => {
+            let is_prefix = literal(pattern).is_some_and(|text| !text.trim_end_matches('%').contains(['%', '_']));
+            is_prefix && is_plain(pattern) && is_bounded()
+        }
+        other => {
+            call_of(other).is_some_and(|(_, arguments)| arguments.into_iter().skip(1).all(is_plain)) && is_bounded()
+        }
+    }
+}
+
+/// The keys for which the condition can be true, or false if `is_negated`.
+fn of_condition(syntax: &Syntax, is_negated: bool) -> Ranges {
+    match bare(syntax) {
+        Syntax::UnaryOp { op: UnaryOperator::Not, expr } => of_condition(expr, !is_negated),
+        Syntax::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
+            let left = of_condition(left, is_negated);
+            let right = of_condition(right, is_negated);
+            if (*op == BinaryOperator::And) == is_negated { union([left, right]) } else { intersection(left, right) }
+        }
+        other => of_test(other, is_negated),
+    }
+}
+
+#[inline(never)]
+fn of_test(syntax: &Syntax, is_negated: bool) -> Ranges {
+    match syntax {
+        Syntax::BinaryOp { left, op, right } => {
+            let operator = comparison_of(op)?;
+            let operator = if is_negated { opposite(operator) } else { operator };
+            match (is_key(left), is_key(right)) {
+                (true, _) => compared(operator, right),
+                (_, true) => compared(operator.mirrored(), left),
                 _ => None,
             }
         }
-        Syntax::Between { expr, negated: false, low, high } if is_key(expr) => {
-            intersection(literal(low).and_then(at_least), literal(high).and_then(at_most))
+        Syntax::Between { expr, negated, low, high } if is_key(expr) && *negated == is_negated => {
+            intersection(compared(Comparison::GreaterOrEqual, low), compared(Comparison::LessOrEqual, high))
         }
-        Syntax::InList { expr, list, negated: false } if is_key(expr) => {
-            list.iter().map(|item| Some(matching(literal(item)?.as_bytes(), false))).collect()
+        Syntax::Between { expr, low, high, .. } if is_key(expr) => {
+            union([compared(Comparison::Less, low), compared(Comparison::Greater, high)])
         }
-        Syntax::Like { negated: false, any: false, expr, pattern, escape_char: None } if is_key(expr) => {
-            let prefix = literal(pattern)?.split(['%', '_']).next()?;
-            Some(vec![matching(prefix.as_bytes(), true)])
+        Syntax::InList { expr, list, negated } if is_key(expr) && *negated == is_negated => {
+            union(list.iter().map(|item| compared(Comparison::Equal, item)))
+        }
+        Syntax::Like { negated, any: false, expr, pattern, escape_char: None } if is_key(expr) => {
+            let pattern = literal(pattern)?;
+            let prefix = pattern.split(['%', '_']).next()?;
+            let is_prefix = prefix.len() < pattern.len();
+            if *negated == is_negated {
+                Some(vec![keys_like(prefix, is_prefix)])
+            } else if pattern.trim_end_matches('%') == prefix {
+                all_but(prefix, is_prefix)
+            } else {
+                None
+            }
         }
         _ => match call_of(syntax)? {
-            (name, arguments) if name == "starts_with" && arguments.len() == 2 && is_key(arguments[0]) => {
-                Some(vec![matching(literal(arguments[1])?.as_bytes(), true)])
+            (name, arguments) if matches!(&*name, "starts_with" | "prefix") && arguments.len() == 2 => {
+                let prefix = literal(arguments[1]).filter(|_| is_key(arguments[0]))?;
+                if is_negated { all_but(&prefix, true) } else { Some(vec![keys_like(&prefix, true)]) }
             }
             _ => None,
         },
     }
 }
 
-fn is_key(syntax: &Syntax) -> bool {
-    matches!(syntax, Syntax::Identifier(name) if name.value == KEY_COLUMN)
+fn opposite(operator: Comparison) -> Comparison {
+    match operator {
+        Comparison::Equal => Comparison::NotEqual,
+        Comparison::NotEqual => Comparison::Equal,
+        Comparison::Less => Comparison::GreaterOrEqual,
+        Comparison::LessOrEqual => Comparison::Greater,
+        Comparison::Greater => Comparison::LessOrEqual,
+        Comparison::GreaterOrEqual => Comparison::Less,
+    }
 }
 
-/// A text with a backslash may stand for an escaped byte.
-fn literal(syntax: &Syntax) -> Option<&str> {
-    string_of(syntax).filter(|text| !text.contains('\\'))
+fn compared(operator: Comparison, operand: &Syntax) -> Ranges {
+    if constant(operand).is_some_and(|value| value.is_missing()) {
+        return Some(Vec::new());
+    }
+    let text = literal(operand)?;
+    let key = matching(text.as_bytes(), false);
+    match operator {
+        Comparison::Equal => Some(vec![keys_like(&text, false)]),
+        Comparison::NotEqual => all_but(&text, false),
+        Comparison::GreaterOrEqual if !text.contains('\\') => Some(vec![KeyRange { end: None, ..key }]),
+        Comparison::Greater if !text.contains('\\') => Some(vec![KeyRange { start: key.end?, end: None }]),
+        Comparison::GreaterOrEqual | Comparison::Greater => {
+            Some(vec![KeyRange { start: text.split('\\').next()?.into(), end: None }])
+        }
+        Comparison::LessOrEqual => below(&text, key.end?),
+        Comparison::Less => below(&text, key.start),
+    }
+}
+
+fn is_key(syntax: &Syntax) -> bool {
+    matches!(bare(syntax), Syntax::Identifier(name) if name.value == KEY_COLUMN)
+}
+
+/// Constant text, also if it is joined from texts and integers.
+fn literal(syntax: &Syntax) -> Option<String> {
+    let piece = |piece| match constant(piece) {
+        Some(Value::I64(number)) => Some(number.to_string()),
+        _ => literal(piece),
+    };
+    match bare(syntax) {
+        Syntax::BinaryOp { left, op: BinaryOperator::StringConcat, right } => Some(piece(left)? + &piece(right)?),
+        other => match call_of(other) {
+            Some((name, arguments)) if name == "concat" => arguments.into_iter().map(piece).collect(),
+            _ => string_of(other).map(str::to_owned),
+        },
+    }
+}
+
+/// The value of a literal.
+fn constant(syntax: &Syntax) -> Option<Value> {
+    let number = |digits: &str| match digits.parse() {
+        Ok(integer) => Some(Value::I64(integer)),
+        Err(_) if digits.contains(['.', 'e', 'E']) => digits.parse().ok().map(Value::canonical).map(Value::F64),
+        Err(_) => None,
+    };
+    match bare(syntax) {
+        Syntax::UnaryOp { op: UnaryOperator::Minus, expr } => number(&format!("-{}", digits_of(expr)?)),
+        Syntax::TypedString(typed) => {
+            let Literal::SingleQuotedString(text) = &typed.value.value else { return None };
+            let micros = timestamp::parse(text)?;
+            let past_midnight = if typed.data_type == DataType::Date { micros.rem_euclid(DAY_MICROS) } else { 0 };
+            Some(Value::Timestamp(micros - past_midnight))
+        }
+        Syntax::Value(value) => match &value.value {
+            Literal::Number(digits, _) => number(digits),
+            Literal::SingleQuotedString(text) => Some(Value::Text(text.as_str().into())),
+            Literal::Boolean(flag) => Some(Value::Bool(*flag)),
+            Literal::Null => Some(Value::Missing),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+impl Statement {
+    /// For each condition `column = constant` or `column IN (constants)` that every matching row satisfies: the name,
+    /// and the constants as they are written, without nulls.
+    #[must_use]
+    pub fn equalities(&self) -> Vec<(String, Vec<Value>)> {
+        let equality = |column, constants: &[Syntax]| {
+            let mut values: Vec<Value> = Vec::new();
+            for syntax in constants {
+                values.push(constant(syntax).or_else(|| literal(syntax).map(|text| Value::Text(text.into())))?);
+            }
+            values.retain(|value| !value.is_missing());
+            Some((column_name(bare(column))?.value, values))
+        };
+        let of_conjunct = |syntax| match bare(syntax) {
+            Syntax::BinaryOp { left, op: BinaryOperator::Eq, right } => {
+                equality(left, std::slice::from_ref(right)).or_else(|| equality(right, std::slice::from_ref(left)))
+            }
+            Syntax::InList { expr, list, negated: false } => equality(expr, list),
+            _ => None,
+        };
+        self.conjuncts().into_iter().filter_map(of_conjunct).collect()
+    }
+}
+
+/// The keys whose text is `text`, or starts with it. `\x` may stand for an escaped byte.
+fn keys_like(text: &str, is_prefix: bool) -> KeyRange {
+    let open_end = text.strip_suffix('\\').filter(|_| is_prefix);
+    match text.split_once("\\x").map(|(before, _)| before).or(open_end) {
+        Some(before) => matching(before.as_bytes(), true),
+        None => matching(text.as_bytes(), is_prefix),
+    }
+}
+
+fn all_but(text: &str, is_prefix: bool) -> Ranges {
+    let KeyRange { start, end } = matching(text.as_bytes(), is_prefix);
+    let after = end.map(|start| KeyRange { start, end: None });
+    union([Some([KeyRange { start: Vec::new(), end: Some(start) }].into_iter().chain(after).collect())])
 }
 
 fn matching(key: &[u8], is_prefix: bool) -> KeyRange {
@@ -105,37 +256,52 @@ fn matching(key: &[u8], is_prefix: bool) -> KeyRange {
     KeyRange { start: key.to_vec(), end }
 }
 
-fn at_least(text: &str) -> Ranges {
-    text.is_ascii().then(|| vec![KeyRange { start: text.as_bytes().to_vec(), end: None }])
-}
-
-fn at_most(text: &str) -> Ranges {
-    if !text.is_ascii() || text.len() >= RANGES_MAX {
+/// The keys before `end`, and those that are not UTF-8 and whose text may be below `text`.
+fn below(text: &str, end: Vec<u8>) -> Ranges {
+    if text.len() >= BOUND_BYTES_MAX {
         return None;
     }
-    let mut ranges = vec![KeyRange { end: matching(text.as_bytes(), false).end, ..KeyRange::default() }];
+    let mut ranges = vec![KeyRange { start: Vec::new(), end: Some(end) }];
     // An escaped byte sorts as a backslash, and so below a later letter that the byte itself is above.
-    for (at, _) in text.bytes().enumerate().filter(|(_, letter)| *letter > b'\\') {
+    for (at, _) in text.char_indices().filter(|(_, letter)| *letter >= '\\') {
         let prefix = &text.as_bytes()[..at];
         ranges.push(KeyRange { start: [prefix, &[0x80]].concat(), end: matching(prefix, true).end });
     }
-    Some(ranges)
+    union([Some(ranges)])
+}
+
+fn union(alternatives: impl IntoIterator<Item = Ranges>) -> Ranges {
+    let mut ranges = alternatives.into_iter().collect::<Option<Vec<_>>>()?.concat();
+    ranges.retain(|range| range.contains(&range.start));
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    let mut merged: Vec<KeyRange> = Vec::new();
+    for range in ranges {
+        match merged.last_mut() {
+            Some(last) if last.end.as_ref().is_none_or(|end| range.start <= *end) => {
+                last.end = last.end.take().zip(range.end).map(|(one, other)| one.max(other));
+            }
+            _ => merged.push(range),
+        }
+    }
+    Some(merged)
 }
 
 fn intersection(left: Ranges, right: Ranges) -> Ranges {
-    match (left, right) {
-        (Some(left), Some(right)) if left.len() * right.len() <= RANGES_MAX => {
-            let shared = left.iter().flat_map(|one| right.iter().map(|other| one.intersection(other)));
-            Some(shared.filter(|range| range.contains(&range.start)).collect())
-        }
-        (left, right) => left.or(right),
+    let (Some(ones), Some(others)) = (&left, &right) else { return left.or(right) };
+    let mut shared = Vec::new();
+    for one in ones {
+        let first = others.partition_point(|other| other.end.as_ref().is_some_and(|end| *end <= one.start));
+        let overlaps = others[first..].iter().map(|other| one.intersection(other));
+        shared.extend(overlaps.take_while(|range| range.contains(&range.start)));
     }
+    Some(shared)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::query::Clauses;
+    use proptest::prelude::*;
 
     #[test]
     fn ranges_hold_the_keys_that_can_match() {
@@ -147,11 +313,16 @@ mod tests {
             ("_key like 'b%1'", ".xx.."),
             ("starts_with(_key, 'b/')", "..x.."),
             ("_key between 'b' and 'b/2'", ".xx.x"),
-            ("'b' < _key", ".xxxx"),
+            ("'b' < _key", "..xxx"),
             ("_key <= 'b'", "xx..x"),
             ("_key = 'a' and _key = 'b'", "....."),
             ("_key = 'a' or n > 1", "xxxxx"),
-            ("not _key = 'a'", "xxxxx"),
+            ("not _key = 'a'", ".xxxx"),
+            ("not (_key < 'b' or _key >= 'c')", ".xx.x"),
+            ("_key not like 'b%'", "x..xx"),
+            ("_key like 'b'", ".x..."),
+            ("_key = 'b/' || 1", "..x.."),
+            ("_key in ('a', null)", "x...."),
             ("_key not in ('a')", "xxxxx"),
             (r"_key = '\xff'", "xxxxx"),
         ] {
@@ -160,6 +331,30 @@ mod tests {
             let ranges = ranges.unwrap_or_else(|| vec![KeyRange::default()]);
             let held = keys.map(|key| if ranges.iter().any(|range| range.contains(key)) { 'x' } else { '.' });
             assert_eq!(String::from_iter(held), expected, "{filter}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_never_lose_a_key(
+            key in prop::collection::vec(prop::sample::select(&b"A\\\\axf\xc3\xa9\xff"[..]), 0..4),
+            text in r"(A|\\|a|x|f|é|\\xff|\\xc3){0,3}",
+            operator in prop::sample::select(&["=", "<>", "<", "<=", ">", ">="][..]),
+        ) {
+            let shown: String = key.utf8_chunks().map(|it| format!("{}{}", it.valid(), it.invalid().escape_ascii())).collect();
+            let order = shown.cmp(&text);
+            let passes = match operator {
+                "<>" => order.is_ne(),
+                _ => operator.contains(if order.is_lt() { '<' } else if order.is_gt() { '>' } else { '=' }),
+            };
+            let prefix = format!("starts_with(_key, '{text}')");
+            let comparison = format!("_key {operator} '{text}'");
+            for (filter, passes) in [(comparison, passes), (prefix, shown.starts_with(&text))] {
+                let filter = if passes { filter } else { format!("not {filter}") };
+                let statement = Statement::parse(&format!("select 1 where {filter}"), &[]).unwrap();
+                let is_held = of_statement(&statement).is_none_or(|ranges| ranges.iter().any(|it| it.contains(&key)));
+                prop_assert!(is_held, "{filter} loses {shown}");
+            }
         }
     }
 }

@@ -14,16 +14,20 @@
 //! Joins, subqueries and window functions are not supported.
 
 mod aggregates;
+mod bind;
 mod builtins;
 mod compile;
 mod computed;
+mod dialect;
 mod expr;
 mod functions;
 pub(crate) mod key_ranges;
+mod parameters;
 mod parse;
 mod program;
 mod prune;
 pub(crate) mod references;
+mod select;
 mod statement;
 mod syntax;
 mod text;
@@ -32,6 +36,7 @@ mod translate;
 pub use compile::CompileOptions;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
 pub use key_ranges::KeyRange;
+pub use parameters::{Bindings, Parameter};
 pub use parse::Text;
 pub use program::Program;
 pub use prune::{PruneResult, Verdict, verdict};
@@ -41,6 +46,17 @@ pub use text::{StringPredicate, TextTest};
 use crate::value::ValueType;
 use std::fmt;
 use thiserror::Error;
+
+/// The rules by which a statement is read and typed. All nodes that run one query must use the same.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rules {
+    /// Those of feature version 4 and earlier: five types, no parameters and no clock.
+    #[default]
+    Released,
+    /// Those of feature version 5.
+    Current,
+}
 
 /// A position in the text of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,14 +3,15 @@
 //! **Invariant.** No input causes a panic: its length and nesting depth are bounded.
 
 use super::{
-    Aggregate, Expr, Query, QueryError, SourceLocation,
+    Aggregate, Expr, Query, QueryError, Rules, SourceLocation,
     aggregates::{self, Finish},
+    dialect::CurrentDialect,
     translate::{Scope, Translator},
 };
 use crate::{limits::Limits, schema::Schema};
 use sqlparser::{
     ast::{SelectItem, Spanned as _},
-    dialect::DuckDbDialect,
+    dialect::{Dialect, DuckDbDialect},
     parser::{Parser, ParserError},
     tokenizer::{Location, Token, TokenWithSpan, Tokenizer},
 };
@@ -107,17 +108,18 @@ pub(super) fn parsed<T>(
     limits: &Limits,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    parsed_tokens(part, (text, tokens(part, text, limits)?), limits, read)
+    parsed_tokens(part, (text, tokens(part, text, limits)?), limits, Rules::Released, read)
 }
 
 pub(super) fn parsed_tokens<T>(
     part: &'static str,
     (text, tokens): (&str, Vec<TokenWithSpan>),
     limits: &Limits,
+    rules: Rules,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    let dialect = DuckDbDialect {};
-    let mut parser = Parser::new(&dialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
+    let dialect: &dyn Dialect = if rules == Rules::Released { &DuckDbDialect {} } else { &CurrentDialect };
+    let mut parser = Parser::new(dialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
     let outcome = read(&mut parser);
     let next = parser.peek_token();
     let place = || location_in(part, text, next.span.start);

@@ -4,24 +4,28 @@
 //! here, without a schema, so that they mean the same for a file and for a keyspace.
 
 use super::{
-    QueryError, SourceLocation, aggregates,
-    parse::{parsed, parsed_tokens, source_location, tokens},
+    Bindings, QueryError, Rules, SourceLocation, aggregates,
+    parse::source_location,
     references,
-    syntax::{bare, call_of, column_name, digits_of, find, normalized, unsupported},
+    select::{Reader, not_supported},
+    syntax::{bare, call_of, column_name, digits_of, find, normalized, operands, unsupported},
 };
 use crate::{limits::Limits, schema::COLUMNS_MAX};
 use sqlparser::{
     ast::{
-        self, BinaryOperator, Distinct, Expr as Syntax, GroupByExpr, Ident, LimitClause, OrderByKind, OrderByOptions,
-        OrderBySort, SelectItem, SetExpr, Spanned as _, TableFactor,
+        self, BinaryOperator, Distinct, ExcludeSelectItem, Expr as Syntax, GroupByExpr, Ident, LimitClause,
+        OrderByKind, OrderByOptions, OrderBySort, SelectItem, SelectItemQualifiedWildcardKind, Spanned as _,
+        WildcardAdditionalOptions,
     },
-    keywords::Keyword,
-    parser::{Parser, ParserError},
-    tokenizer::{Token, TokenWithSpan},
+    parser::Parser,
 };
 
 /// The part of [`SourceLocation`] for errors in SQL text.
-const QUERY: &str = "query";
+pub(super) const QUERY: &str = "query";
+
+/// Nodes of a statement, and levels of one expression beyond those of its text, once its aliases are expanded.
+const EXPANDED_NODES_MAX: usize = 200_000;
+const ALIAS_DEPTH_MAX: usize = 128;
 
 /// A query in separate clauses. An empty text is an absent clause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +63,8 @@ pub struct Outline {
     pub table: Option<Table>,
     /// Whether it selects `*`.
     pub has_wildcard: bool,
+    /// As [`Statement::reads_no_table`] under the current rules.
+    pub reads_no_table: bool,
 }
 
 /// An expression, and the part of the query that it was written in.
@@ -72,7 +78,7 @@ pub(crate) struct Term {
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     pub term: Term,
-    pub alias: Option<String>,
+    pub alias: Option<Ident>,
 }
 
 #[derive(Clone, Debug)]
@@ -97,6 +103,10 @@ pub(crate) struct SortTerm {
 #[derive(Clone, Debug, Default)]
 pub struct Statement {
     table: Option<Table>,
+    pub(crate) rules: Rules,
+    /// The instant of `now()`.
+    pub(crate) now: i64,
+    has_parameters: bool,
     pub(crate) items: Vec<Item>,
     pub(crate) filter: Option<Term>,
     pub(crate) groups: Vec<Term>,
@@ -120,17 +130,27 @@ impl Statement {
     /// # Errors
     /// A syntax error, an unsupported construct, or a query that is too large.
     pub fn of_clauses(clauses: Clauses<'_>, terms_max: usize) -> Result<Statement, QueryError> {
+        Statement::read_clauses(clauses, Reader::new(None, terms_max))
+    }
+
+    /// As [`Statement::of_clauses`], by the current rules. Question marks count in the order of the fields of
+    /// [`Clauses`].
+    ///
+    /// # Errors
+    /// As [`Statement::parse_with`].
+    pub fn of_clauses_with(
+        clauses: Clauses<'_>,
+        terms_max: usize,
+        bindings: &Bindings,
+    ) -> Result<Statement, QueryError> {
+        Statement::read_clauses(clauses, Reader::new(Some(bindings), terms_max))
+    }
+
+    fn read_clauses(clauses: Clauses<'_>, mut reader: Reader<'_>) -> Result<Statement, QueryError> {
         let Clauses { aggregates, filter, group_by, having, order_by, limit } = clauses;
-        let expression = |part, text| {
-            let syntax = clause(part, text, terms_max, |parser| parser.parse_expr())?;
-            Ok::<_, QueryError>(syntax.map(|syntax| Term { syntax, part }))
-        };
-        let items = |part, text| {
-            let list = clause(part, text, terms_max, |it| it.parse_comma_separated(Parser::parse_select_item))?;
-            list.into_iter().flatten().map(|item| item_of(item, part)).collect::<Result<Vec<Item>, QueryError>>()
-        };
         let bytes = [aggregates, filter, group_by, having, order_by].iter().map(|text| text.len()).sum();
-        let mut statement = Statement { items: items("aggregates", aggregates)?, limit, bytes, ..Statement::default() };
+        let items = reader.items("aggregates", aggregates)?;
+        let mut statement = Statement { items, limit, bytes, rules: reader.rules(), ..Statement::default() };
         if statement.items.is_empty() {
             let message = "expected an aggregate such as count(), found the end".to_owned();
             return Err(QueryError::Syntax {
@@ -138,10 +158,11 @@ impl Statement {
                 place: SourceLocation { part: "aggregates", line: 1, column: 1 },
             });
         }
-        statement.filter = expression("where", filter)?;
-        statement.having = expression("having", having)?;
+        statement.filter = reader.condition("where", filter)?;
+        let groups = reader.items("group by", group_by)?;
+        statement.having = reader.condition("having", having)?;
         let mut leading = Vec::new();
-        for Item { term, alias } in items("group by", group_by)? {
+        for Item { term, alias } in groups {
             let term = statement.group_term(term)?;
             let text = normalized(&term.syntax);
             let is_same = |other: &Term| normalized(&other.syntax) == text;
@@ -154,11 +175,11 @@ impl Statement {
             statement.groups.push(term);
         }
         statement.items.splice(0..0, leading);
-        let order = clause("order by", order_by, terms_max, |it| it.parse_comma_separated(Parser::parse_order_by_expr));
-        for key in order?.into_iter().flatten() {
-            statement.push_order(Term { syntax: key.expr, part: "order by" }, &key.options)?;
+        let order = reader.clause("order by", order_by, |it| it.parse_comma_separated(Parser::parse_order_by_expr))?;
+        for key in order.into_iter().flatten() {
+            statement.push_order(reader.key(key.expr, "order by")?, &key.options)?;
         }
-        statement.checked()
+        statement.checked(reader)
     }
 
     /// What SQL text reads from.
@@ -166,42 +187,80 @@ impl Statement {
     /// # Errors
     /// As [`Statement::parse`].
     pub fn outline(text: &str) -> Result<Outline, QueryError> {
-        let (_, select, table) = parse_select(text)?;
-        let has_wildcard = select.projection.iter().any(|item| matches!(item, SelectItem::Wildcard(_)));
-        Ok(Outline { table, has_wildcard })
+        let bindings = Bindings::default();
+        let (query, select, table) = Reader::new(Some(&bindings), Statement::TERMS_MAX).select(text)?;
+        let is_wildcard =
+            |item: &SelectItem| matches!(item, SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..));
+        let has_wildcard = select.projection.iter().any(is_wildcard);
+        let mut expressions: Vec<&Syntax> = select.selection.iter().chain(&select.having).collect();
+        let mut aliases = Vec::new();
+        for item in &select.projection {
+            match item {
+                SelectItem::UnnamedExpr(expr) => expressions.push(expr),
+                SelectItem::ExprWithAlias { expr, alias } => {
+                    expressions.push(expr);
+                    aliases.push(alias);
+                }
+                _ => {}
+            }
+        }
+        if let GroupByExpr::Expressions(list, _) = &select.group_by {
+            expressions.extend(list);
+        }
+        if let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|order| &order.kind) {
+            expressions.extend(keys.iter().map(|key| &key.expr));
+        }
+        let reads_no_table = table.is_none() && !has_wildcard && !expressions.iter().any(|it| needs_rows(it, &aliases));
+        Ok(Outline { table, has_wildcard, reads_no_table })
     }
 
-    /// Parses one `SELECT`, in which `*` stands for `columns`.
+    /// Parses one `SELECT`, in which `*` stands for `columns`, by the [released rules](Rules::Released).
     ///
     /// # Errors
     /// A syntax error, an unsupported construct such as a join, or a query that is too large.
     pub fn parse(text: &str, columns: &[String]) -> Result<Statement, QueryError> {
-        let (query, select, table) = parse_select(text)?;
+        Statement::read(text, columns, Reader::new(None, Statement::TERMS_MAX))
+    }
+
+    /// As [`Statement::parse`], by the current rules.
+    ///
+    /// # Errors
+    /// As [`Statement::parse`]; or a parameter has no value, a value has no parameter, or the values are too large.
+    pub fn parse_with(text: &str, columns: &[String], bindings: &Bindings) -> Result<Statement, QueryError> {
+        Statement::read(text, columns, Reader::new(Some(bindings), Statement::TERMS_MAX))
+    }
+
+    fn read(text: &str, columns: &[String], mut reader: Reader<'_>) -> Result<Statement, QueryError> {
+        let (query, select, table) = reader.select(text)?;
         let term = |syntax| Term { syntax, part: QUERY };
-        let filter = select.selection.map(term);
-        let having = select.having.map(term);
-        let mut statement = Statement { table, filter, having, bytes: text.len(), ..Statement::default() };
+        let mut statement = Statement { table, rules: reader.rules(), bytes: text.len(), ..Statement::default() };
+        statement.filter = select.selection.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
+        statement.having = select.having.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
         for item in select.projection {
-            match item {
-                SelectItem::Wildcard(options) if options.to_string().is_empty() && !columns.is_empty() => {
-                    let name = |name| term(Syntax::Identifier(Ident::with_quote('"', name)));
-                    statement.items.extend(columns.iter().map(|column| Item { term: name(column), alias: None }));
-                    statement.bytes += columns.iter().map(|column| column.len() + 1).sum::<usize>();
-                    check_bytes(statement.bytes)?;
-                }
-                item => statement.items.push(item_of(item, QUERY)?),
+            let Some(names) = statement.expand(&item, columns) else {
+                statement.items.push(reader.item(item, QUERY)?);
+                continue;
+            };
+            for name in names {
+                statement
+                    .items
+                    .push(Item { term: term(Syntax::Identifier(Ident::with_quote('"', name))), alias: None });
+                statement.bytes += name.len() + 1;
             }
+            check_bytes(statement.bytes)?;
         }
         statement.is_distinct = select.distinct == Some(Distinct::Distinct);
         statement.groups = match select.group_by {
             GroupByExpr::All(_) => statement.plain_terms(),
             GroupByExpr::Expressions(list, _) => {
-                list.into_iter().map(|syntax| statement.group_term(term(syntax))).collect::<Result<_, _>>()?
+                let groups = list.into_iter().map(|syntax| statement.group_term(reader.key(syntax, QUERY)?));
+                groups.collect::<Result<_, _>>()?
             }
         };
         match query.order_by.map(|order| order.kind) {
             Some(OrderByKind::Expressions(keys)) => {
-                keys.into_iter().try_for_each(|key| statement.push_order(term(key.expr), &key.options))?;
+                keys.into_iter()
+                    .try_for_each(|key| statement.push_order(reader.key(key.expr, QUERY)?, &key.options))?;
             }
             Some(OrderByKind::All(options)) => {
                 let position = |index: usize| term(Syntax::value(ast::Value::Number(index.to_string(), false)));
@@ -214,18 +273,142 @@ impl Statement {
             Some(LimitClause::OffsetCommaLimit { offset, limit }) => (Some(limit), Some(offset)),
             None => (None, None),
         };
-        let count = |syntax: Syntax| {
-            let count = digits_of(&syntax).and_then(|digits| digits.parse().ok());
-            count.ok_or_else(|| term(syntax).refuse("LIMIT and OFFSET take a whole number from 0"))
+        let mut count = |syntax| {
+            let term = reader.term(syntax, QUERY)?;
+            let count = digits_of(&term.syntax).and_then(|digits| digits.parse().ok());
+            count.ok_or_else(|| term.refuse("LIMIT and OFFSET take a whole number from 0"))
         };
-        statement.limit = limit.map(count).transpose()?;
-        statement.offset = offset.map(count).transpose()?.unwrap_or(0);
+        statement.limit = limit.map(&mut count).transpose()?;
+        statement.offset = offset.map(&mut count).transpose()?.unwrap_or(0);
         let is_grouped = !statement.groups.is_empty() || statement.having.is_some();
         if !is_grouped && !statement.terms().any(Term::has_aggregate) {
             statement.selects_rows = !statement.is_distinct;
             statement.groups = if statement.is_distinct { statement.plain_terms() } else { Vec::new() };
         }
-        statement.checked()
+        statement.checked(reader)
+    }
+
+    /// The columns that `*`, `table.*` or `* EXCLUDE (…)` stands for.
+    fn expand<'c>(&self, item: &SelectItem, columns: &'c [String]) -> Option<Vec<&'c String>> {
+        let is_current = self.rules == Rules::Current;
+        let options = match item {
+            SelectItem::Wildcard(options) => options,
+            SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), options) if is_current => {
+                let [name] = &name.0[..] else { return None };
+                self.table_name()?.eq_ignore_ascii_case(&name.as_ident()?.value).then_some(options)?
+            }
+            _ => return None,
+        };
+        let excluded = match &options.opt_exclude {
+            None => &[],
+            Some(_) if !is_current => return None,
+            Some(ExcludeSelectItem::Single(name)) => std::slice::from_ref(name),
+            Some(ExcludeSelectItem::Multiple(names)) => &names[..],
+        };
+        let mut kept: Vec<&String> = columns.iter().collect();
+        for name in excluded {
+            let name = &name.0.last()?.as_ident()?.value;
+            kept.remove(kept.iter().position(|column| column.eq_ignore_ascii_case(name))?);
+        }
+        let is_plain = WildcardAdditionalOptions { opt_exclude: None, ..options.clone() }.to_string().is_empty();
+        (is_plain && !kept.is_empty()).then_some(kept)
+    }
+
+    /// The rules that it was read by.
+    #[must_use]
+    pub fn rules(&self) -> Rules {
+        self.rules
+    }
+
+    /// Whether it is one row of constants, like `SELECT 1 + 1`, which [`Statement::evaluate`] computes. A statement
+    /// without `FROM` that aggregates or names a column reads the default keyspace, as every one does under the
+    /// released rules.
+    #[must_use]
+    pub fn reads_no_table(&self) -> bool {
+        let aliases: Vec<&Ident> = self.items.iter().filter_map(|item| item.alias.as_ref()).collect();
+        let has_rows = || self.terms().any(|term| needs_rows(&term.syntax, &aliases));
+        self.rules == Rules::Current && self.table.is_none() && !self.is_of_clauses() && !has_rows()
+    }
+
+    fn is_of_clauses(&self) -> bool {
+        self.items.iter().any(|item| item.term.part != QUERY)
+    }
+
+    /// Whether it has parameters, syntax or functions that the released rules refuse for any types.
+    #[must_use]
+    pub fn needs_current_rules(&self) -> bool {
+        self.has_parameters || self.has_node(super::functions::is_current_only)
+    }
+
+    /// The name that can qualify a column: that of the keyspace, or of the file without folder and extensions.
+    pub(crate) fn table_name(&self) -> Option<&str> {
+        self.table.as_ref().map(Table::short_name)
+    }
+
+    /// What a name in `part` means if no row has a column of that name: the item that it is an alias of, or the column
+    /// that it qualifies with the table's name.
+    pub(crate) fn fallback(&self, part: &'static str, name: &Ident) -> Option<Term> {
+        if self.rules == Rules::Released {
+            return None;
+        }
+        if let Some(item) = self.earlier_item(part, name).filter(|item| !item.has_aggregate()) {
+            return Some(item.clone());
+        }
+        let (table, column) = name.value.split_once('.')?;
+        // `*` stands for names as they are.
+        let is_qualified = self.table_name()?.eq_ignore_ascii_case(table) && name.span.start.line > 0;
+        let syntax = Syntax::Identifier(Ident { value: column.to_owned(), ..name.clone() });
+        is_qualified.then_some(Term { syntax, part })
+    }
+
+    /// The item whose alias is `name` and is written before it. So aliases cannot form a cycle.
+    pub(crate) fn earlier_item(&self, part: &'static str, name: &Ident) -> Option<&Term> {
+        let is_meant = |item: &&Item| {
+            let Some(alias) = &item.alias else { return false };
+            let is_before = if part == item.term.part { alias.span.start < name.span.start } else { part == "where" };
+            is_before && alias.value.eq_ignore_ascii_case(&name.value)
+        };
+        self.items.iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::Current)
+    }
+
+    /// Bounds the work and the depth of whatever follows aliases.
+    fn check_aliases(&self) -> Result<(), QueryError> {
+        let mut pending: Vec<(&Syntax, &str, Option<usize>)> =
+            self.terms().map(|it| (&it.syntax, it.part, None)).collect();
+        let mut nodes = 0;
+        while let Some((syntax, part, depth)) = pending.pop() {
+            let deeper = depth.map(|depth| depth + 1);
+            nodes += usize::from(depth.is_some());
+            if nodes > EXPANDED_NODES_MAX {
+                return Err(QueryError::Limit {
+                    what: "the terms of a query",
+                    limit: "steps_max",
+                    limit_value: EXPANDED_NODES_MAX,
+                });
+            }
+            if depth > Some(ALIAS_DEPTH_MAX) {
+                let what = "the levels of what an alias stands for";
+                return Err(QueryError::Limit { what, limit: "alias_depth_max", limit_value: ALIAS_DEPTH_MAX });
+            }
+            match column_name(syntax).and_then(|name| self.earlier_item(part, &name)) {
+                Some(item) => pending.push((&item.syntax, item.part, deeper.or(Some(0)))),
+                None => pending.extend(operands(syntax).into_iter().map(|operand| (operand, part, deeper))),
+            }
+        }
+        Ok(())
+    }
+
+    /// The conditions that `WHERE` joins with `AND`.
+    pub(crate) fn conjuncts(&self) -> Vec<&Syntax> {
+        let mut pending: Vec<&Syntax> = self.filter.iter().map(|term| &term.syntax).collect();
+        let mut conjuncts = Vec::new();
+        while let Some(syntax) = pending.pop() {
+            match bare(syntax) {
+                Syntax::BinaryOp { left, op: BinaryOperator::And, right } => pending.extend([&**right, &**left]),
+                other => conjuncts.push(other),
+            }
+        }
+        conjuncts
     }
 
     /// What `FROM` names.
@@ -273,15 +456,34 @@ impl Statement {
         listed.chain(&self.filter).chain(&self.groups).chain(&self.having)
     }
 
+    /// The items that neither have an aggregate nor name one by its alias.
     fn plain_terms(&self) -> Vec<Term> {
-        self.items.iter().map(|item| item.term.clone()).filter(|term| !term.has_aggregate()).collect()
+        let mut plain = Vec::new();
+        let mut aggregated: Vec<&str> = Vec::new();
+        for Item { term, alias } in &self.items {
+            let is_aggregated = |node| {
+                column_name(node).filter(|name| aggregated.iter().any(|alias| alias.eq_ignore_ascii_case(&name.value)))
+            };
+            if !term.has_aggregate() && find(&term.syntax, &is_aggregated).is_none() {
+                plain.push(term.clone());
+            } else if let (Some(alias), Rules::Current) = (alias, self.rules) {
+                aggregated.push(&alias.value);
+            }
+        }
+        plain
     }
 
-    fn checked(self) -> Result<Statement, QueryError> {
+    fn checked(mut self, reader: Reader<'_>) -> Result<Statement, QueryError> {
         for term in self.terms() {
-            if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node)?, node))) {
-                return Err(not_supported(what, source_location(term.part, node.span().start)));
+            if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node, self.rules)?, node))) {
+                return Err(not_supported(what, source_location(term.part, node.span().start), self.table()));
             }
+        }
+        if let Some((bindings, binder)) = reader.current {
+            self.now = bindings.now;
+            self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
+            self.bytes += binder.finish()?;
+            self.check_aliases()?;
         }
         Ok(self)
     }
@@ -289,12 +491,18 @@ impl Statement {
     /// The item that an identifier names by its alias.
     fn item_named(&self, syntax: &Syntax) -> Option<&Item> {
         let name = column_name(bare(syntax))?;
-        self.items.iter().find(|item| item.alias.as_ref().is_some_and(|alias| alias.eq_ignore_ascii_case(&name.value)))
+        self.items
+            .iter()
+            .find(|item| item.alias.as_ref().is_some_and(|alias| alias.value.eq_ignore_ascii_case(&name.value)))
     }
 
     /// The same within an expression, where a column goes before an alias. Without a schema, the column is known to
     /// exist only if the item itself uses it, as in `x // 10 as x`.
     pub(crate) fn aliased(&self, syntax: &Syntax) -> Option<&Term> {
+        // Without groups, [`Statement::fallback`] decides by the columns that exist.
+        if self.rules == Rules::Current && self.selects_rows {
+            return None;
+        }
         let term = &self.item_named(syntax)?.term;
         let name = column_name(bare(syntax))?;
         let is_itself = |node| column_name(node).filter(|other| other.value.eq_ignore_ascii_case(&name.value));
@@ -340,12 +548,30 @@ impl Statement {
     }
 }
 
+impl Table {
+    pub(super) fn short_name(&self) -> &str {
+        match self {
+            Table::Keyspace(name) => name,
+            Table::File(path) => path.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or(path),
+        }
+    }
+}
+
+/// Whether an expression has an aggregate, or a name other than an earlier alias.
+fn needs_rows(syntax: &Syntax, aliases: &[&Ident]) -> bool {
+    let is_alias = |name: &Ident| {
+        aliases.iter().any(|alias| alias.span.start < name.span.start && alias.value.eq_ignore_ascii_case(&name.value))
+    };
+    let reads = |node| aggregates::is_aggregate(node) || column_name(node).is_some_and(|name| !is_alias(&name));
+    find(syntax, &|node| reads(node).then_some(())).is_some()
+}
+
 impl Term {
     pub fn has_aggregate(&self) -> bool {
         find(&self.syntax, &|node| aggregates::is_aggregate(node).then_some(())).is_some()
     }
 
-    fn refuse(&self, message: &str) -> QueryError {
+    pub fn refuse(&self, message: &str) -> QueryError {
         QueryError::Mismatch {
             message: message.to_owned(),
             place: source_location(self.part, self.syntax.span().start),
@@ -360,144 +586,4 @@ fn check_bytes(bytes: usize) -> Result<(), QueryError> {
         true => Ok(()),
         false => Err(QueryError::Limit { what: "the bytes of an expanded query", limit: "bytes_max", limit_value }),
     }
-}
-
-fn clause<T>(
-    part: &'static str,
-    text: &str,
-    terms_max: usize,
-    read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
-) -> Result<Option<T>, QueryError> {
-    if text.trim().is_empty() {
-        return Ok(None);
-    }
-    check_terms(&tokens(part, text, &Limits::default())?, part, terms_max)?;
-    parsed(part, text, &Limits::default(), read).map(Some)
-}
-
-/// The parser does not limit chains such as `1 + 1 + …`, whose trees are as deep as they are long.
-fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -> Result<(), QueryError> {
-    let mut depth = 0_usize;
-    let mut terms = 0;
-    for token in tokens {
-        match &token.token {
-            Token::LParen | Token::LBracket | Token::LBrace => depth += 1,
-            Token::RParen => depth = depth.saturating_sub(1),
-            Token::RBracket | Token::RBrace => (depth, terms) = (depth.saturating_sub(1), terms + 1),
-            Token::Word(word) if matches!(word.keyword, Keyword::UNION | Keyword::INTERSECT) && part == QUERY => {
-                return Err(not_supported("UNION, INTERSECT and EXCEPT", source_location(part, token.span.start)));
-            }
-            Token::Word(word) if word.keyword == Keyword::SELECT => (depth, terms) = (depth + terms.min(1), terms + 1),
-            Token::Comma if depth == 0 => terms = 0,
-            Token::Comma | Token::Whitespace(_) | Token::Number(..) | Token::SingleQuotedString(_) => {}
-            _ => terms += 1,
-        }
-        if terms > terms_max {
-            let limit_value = terms_max;
-            return Err(QueryError::Limit { what: "the terms of an expression", limit: "terms_max", limit_value });
-        }
-    }
-    Ok(())
-}
-
-fn not_supported(what: &str, place: SourceLocation) -> QueryError {
-    let message = format!("{what} are not supported: a query reads one keyspace or file, row by row or in groups");
-    QueryError::Syntax { message, place }
-}
-
-fn item_of(item: SelectItem, part: &'static str) -> Result<Item, QueryError> {
-    match item {
-        SelectItem::UnnamedExpr(syntax) => Ok(Item { term: Term { syntax, part }, alias: None }),
-        SelectItem::ExprWithAlias { expr, alias } => {
-            Ok(Item { term: Term { syntax: expr, part }, alias: Some(alias.value) })
-        }
-        other => {
-            let message = format!("`{other}` is not understood here: name the columns");
-            Err(QueryError::Syntax { message, place: source_location(part, other.span().start) })
-        }
-    }
-}
-
-/// The query without its body, its `SELECT`, and its table.
-fn parse_select(text: &str) -> Result<(ast::Query, ast::Select, Option<Table>), QueryError> {
-    let limits = Limits::default();
-    let mut tokens = tokens(QUERY, text, &limits)?;
-    check_terms(&tokens, QUERY, Statement::TERMS_MAX)?;
-    let read = |tokens| {
-        parsed_tokens(QUERY, (text, tokens), &limits, |parser| {
-            let query = parser.parse_query()?;
-            while parser.consume_token(&Token::SemiColon) {}
-            Ok(*query)
-        })
-    };
-    let mut query = read(tokens.clone())?;
-    let (table, alias) = table_of(select_of(&query)?)?;
-    if let Some(alias) = alias {
-        // With one table, `f.carrier` is `carrier`.
-        let is_alias = |token: &Token| matches!(token, Token::Word(word) if word.value.eq_ignore_ascii_case(&alias));
-        let mut kept: Vec<TokenWithSpan> = Vec::new();
-        for token in tokens.drain(..) {
-            match &kept[..] {
-                [.., before, last] if token == Token::Period && is_alias(&last.token) && *before != Token::Period => {
-                    kept.pop();
-                }
-                _ => kept.push(token),
-            }
-        }
-        query = read(kept)?;
-    }
-    let select = select_of(&query)?.clone();
-    Ok((query, select, table))
-}
-
-fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start)));
-    let select = match &*query.body {
-        _ if query.with.is_some() => return refuse("WITH clauses and other subqueries"),
-        SetExpr::Select(select) => select,
-        SetExpr::Query(_) => return refuse("subqueries"),
-        SetExpr::SetOperation { .. } => return refuse("UNION, INTERSECT and EXCEPT"),
-        _ => return refuse("statements other than SELECT"),
-    };
-    let (GroupByExpr::All(modifiers) | GroupByExpr::Expressions(_, modifiers)) = &select.group_by;
-    let limit_by =
-        matches!(&query.limit_clause, Some(LimitClause::LimitOffset { limit_by, .. }) if !limit_by.is_empty());
-    let is_exotic = [
-        query.for_clause.is_some() || query.settings.is_some() || query.format_clause.is_some() || limit_by,
-        !(query.locks.is_empty() && query.pipe_operators.is_empty() && select.lateral_views.is_empty()),
-        !(select.cluster_by.is_empty() && select.distribute_by.is_empty() && select.sort_by.is_empty()),
-        select.into.is_some() || select.exclude.is_some() || select.prewhere.is_some() || !select.connect_by.is_empty(),
-        select.projection.is_empty(),
-    ];
-    match () {
-        () if select.top.is_some() || query.fetch.is_some() => refuse("TOP and FETCH (write LIMIT)"),
-        () if select.qualify.is_some() || !select.named_window.is_empty() => refuse("window functions"),
-        () if matches!(select.distinct, Some(Distinct::On(_))) => refuse("DISTINCT ON clauses"),
-        () if !modifiers.is_empty() => refuse("ROLLUP, CUBE and grouping sets"),
-        () if is_exotic.contains(&true) => {
-            refuse("forms other than SELECT, FROM, WHERE, GROUP BY, HAVING, ORDER BY, LIMIT")
-        }
-        () => Ok(select),
-    }
-}
-
-/// The table and its alias.
-fn table_of(select: &ast::Select) -> Result<(Option<Table>, Option<String>), QueryError> {
-    let Some(from) = select.from.first() else { return Ok((None, None)) };
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start)));
-    let (name, alias) = match &from.relation {
-        _ if select.from.len() > 1 || !from.joins.is_empty() => return refuse("joins"),
-        TableFactor::NestedJoin { .. } => return refuse("joins"),
-        TableFactor::Derived { .. } => return refuse("subqueries"),
-        TableFactor::Table { name, alias, args: None, sample: None, version: None, with_hints, .. }
-            if with_hints.is_empty() && alias.as_ref().is_none_or(|alias| alias.columns.is_empty()) =>
-        {
-            (name, alias.as_ref().map(|alias| alias.name.value.clone()))
-        }
-        _ => return refuse("table functions and samples (write a file as FROM 'rows.csv')"),
-    };
-    let parts: Vec<&Ident> = name.0.iter().filter_map(ast::ObjectNamePart::as_ident).collect();
-    let name = parts.iter().map(|part| part.value.as_str()).collect::<Vec<_>>().join(".");
-    let is_file = parts.iter().any(|part| part.quote_style == Some('\'')) || name.contains(['.', '/']);
-    Ok((Some(if is_file { Table::File(name) } else { Table::Keyspace(name) }), alias))
 }

@@ -1,8 +1,9 @@
 //! Helpers over the parser's tree: operands, function calls, and the constructs that are refused by name.
 
+use super::{Comparison, Rules};
 use sqlparser::ast::{
-    CeilFloorKind, DataType, DateTimeField, Expr as Syntax, FunctionArg, FunctionArgExpr, FunctionArguments, Ident,
-    TrimWhereField, Value as Literal,
+    AccessExpr, BinaryOperator, CeilFloorKind, DataType, DateTimeField, Expr as Syntax, FunctionArg, FunctionArgExpr,
+    FunctionArgumentClause, FunctionArguments, Ident, OrderByExpr, Subscript, TrimWhereField, Value as Literal,
 };
 
 /// The lower-case name and the arguments of a call, also of one with its own syntax such as `extract(year from at)`.
@@ -54,10 +55,23 @@ pub fn operands(syntax: &Syntax) -> Vec<&Syntax> {
         Syntax::BinaryOp { left, right, .. }
         | Syntax::IsDistinctFrom(left, right)
         | Syntax::IsNotDistinctFrom(left, right)
+        | Syntax::AnyOp { left, right, .. }
+        | Syntax::AllOp { left, right, .. }
+        | Syntax::SimilarTo { expr: left, pattern: right, .. }
         | Syntax::Like { expr: left, pattern: right, .. }
         | Syntax::ILike { expr: left, pattern: right, .. } => vec![left, right],
         Syntax::Between { expr, low, high, .. } => vec![expr, low, high],
         Syntax::InList { expr, list, .. } => [&**expr].into_iter().chain(list).collect(),
+        Syntax::Array(array) => array.elem.iter().collect(),
+        Syntax::CompoundFieldAccess { root, access_chain } => {
+            let mut operands = vec![&**root];
+            for step in access_chain {
+                if let AccessExpr::Subscript(Subscript::Index { index }) = step {
+                    operands.push(index);
+                }
+            }
+            operands
+        }
         Syntax::Interval(interval) => vec![&interval.value],
         Syntax::Case { operand, conditions, else_result, .. } => {
             let arms = conditions.iter().flat_map(|arm| [&arm.condition, &arm.result]);
@@ -67,9 +81,21 @@ pub fn operands(syntax: &Syntax) -> Vec<&Syntax> {
             let mut operands = call_of(syntax).map(|(_, arguments)| arguments).unwrap_or_default();
             if let Syntax::Function(call) = syntax {
                 operands.extend(call.within_group.iter().map(|order| &order.expr).chain(call.filter.as_deref()));
+                operands.extend(order_of(call).iter().map(|key| &key.expr));
             }
             operands
         }
+    }
+}
+
+/// The keys of `ORDER BY` within the parentheses of a call.
+pub fn order_of(call: &sqlparser::ast::Function) -> &[OrderByExpr] {
+    match &call.args {
+        FunctionArguments::List(list) => match &list.clauses[..] {
+            [FunctionArgumentClause::OrderBy(keys)] => keys,
+            _ => &[],
+        },
+        _ => &[],
     }
 }
 
@@ -79,10 +105,10 @@ pub fn find<'a, T>(syntax: &'a Syntax, test: &impl Fn(&'a Syntax) -> Option<T>) 
 }
 
 /// The plural name of an SQL feature that is out of scope, if this node is one.
-pub fn unsupported(syntax: &Syntax) -> Option<&'static str> {
+pub fn unsupported(syntax: &Syntax, rules: Rules) -> Option<&'static str> {
     match syntax {
         Syntax::Subquery(_) | Syntax::InSubquery { .. } | Syntax::Exists { .. } => Some("subqueries"),
-        Syntax::AnyOp { .. } | Syntax::AllOp { .. } => Some("ANY, ALL and subqueries"),
+        Syntax::AnyOp { .. } | Syntax::AllOp { .. } if rules == Rules::Released => Some("ANY, ALL and subqueries"),
         Syntax::Function(call) if matches!(call.args, FunctionArguments::Subquery(_)) => Some("subqueries"),
         Syntax::Function(call) if call.over.is_some() => Some("window functions"),
         Syntax::Rollup(_) | Syntax::Cube(_) | Syntax::GroupingSets(_) => Some("ROLLUP, CUBE and grouping sets"),
@@ -153,4 +179,17 @@ pub fn normalized(syntax: &Syntax) -> String {
         _ => format!("'{piece}'"),
     };
     text.split('\'').enumerate().map(fold).collect()
+}
+
+/// The comparison that an operator is.
+pub fn comparison_of(operator: &BinaryOperator) -> Option<Comparison> {
+    match operator {
+        BinaryOperator::Eq => Some(Comparison::Equal),
+        BinaryOperator::NotEq => Some(Comparison::NotEqual),
+        BinaryOperator::Lt => Some(Comparison::Less),
+        BinaryOperator::LtEq => Some(Comparison::LessOrEqual),
+        BinaryOperator::Gt => Some(Comparison::Greater),
+        BinaryOperator::GtEq => Some(Comparison::GreaterOrEqual),
+        _ => None,
+    }
 }
