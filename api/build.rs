@@ -11,6 +11,7 @@ const FILES: &[&str] = &[
     "diagnostics.proto",
     "drops.proto",
     "gossip.proto",
+    "indexes.proto",
     "keyspaces.proto",
     "monitor.proto",
     "peer.proto",

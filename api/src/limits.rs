@@ -100,6 +100,15 @@ pub const HISTORY_KEEP_DAYS_MAX: u64 = 366;
 /// The lowest limit in bytes that a keyspace's history can have.
 pub const HISTORY_BYTES_MIN: u64 = 4 << 10;
 
+/// Indexes of one keyspace.
+pub const INDEXES_MAX: usize = 8;
+
+/// Bytes of the name of an indexed field.
+pub const INDEX_FIELD_BYTES_MAX: usize = 256;
+
+/// Values that one query looks up in an index. With more, it scans.
+pub const INDEX_TERMS_MAX: usize = 1_024;
+
 /// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {

@@ -12,13 +12,13 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, NodeId, error::LeaderHint};
-use kvorum_storage::{StorageError, changelog::RingBudget};
+use kvorum_storage::{StorageError, changelog::RingBudget, index::Indexing};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     future::Future,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -49,6 +49,8 @@ pub struct NodeContext {
     pub(crate) issued: DotAllocators,
     pub(crate) tasks: NodeTasks,
     pub(crate) flush_requests: FlushRequests,
+    /// Set before the replicas are opened. A node without it keeps no indexes.
+    pub(crate) indexing: OnceLock<Indexing>,
 }
 
 impl NodeContext {
@@ -77,6 +79,7 @@ impl NodeContext {
             issued: DotAllocators::default(),
             tasks: NodeTasks::default(),
             flush_requests: FlushRequests::default(),
+            indexing: OnceLock::new(),
         })
     }
 

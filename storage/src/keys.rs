@@ -20,6 +20,8 @@
 //! | `meta` | 13 · shard u64 · key | a row of the lease table, see [`crate::txn::lease`] |
 //! | `meta` | 14 · shard u64 · stamp u64 · log index u64 | the undo index: the keys of one entry's undo rows |
 //! | `meta` | 15 · shard u64 | the holds, see [`crate::history`] |
+//! | `meta` | 16 · shard u64 · index u64 | the state of a local index, see [`crate::index`] |
+//! | `meta` | 17 · shard u64 · index u64 · hash u64 · placement key | an index row (the value is its format alone) |
 //!
 //! Integers are big-endian, so key order is numeric order. An escaped key has 0 255 for each 0, and ends with 0 1. That
 //! keeps the order of keys, and no escaped key is the prefix of another.
@@ -72,11 +74,15 @@ pub enum MetaKind {
     UndoIndex = 14,
     /// The holds on the history.
     Holds = 15,
+    /// The state of each local index.
+    IndexState = 16,
+    /// The rows of the local indexes.
+    Index = 17,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 15] = [
+    pub const ALL: [MetaKind; 17] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -92,10 +98,12 @@ impl MetaKind {
         MetaKind::Lease,
         MetaKind::UndoIndex,
         MetaKind::Holds,
+        MetaKind::IndexState,
+        MetaKind::Index,
     ];
 
-    /// The replicated kinds, which a snapshot carries, in number order. The position and the changelog are local to
-    /// each replica, and AP replicas send no snapshots.
+    /// The replicated kinds, which a snapshot carries, in number order. The position, the changelog and the indexes
+    /// are local to each replica, and AP replicas send no snapshots.
     pub const REPLICATED: [MetaKind; 10] = [
         MetaKind::State,
         MetaKind::Expiry,
@@ -428,6 +436,51 @@ pub fn parse_lease_key(key: &Bytes) -> Bytes {
     key.slice(META_PREFIX_BYTES..)
 }
 
+/// The key of the state of a local index.
+#[must_use]
+pub fn index_state_key(shard: ShardId, index: u64) -> Bytes {
+    let mut bytes = meta_prefix(MetaKind::IndexState, shard, 8);
+    bytes.extend_from_slice(&index.to_be_bytes());
+    Bytes::from(bytes)
+}
+
+/// The key of the index row that lists a placement key under the hash of its term.
+#[must_use]
+pub fn index_key(shard: ShardId, index: u64, hash: u64, key: &[u8]) -> Bytes {
+    let mut bytes = meta_prefix(MetaKind::Index, shard, 16 + key.len());
+    bytes.extend_from_slice(&index.to_be_bytes());
+    bytes.extend_from_slice(&hash.to_be_bytes());
+    bytes.extend_from_slice(key);
+    Bytes::from(bytes)
+}
+
+/// The placement key inside the key of an index row.
+///
+/// # Panics
+/// If the key is malformed.
+#[must_use]
+pub fn indexed_key(index_key: &Bytes) -> Bytes {
+    index_key.slice(META_PREFIX_BYTES + 16..)
+}
+
+/// All rows of an index.
+#[must_use]
+pub fn index_range(shard: ShardId, index: u64) -> KeyRange {
+    let mut prefix = meta_prefix(MetaKind::Index, shard, 8);
+    prefix.extend_from_slice(&index.to_be_bytes());
+    KeyRange::prefix(prefix)
+}
+
+/// The rows of an index that list a key of `range` under `hash`.
+#[must_use]
+pub fn index_term_range(shard: ShardId, index: u64, hash: u64, range: &PlacementRange) -> KeyRange {
+    let end = match &range.end {
+        Some(end) => Some(index_key(shard, index, hash, end).to_vec()),
+        None => kvorum_api::prefix_end(&index_key(shard, index, hash, &[])),
+    };
+    KeyRange { start: index_key(shard, index, hash, &range.start).to_vec(), end }
+}
+
 /// The key of a hint that `replica` may lack a write to `key`.
 #[must_use]
 pub fn hint_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
@@ -479,6 +532,8 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         MetaKind::Client | MetaKind::UndoIndex => more == 16,
         MetaKind::Outcome | MetaKind::ClientAge | MetaKind::Prepared | MetaKind::Decision => more == 24,
         MetaKind::Lease => more >= 9,
+        MetaKind::IndexState => more == 8,
+        MetaKind::Index => more >= 16,
     }
 }
 

@@ -4,6 +4,7 @@
 //!   cp_shard   the Raft state machine: apply(position, commands) makes every write
 //!   txn        its transaction commands, locks and leases
 //!   history    its undo rows, floor and holds, for snapshots and reads in the past
+//!   index      the definitions and the stored state of its local indexes
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
 //!   engine     the ordered key-value store: rocks or mem, and a write buffer in front of either
@@ -32,6 +33,7 @@ pub mod error;
 #[cfg(any(test, feature = "suite"))]
 pub mod golden;
 pub mod history;
+pub mod index;
 pub mod journal;
 pub mod keys;
 #[cfg(any(test, feature = "suite"))]

@@ -107,6 +107,9 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "failover-ignores-lease", what: "a refused connection ends a promise that a lease relies on" },
     Bug { name: "fast-clock-collects", what: "a node that boots hours ahead sets the GC watermark by its own clock" },
     Bug { name: "slow-clock-wins", what: "of two clocks that disagree, the slower counts as right" },
+    Bug { name: "index-keeps-old-term", what: "a write that changes a row's term leaves its index row as it was" },
+    Bug { name: "index-misses-write-in-build", what: "a write behind the backfill's cursor is not indexed" },
+    Bug { name: "index-ready-after-install", what: "an index counts as built after a snapshot has replaced the rows" },
 ];
 
 /// Released names, each with the name in the catalogue.

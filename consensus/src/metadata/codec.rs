@@ -9,7 +9,8 @@
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
-//!            │                                   the drop state, and format 6 the history settings (3 × 8)
+//!            │                                   the drop state, format 6 the history settings (3 × 8), and
+//!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
@@ -61,7 +62,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 6;
+const ROW_FORMAT_MAX: u8 = 7;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -194,6 +195,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if !row.options.indexes.is_empty() => 7,
             Row::Keyspace(row) if row.options.history != HistoryOptions::default() => 6,
             Row::Keyspace(row) if row.options.drop != DropState::default() => 5,
             Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
@@ -323,11 +325,14 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 6 {
         row.options.history.put(writer);
     }
+    if format >= 7 {
+        row.options.indexes.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6 | 7) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -345,6 +350,9 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 6 {
         row.options.history = Field::get(reader)?;
+    }
+    if format >= 7 {
+        row.options.indexes = Field::get(reader)?;
     }
     Ok(row)
 }

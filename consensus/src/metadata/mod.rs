@@ -25,6 +25,7 @@ pub use model::{
 };
 pub use options::{
     HISTORY_FEATURE_VERSION, HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history,
+    check_indexable,
 };
 pub use plan::access::AccessChange;
 pub use plan::keyspace_spec::check_name;
@@ -68,6 +69,22 @@ pub enum MetadataCommand {
         keep_ms: Option<u64>,
         /// See [`HistoryOptions::bytes_max`].
         bytes_max: Option<u64>,
+    },
+    /// Adds an index to a CP keyspace.
+    CreateIndex {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The indexed field.
+        field: String,
+        /// The name of its type.
+        kind: String,
+    },
+    /// Removes an index.
+    DropIndex {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The indexed field.
+        field: String,
     },
     /// Removes a keyspace and its data at once, without regard to transactions.
     DropKeyspace {

@@ -1,5 +1,5 @@
 //! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! and history, which needs version 5.
+//! and history and indexes, which need version 5.
 
 use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid};
 use kvorum_api::{
@@ -15,6 +15,7 @@ use kvorum_storage::{
         flag,
     },
     history::{self, HistorySettings},
+    index::{self, IndexSpec},
     record,
 };
 
@@ -50,6 +51,8 @@ pub struct KeyspaceOptions {
     pub drop: DropState,
     /// As `drop`.
     pub history: HistoryOptions,
+    /// In order of creation. Encoded as `drop` is.
+    pub indexes: Vec<IndexSpec>,
 }
 
 /// How much of its past a CP keyspace keeps.
@@ -105,6 +108,17 @@ pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> R
     Ok(())
 }
 
+/// Checks that a keyspace of that mode can have indexes.
+///
+/// # Errors
+/// The mode is AP, or the upgrade is not finalized.
+pub fn check_indexable(map: &ClusterMap, mode: Mode) -> Result<(), AdminError> {
+    if mode == Mode::Ap {
+        return Err(invalid("index", "an AP keyspace cannot have one: indexes need a keyspace with --mode cp"));
+    }
+    require_version(map, ClusterVersion(index::FEATURE_VERSION_MIN), "index")
+}
+
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OptionsSpec {
@@ -143,7 +157,8 @@ impl KeyspaceOptions {
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
         let row_cache = options.row_cache.unwrap_or(self.row_cache);
         let is_restoring = self.is_restoring || options.is_restoring;
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..*self })
+        let indexes = self.indexes.clone();
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, indexes, ..*self })
     }
 }
 
@@ -169,6 +184,7 @@ impl Field for KeyspaceOptions {
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
             drop: DropState::default(),
             history: HistoryOptions::default(),
+            indexes: Vec::new(),
         };
         if flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
             return Err(reader.format_error("a backup at time 0"));

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 33] = [
+const FIELDS: [&str; 34] = [
     "name",
     "mode",
     "shard_by",
@@ -71,6 +71,7 @@ const FIELDS: [&str; 33] = [
     "lost",
     "history",
     "history_bytes_max",
+    "index",
 ];
 
 /// A request to a metadata replica.
@@ -201,6 +202,8 @@ tagged!(MetadataCommand {
     20 => FinishRestore { 0: keyspace, 1: name },
     21 => Drop { 0: command },
     23 => ConfigureHistory { name, keep_ms, bytes_max },
+    24 => CreateIndex { keyspace, field, kind },
+    25 => DropIndex { keyspace, field },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -706,6 +709,9 @@ mod tests {
         assert_command_bytes(Command::Drop(DropCommand::Begin { name: "k".into() }), "21 2 text:k");
         let history = Command::ConfigureHistory { name: "k".into(), keep_ms: Some(5), bytes_max: None };
         assert_command_bytes(history, "23 text:k 1 u64:5 0");
+        let create = Command::CreateIndex { keyspace: "k".into(), field: "f".into(), kind: "t".into() };
+        assert_command_bytes(create, "24 text:k text:f text:t");
+        assert_command_bytes(Command::DropIndex { keyspace: "k".into(), field: "f".into() }, "25 text:k text:f");
     }
 
     #[test]

@@ -59,7 +59,7 @@ use eligibility::EligibilityMonitor;
 use futures::future::join_all;
 use handshakes::HandshakeTracker;
 use kvorum_api::{AdminError, ClusterId, GroupId, NodeId, ShardId, Stamp, StartCount};
-use kvorum_storage::{StorageError, planted};
+use kvorum_storage::{StorageError, index::Indexing, planted};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -128,6 +128,26 @@ impl Node {
         let node = Node::new(env, config)?;
         node.open().await?;
         Ok(node)
+    }
+
+    /// As [`Node::start`], for a node that keeps the indexes of its keyspaces.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_with_indexing(
+        env: Env,
+        config: NodeConfig,
+        indexing: Indexing,
+    ) -> Result<Arc<Node>, StartError> {
+        let node = Node::new(env, config)?;
+        node.set_indexing(indexing);
+        node.open().await?;
+        Ok(node)
+    }
+
+    /// Has the node keep indexes. Call it once, before [`Node::open`].
+    pub fn set_indexing(&self, indexing: Indexing) {
+        self.context.indexing.get_or_init(|| indexing);
     }
 
     /// Creates the node and reads its hard state. It refuses all peers until it is opened.

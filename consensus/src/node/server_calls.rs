@@ -24,6 +24,8 @@ const FEATURE_VERSION_MIN: u32 = 5;
 pub enum Topic {
     /// The body is a Redis `SCAN` cursor u64. The answer is its key, or empty if the node does not know it.
     RedisCursor = 1,
+    /// The body lists keyspaces. The answer is how far the node's replicas have built their indexes.
+    IndexProgress = 2,
 }
 
 type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;

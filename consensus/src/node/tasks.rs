@@ -20,6 +20,7 @@
 //!   operators    250 ms   runs the next operator step of the shards led here
 //!   balancer     1 s      on the metadata leader: collects shard sizes, runs the balancer
 //!   drops        500 ms   counts down to the purge of dropped keyspaces
+//!   indexes      1 s      builds new indexes, removes dropped ones
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
@@ -100,6 +101,8 @@ pub(super) fn start_all(node: &Arc<Node>) {
     });
     start(node, "balancer", 1_000, |node| async move { node.metadata.balance(node.context.size_limits.balance).await });
     start(node, "drops", 500, |node| async move { node.metadata.run_drop_timers(&node.context.health.causes()).await });
+    let index_work = node.replicas.index_work.clone();
+    start_woken(node, "indexes", 1_000, index_work, |node| async move { node.replicas.index_round().await });
 }
 
 fn start<F: Future<Output = StepResult> + Send + 'static>(

@@ -41,7 +41,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
-use kvorum_storage::{CpShard, StorageError, planted};
+use kvorum_storage::{CpShard, StorageError, index::IndexSpec, planted};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -75,6 +75,8 @@ pub(crate) struct Assignment {
     pub(crate) is_pinned: bool,
     /// An operator is changing its replicas or leader, which prevents hibernation.
     pub(crate) has_operator: bool,
+    /// The indexes of its keyspace.
+    pub(crate) indexes: Vec<IndexSpec>,
 }
 
 /// Why a Raft instance could not be started.

@@ -14,6 +14,7 @@ mod ap_replicas;
 pub(crate) mod cp_replica;
 mod gc;
 pub(crate) mod hibernate;
+mod indexes;
 pub mod operator;
 mod reconciler;
 mod service;
@@ -44,7 +45,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 pub use crate::net::liveness::{Liveness, NodeLiveness};
 pub(crate) use cp_replica::Assignment;
@@ -75,6 +76,8 @@ pub struct ReplicaRegistry {
     erased_serial: AtomicU64,
     /// Reports newly initialized shards to the metadata service.
     report: Mutex<Option<ReadyReport>>,
+    /// Starts the next round of index builds at once.
+    pub(crate) index_work: Arc<Notify>,
 }
 
 impl ReplicaRegistry {
@@ -91,6 +94,7 @@ impl ReplicaRegistry {
             revision: tokio::sync::Mutex::new(0),
             erased_serial: AtomicU64::new(erased_serial),
             report: Mutex::new(None),
+            index_work: Arc::default(),
         }
     }
 
@@ -116,7 +120,14 @@ impl ReplicaRegistry {
 
     /// Opens a replica that never hibernates: the metadata shard, or a statically configured one.
     pub(crate) async fn open_pinned(&self, config: ShardConfig, stage: ShardStage) -> Result<(), StartError> {
-        let assignment = Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: false };
+        let assignment = Assignment {
+            config,
+            stage,
+            preferred_leader: None,
+            is_pinned: true,
+            has_operator: false,
+            indexes: Vec::new(),
+        };
         self.open_replica(assignment).await
     }
 
@@ -195,7 +206,11 @@ impl ReplicaRegistry {
         self.check_can_open(&assignment, serial)?;
         match self.get(GroupId::from(assignment.config.shard)) {
             Some(replica) => {
+                let are_indexes_changed = replica.assignment().indexes != assignment.indexes;
                 replica.set_assignment(assignment);
+                if are_indexes_changed {
+                    self.index_work.notify_one();
+                }
                 self.track_creating(&replica);
                 Ok(())
             }
@@ -239,6 +254,8 @@ impl ReplicaRegistry {
     async fn open_replica(&self, assignment: Assignment) -> Result<(), StartError> {
         let starts_active = assignment.is_pinned || assignment.stage == ShardStage::Creating;
         let replica = CpReplica::new(self.context.clone(), self.instances.clone(), assignment).await?;
+        // Before the first entry is applied, or the stored indexes would have to be built again.
+        replica.set_indexes().await;
         self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
         self.held.write().insert(replica.group_id(), replica.clone());
         self.track_creating(&replica);
@@ -331,5 +348,6 @@ fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
         preferred_leader: Some(row.preferred_leader),
         is_pinned: false,
         has_operator,
+        indexes: keyspace.options.indexes.clone(),
     })
 }

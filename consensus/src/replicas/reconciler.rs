@@ -113,7 +113,14 @@ impl Reconciler {
         let config = self.metadata.shard_config(map, recorded)?;
         let stage = if map.is_bootstrapped() { ShardStage::Ready } else { ShardStage::Creating };
         let is_operated = map.operator_of(METADATA_SHARD).is_some();
-        Some(Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: is_operated })
+        Some(Assignment {
+            config,
+            stage,
+            preferred_leader: None,
+            is_pinned: true,
+            has_operator: is_operated,
+            indexes: Vec::new(),
+        })
     }
 
     /// Creates or updates the local metadata replica according to `map`.

@@ -19,8 +19,8 @@ use crate::{
         transport::Lane,
     },
     replicator::{
-        CommitAge, MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult,
-        get_each,
+        CommitAge, IndexReader, MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows,
+        WriteResult, get_each,
     },
 };
 use bytes::Bytes;
@@ -243,6 +243,10 @@ impl Replicator for CpReplica {
 
     fn commit_age(&self) -> Option<CommitAge> {
         Some(self.commit_timer.age())
+    }
+
+    fn index_reader(&self) -> Option<IndexReader> {
+        if self.stop_reason().is_some() { None } else { Some(IndexReader(self.shard.clone())) }
     }
 
     fn scan(

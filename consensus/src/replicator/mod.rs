@@ -2,7 +2,10 @@
 //!
 //! Callers request a read level or a write acknowledgement, never a mechanism.
 
+mod index;
 pub(crate) mod scan;
+
+pub use index::IndexReader;
 
 use crate::feed::Subscription;
 use bytes::Bytes;
@@ -225,6 +228,11 @@ pub trait Replicator: Send + Sync {
     /// How long ago this replica may last have applied a commit across shards; `None` if it does not know. Read it
     /// after pinning the rows.
     fn commit_age(&self) -> Option<CommitAge> {
+        None
+    }
+
+    /// The replica's local indexes; `None` in AP, and once it has stopped.
+    fn index_reader(&self) -> Option<IndexReader> {
         None
     }
 

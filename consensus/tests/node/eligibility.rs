@@ -157,6 +157,7 @@ async fn every_worker_is_listed() {
             "operators",
             "balancer",
             "drops",
+            "indexes",
         ]
     );
     assert!(workers.iter().all(|worker| worker.runs > 0), "{workers:?}");

@@ -30,9 +30,10 @@
 //! and hash agree because they are written in one batch. The group replays the log from that position,
 //! [`CpShard::flushed`], and reaches a byte-identical state.
 //!
-//! **Concurrency.** One writer (`apply`, `install`, trimming) holds a lock; readers do not take it. They read the
-//! published state, read the engine, and validate as with a seqlock. If a batch came between, they read rows and state
-//! from one view, so every result matches the position that it reports. If a snapshot install came between, they fail.
+//! **Concurrency.** One writer (`apply`, `install`, trimming, backfill) holds a lock; readers do not. They read
+//! the published state, read the engine, and validate as with a seqlock. If a batch came between, they read rows and
+//! state from one view, so every result matches the position that it reports. If a snapshot install came between, they
+//! fail.
 //!
 //! **Invariant.** User data changes only here: through `apply`, `install` and `collect_changes`. `apply` depends only
 //! on the entry and the replicated state, with no network, clock or randomness. Consistency levels are the replicator's
@@ -45,6 +46,7 @@ mod destroy;
 #[cfg(test)]
 mod history_proptests;
 mod history_sweep;
+mod indexes;
 #[cfg(test)]
 mod isolation_tests;
 mod locks;
@@ -78,6 +80,8 @@ use bytes::Bytes;
 use changelog_retention::OldestPage;
 pub use changelog_retention::TrimResult;
 use history_sweep::SweepMark;
+pub use indexes::IndexScan;
+use indexes::IndexTable;
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
 use parking_lot::{Mutex, RwLock};
 pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
@@ -121,6 +125,7 @@ pub struct CpShard {
     /// Serializes changelog trimming and caches the oldest page.
     trim_lock: Mutex<OldestPage>,
     sweep_mark: SweepMark,
+    indexes: IndexTable,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// A seqlock counter: odd while a snapshot is being installed.
@@ -154,6 +159,7 @@ impl CpShard {
             txns: TxnTable::default(),
             trim_lock: Mutex::default(),
             sweep_mark: SweepMark::new(),
+            indexes: IndexTable::default(),
             state: RwLock::new(ShardState::default()),
             installs: AtomicU64::new(0),
             batches: AtomicU64::new(0),
@@ -285,15 +291,19 @@ impl CpShard {
     }
 
     /// Writes the batch of `context`, and publishes its state.
-    fn write_batch(&self, context: ApplyContext<'_>) -> Result<(), StorageError> {
+    fn write_batch(&self, mut context: ApplyContext<'_>) -> Result<(), StorageError> {
         let oldest_undo = context.oldest_undo_index();
+        let indexes = context.finish_indexes();
         let (batch, state, changes) = context.finish()?;
-        self.batches.fetch_add(1, Ordering::SeqCst);
+        let batches = self.batches.fetch_add(1, Ordering::SeqCst);
         let written = self.engine.write_consuming(batch).map(|()| {
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
             self.sweep_mark.lower(oldest_undo);
+            if let Some(indexes) = indexes {
+                self.indexes.publish(*indexes, batches + 2);
+            }
             self.publish(state);
             self.txns.end_batch();
         });
@@ -305,6 +315,7 @@ impl CpShard {
     pub fn release_caches(&self) {
         if let Some(mut dedup) = self.writer.try_lock() {
             dedup.clear();
+            self.indexes.release_caches();
         }
     }
 
@@ -488,6 +499,7 @@ impl CpShard {
         state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
         self.txns.replace(Records::in_view(&*view, self.spec.shard)?);
         self.sweep_mark.load(&*view, self.spec.shard)?;
+        self.indexes.load(&*view, self.spec.shard)?;
         Ok(state)
     }
 

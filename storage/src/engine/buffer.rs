@@ -295,6 +295,10 @@ impl Engine for Buffer {
         }
     }
 
+    fn written_back_view(&self) -> Arc<dyn View> {
+        self.shared.engine.view()
+    }
+
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         self.write_owned(edits.to_vec())
     }

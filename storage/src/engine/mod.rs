@@ -203,6 +203,11 @@ pub trait Engine: Send + Sync + 'static {
     /// A point-in-time snapshot. It pins old data, so bound how long it is held.
     fn view(&self) -> Arc<dyn View>;
 
+    /// A snapshot that costs no write-back. It may lack the newest batches, but none that an earlier view had.
+    fn written_back_view(&self) -> Arc<dyn View> {
+        self.view()
+    }
+
     /// Applies edits in their order: atomic, visible on return, *not* durable.
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError>;
 

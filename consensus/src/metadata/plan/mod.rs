@@ -11,6 +11,7 @@ pub(super) mod access;
 mod ap_tests;
 mod backup;
 mod history;
+mod index;
 mod keyspace_drop;
 pub mod keyspace_spec;
 pub(crate) mod node;
@@ -69,6 +70,8 @@ pub fn plan(
         MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
             builder.configure_history(name, *keep_ms, *bytes_max, now_ms)?;
         }
+        MetadataCommand::CreateIndex { keyspace, field, kind } => builder.create_index(keyspace, field, kind)?,
+        MetadataCommand::DropIndex { keyspace, field } => builder.drop_index(keyspace, field)?,
         MetadataCommand::DropKeyspace { name } => builder.drop_at_once(name, now_ms)?,
         MetadataCommand::Drop(command) => builder.change_drop_state(command, now_ms)?,
         MetadataCommand::Join { directory, client, peer, zone } => {

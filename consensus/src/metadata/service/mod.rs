@@ -516,6 +516,8 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::AlterKeyspace { .. }
         | MetadataCommand::Operate { .. }
         | MetadataCommand::ChangeAccess(_)
+        | MetadataCommand::CreateIndex { .. }
+        | MetadataCommand::DropIndex { .. }
         | MetadataCommand::DropKeyspace { .. } => false,
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
-//!            deduplicate ─▶ evaluate ─▶ rows, undo rows, expiry index, changelog, outcome
+//!            deduplicate ─▶ evaluate ─▶ rows, undo rows, index rows, expiry index, changelog, outcome
 //!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
 //! ```
 //!
@@ -20,6 +20,7 @@ mod undo;
 
 use super::{
     CpShard,
+    indexes::IndexWriter,
     state::{ShardSpec, ShardState},
 };
 use crate::{
@@ -73,6 +74,8 @@ pub(super) struct ApplyContext<'a> {
     /// The current entry's changelog page.
     page: Page,
     undo: UndoWriter,
+    /// `None` if the shard has no index.
+    indexes: Option<Box<IndexWriter>>,
     /// The changes with full images, if the shard has subscribers.
     collected: Option<Vec<Change>>,
 }
@@ -102,6 +105,7 @@ impl<'a> ApplyContext<'a> {
             data_key,
             page,
             undo,
+            indexes: shard.indexes.writer(spec.shard),
             collected: None,
         }
     }
@@ -145,6 +149,13 @@ impl<'a> ApplyContext<'a> {
         self.state.applied.position = Some(entry.position);
         self.state.applied.batch = entry.batch;
         Ok(outcomes)
+    }
+
+    /// Adds the states of the indexes to the batch, after its last entry, and returns them.
+    pub(super) fn finish_indexes(&mut self) -> Option<Box<IndexWriter>> {
+        let mut indexes = self.indexes.take()?;
+        indexes.put_states(self.overlay.unhashed(), self.state.applied.position);
+        Some(indexes)
     }
 
     /// The batch, the state once it is written, and the collected changes.
@@ -208,6 +219,9 @@ impl<'a> ApplyContext<'a> {
         if self.state.range() != Some(&settings.range) {
             // The keys that it gains have no undo rows.
             history::discard(&mut self.state, proposal, FloorCause::Start);
+            if let Some(indexes) = &mut self.indexes {
+                indexes.restart();
+            }
         }
         let mut settings = settings.clone();
         if let Some(applied) = &self.state.settings
@@ -320,6 +334,9 @@ impl<'a> ApplyContext<'a> {
             Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
             None => self.overlay.delete(ColumnFamily::Data, data_key),
         }
+        if let Some(indexes) = &mut self.indexes {
+            indexes.change_row(self.overlay.unhashed(), &key, stored.as_ref(), after.as_ref());
+        }
         let expiry_before = stored.as_ref().and_then(|entry| entry.expires_ms);
         self.move_expiry(&key, expiry_before, after.as_ref().and_then(|entry| entry.expires_ms));
         let old = match stored {
@@ -394,6 +411,9 @@ impl<'a> ApplyContext<'a> {
                 self.undo.record(&mut self.overlay, &key, stamp, Some(&expired));
             }
             self.overlay.delete(ColumnFamily::Data, data_key);
+            if let Some(indexes) = &mut self.indexes {
+                indexes.change_row(self.overlay.unhashed(), &key, Some(&expired), None);
+            }
             self.move_expiry(&key, Some(expires_ms), None);
             self.record_expiry(key, expired, images, true);
             removed += 1;

@@ -86,6 +86,11 @@ impl<'a> BatchOverlay<'a> {
         self.batch.put_new(ColumnFamily::Changes, key, value);
     }
 
+    /// The batch, for rows that are local to this replica and so stay out of the hash.
+    pub(crate) fn unhashed(&mut self) -> &mut Batch {
+        &mut self.batch
+    }
+
     /// Iterates over a range in ascending order. The overlay may be edited between steps.
     pub(crate) fn cursor(&mut self, column: ColumnFamily, range: KeyRange) -> OverlayCursor {
         // Only this apply writes the shard's rows, so one view serves all its cursors.
