@@ -22,6 +22,7 @@ pub mod kernel;
 pub mod keyspace;
 pub mod limits;
 pub mod load;
+pub mod logical;
 mod number;
 pub mod query;
 pub mod reader;
@@ -32,6 +33,7 @@ mod text;
 pub mod timestamp;
 pub mod value;
 
+pub use logical::LogicalType;
 /// Alias of [`result`], kept for compatibility.
 pub use result as answer;
 pub use value::{Kind, Value, ValueType};

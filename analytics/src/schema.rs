@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** Names are unique; at least one column, at most [`COLUMNS_MAX`].
 
-use crate::value::ValueType;
+use crate::{logical::LogicalType, value::ValueType};
 use thiserror::Error;
 
 /// The most columns in a schema.
@@ -47,6 +47,8 @@ pub struct Field {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
     fields: Vec<Field>,
+    /// One for each field, whose `kind` is its physical type.
+    types: Vec<LogicalType>,
 }
 
 /// A declared schema is invalid.
@@ -62,7 +64,10 @@ pub enum SchemaError {
     #[error("the column `{0}` is declared twice")]
     Twice(String),
     /// Not `name:kind` or `name:kind=origin`.
-    #[error("`{0}` is not `name:kind`: the kinds are i64, f64, bool, timestamp, text")]
+    #[error(
+        "`{0}` is not `name:kind`: the kinds are i64, f64, bool, timestamp, text, date, time, interval, json and \
+         decimal(P,S) with up to 38 digits"
+    )]
     Malformed(String),
     /// An invalid column source.
     #[error("`{0}` is not an origin: `key[N]` or `bytes[OFFSET..END]`")]
@@ -86,7 +91,28 @@ impl Schema {
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(SchemaError::Twice(pair[0].to_owned()));
         }
-        Ok(Schema { fields })
+        let types = fields.iter().map(|field| field.kind.into()).collect();
+        Ok(Schema { fields, types })
+    }
+
+    /// Builds a schema from columns with their logical types, which replace their `kind`.
+    ///
+    /// # Errors
+    /// As [`Schema::new`].
+    pub fn with_types(columns: impl IntoIterator<Item = (Field, LogicalType)>) -> Result<Self, SchemaError> {
+        let stored = |(field, logical): (Field, LogicalType)| (Field { kind: logical.physical(), ..field }, logical);
+        let (fields, types) = columns.into_iter().map(stored).unzip();
+        Ok(Schema { types, ..Schema::new(fields)? })
+    }
+
+    /// A schema of named fields with logical types.
+    ///
+    /// # Errors
+    /// As [`Schema::new`].
+    pub fn of_logical<'a>(columns: impl IntoIterator<Item = (&'a str, LogicalType)>) -> Result<Self, SchemaError> {
+        Schema::with_types(columns.into_iter().map(|(name, logical)| {
+            (Field { name: name.to_owned(), kind: logical.physical(), origin: ColumnSource::Field }, logical)
+        }))
     }
 
     /// A schema of named fields.
@@ -104,7 +130,38 @@ impl Schema {
     /// # Errors
     /// If a declaration is malformed; the error quotes it.
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
-        Schema::new(text.split(',').map(|part| parse_field(part.trim())).collect::<Result<_, _>>()?)
+        let mut columns = Vec::new();
+        let mut start = 0;
+        for (end, _) in text.match_indices(',').chain([(text.len(), "")]) {
+            let part = text[start..end].trim();
+            let kind = part.split_once(':').map_or("", |(_, kind)| kind.trim_start());
+            let is_in_decimal = kind.starts_with("decimal(") && !kind.contains([')', ',']) && end < text.len();
+            if !is_in_decimal {
+                columns.push(parse_field(part)?);
+                start = end + 1;
+            }
+        }
+        Schema::with_types(columns)
+    }
+
+    /// The logical type of the column at `index`.
+    ///
+    /// # Panics
+    /// If there is no such column.
+    #[must_use]
+    pub fn logical(&self, index: usize) -> LogicalType {
+        self.types[index]
+    }
+
+    /// The columns, each with its logical type.
+    pub fn typed_fields(&self) -> impl Iterator<Item = (&Field, LogicalType)> {
+        self.fields.iter().zip(self.types.iter().copied())
+    }
+
+    /// Whether a column has a type besides the five physical ones. Nodes below feature version 5 cannot parse those.
+    #[must_use]
+    pub fn has_logical_types(&self) -> bool {
+        self.types.iter().any(|logical| !logical.is_physical())
     }
 
     /// The columns.
@@ -133,19 +190,23 @@ impl Schema {
     }
 }
 
-fn parse_field(text: &str) -> Result<Field, SchemaError> {
+fn parse_field(text: &str) -> Result<(Field, LogicalType), SchemaError> {
     let malformed = || SchemaError::Malformed(text.to_owned());
     let (name, rest) = text.split_once(':').ok_or_else(malformed)?;
     let (word, origin) = match rest.split_once('=') {
         Some((word, origin)) => (word.trim(), parse_origin(origin.trim())?),
         None => (rest.trim(), ColumnSource::Field),
     };
-    let kind = ValueType::ALL.into_iter().find(|kind| kind.word() == word).ok_or_else(malformed)?;
+    let logical = LogicalType::from_word(word).ok_or_else(malformed)?;
+    let is_parsed = logical.is_wide() || matches!(logical, LogicalType::Json | LogicalType::Date);
+    if is_parsed && matches!(origin, ColumnSource::Bytes { .. }) {
+        return Err(SchemaError::Origin(rest.trim().to_owned()));
+    }
     let name = name.trim();
     if name.is_empty() {
         return Err(malformed());
     }
-    Ok(Field { name: name.to_owned(), kind, origin })
+    Ok((Field { name: name.to_owned(), kind: logical.physical(), origin }, logical))
 }
 
 fn parse_origin(text: &str) -> Result<ColumnSource, SchemaError> {
@@ -176,6 +237,16 @@ mod tests {
         assert_eq!(schema.find("DISTANCE"), Some(1));
         assert_eq!(schema.fields()[2].origin, ColumnSource::KeyPart(0));
         assert_eq!(schema.fields()[3].origin, ColumnSource::Bytes { offset: 4, width: 4 });
+    }
+
+    #[test]
+    fn logical_types_are_declared() {
+        let schema = Schema::parse("price: decimal(9, 2),day:date=key[0],tags:json").unwrap();
+        let words: Vec<String> = schema.typed_fields().map(|(field, it)| format!("{} {it}", field.kind)).collect();
+        assert_eq!(words, ["i64 decimal(9,2)", "timestamp date", "text json"]);
+        assert!(schema.has_logical_types());
+        assert!(!Schema::parse("a:i64").unwrap().has_logical_types());
+        assert!(Schema::parse("a:decimal(9,b:i64").is_err());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! **Invariant.** Values of one type are totally ordered: numbers by size, NaN above every number, and a missing value
 //! above everything. Negative zero is stored as zero and all NaNs as one NaN, so equal values have equal bit patterns.
 //!
-//! There are no decimal or date types; a date is the timestamp of its midnight, UTC.
+//! Dates, times, intervals, decimals and documents are stored in these types; see [`crate::logical`].
 
 use std::{cmp::Ordering, fmt, sync::Arc};
 

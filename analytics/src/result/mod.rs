@@ -5,17 +5,29 @@
 
 mod arrow;
 
-pub use arrow::ArrowError;
+pub use arrow::{ArrowError, arrow_array, arrow_type};
 
-use crate::{aggregate::Partial, query::Query, schema::Schema, timestamp, value::Value};
+use crate::{aggregate::Partial, logical::LogicalType, query::Query, schema::Schema, timestamp, value::Value};
 use serde_json::{Map, Value as Json, json};
 use std::io::Write;
 
 /// A query result: named columns and rows of values.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub struct ResultSet {
     names: Vec<String>,
     rows: Vec<Vec<Value>>,
+    /// One for each name.
+    types: Vec<Option<LogicalType>>,
+}
+
+/// A physical type follows from the values, so it is no difference whether a result states it.
+impl PartialEq for ResultSet {
+    fn eq(&self, other: &ResultSet) -> bool {
+        let meaning = |logical: &Option<LogicalType>| logical.filter(|logical| !logical.is_physical());
+        self.names == other.names
+            && self.rows == other.rows
+            && self.types.iter().map(meaning).eq(other.types.iter().map(meaning))
+    }
 }
 
 /// Alias of [`ResultSet`], kept for compatibility.
@@ -32,7 +44,7 @@ impl ResultSet {
             let finished = finished.map(|(state, aggregate)| state.finish(&aggregate.function));
             group.key.iter().cloned().chain(finished).collect()
         });
-        ResultSet { names, rows: rows.collect() }
+        ResultSet::of_rows(names, rows.collect())
     }
 
     /// Builds a result set from existing rows.
@@ -42,7 +54,64 @@ impl ResultSet {
     #[must_use]
     pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> ResultSet {
         assert!(rows.iter().all(|row| row.len() == names.len()), "expected one value per column name");
-        ResultSet { names, rows }
+        let types = vec![None; names.len()];
+        ResultSet { names, rows, types }
+    }
+
+    /// The same rows with a logical type for each column. `None` shows the values as they are.
+    ///
+    /// # Panics
+    /// If there are more or fewer types than names.
+    #[must_use]
+    pub fn with_types(self, types: Vec<Option<LogicalType>>) -> ResultSet {
+        assert_eq!(types.len(), self.names.len(), "expected one type per column name");
+        ResultSet { types, ..self }
+    }
+
+    /// The logical type of each column. [`ResultSet::rows`] holds the stored values: 1250 for a decimal 12.50.
+    #[must_use]
+    pub fn types(&self) -> &[Option<LogicalType>] {
+        &self.types
+    }
+
+    /// A value of the column at `index`, as in a table or in CSV.
+    #[must_use]
+    pub fn text(&self, index: usize, value: &Value) -> String {
+        match self.types[index] {
+            Some(logical) => logical.text(value),
+            None => text_of(value),
+        }
+    }
+
+    /// A value of the column at `index`, in JSON.
+    #[must_use]
+    pub fn json_value(&self, index: usize, value: &Value) -> Json {
+        match self.types[index] {
+            Some(logical) => logical.json(value),
+            None => json_of(value),
+        }
+    }
+
+    /// The result for a reader that knows no logical types. A date is its midnight, a decimal is an f64 if that keeps
+    /// the digits of its whole column, and the other types are text.
+    #[must_use]
+    pub fn into_physical(mut self) -> ResultSet {
+        for index in 0..self.names.len() {
+            let Some(logical) = self.types[index].take() else { continue };
+            if logical.is_physical() || logical == LogicalType::Date {
+                continue;
+            }
+            let is_float = matches!(logical, LogicalType::Decimal { .. })
+                && self.rows.iter().all(|row| !logical.json(&row[index]).is_string());
+            for row in self.rows.iter_mut().filter(|row| !row[index].is_missing()) {
+                let text = logical.text(&row[index]);
+                row[index] = match text.parse() {
+                    Ok(number) if is_float => Value::F64(number),
+                    _ => Value::Text(text.into()),
+                };
+            }
+        }
+        self
     }
 
     /// The names of the columns.
@@ -61,7 +130,8 @@ impl ResultSet {
     #[must_use]
     pub fn json(&self) -> Json {
         let object = |row: &Vec<Value>| {
-            let fields: Map<String, Json> = self.names.iter().cloned().zip(row.iter().map(json_of)).collect();
+            let values = row.iter().enumerate().map(|(index, value)| self.json_value(index, value));
+            let fields: Map<String, Json> = self.names.iter().cloned().zip(values).collect();
             Json::Object(fields)
         };
         self.rows.iter().map(object).collect()
@@ -75,7 +145,7 @@ impl ResultSet {
         let mut writer = csv::Writer::from_writer(out);
         writer.write_record(&self.names)?;
         for row in &self.rows {
-            writer.write_record(row.iter().map(text_of))?;
+            writer.write_record(row.iter().enumerate().map(|(index, value)| self.text(index, value)))?;
         }
         writer.flush()?;
         Ok(())
