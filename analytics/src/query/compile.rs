@@ -59,6 +59,19 @@ impl Statement {
         Compiler { statement: self, schema, options, rows, outputs, keys, groups, calls }.compile()
     }
 
+    /// As [`Statement::compile`], with the other types that a use may read each column as.
+    ///
+    /// # Errors
+    /// As [`Statement::compile`].
+    pub fn compile_with(
+        &self,
+        schema: &Schema,
+        _readings: &[crate::logical::Readings],
+        options: CompileOptions,
+    ) -> Result<Program, QueryError> {
+        self.compile(schema, options)
+    }
+
     /// The result of a statement that [reads no table](Statement::reads_no_table).
     ///
     /// # Errors

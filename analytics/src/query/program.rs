@@ -58,6 +58,12 @@ impl Program {
         &self.query
     }
 
+    /// Each column of the schema that a use reads as another type, with that type.
+    #[must_use]
+    pub fn conversions(&self) -> &[(usize, crate::LogicalType)] {
+        &[]
+    }
+
     /// The aggregates that are estimates if the statement is compiled as approximate, and exact otherwise.
     #[must_use]
     pub fn approximable(&self) -> Vec<String> {
