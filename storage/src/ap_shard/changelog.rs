@@ -348,11 +348,14 @@ impl ChangeSource for ApShard {
         // The first view writes the node's buffer out, so that the second is quick under the lock.
         drop(self.engine.view());
         let log = self.begin_write()?;
-        let bounds = self.rows(&PlacementRange { start: range.start.clone(), end: range.end.clone() });
-        Ok(RowSnapshot {
-            rows: RowPager::over(&*self.view()?, bounds, range, now_ms),
-            point: log.point(&self.vector()),
-        })
+        let view = self.view()?;
+        let keyspace = self.spec.keyspace;
+        let own = self.spec.range.clone();
+        let open = move |range: &ScanRange| {
+            let wanted = PlacementRange { start: range.start.clone(), end: range.end.clone() };
+            RowPager::over(&*view, keys::data_range(keyspace, &own.intersection(&wanted)), range, now_ms)
+        };
+        Ok(RowSnapshot::new(log.point(&self.vector()), range, open))
     }
 
     fn read_stored(&self, from_seq: u64, until_seq: u64, bytes_max: usize) -> Result<Changes, SourceError> {

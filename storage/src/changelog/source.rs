@@ -70,10 +70,25 @@ impl From<ChangesError> for SourceError {
 pub struct RowSnapshot {
     /// The point; the changes that follow start at its seq.
     pub point: Point,
-    pub(crate) rows: RowPager,
+    rows: RowPager,
+    open: Box<dyn Fn(&ScanRange) -> RowPager + Send + Sync>,
 }
 
 impl RowSnapshot {
+    /// `open` pages through a range of one pinned view.
+    pub(crate) fn new(
+        point: Point,
+        range: &ScanRange,
+        open: impl Fn(&ScanRange) -> RowPager + Send + Sync + 'static,
+    ) -> Self {
+        RowSnapshot { point, rows: open(range), open: Box::new(open) }
+    }
+
+    /// Continues with the rows of another range, at the same point. May wait for the disk.
+    pub fn seek(&mut self, range: &ScanRange) {
+        self.rows = (self.open)(range);
+    }
+
     /// The next rows: at least one unless at the end, then up to the limits. May wait for the disk.
     ///
     /// # Errors

@@ -40,7 +40,8 @@ impl ChangeSource for CpShard {
         drop(self.engine.view());
         let _writer = self.writer.lock();
         let (view, state) = self.pinned()?;
-        Ok(RowSnapshot { point: point_of(&state), rows: Scan::over(&*view, self.spec, &state, range).into_rows() })
+        let spec = self.spec;
+        Ok(RowSnapshot::new(point_of(&state), range, move |range| Scan::over(&*view, spec, &state, range).into_rows()))
     }
 
     fn read_stored(&self, from_seq: u64, until_seq: u64, bytes_max: usize) -> Result<Changes, SourceError> {
