@@ -1,8 +1,9 @@
 //! The aggregate request.
 
 use super::{
-    answer::{Aggregated, ShardReport, Skipped, Value},
-    call::{QueryCall, QueryRequest, QuerySender, header},
+    answer::{Aggregated, ShardReport, Skipped, Value, Warning},
+    call::{QueryCall, QueryRequest, QuerySender, header, refuse_parameters},
+    parameter::Parameter,
 };
 use crate::{
     error::ClientError,
@@ -52,6 +53,7 @@ pub enum Distribution {
 pub struct Aggregate {
     reading: ReadContext,
     request: proto::AggregateRequest,
+    parameters: Vec<proto::QueryParameter>,
     at: Option<ReadAt>,
     timeout: Option<Duration>,
 }
@@ -64,14 +66,14 @@ impl<M> Keyspace<M> {
     /// node that answers.
     pub fn aggregate(&self, aggregates: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { aggregates: aggregates.into(), ..Default::default() };
-        Aggregate { reading: self.read_context(), request, at: None, timeout: None }
+        Aggregate { reading: self.read_context(), request, parameters: Vec::new(), at: None, timeout: None }
     }
 
     /// Runs one `SELECT`, such as `SELECT carrier, count(*) FROM flights GROUP BY 1 ORDER BY 2 DESC LIMIT 5`. `FROM`
     /// names this keyspace or is left out. The clauses of [`Aggregate`] cannot be added to it.
     pub fn query(&self, statement: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { statement: statement.into(), ..Default::default() };
-        Aggregate { reading: self.read_context(), request, at: None, timeout: None }
+        Aggregate { reading: self.read_context(), request, parameters: Vec::new(), at: None, timeout: None }
     }
 }
 
@@ -106,7 +108,21 @@ impl Aggregate {
         self
     }
 
-    /// The columns that `*` stands for in [`Keyspace::query`]: a keyspace has no fixed ones.
+    /// The value of the next `?`, which is also `$1`, `$2` and so on. See [`Parameter`] for an example. Refused until
+    /// the cluster's upgrade is finalized.
+    pub fn param(mut self, value: impl Into<Parameter>) -> Self {
+        self.parameters.push(value.into().named(String::new()));
+        self
+    }
+
+    /// The value of `$name`; `name` is without the `$`.
+    pub fn named_param(mut self, name: impl Into<String>, value: impl Into<Parameter>) -> Self {
+        self.parameters.push(value.into().named(name.into()));
+        self
+    }
+
+    /// The columns that `*` stands for in [`Keyspace::query`]. By default it is the fields of the rows of the result;
+    /// but see [`ClientError::needs_star_columns`].
     pub fn star_columns<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
         self.request.star_columns = columns.into_iter().map(Into::into).collect();
         self
@@ -165,17 +181,21 @@ impl Aggregate {
         let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
         let reading = if self.at.is_some() { self.reading.for_moment() } else { self.reading };
         let at = self.at.as_ref().map(proto::ReadAt::from);
-        let request = proto::AggregateAtRequest { aggregate: Some(self.request), at };
+        let request = proto::SelectRequest { query: Some(self.request), at, parameters: self.parameters };
         let (messages, node) = QueryCall::to_coordinator(reading.clone(), request, deadline).collect().await?;
         let mut columns = Vec::new();
+        let mut column_types = Vec::new();
+        let mut warnings = Vec::new();
         let mut rows = Vec::new();
         let mut summary = None;
         let mut scope = None;
         for message in messages {
             scope = message.scope.or(scope);
-            let message = message.aggregate.unwrap_or_default();
+            column_types.extend(message.column_types);
+            warnings.extend(message.warnings.into_iter().map(Warning::read));
+            let message = message.result.unwrap_or_default();
             columns.extend(message.columns);
-            rows.extend(message.rows.into_iter().map(Value::row));
+            rows.extend(message.rows.into_iter().map(|row| Value::row(row, &column_types)));
             summary = message.summary.or(summary);
         }
         let rows: Option<Vec<Vec<Value>>> = rows.into_iter().collect();
@@ -190,7 +210,8 @@ impl Aggregate {
             None => scope_of_older_node(&shards),
         };
         let estimates = std::mem::take(&mut summary.estimates);
-        Ok(Aggregated { columns, rows, estimates, shards, skipped: Skipped::read(summary), scope })
+        let skipped = Skipped::read(summary);
+        Ok(Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope })
     }
 }
 
@@ -217,19 +238,19 @@ impl IntoFuture for Aggregate {
     }
 }
 
-impl QueryRequest for proto::AggregateAtRequest {
-    type Reply = proto::AggregateAtReply;
+impl QueryRequest for proto::SelectRequest {
+    type Reply = proto::SelectReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
-        let aggregate = self.aggregate.get_or_insert_default();
-        (aggregate.header, aggregate.level) = header(reading, sending);
+        let query = self.query.get_or_insert_default();
+        (query.header, query.level) = header(reading, sending);
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        match sender.messages_at(sender.queries_at().aggregate_at(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {}
+        match sender.messages_at(sender.sql().select(sender.request(self.clone())).await) {
+            Err(failure) if failure.is_unknown_method() && self.at.is_none() => refuse_parameters(&self.parameters, failure)?,
             messages => return messages,
         }
-        sender.messages(sender.queries().aggregate(sender.request(self.aggregate.unwrap_or_default())).await)
+        sender.messages(sender.queries().aggregate(sender.request(self.query.unwrap_or_default())).await)
     }
 }

@@ -9,7 +9,7 @@ use kvorum_api::{
     Receipt,
     proto::{self, query_value::Kind},
 };
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 /// The result of an aggregate.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,15 +17,20 @@ use std::time::Duration;
 pub struct Aggregated {
     /// The names of the group columns, then those of the aggregates.
     pub columns: Vec<String>,
+    /// The type of each column: `i64`, `f64`, `bool`, `timestamp`, `text`, `list`, `null`, `date`, `time`, `interval`,
+    /// `decimal(P,S)` or `json`. Empty until the cluster's upgrade is finalized.
+    pub column_types: Vec<String>,
     /// One row for each group, in the requested order, else ascending by group; null comes last.
     pub rows: Vec<Vec<Value>>,
     /// The medians, quantiles and distinct counts that are estimates, because exact ones exceeded the nodes' memory
     /// limit for queries.
     pub estimates: Vec<String>,
-    /// One report for each shard, with its receipt.
+    /// One report for each shard that was read, with its receipt.
     pub shards: Vec<ShardReport>,
     /// Values that counted as null because they could not be read.
     pub skipped: Skipped,
+    /// The values that the query changed or could not read, including those of `skipped`. Show them to the user.
+    pub warnings: Vec<Warning>,
     /// Whether the rows are of one moment, and if not, why.
     pub scope: ReadScope,
 }
@@ -36,18 +41,20 @@ pub struct Aggregated {
 pub enum Value {
     /// No value.
     Null,
-    /// An integer; only sums exceed 64 bits.
+    /// An integer; only sums exceed 64 bits. In a column of type `time` or `interval`, microseconds.
     Integer(i128),
     /// A floating-point number.
     Float(f64),
     /// True or false.
     Bool(bool),
-    /// Microseconds since 1970-01-01T00:00:00Z.
+    /// Microseconds since 1970-01-01T00:00:00Z. In a column of type `date`, those of a midnight.
     Timestamp(i64),
-    /// Text.
+    /// Text. In a column of type `json`, a document.
     Text(String),
     /// The result of `top_k`, `histogram` or `correlation`.
     List(Vec<Value>),
+    /// An exact number, in digits such as `12.50`.
+    Decimal(String),
 }
 
 impl Value {
@@ -57,12 +64,13 @@ impl Value {
         if let Value::Integer(number) = self { i64::try_from(*number).ok() } else { None }
     }
 
-    /// The number, if it is a float or an integer.
+    /// The number, if it is a float, an integer or a decimal.
     #[must_use]
     pub fn as_f64(&self) -> Option<f64> {
         match self {
             Value::Float(number) => Some(*number),
             Value::Integer(number) => Some(*number as f64),
+            Value::Decimal(digits) => digits.parse().ok(),
             _ => None,
         }
     }
@@ -73,9 +81,10 @@ impl Value {
         if let Value::Text(text) = self { Some(text) } else { None }
     }
 
-    /// `None` if a value is malformed.
-    pub(super) fn row(row: proto::QueryRow) -> Option<Vec<Value>> {
-        let read = |value: proto::QueryValue| {
+    /// `None` if a value is malformed. `types` may be empty.
+    pub(super) fn row(row: proto::QueryRow, types: &[String]) -> Option<Vec<Value>> {
+        let is_decimal = |index: usize| types.get(index).is_some_and(|word| word.starts_with("decimal"));
+        let read = |(index, value): (usize, proto::QueryValue)| {
             Some(match value.kind {
                 None => Value::Null,
                 Some(Kind::Integer(number)) => Value::Integer(number.into()),
@@ -83,11 +92,12 @@ impl Value {
                 Some(Kind::Number(number)) => Value::Float(number),
                 Some(Kind::Boolean(flag)) => Value::Bool(flag),
                 Some(Kind::TimestampMicros(micros)) => Value::Timestamp(micros),
+                Some(Kind::Text(digits)) if is_decimal(index) => Value::Decimal(digits),
                 Some(Kind::Text(text)) => Value::Text(text),
-                Some(Kind::List(list)) => Value::List(Value::row(list)?),
+                Some(Kind::List(list)) => Value::List(Value::row(list, &[])?),
             })
         };
-        row.values.into_iter().map(read).collect()
+        row.values.into_iter().enumerate().map(read).collect()
     }
 }
 
@@ -97,9 +107,9 @@ impl Value {
 pub struct ShardReport {
     /// The shard, the node, the level, and the position that the rows are of.
     pub receipt: Receipt,
-    /// `mirror` or `scan`.
+    /// `mirror`, `scan`, `key` (single keys), `range` (ranges of keys) or `index`.
     pub source: String,
-    /// Why the mirror did not answer; empty if it did, or if the keyspace has none.
+    /// Which index was used, or why an index or the mirror was not; may be empty.
     pub source_reason: String,
     /// `cuda`, `cpu` or `scalar`; empty if the shard has no rows.
     pub executor: String,
@@ -131,6 +141,48 @@ pub(super) fn note_receipt(
     let delivered = meta_from(receipt, node)?;
     reading.observe(&delivered);
     Ok(delivered.receipt)
+}
+
+/// Tells that a query changed values, or could not read them. It displays as its message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Warning {
+    /// The whole warning, with the way to settle it.
+    pub message: String,
+    /// Empty if it is not about a column.
+    pub column: String,
+    /// How many values are affected.
+    pub values: u64,
+    /// One of them; may be empty.
+    pub example: String,
+}
+
+impl Warning {
+    pub(super) fn read(warning: proto::QueryWarning) -> Warning {
+        let proto::QueryWarning { message, column, values, example } = warning;
+        Warning { message, column, values, example }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
+
+/// For `kvd` and `kvctl` only: the warnings for the counts of a summary.
+#[must_use]
+pub fn skipped_warnings(not_json: u64, mismatches: &[proto::TypeMismatch]) -> Vec<proto::QueryWarning> {
+    let mut warnings = Vec::new();
+    if not_json > 0 {
+        let message = format!("values that are not JSON, whose fields count as null: {not_json}");
+        warnings.push(proto::QueryWarning { message, values: not_json, ..Default::default() });
+    }
+    for proto::TypeMismatch { column, r#type: kind, values } in mismatches {
+        let message = format!("values of `{column}` that are not {kind} and count as null: {values}");
+        warnings.push(proto::QueryWarning { message, column: column.clone(), values: *values, example: String::new() });
+    }
+    warnings
 }
 
 /// Values that a query treated as null because it could not read them.

@@ -22,7 +22,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Mode, ReadLevel,
-    proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient},
+    proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient, sql_client::SqlClient},
 };
 use rand::Rng as _;
 use std::{sync::Arc, time::Duration};
@@ -37,7 +37,7 @@ const RESTARTS_MAX: u32 = 3;
 
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A request of the `SnapshotQueries` service. Without a moment, the `Query` service takes it too.
+/// A request of the `Sql` service. Without a moment and parameters, the `Query` service takes it too.
 pub(super) trait QueryRequest: Clone + Send + Sync {
     type Reply: ReplyAt;
 
@@ -66,8 +66,12 @@ impl QuerySender<'_> {
         QueryClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
-    pub(super) fn queries_at(&self) -> SnapshotQueriesClient<Channel> {
+    fn queries_at(&self) -> SnapshotQueriesClient<Channel> {
         SnapshotQueriesClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(super) fn sql(&self) -> SqlClient<Channel> {
+        SqlClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
     /// Decodes the response to a call of [`QuerySender::queries`].
@@ -78,7 +82,7 @@ impl QuerySender<'_> {
         }
     }
 
-    /// Decodes the response to a call of [`QuerySender::queries_at`].
+    /// Decodes the response to a call of [`QuerySender::sql`] or [`QuerySender::queries_at`].
     pub(super) fn messages_at<R: ReplyAt>(&self, response: StreamResult<R>) -> Result<Messages<R>, Failure> {
         match response {
             Ok(response) => Ok(Messages::At(response.into_inner())),
@@ -88,6 +92,11 @@ impl QuerySender<'_> {
 }
 
 type StreamResult<T> = Result<Response<Streaming<T>>, Status>;
+
+/// Fails if a query has parameters, because the node that answered `unknown_method` takes none.
+pub(super) fn refuse_parameters(parameters: &[proto::QueryParameter], unknown_method: Failure) -> Result<(), Failure> {
+    if parameters.is_empty() { Ok(()) } else { Err(needs_upgrade(unknown_method)) }
+}
 
 /// The header and level of a query for a coordinator.
 pub(super) fn header(
@@ -242,14 +251,29 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 }
 
+fn set_epoch(query: &mut Option<proto::ShardQueryRequest>, sending: &Attempt) {
+    if let Some(header) = query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()) {
+        header.epoch = sending.epoch();
+    }
+}
+
+impl QueryRequest for proto::ShardTaskRequest {
+    type Reply = proto::ShardTaskReply;
+
+    fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
+        set_epoch(&mut self.query, sending);
+    }
+
+    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
+        sender.messages_at(sender.sql().run_shard_task(sender.request(self)).await)
+    }
+}
+
 impl QueryRequest for proto::ShardQueryAtRequest {
     type Reply = proto::ShardQueryAtReply;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        let header = self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut());
-        if let Some(header) = header {
-            header.epoch = sending.epoch();
-        }
+        set_epoch(&mut self.query, sending);
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
@@ -263,17 +287,33 @@ impl QueryRequest for proto::ShardQueryAtRequest {
 
 impl Client {
     /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
-    /// `preferred` first and looking for a replica for at most `timeout`. A node of an older build reads only the
-    /// present, and reports no commit age.
+    /// `preferred` first and looking for a replica for at most `timeout`. A request without bindings also reaches a
+    /// node of an older build, which reads only the present, and reports no commit age.
     #[doc(hidden)]
-    pub async fn run_shard_query_at(
+    pub async fn run_shard_task(
         &self,
         keyspace: &str,
         placement: Bytes,
-        request: proto::ShardQueryAtRequest,
+        request: proto::ShardTaskRequest,
         preferred: Option<&str>,
         timeout: Duration,
-    ) -> Result<Vec<proto::ShardQueryAtReply>, Failure> {
+    ) -> Result<Vec<proto::ShardTaskReply>, Failure> {
+        if request.bindings.is_some() {
+            return Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await;
+        }
+        let request = proto::ShardQueryAtRequest { query: request.query, snapshot: request.snapshot };
+        let replies = Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await?;
+        Ok(replies.into_iter().map(proto::ShardTaskReply::wrap).collect())
+    }
+
+    async fn call_shard<Q: QueryRequest>(
+        &self,
+        keyspace: &str,
+        placement: Bytes,
+        request: Q,
+        preferred: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Vec<Q::Reply>, Failure> {
         let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
         let target = Target::Placement(placement);
         let preferred = preferred.map(Address::from);
@@ -290,7 +330,7 @@ impl Client {
     }
 }
 
-/// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query_at`].
+/// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_task`].
 #[must_use]
 pub fn read_receipt(receipt: Option<proto::Receipt>) -> Option<kvorum_api::Receipt> {
     crate::kv::reply::meta_from(receipt, "").ok().map(|delivered| delivered.receipt)

@@ -1,8 +1,9 @@
 //! Scans that are filtered and projected on the nodes.
 
 use super::{
-    answer::{Skipped, note_receipt},
-    call::{QueryCall, QueryRequest, QuerySender, Replies, SILENCE_MIN, header},
+    answer::{ShardReport, Skipped, Warning, note_receipt},
+    call::{QueryCall, QueryRequest, QuerySender, Replies, SILENCE_MIN, header, refuse_parameters},
+    parameter::Parameter,
 };
 use crate::{
     error::ClientError,
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 pub struct FilteredScan {
     reading: ReadContext,
     request: proto::FilterRequest,
+    parameters: Vec<proto::QueryParameter>,
     at: Option<ReadAt>,
 }
 
@@ -36,7 +38,7 @@ impl Scan {
     pub fn filter(self, expression: impl Into<String>) -> FilteredScan {
         let request =
             proto::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
-        FilteredScan { reading: self.context, request, at: self.at }
+        FilteredScan { reading: self.context, request, parameters: Vec::new(), at: self.at }
     }
 
     /// As [`FilteredScan::select`], of all rows.
@@ -49,6 +51,18 @@ impl FilteredScan {
     /// Replaces each value by a JSON object of these columns.
     pub fn select<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
         self.request.select = columns.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// As [`super::Aggregate::param`].
+    pub fn param(mut self, value: impl Into<Parameter>) -> Self {
+        self.parameters.push(value.into().named(String::new()));
+        self
+    }
+
+    /// As [`super::Aggregate::named_param`].
+    pub fn named_param(mut self, name: impl Into<String>, value: impl Into<Parameter>) -> Self {
+        self.parameters.push(value.into().named(name.into()));
         self
     }
 
@@ -71,16 +85,19 @@ impl IntoFuture for FilteredScan {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let FilteredScan { reading, request, at } = self;
+            let FilteredScan { reading, request, parameters, at } = self;
             reading.check()?;
             let mut stream = FilteredStream {
                 reading: if at.is_some() { reading.for_moment() } else { reading },
                 request,
+                parameters,
                 moment: ReadMoment::new(at),
                 replies: None,
                 ready: VecDeque::new(),
                 receipts: Vec::new(),
                 skipped: Skipped::default(),
+                warnings: Vec::new(),
+                shards: Vec::new(),
                 position: None,
                 is_at_limit: false,
             };
@@ -99,11 +116,14 @@ pub struct FilteredStream {
     reading: ReadContext,
     /// Asks for the entries that have not been returned.
     request: proto::FilterRequest,
+    parameters: Vec<proto::QueryParameter>,
     moment: ReadMoment,
-    replies: Option<Replies<proto::FilterAtReply>>,
+    replies: Option<Replies<proto::FilterRowsReply>>,
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
     skipped: Skipped,
+    warnings: Vec<Warning>,
+    shards: Vec<ShardReport>,
     position: Option<Bytes>,
     is_at_limit: bool,
 }
@@ -136,7 +156,7 @@ impl FilteredStream {
     }
 
     async fn open(&mut self) -> Result<(), Failure> {
-        let request = proto::FilterAtRequest { filter: Some(self.request.clone()), at: self.moment.request() };
+        let request = proto::FilterRowsRequest { filter: Some(self.request.clone()), at: self.moment.request(), parameters: self.parameters.clone() };
         self.replies = Some(QueryCall::to_coordinator(self.reading.clone(), request, None).open().await?);
         Ok(())
     }
@@ -165,11 +185,15 @@ impl FilteredStream {
             self.replies = None;
             return Ok(());
         };
+        self.warnings.extend(message.warnings.into_iter().map(Warning::read));
         let message = message.filter.unwrap_or_default();
         for receipt in message.receipts {
             self.receipts.push(note_receipt(Some(receipt), &self.reading, &replies.node)?);
         }
-        if let Some(summary) = message.summary {
+        if let Some(mut summary) = message.summary {
+            for report in std::mem::take(&mut summary.shards) {
+ self.shards.push(ShardReport::read(report, &self.reading, &replies.node)?);
+ }
             self.skipped = Skipped::read(summary);
         }
         self.ready.extend(message.entries);
@@ -195,6 +219,19 @@ impl FilteredStream {
         &self.skipped
     }
 
+    /// After the end: the values that the filter changed or could not read, including those of
+    /// [`FilteredStream::skipped`].
+    #[must_use]
+    pub fn warnings(&self) -> &[Warning] {
+        &self.warnings
+    }
+
+    /// After the end: how each shard found its rows. A node of an older build does not report that.
+    #[must_use]
+    pub fn shards(&self) -> &[ShardReport] {
+        &self.shards
+    }
+
     /// The last key that was returned: a scan [`Scan::after`] it continues from here.
     #[must_use]
     pub fn position(&self) -> Option<&Bytes> {
@@ -207,12 +244,12 @@ impl FilteredStream {
     }
 }
 
-fn is_keepalive(message: &proto::FilterAtReply) -> bool {
+fn is_keepalive(message: &proto::FilterRowsReply) -> bool {
     message.scope.is_none() && message.filter.as_ref().is_none_or(|filter| *filter == proto::FilterReply::default())
 }
 
-impl QueryRequest for proto::FilterAtRequest {
-    type Reply = proto::FilterAtReply;
+impl QueryRequest for proto::FilterRowsRequest {
+    type Reply = proto::FilterRowsReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
         let scan = self.filter.get_or_insert_default().scan.get_or_insert_default();
@@ -220,8 +257,9 @@ impl QueryRequest for proto::FilterAtRequest {
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        if self.at.is_some() {
-            return sender.messages_at(sender.queries_at().filter_at(sender.request(self)).await);
+        match sender.messages_at(sender.sql().filter_rows(sender.request(self.clone())).await) {
+            Err(failure) if failure.is_unknown_method() && self.at.is_none() => refuse_parameters(&self.parameters, failure)?,
+            messages => return messages,
         }
         sender.messages(sender.queries().filter(sender.request(self.filter.unwrap_or_default())).await)
     }

@@ -16,17 +16,21 @@
 //! # }
 //! ```
 //!
-//! **Invariant.** An aggregate is returned only if it covers every shard.
+//! **Invariant.** An aggregate is returned only if it covers every shard that can have a row of it.
 
 mod aggregate;
 mod answer;
 mod call;
 mod filter;
 mod mirrors;
+mod parameter;
 
 pub use aggregate::{Aggregate, Distribution, Executor};
-pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value};
+pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value, Warning};
+#[doc(hidden)]
+pub use answer::skipped_warnings;
 #[doc(hidden)]
 pub use call::read_receipt;
 pub use filter::{FilteredScan, FilteredStream};
 pub use mirrors::MirrorStatus;
+pub use parameter::Parameter;

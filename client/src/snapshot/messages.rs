@@ -1,5 +1,6 @@
 //! One stream type for the replies of a streaming method and of its counterpart that reads at a moment.
 
+use crate::query::skipped_warnings;
 use kvorum_api::proto;
 use std::fmt::Debug;
 use tonic::{Status, Streaming};
@@ -34,19 +35,31 @@ impl ReplyAt for proto::ScanAtReply {
     }
 }
 
-impl ReplyAt for proto::AggregateAtReply {
+fn warnings_of(summary: Option<&proto::QuerySummary>) -> Vec<proto::QueryWarning> {
+    summary.map_or_else(Vec::new, |summary| skipped_warnings(summary.not_json, &summary.mismatches))
+}
+
+impl ReplyAt for proto::SelectReply {
     type Plain = proto::AggregateReply;
 
     fn wrap(plain: Self::Plain) -> Self {
-        proto::AggregateAtReply { aggregate: Some(plain), scope: None }
+        proto::SelectReply { warnings: warnings_of(plain.summary.as_ref()), result: Some(plain), ..Default::default() }
     }
 }
 
-impl ReplyAt for proto::FilterAtReply {
+impl ReplyAt for proto::FilterRowsReply {
     type Plain = proto::FilterReply;
 
     fn wrap(plain: Self::Plain) -> Self {
-        proto::FilterAtReply { filter: Some(plain), scope: None }
+        proto::FilterRowsReply { warnings: warnings_of(plain.summary.as_ref()), filter: Some(plain), scope: None }
+    }
+}
+
+impl ReplyAt for proto::ShardTaskReply {
+    type Plain = proto::ShardQueryAtReply;
+
+    fn wrap(plain: Self::Plain) -> Self {
+        proto::ShardTaskReply { shard: Some(plain), ..Default::default() }
     }
 }
 

@@ -6,6 +6,8 @@
 //!   NAME/holder           the last ticket that acquired the lock
 //! ```
 //!
+//! Each is flagged as a lock's by a reserved time of expiry, so that queries leave it out.
+//!
 //! Users can delete or restore these keys, so a holder also claims the name in the lease table, where they cannot.
 //!
 //! **Invariant.** A ticket becomes the holder only under its claim, while its queue key exists, and if `holder` is no
@@ -24,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_api::{
-    ReadLevel, Refused, Stamp, Version,
+    Expiry, ReadLevel, Refused, Stamp, Version,
     proto::{self, locks_client::LocksClient},
 };
 use std::{ops::RangeInclusive, time::Duration};
@@ -215,14 +217,16 @@ impl Queue {
         now: Stamp,
     ) -> Result<Option<Ownership>, TxnError> {
         let ticket = microseconds(now).max(survey.last_ticket() + 1);
-        let counter =
-            |suffix, seen: Counter| Put::new(self.key(suffix), ticket.to_string()).condition(seen.is_unchanged());
-        let transaction =
-            self.client().transaction().put_with_lease(&self.keyspace, Put::new(self.ticket_key(ticket), value), lease);
-        let transaction = transaction
-            .operation(&self.keyspace, counter("next", survey.next))
-            .operation(&self.keyspace, counter("holder", survey.holder));
-        let outcome = match transaction.await {
+        let commit = |flag: Flag| {
+            let counter =
+                |suffix, seen: Counter| flag.put(self.key(suffix), ticket.to_string()).condition(seen.is_unchanged());
+            let candidate = flag.put(self.ticket_key(ticket), value);
+            let transaction = self.client().transaction().put_with_lease(&self.keyspace, candidate, lease);
+            transaction
+                .operation(&self.keyspace, counter("next", survey.next))
+                .operation(&self.keyspace, counter("holder", survey.holder))
+        };
+        let outcome = match flagged(commit).await {
             Err(TxnError::Unknown(unknown)) => unknown.retry().await,
             outcome => outcome,
         };
@@ -245,7 +249,7 @@ impl Queue {
         lease: LeaseId,
     ) -> Result<Option<u64>, TxnError> {
         let taken = &parking_lot::Mutex::new(None);
-        let take = |txn: Txn| async move {
+        let take = |txn: Txn, flag: Flag| async move {
             *taken.lock() = None;
             let next = self.number("next", txn.get(&self.keyspace, self.key("next")).await?.as_ref())?;
             // The ticket itself may be gone, or a client that is slower than the holders would never get one. But if
@@ -258,13 +262,14 @@ impl Queue {
             while txn.get(&self.keyspace, self.ticket_key(ticket)).await?.is_some() {
                 ticket += 1;
             }
-            txn.put(&self.keyspace, self.key("next"), ticket.to_string());
-            txn.put_with(&self.keyspace, Put::new(self.ticket_key(ticket), value), Some(lease));
+            txn.put_with(&self.keyspace, flag.put(self.key("next"), ticket.to_string()), None);
+            txn.put_with(&self.keyspace, flag.put(self.ticket_key(ticket), value), Some(lease));
             *taken.lock() = Some(ticket);
             Ok::<_, TxnError>(())
         };
         // A second ticket would wait for the first, so an unknown outcome must be resolved.
-        let outcome = match self.client().transact(take).await {
+        let client = &self.client();
+        let outcome = match flagged(|flag| Box::pin(client.transact(move |txn| take(txn, flag)))).await {
             Err(TxnError::Unknown(unknown)) => unknown.retry().await.map(drop),
             outcome => outcome,
         };
@@ -282,10 +287,13 @@ impl Queue {
             return Ok(None);
         }
         let key = self.ticket_key(ticket);
-        let present =
-            self.client().transaction().get(&self.keyspace, &key).check(&self.keyspace, &key, Condition::Present);
-        let put = Put::new(self.key("holder"), ticket.to_string()).condition(holder.is_unchanged());
-        match present.operation(&self.keyspace, put).await {
+        let commit = |flag: Flag| {
+            let present =
+                self.client().transaction().get(&self.keyspace, &key).check(&self.keyspace, &key, Condition::Present);
+            let put = flag.put(self.key("holder"), ticket.to_string()).condition(holder.is_unchanged());
+            present.operation(&self.keyspace, put)
+        };
+        match flagged(commit).await {
             Ok(committed) => {
                 let entry = committed.results.first().and_then(|result| result.entry.as_ref());
                 let version = entry.ok_or_else(|| unexpected_response("a node"))?.version;
@@ -325,6 +333,32 @@ impl Queue {
             sleep(interval.min(self.client().inner.options.backoff_max)).await;
         }
     }
+}
+
+/// Whether a write flags its rows as a lock's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flag {
+    Set,
+    Unsupported,
+}
+
+impl Flag {
+    fn put(self, key: Bytes, value: impl IntoBytes) -> Put {
+        let put = Put::new(key, value);
+        if self == Flag::Set { put.expires_at_ms(Expiry::LOCK_ROW_MS) } else { put }
+    }
+}
+
+/// Commits with the flag; or without it if the cluster refuses it, as one does before feature version 5.
+async fn flagged<T, F>(commit: impl Fn(Flag) -> F) -> Result<T, TxnError>
+where
+    F: IntoFuture<Output = Result<T, TxnError>>,
+{
+    match commit(Flag::Set).await {
+        Err(error) if error.failure().is_some_and(|failure| failure.metadata("field") == Some("ttl_ms")) => {}
+        outcome => return outcome,
+    }
+    commit(Flag::Unsupported).await
 }
 
 /// The stamp's counter stands in for the microseconds within its millisecond.
