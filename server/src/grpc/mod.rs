@@ -27,7 +27,7 @@ use kvorum_api::proto::{
     locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
     recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
+    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
     watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
@@ -53,6 +53,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(TransactionWatchServer::new(watch.clone()))
         .add_service(ShardWatchServer::new(watch))
         .add_service(QueryServer::new(query.clone()))
+        .add_service(SqlServer::new(query.clone()))
         .add_service(SnapshotQueriesServer::new(query))
         .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))

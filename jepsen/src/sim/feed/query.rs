@@ -11,7 +11,7 @@ use kvorum_analytics::{
     executor::{Executor, KernelChoice},
     kernel::Cpu,
     keyspace::Plan,
-    query::{Clauses, Statement},
+    query::{Bindings, Clauses, Statement},
 };
 use kvorum_api::{NodeId, ReadAt, ReadLevel, ShardId, SnapshotId};
 use kvorum_consensus::{
@@ -103,7 +103,7 @@ impl Queries {
                 row => return Err(QueryFailure::Invalid(format!("a row has another shape: {row:?}"))),
             };
         }
-        Ok(KeyTotals { rows, scope, is_mirrored: result.shards.iter().any(|(_, stats, _)| stats.is_mirror) })
+        Ok(KeyTotals { rows, scope, is_mirrored: result.shards.iter().any(|(_, stats)| stats.is_mirror) })
     }
 
     /// The replica's mirror, which starts with the first query and ends with its node.
@@ -136,7 +136,8 @@ impl Queries {
 fn task(texts: [&str; 3], level: ReadLevel) -> Result<Task, QueryFailure> {
     let mut clauses = Clauses::default();
     [clauses.aggregates, clauses.filter, clauses.group_by] = texts;
-    let plan = Arc::new(Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &[], None)?);
+    let statement = Statement::of_clauses_with(clauses, Statement::TERMS_MAX, &Bindings::default())?;
+    let plan = Arc::new(Plan::new(statement, &[], None)?);
     Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None })
 }
 
@@ -176,13 +177,13 @@ impl Shards for Dispatch<'_> {
         }
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
-            let spec = MirrorSpec { mode, sharding, schema: None };
+            let spec = MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() };
             let mirror = rng.hits(mirror_per_mille).then(|| queries.mirror(id, &replica, spec));
             let replicator = replica.replicator;
             let snapshots = replica.host.snapshots().clone();
             let range = ScanRange::default();
             let shard =
-                LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, context: context() };
+                LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, indexes: Vec::new(), context: context() };
             match store.call(replica.node, &replica.boot, Box::pin(queries.runner.run(shard, task.clone()))).await {
                 Some(Err(failure)) if failure.is_transient() => {}
                 Some(outcome) => return outcome,

@@ -13,7 +13,8 @@ const POINTS_MAX = 5000;
 const drafts = new Map();
 
 const isNumber = (cell) => typeof cell === "number" || typeof cell === "bigint";
-const text = (cell) => (cell == null ? "null" : Array.isArray(cell) ? `[${cell.map(text).join(", ")}]` : String(cell));
+const digits = (_, value) => (typeof value === "bigint" ? String(value) : value);
+const text = (cell) => (typeof cell === "object" ? JSON.stringify(cell, digits) : String(cell));
 
 // Keeps the digits of integers beyond 2^53.
 const exact = (_, value, { source } = {}) =>
@@ -58,17 +59,18 @@ function chartCard(result, numeric) {
 }
 
 function show(result, ms) {
-  const { columns, rows, not_json, mismatched } = result;
+  const { columns, column_types, rows, warnings } = result;
   const isNumeric = (index) => rows.some((row) => isNumber(row[index]));
   const numeric = [...columns.keys()].filter(isNumeric);
-  const column = (name, index) => [shown(name), (row) => shown(text(row[index])), numeric.includes(index) && "number"];
-  const warnings = Object.entries(mismatched).map(
-    ([name, values]) => `${plural(values, "value")} of ${shown(name)} had another type, and counted as null.`,
-  );
-  if (not_json > 0) warnings.push(`The keyspace has ${plural(not_json, "value")} without JSON fields.`);
+  const heading = (name, index) => [shown(name), column_types[index]].filter(Boolean).join(" · ");
+  const column = (name, index) => [
+    heading(name, index),
+    (row) => shown(text(row[index])),
+    numeric.includes(index) && "number",
+  ];
   const body = stack(table("Result", columns.map(column), rows, "No row matches."), receipts(result.receipts));
   return [
-    ...warnings.map((warning) => notice("warn", warning)),
+    ...warnings.map((warning) => notice("warn", shown(warning.message, 600))),
     html(
       "div",
       { class: "columns" },
@@ -96,7 +98,7 @@ export function query(state, keyspace, pageSignal) {
     output.replaceChildren(muted("Running…"));
     const view = await request(`${keyspacePath(name)}/query`, {
       parameters: { level: level.value },
-      body: { sql: sql.value },
+      body: { sql: sql.value, star_fields: true },
       signal,
     })
       .then(async (response) => show(JSON.parse(await response.text(), exact), performance.now() - started))

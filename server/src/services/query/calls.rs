@@ -4,12 +4,12 @@
 
 use super::{
     Queries, QueryFailure,
-    coordinator::FilterCursor,
+    coordinator::{AggregateResult, FilterCursor},
     dispatch::PreparedQuery,
     isolation::{self, Scope},
     metrics,
     shard::Task,
-    wire,
+    wire::{self, Form},
 };
 use crate::{
     access::{Caller, Need},
@@ -21,6 +21,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use kvorum_analytics::{keyspace::star_needs_names, query::Statement};
 use kvorum_api::{
     ReadAt, ReadLevel, Refused,
     proto::{self, QueryDistribution, shard_query_request::Job},
@@ -35,6 +36,9 @@ use tokio_stream::wrappers::ReceiverStream;
 /// The only aggregate of a filtered scan, which computes none.
 pub const NO_AGGREGATES: &str = "count()";
 
+/// Finds the names that `*` stands for, where a statement cannot be planned without them.
+const STAR_SAMPLE: &str = "SELECT * LIMIT 1000";
+
 /// The replies of a query. Dropping them cancels it.
 pub type Replies<T> = BoxStream<'static, Result<T, Error>>;
 
@@ -48,8 +52,19 @@ pub struct SqlRequest {
     pub statement: String,
     /// Declares the types of columns; empty for the keyspace's own schema.
     pub schema: String,
-    /// What `*` stands for.
+    /// What `*` stands for; empty for the fields of the rows.
     pub star_columns: Vec<String>,
+    pub parameters: Vec<proto::QueryParameter>,
+}
+
+/// What a call gives besides the request of `query.proto`.
+#[derive(Clone, Debug)]
+pub struct QueryOptions {
+    /// `None` = the present.
+    pub at: Option<ReadAt>,
+    pub parameters: Vec<proto::QueryParameter>,
+    pub form: Form,
+    pub timeout: Option<Duration>,
 }
 
 /// A query that this node coordinates.
@@ -87,8 +102,8 @@ impl Queries {
         self: &Arc<Self>,
         caller: &Caller,
         request: SqlRequest,
-    ) -> Result<Replies<proto::AggregateAtReply>, Error> {
-        let SqlRequest { header, level, at, statement, schema, star_columns } = request;
+    ) -> Result<Replies<proto::SelectReply>, Error> {
+        let SqlRequest { header, level, at, statement, schema, star_columns, parameters } = request;
         let request = proto::AggregateRequest {
             header: Some(to_proto::read_header(&header)),
             level: level.map(to_proto::read_level),
@@ -97,39 +112,37 @@ impl Queries {
             star_columns,
             ..Default::default()
         };
-        self.aggregate(caller, request, at, header.timeout)
+        self.aggregate(caller, request, QueryOptions { at, parameters, form: Form::Logical, timeout: header.timeout })
     }
 
     pub fn aggregate(
         self: &Arc<Self>,
         caller: &Caller,
         request: proto::AggregateRequest,
-        at: Option<ReadAt>,
-        timeout: Option<Duration>,
-    ) -> Result<Replies<proto::AggregateAtReply>, Error> {
+        options: QueryOptions,
+    ) -> Result<Replies<proto::SelectReply>, Error> {
         let keyspace = keyspace_of(&request.header).to_owned();
-        let call = QueryCall { caller, name: "aggregate", need: Need::read(&keyspace, &[]), timeout };
-        self.start(call, |queries, sender| aggregate(queries, request, at, sender))
+        let call = QueryCall { caller, name: "aggregate", need: Need::read(&keyspace, &[]), timeout: options.timeout };
+        self.start(call, |queries, sender| aggregate(queries, request, options, sender))
     }
 
     pub fn filter(
         self: &Arc<Self>,
         caller: &Caller,
         request: proto::FilterRequest,
-        at: Option<ReadAt>,
-        timeout: Option<Duration>,
-    ) -> Result<Replies<proto::FilterAtReply>, Error> {
+        options: QueryOptions,
+    ) -> Result<Replies<proto::FilterRowsReply>, Error> {
         let scan = request.scan.clone().unwrap_or_default();
-        let call = QueryCall { caller, name: "filter", need: need_of(&scan), timeout };
-        self.start(call, |queries, sender| filter(queries, request, at, sender))
+        let call = QueryCall { caller, name: "filter", need: need_of(&scan), timeout: options.timeout };
+        self.start(call, |queries, sender| filter(queries, request, options, sender))
     }
 
     /// One shard's part of a query that another node has admitted.
     pub fn run_shard(
         self: &Arc<Self>,
-        request: proto::ShardQueryAtRequest,
+        request: proto::ShardTaskRequest,
         timeout: Option<Duration>,
-    ) -> Replies<proto::ShardQueryAtReply> {
+    ) -> Replies<proto::ShardTaskReply> {
         self.spawn(None, timeout, |queries, sender| run_shard(queries, request, sender))
     }
 
@@ -219,8 +232,8 @@ impl Queries {
 async fn aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
-    at: Option<ReadAt>,
-    sender: Sender<proto::AggregateAtReply>,
+    options: QueryOptions,
+    sender: Sender<proto::SelectReply>,
 ) -> Result<(), QueryFailure> {
     let distribution = QueryDistribution::try_from(request.distribution);
     let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
@@ -237,43 +250,98 @@ async fn aggregate(
         star_columns: request.star_columns,
         ..Default::default()
     };
-    let mut prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
+    let QueryOptions { at, parameters, form, .. } = options;
+    if request.star_columns.is_empty() && needs_star_names(&queries, &request.statement).await {
+        request.star_columns = Box::pin(star_names(&queries, &request, at.as_ref())).await?;
+    }
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request.clone(), parameters).await?;
     let _keep_alive = match &at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
     };
+    let keyspace = prepared.resolved.keyspace_id();
+    let rules = prepared.task.plan.rules();
+    let (result, scope) = match prepared.constant.take() {
+        Some(answer) => {
+            let scope = prepared.task.at.clone().map_or(Scope::Whole, Scope::Snapshot);
+            (AggregateResult::constant(&queries.runner, answer), scope)
+        }
+        None => compute(&queries, prepared, request, distribution).await?,
+    };
+    metrics::aggregate_answered(&scope);
+    for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
+        if reply.result.as_ref().is_some_and(|part| part.summary.is_some()) {
+            reply.scope = Some(scope.clone().into());
+        }
+        send(&sender, reply).await;
+    }
+    queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
+    Ok(())
+}
+
+/// Runs an aggregate on its shards, with sketches if the exact one runs out of memory.
+async fn compute(
+    queries: &Arc<Queries>,
+    mut prepared: PreparedQuery,
+    mut request: proto::ShardQueryRequest,
+    distribution: QueryDistribution,
+) -> Result<(AggregateResult, Scope), QueryFailure> {
     let snapshot = prepared.task.at.clone();
+    let keyspace = prepared.resolved.keyspace_id();
     let (result, scope) = loop {
         let plan = &prepared.task.plan;
-        let kinds = queries.types.guess(prepared.resolved.keyspace_id(), plan);
-        let task = Task { kinds, at: snapshot.clone(), ..prepared.task.clone() };
+        let task = Task { kinds: queries.types.guess(keyspace, plan), at: snapshot.clone(), ..prepared.task.clone() };
         let shards = prepared.shards(distribution)?;
         match Box::pin(isolation::aggregate(&queries.runner, &shards, task, prepared.expects_race())).await {
             Ok(answer) => break answer,
             Err(failure) if failure.is_out_of_memory() && plan.is_approximable() => request.approximate = true,
             Err(failure) => return Err(failure),
         }
-        prepared = PreparedQuery::new(queries.clone(), request.clone()).await?;
+        prepared = PreparedQuery::with_bindings(queries.clone(), request.clone(), prepared.bindings.clone()).await?;
     };
-    let keyspace = prepared.resolved.keyspace_id();
     queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
-    if at.is_none() && scope != Scope::PerShard {
+    // A query that is over at once, or reads one shard, says little about the next one.
+    if snapshot.is_none() && scope != Scope::PerShard && !prepared.task.plan.selects_rows() {
         queries.races.remember(keyspace, result.race);
     }
-    metrics::aggregate_answered(&scope);
-    for reply in wire::aggregate_replies(&result, keyspace) {
-        let scope = reply.summary.as_ref().map(|_| scope.clone().into());
-        send(&sender, proto::AggregateAtReply { aggregate: Some(reply), scope }).await;
+    Ok((result, scope))
+}
+
+async fn needs_star_names(queries: &Queries, statement: &str) -> bool {
+    let text = statement.to_ascii_lowercase();
+    // Spares most statements a second parse.
+    if !text.contains('*') || !["by", "exclude", "distinct"].iter().any(|word| text.contains(word)) {
+        return false;
     }
-    queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
-    Ok(())
+    let statement = statement.to_owned();
+    let job = move || {
+        let has_star = || Statement::outline(&statement).is_ok_and(|outline| outline.has_wildcard);
+        (text.contains("exclude") || star_needs_names(&statement)) && has_star()
+    };
+    queries.runner.pool().run(job).await
+}
+
+/// The fields of the first rows of the keyspace.
+async fn star_names(
+    queries: &Arc<Queries>,
+    request: &proto::ShardQueryRequest,
+    at: Option<&ReadAt>,
+) -> Result<Vec<String>, QueryFailure> {
+    let sample = proto::ShardQueryRequest { statement: STAR_SAMPLE.to_owned(), ..request.clone() };
+    let mut prepared = PreparedQuery::new(queries.clone(), sample.clone()).await?;
+    let _keep_alive = match at {
+        Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
+        None => None,
+    };
+    let (result, _) = compute(queries, prepared, sample, QueryDistribution::Dynamic).await?;
+    Ok(result.answer.names().to_vec())
 }
 
 async fn filter(
     queries: Arc<Queries>,
     request: proto::FilterRequest,
-    at: Option<ReadAt>,
-    sender: Sender<proto::FilterAtReply>,
+    options: QueryOptions,
+    sender: Sender<proto::FilterRowsReply>,
 ) -> Result<(), QueryFailure> {
     if request.scan.as_ref().is_some_and(|scan| scan.shard != 0) {
         let problem = "must be 0: a filtered scan reads every shard within its bounds".to_owned();
@@ -286,8 +354,8 @@ async fn filter(
     let job = Job::Filter.into();
     let aggregates = NO_AGGREGATES.to_owned();
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
-    let mut prepared = PreparedQuery::new(queries.clone(), request).await?;
-    let _keep_alive = match &at {
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request, options.parameters).await?;
+    let _keep_alive = match &options.at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
     };
@@ -304,19 +372,21 @@ async fn filter(
     while let Some((entries, receipt)) = cursor.next().await? {
         let receipts = vec![wire::receipt(receipt, prepared.resolved.keyspace_id())];
         let filter = Some(proto::FilterReply { entries, receipts, summary: None });
-        send(&sender, proto::FilterAtReply { filter, scope: scope.take() }).await;
+        send(&sender, proto::FilterRowsReply { filter, scope: scope.take(), warnings: Vec::new() }).await;
     }
-    let filter = Some(proto::FilterReply { summary: Some(wire::summary(&cursor.skipped())), ..Default::default() });
-    send(&sender, proto::FilterAtReply { filter, scope }).await;
+    let reports = if options.form == Form::Logical { cursor.reports() } else { &[] };
+    let (summary, warnings) = wire::summary(&cursor.notices(), reports, prepared.resolved.keyspace_id());
+    let filter = Some(proto::FilterReply { summary: Some(summary), ..Default::default() });
+    send(&sender, proto::FilterRowsReply { filter, scope, warnings }).await;
     Ok(())
 }
 
 async fn run_shard(
     queries: Arc<Queries>,
-    request: proto::ShardQueryAtRequest,
-    sender: Sender<proto::ShardQueryAtReply>,
+    request: proto::ShardTaskRequest,
+    sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
-    let mut prepared = PreparedQuery::new(queries.clone(), request.query.unwrap_or_default()).await?;
+    let mut prepared = PreparedQuery::with_bindings(queries.clone(), request.query.unwrap_or_default(), request.bindings).await?;
     if !request.snapshot.is_empty() {
         let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
@@ -324,7 +394,8 @@ async fn run_shard(
     let mut output = prepared.run_named_shard().await?;
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();
-    let encode = move || (wire::shard_replies(&mut output, keyspace), output);
+    let rules = prepared.task.plan.rules();
+    let encode = move || (wire::shard_replies(&mut output, keyspace, rules), output);
     let (replies, _reserved) = queries.runner.pool().run_if(is_large, encode).await;
     for reply in replies {
         send(&sender, reply).await;

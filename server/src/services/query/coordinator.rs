@@ -16,7 +16,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_analytics::{
     ValueType,
     aggregate::{Merger, Partial},
-    keyspace::{Plan, Profile, Usage},
+    keyspace::{ColumnType, Plan, Profile, Usage, Warning},
+    query::Rules,
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
@@ -40,19 +41,29 @@ pub trait Shards: Sync {
     fn run(&self, index: usize, task: Task) -> impl Future<Output = Result<ShardOutput, QueryFailure>> + Send;
 }
 
-/// Values that counted as null because they could not be read.
+/// The values that a query changed, or could not read.
 #[derive(Debug, Default)]
-pub struct UnreadableValues {
+pub struct Notices {
     /// Rows whose value is not JSON.
     pub not_json: u64,
-    /// A column, its type, and how many of its values have another type.
+    /// A column, its type, and how many of its values count as null because they have another.
     pub mismatches: Vec<(String, ValueType, u64)>,
+    /// By the current rules: the mismatches and all other changes. By the released rules there are none.
+    pub warnings: Vec<Warning>,
 }
 
-impl UnreadableValues {
-    fn new(plan: &Plan, profile: &Profile, kinds: &[ValueType]) -> UnreadableValues {
+impl Notices {
+    /// Those of the rows of `profile`.
+    #[must_use]
+    pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };
-        UnreadableValues { not_json, mismatches: plan.mismatches(profile, kinds) }
+        if plan.rules() == Rules::Released {
+            let kinds: Vec<ValueType> = kinds.iter().map(|kind| kind.physical()).collect();
+            return Notices { not_json, mismatches: plan.mismatches(profile, &kinds), warnings: Vec::new() };
+        }
+        let warnings = plan.warnings(profile, kinds);
+        let mismatch = |it: &Warning| Some((it.column.clone(), it.dropped_as?.physical(), it.count));
+        Notices { not_json, mismatches: warnings.iter().filter_map(mismatch).collect(), warnings }
     }
 }
 
@@ -63,12 +74,12 @@ pub struct AggregateResult {
     pub answer: ResultSet,
     /// The aggregates that come from sketches although exact ones were requested.
     pub estimates: Vec<String>,
-    /// For each shard: its receipt, how it answered, and its live rows.
-    pub shards: Vec<(Receipt, ShardStats, u64)>,
-    /// What could not be read.
-    pub skipped: UnreadableValues,
+    /// For each shard that was read: its receipt, and how it answered.
+    pub shards: Vec<(Receipt, ShardStats)>,
+    /// What was changed or could not be read.
+    pub notices: Notices,
     /// The types of the plan's columns.
-    pub kinds: Vec<ValueType>,
+    pub kinds: Vec<ColumnType>,
     /// Whether a cross-shard transaction committed while the shards were read.
     pub race: Race,
     /// Accounts for the rows until they are sent.
@@ -131,7 +142,7 @@ pub async fn aggregate(
             outputs.insert(index, output);
         }
         let profile = total_profile(&outputs);
-        let kinds = plan.resolve(&profile)?;
+        let kinds = plan.resolve_types(&profile)?;
         outputs.retain(|_, output| output.profile.rows == 0 || output.kinds == kinds);
         pending = (0..shards.count()).filter(|index| !outputs.contains_key(index)).collect();
         if pending.is_empty() {
@@ -153,11 +164,11 @@ pub async fn aggregate(
 pub(crate) async fn check_types(
     runner: &ShardRunner,
     plan: &Arc<Plan>,
-    kinds: &[ValueType],
+    kinds: &[ColumnType],
 ) -> Result<(), QueryFailure> {
     let plan = plan.clone();
     let kinds = kinds.to_vec();
-    Ok(runner.pool().run_if(plan.is_long(), move || plan.bind(&kinds).map(drop)).await?)
+    Ok(runner.pool().run_if(plan.is_long(), move || plan.bind_types(&kinds).map(drop)).await?)
 }
 
 fn merge(
@@ -165,9 +176,9 @@ fn merge(
     plan: &Plan,
     outputs: BTreeMap<usize, ShardOutput>,
     profile: &Profile,
-    kinds: Vec<ValueType>,
+    kinds: Vec<ColumnType>,
 ) -> Result<AggregateResult, QueryFailure> {
-    let bound = plan.bind(&kinds)?;
+    let bound = plan.bind_types(&kinds)?;
     let limits = runner.limits(&bound);
     let mut merger = Merger::default();
     let mut shards = Vec::new();
@@ -185,30 +196,42 @@ fn merge(
         merger.push(partial, &limits).map_err(|error| runner.explain(error))?;
         drop(shard_memory);
         runner.reserve(&mut memory, merger.bytes())?;
-        shards.push((receipt, stats, profile.rows));
+        shards.push((receipt, stats));
     }
     let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
     let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
+    let (answer, star_warnings) = plan.expand_star(answer)?;
     let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
-    Ok(AggregateResult {
-        answer,
-        estimates,
-        shards,
-        skipped: UnreadableValues::new(plan, profile, &kinds),
-        kinds,
-        race: Race::None,
-        _memory: memory,
-    })
+    let mut notices = Notices::new(plan, profile, &kinds);
+    notices.warnings.extend(star_warnings);
+    Ok(AggregateResult { answer, estimates, shards, notices, kinds, race: Race::None, _memory: memory })
+}
+
+impl AggregateResult {
+    /// The result of a statement that reads no shard.
+    pub(super) fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
+        AggregateResult {
+            answer,
+            estimates: Vec::new(),
+            shards: Vec::new(),
+            notices: Notices::default(),
+            kinds: Vec::new(),
+            race: Race::None,
+            _memory: runner.memory().reservation(),
+        }
+    }
 }
 
 /// A filtered scan, read page by page and shard by shard.
 pub struct FilterCursor<'a, S> {
     shards: &'a S,
     task: Task,
-    kinds: Vec<ValueType>,
+    kinds: Vec<ColumnType>,
     /// The shard of the next page.
     index: usize,
     examined: Profile,
+    /// For each shard so far: the receipt of its last page, and the totals of its pages.
+    reports: Vec<(Receipt, ShardStats)>,
 }
 
 impl<'a, S: Shards> FilterCursor<'a, S> {
@@ -218,10 +241,10 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
     /// # Errors
     /// As [`aggregate`].
     pub async fn open(runner: &ShardRunner, shards: &'a S, mut task: Task) -> Result<Self, QueryFailure> {
-        let kinds = task.plan.resolve(&profile(shards, &task).await?)?;
+        let kinds = task.plan.resolve_types(&profile(shards, &task).await?)?;
         check_types(runner, &task.plan, &kinds).await?;
         task.kinds = kinds.iter().copied().map(Some).collect();
-        Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default() })
+        Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default(), reports: Vec::new() })
     }
 
     /// The next page, which may be empty, with its receipt; `None` at the end.
@@ -232,7 +255,13 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
         if self.index == self.shards.count() || matches!(self.task.job, Job::Filter { limit: 0, .. }) {
             return Ok(None);
         }
-        let ShardOutput { receipt, profile, payload, .. } = self.shards.run(self.index, self.task.clone()).await?;
+        let output = self.shards.run(self.index, self.task.clone()).await?;
+        let ShardOutput { receipt, profile, payload, mut stats, .. } = output;
+        if let Some((_, earlier)) = self.reports.pop_if(|(earlier, _)| earlier.shard == receipt.shard) {
+            stats.rows += earlier.rows;
+            stats.elapsed += earlier.elapsed;
+        }
+        self.reports.push((receipt.clone(), ShardStats { rounds: 1, ..stats }));
         let (Payload::Page(entries, resume_after), Job::Filter { limit, after, .. }) = (payload, &mut self.task.job)
         else {
             return Err(QueryFailure::ShardUnavailable {
@@ -248,26 +277,35 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
         Ok(Some((entries, receipt)))
     }
 
-    /// What could not be read among the rows examined so far.
+    /// What was changed or could not be read among the rows examined so far.
     #[must_use]
-    pub fn skipped(&self) -> UnreadableValues {
-        UnreadableValues::new(&self.task.plan, &self.examined, &self.kinds)
+    pub fn notices(&self) -> Notices {
+        Notices::new(&self.task.plan, &self.examined, &self.kinds)
+    }
+
+    /// How the shards have answered so far.
+    #[must_use]
+    pub fn reports(&self) -> &[(Receipt, ShardStats)] {
+        &self.reports
     }
 }
 
-/// The types that columns had in earlier queries. Only a guess: a wrong one costs a round.
+/// The types that columns had in earlier queries. Only a guess: a wrong one costs a round. A query that selects some
+/// rows has types of its own, so it neither uses nor changes them.
 #[derive(Debug, Default)]
-pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ValueType>>);
+pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ColumnType>>);
 
 impl TypeCache {
     /// The guess for [`Task::kinds`].
-    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ValueType>> {
+    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ColumnType>> {
+ if plan.selects_rows() { return Vec::new(); }
         let types = self.0.lock();
         plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()
     }
 
     /// Remembers the types of a query that was answered.
-    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[ValueType]) {
+    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[ColumnType]) {
+        if plan.selects_rows() { return; }
         let mut types = self.0.lock();
         if types.len() > CACHED_TYPES_MAX {
             types.clear();

@@ -2,10 +2,12 @@
 
 use super::{
     Queries, QueryFailure,
+    access_path::{KeySelection, is_lookup},
     coordinator::Shards,
     distribution::{Candidates, best_ranked},
     isolation::SnapshotSource,
     mirror::MirrorState,
+    parse::{self, Parsed},
     shard::{Job, KeyFilter, LocalShard, MirrorRows, ShardOutput, Task, check_merge_rule, mirror_rows},
     wire,
 };
@@ -15,15 +17,12 @@ use crate::{
         ResolvedRequest, ScanRequest,
         convert::{from_proto, to_proto, validate},
         router::ShardRoute,
-        scan_plan::{self, ScanSpec},
+        scan_plan::{self, ScanSpec, ShardScan},
     },
     gossip::Rank,
     services::snapshot::{self, Moment},
 };
-use kvorum_analytics::{
-    keyspace::{Plan, parse_schema},
-    query::{Clauses, KeyRange, Statement, Table},
-};
+use kvorum_analytics::{keyspace::Plan, query::KeyRange, result::ResultSet};
 use kvorum_api::{
     Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
     proto::{self, QueryDistribution, shard_query_request},
@@ -42,13 +41,47 @@ pub struct PreparedQuery {
     /// With the level that is in force.
     scan: ScanRequest,
     pub task: Task,
+    /// What every shard plans the text with; `None` = by the released rules.
+    pub bindings: Option<proto::QueryBindings>,
+    /// The result, if the statement reads no rows.
+    pub(super) constant: Option<ResultSet>,
+}
+
+/// Where the bindings of a query come from.
+enum BindingSource {
+    /// This node fixes them, for these parameters.
+    Coordinator(Vec<proto::QueryParameter>),
+    Given(Option<proto::QueryBindings>),
 }
 
 impl PreparedQuery {
-    /// All three query methods are expressed as a shard request; for a coordinator its shard is 0.
-    pub async fn new(
+    /// All query methods are expressed as a shard request; for a coordinator its shard is 0.
+    pub async fn new(queries: Arc<Queries>, request: proto::ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
+        PreparedQuery::with_parameters(queries, request, Vec::new()).await
+    }
+
+    /// As [`PreparedQuery::new`], with the values of its placeholders.
+    pub async fn with_parameters(
+        queries: Arc<Queries>,
+        request: proto::ShardQueryRequest,
+        parameters: Vec<proto::QueryParameter>,
+    ) -> Result<PreparedQuery, QueryFailure> {
+        PreparedQuery::prepare(queries, request, BindingSource::Coordinator(parameters)).await
+    }
+
+    /// A further part of a query, with the [`PreparedQuery::bindings`] of its first.
+    pub async fn with_bindings(
+        queries: Arc<Queries>,
+        request: proto::ShardQueryRequest,
+        bindings: Option<proto::QueryBindings>,
+    ) -> Result<PreparedQuery, QueryFailure> {
+        PreparedQuery::prepare(queries, request, BindingSource::Given(bindings)).await
+    }
+
+    async fn prepare(
         queries: Arc<Queries>,
         mut request: proto::ShardQueryRequest,
+        source: BindingSource,
     ) -> Result<PreparedQuery, QueryFailure> {
         let frontend = &queries.frontend;
         let job = shard_query_request::Job::try_from(request.job).map_err(|_| wire::unknown("job", request.job))?;
@@ -75,11 +108,25 @@ impl PreparedQuery {
             rows.schema.clone_from(&keyspace.options.schema);
         }
         // The parser takes tens of kilobytes of stack for each level of nesting, so even short text needs the pool's.
+        let pool = queries.runner.pool();
         let text = request.clone();
         let name = keyspace.name.clone();
-        let plan = Arc::new(queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
+        let (parsed, bindings) = match source {
+            BindingSource::Given(bindings) => {
+                let (plan, bindings) = pool.run(move || (parse::plan(&text, &name, bindings.as_ref()), bindings)).await;
+                (Parsed { plan: plan?, constant: None }, bindings)
+            }
+            BindingSource::Coordinator(parameters) => {
+                let is_finalized = resolved.table.map.feature_version.0 >= parse::FEATURE_VERSION_MIN;
+                let bindings = wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes);
+                let job = move || (parse::for_coordinator(&text, &name, &bindings, is_finalized), bindings);
+                let (parsed, bindings) = pool.run(job).await;
+                (parsed?, if is_finalized { Some(bindings) } else { None })
+            }
+        };
+        let plan = Arc::new(parsed.plan);
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None };
-        Ok(PreparedQuery { queries, resolved, request, scan, task })
+        Ok(PreparedQuery { queries, resolved, request, scan, task, bindings, constant: parsed.constant })
     }
 
     /// Makes it a read of the moment `at`.
@@ -162,6 +209,7 @@ impl PreparedQuery {
             sharding: keyspace.row.sharding,
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
+            indexes: wire::indexes(self.bindings.as_ref()),
             context: self.resolved.context(&part.route, part.route.row.epoch, self.replica_timeout() / 2),
         })
     }
@@ -178,7 +226,8 @@ impl PreparedQuery {
         let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
         let mut request = self.request.clone();
         request.rows.get_or_insert_default().scan = Some(to_proto::scan(&self.scan_of(shard, task)));
-        request.types = task.kinds.iter().map(|kind| kind.map_or("", |kind| kind.word()).to_owned()).collect();
+        let word = |kind| wire::word(kind, task.plan.rules());
+        request.types = task.kinds.iter().map(|kind| kind.map(word).unwrap_or_default()).collect();
         request.set_job(match task.job {
             Job::Aggregate => shard_query_request::Job::Aggregate,
             Job::Profile => shard_query_request::Job::Profile,
@@ -189,8 +238,8 @@ impl PreparedQuery {
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
-        let request = proto::ShardQueryAtRequest { query: Some(request), snapshot };
-        let replies = client.run_shard_query_at(keyspace, start, request, preferred, self.replica_timeout()).await;
+        let request = proto::ShardTaskRequest { query: Some(request), snapshot, bindings: self.bindings.clone() };
+        let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if failure.is_snapshot_not_found() || failure.is_history_unavailable() => {
                 QueryFailure::Snapshot(Error::forwarded(&failure))
@@ -213,51 +262,32 @@ impl PreparedQuery {
         Some(RoutedShards { prepared: self, shards: vec![(route.clone(), node)] })
     }
 
-    /// The shards within the bounds, each with the replica to try first.
+    /// The shards within the bounds that can have a selected key, each with the replica to try first; at least one.
     pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
         let keyspace = &self.resolved.keyspace;
         let frontend = &self.queries.frontend;
         let unresumed = ScanRequest { after: bytes::Bytes::new(), ..self.scan.clone() };
-        let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, None)?;
+        let mut parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, None)?;
+        let selection = KeySelection::of(&self.task.plan, keyspace.row.sharding);
+        let is_selected = |part: &ShardScan| !selection.spans(&part.range).is_empty();
+        if parts.iter().any(is_selected) {
+            parts.retain(is_selected);
+        } else {
+            parts.truncate(1);
+        }
+        let is_lookup = is_lookup(&self.task.plan);
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
             let ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
             let nodes = best_ranked(distribution, frontend.id, &ranked);
             let status = self.queries.mirrors.get(route.row.shard).map(|mirror| mirror.status());
-            Candidates {
-                nodes,
-                local_mirror_rows: status.filter(|it| it.state == MirrorState::Ready).map(|it| it.rows),
-            }
+            let mirrored = status.filter(|it| it.state == MirrorState::Ready).map(|it| it.rows);
+            Candidates { nodes, local_rows: if is_lookup { Some(0) } else { mirrored } }
         };
         let candidates: Vec<Candidates> = parts.iter().map(|part| candidates(&part.route)).collect();
         let nodes = self.queries.balancer.assign(distribution, frontend.id, &candidates);
         Ok(RoutedShards { prepared: self, shards: parts.into_iter().map(|part| part.route).zip(nodes).collect() })
     }
-}
-
-fn parse(request: &proto::ShardQueryRequest, keyspace: &str) -> Result<Plan, QueryFailure> {
-    let rows = request.rows.as_ref().expect("inserted when it was prepared");
-    let schema = parse_schema(&rows.schema).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))?;
-    let mut clauses = Clauses::default();
-    clauses.aggregates = &request.aggregates;
-    clauses.filter = &rows.filter;
-    clauses.group_by = &request.group_by;
-    clauses.having = &request.having;
-    clauses.order_by = &request.order_by;
-    clauses.limit = request.limit;
-    let statement = match request.statement.as_str() {
-        "" => Statement::of_clauses(clauses, Statement::TERMS_MAX)?,
-        _ if clauses != Clauses::default() => {
-            return Err(QueryFailure::Invalid(
-                "a statement is a whole query: leave the other clauses empty".to_owned(),
-            ));
-        }
-        text => Statement::parse(text, &request.star_columns)?,
-    };
-    if statement.table().is_some_and(|table| *table != Table::Keyspace(keyspace.to_owned())) {
-        return Err(QueryFailure::Invalid(format!("FROM must name the keyspace of the request, {keyspace}")));
-    }
-    Ok(Plan::new(statement, &rows.select, schema.as_ref())?.approximate(request.approximate))
 }
 
 /// The shards of a query in a real cluster.

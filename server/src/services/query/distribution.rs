@@ -13,8 +13,8 @@ const LOCAL_ROWS_MAX: u64 = 2_000_000;
 pub struct Candidates {
     /// The nodes to choose from, ascending: see [`best_ranked`].
     pub nodes: Vec<NodeId>,
-    /// The rows of this node's mirror of the shard, if that is ready.
-    pub local_mirror_rows: Option<u64>,
+    /// The rows that this node would compute on: those of its mirror if that is ready, and 0 for a lookup.
+    pub local_rows: Option<u64>,
 }
 
 /// The live nodes that share the best rank, ascending. Being busy counts only where the distribution is about load, and
@@ -60,11 +60,11 @@ impl Balancer {
             (state.turn, state.in_flight.clone())
         };
         let mut local_rows = 0;
-        let choose = |(index, Candidates { nodes, local_mirror_rows }): (usize, &Candidates)| {
+        let choose = |(index, Candidates { nodes, local_rows: rows_here }): (usize, &Candidates)| {
             let in_turn = |turn: usize| nodes.get(turn.wrapping_add(index) % nodes.len().max(1)).copied();
             let least_loaded =
                 nodes.iter().copied().min_by_key(|node| (load.get(node).copied().unwrap_or(0), *node != here));
-            let node = match (distribution, local_mirror_rows) {
+            let node = match (distribution, rows_here) {
                 (QueryDistribution::RoundRobin, _) => in_turn(turn),
                 (QueryDistribution::Affinity, _) => in_turn(0),
                 (QueryDistribution::Dynamic, Some(rows))
@@ -102,7 +102,7 @@ mod tests {
     }
 
     fn assign(balancer: &Balancer, distribution: QueryDistribution, rows: Option<u64>) -> Vec<u64> {
-        let shards = vec![Candidates { nodes: [1, 2, 3].map(NodeId).to_vec(), local_mirror_rows: rows }; 3];
+        let shards = vec![Candidates { nodes: [1, 2, 3].map(NodeId).to_vec(), local_rows: rows }; 3];
         balancer.assign(distribution, NodeId(2), &shards).into_iter().map(|node| node.unwrap().0).collect()
     }
 

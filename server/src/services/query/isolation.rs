@@ -13,6 +13,7 @@
 
 use super::{
     QueryFailure,
+    access_path::is_lookup,
     coordinator::{self, AggregateResult, Shards},
     shard::{ShardRunner, Task},
 };
@@ -29,7 +30,8 @@ use tokio::time::Instant;
 /// Snapshots that one query tries. Between two of them every shard has answered, so the next is likely to open.
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
 
-/// Passes that are repeated at the present because a replica cannot tell whether a transaction committed.
+/// Passes that are repeated at the present because a replica cannot tell whether a transaction committed, or
+/// because the query is a lookup: that is cheaper than opening a snapshot, which no index serves.
 const PRESENT_REPEATS_MAX: u32 = 3;
 
 /// A keyspace whose last cross-shard commit is older than this is taken to have none running.
@@ -116,7 +118,7 @@ pub async fn aggregate(
         return Ok((coordinator::aggregate(runner, shards, task).await?, scope));
     }
     let mut raced = None;
-    let mut needs_snapshot = starts_with_snapshot && shards.count() > 1;
+    let mut needs_snapshot = starts_with_snapshot && shards.count() > 1 && !is_lookup(&task.plan);
     let mut attempts = 0;
     let mut present_repeats = 0;
     loop {
@@ -146,7 +148,8 @@ pub async fn aggregate(
         if result.race == Race::None {
             return Ok((result, Scope::Whole));
         }
-        if result.race == Race::Unknown && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
+        let is_worth_repeating = result.race == Race::Unknown || is_lookup(&task.plan);
+        if is_worth_repeating && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
             present_repeats += 1;
             continue;
         }

@@ -35,9 +35,9 @@ pub fn aggregate_answered(scope: &Scope) {
 }
 
 /// A local replica has answered its part of a query.
-pub fn shard_answered(stats: &ShardStats, rows: u64) {
+pub fn shard_answered(stats: &ShardStats) {
     counter!("kv_query_shards_total", "source" => stats.source()).increment(1);
-    counter!("kv_query_rows_total", "source" => stats.source()).increment(rows);
+    counter!("kv_query_rows_total", "source" => stats.source()).increment(stats.rows);
     if !stats.fallbacks.is_empty() {
         counter!("kv_query_executor_fallbacks_total").increment(1);
     }

@@ -6,19 +6,20 @@
 //!
 //! One task owns the table. A query requests a view from it, which first applies every change the replica has by then.
 //!
-//! **Invariant.** A view holds exactly the replica's live rows at its point; one at a snapshot holds the rows of that
-//! snapshot but for its masked keys. The mirror is never the only copy of anything, and it sends the replica no request
-//! that would keep it from hibernating.
+//! **Invariant.** A view holds exactly the replica's live rows at its point, without those of locks; one at a snapshot
+//! holds the rows of that snapshot but for its masked keys. The mirror is never the only copy of anything, and it sends
+//! the replica no request that would keep it from hibernating.
 
 use super::{
     budget::{Budget, Reservation},
     metrics,
     overlay::ChangedKeys,
-    shard::{PAGE_BYTES, PAGE_ROWS, shown_value, user_key},
+    shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, shown_value, user_key},
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
 use kvorum_analytics::{
+    LogicalType,
     keyspace::{Plan, Table, View},
     schema::Schema,
 };
@@ -79,6 +80,8 @@ pub struct MirrorSpec {
     pub sharding: Sharding,
     /// The declared columns; `None` = every field.
     pub schema: Option<Schema>,
+    /// The field and type of each index, which declares that type.
+    pub indexes: Vec<(String, LogicalType)>,
 }
 
 /// Why a mirror cannot answer a query.
@@ -254,7 +257,7 @@ impl Mirror {
         let mut follower = Follower {
             mirror: self,
             subscription,
-            table: Some(Table::new(self.spec.schema.as_ref(), self.env.seed)),
+            table: Some(Table::with_indexes(self.spec.schema.as_ref(), &self.spec.indexes, self.env.seed)),
             // The table lacks the rows that had expired by the logged time.
             changed: ChangedKeys::new(snapshot.point.last_stamp.max(Stamp::from_ms(snapshot.point.time_ms))),
             point: snapshot.point.clone(),
@@ -282,7 +285,11 @@ impl Mirror {
 }
 
 fn put(table: &mut Table, key: &[u8], entry: &Entry) {
-    table.put(key, &shown_value(entry), entry.expires_ms);
+    if is_lock_row(entry) {
+ table.delete(key);
+ } else {
+ table.put(key, &shown_value(entry), entry.expires_ms);
+ }
 }
 
 /// A built table and its position in the feed.

@@ -2,6 +2,7 @@
 
 use super::{
     mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorStatus},
+    parse::index_types,
     shard::check_merge_rule,
 };
 use crate::frontend::Frontend;
@@ -64,7 +65,8 @@ impl Mirrors {
             let (Ok(schema), Ok(())) = (parse_schema(&row.options.schema), check_merge_rule(row.merge)) else {
                 continue;
             };
-            let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema };
+            let indexes = index_types(&row.options.indexes);
+let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema, indexes };
             has_columnar = true;
             for shard in keyspace.shards().iter().filter(|route| route.is_local()).map(|route| route.row.shard) {
                 let Some(replicator) = frontend.node.replicator(shard) else { continue };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   calls ─▶ isolation ─▶ coordinator ─▶ dispatch ─┬─ local replica ─┬▶ shard ─┬─ mirror, overlay ─┬─▶ kernels
-//!            (snapshot)   (types, merge)           └─ RunShardAt ────┘         └─ scan ────────────┘
+//!   (parse)  (snapshot)   (types, merge)           └─ RunShardTask ──┘         └─ access path ─────┘
 //! ```
 //!
 //! [`isolation`], [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient
@@ -11,6 +11,7 @@
 //! **Invariant.** An aggregate is the fold of every shard's rows at its snapshot, or else at the position in that
 //! shard's receipt; or it is an error.
 
+pub mod access_path;
 mod budget;
 mod calls;
 pub mod coordinator;
@@ -22,15 +23,17 @@ pub(crate) mod metrics;
 pub mod mirror;
 mod mirrors;
 pub mod overlay;
+pub(crate) mod parse;
 mod pool;
 pub mod shard;
 mod sink;
 pub(crate) mod wire;
 
 pub use budget::Budget;
-pub use calls::{NO_AGGREGATES, QueryCall, Replies, SqlRequest, need_of, send};
+pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, SqlRequest, need_of, send};
 pub use error::QueryFailure;
 pub use pool::Pool;
+pub use wire::Form;
 
 use crate::{config::QueryConfig, frontend::Frontend};
 use coordinator::TypeCache;

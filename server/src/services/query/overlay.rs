@@ -6,12 +6,12 @@
 //! **Invariant.** For a stamp at or above `complete_from`, the mirror's row of a key that is not tracked above that
 //! stamp is its row at the stamp. Tracking too many keys only costs lookups.
 
-use super::shard::{PAGE_BYTES, PAGE_ROWS, shown_value};
+use super::shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, shown_value};
 use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Plan, View};
 use kvorum_api::{ReadError, Sharding, Stamp};
 use kvorum_consensus::txn::snapshot::SnapshotReader;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
 /// The memory of a tracked key, without its own bytes.
 const KEY_OVERHEAD_BYTES: usize = 128;
@@ -87,7 +87,7 @@ impl ChangedKeys {
 
 /// The rows of the masked keys at a snapshot.
 pub struct Overlay {
-    pub(super) reader: SnapshotReader,
+    pub(super) reader: Arc<SnapshotReader>,
     pub(super) sharding: Sharding,
     pub(super) keys: Vec<Bytes>,
 }
@@ -104,7 +104,7 @@ impl Overlay {
             && batch.rows() < PAGE_ROWS
             && let Some(key) = self.keys.pop()
         {
-            if let Some(entry) = self.reader.get(&self.sharding.placement_key(&key))? {
+            if let Some(entry) = self.reader.get(&self.sharding.placement_key(&key))? && !is_lock_row(&entry) {
                 let value = shown_value(&entry);
                 bytes += key.len() + value.len();
                 batch.push(&key, &value);

@@ -1,10 +1,12 @@
-//! One shard's part of a query, on a local replica: from its mirror if that can answer, else by scanning its rows.
+//! One shard's part of a query, on a local replica: by a narrow access path if that finds few rows, else from its
+//! mirror if that can answer, else by reading the rows.
 //!
 //! **Invariant.** A CP receipt names the exact position of the rows, unless they are those of a snapshot. AP rows
 //! include at least the writes of their receipt; read repair may have added later ones.
 
 use super::{
     Pool, QueryFailure,
+    access_path::{AccessPath, Barrier, Narrowed, Pager, Paths, Rows, Source, is_lookup, receipt_at},
     budget::{Budget, Reservation},
     metrics,
     mirror::{Mirror, MirrorView},
@@ -14,26 +16,21 @@ use super::{
 use crate::config::QueryConfig;
 use bytes::Bytes;
 use kvorum_analytics::{
-    ValueType,
     aggregate::Partial,
     executor::{Executor, KernelChoice},
-    keyspace::{BoundQuery, Plan, Profile, View},
+    keyspace::{BoundQuery, ColumnType, Plan, Profile, View},
     limits::Limits,
     query::QueryError,
 };
 use kvorum_api::{
-    MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId, placement::HASH_BYTES,
+    Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId, placement::HASH_BYTES,
     proto,
 };
-use kvorum_consensus::{
-    Replicator, RequestContext,
-    feed::{FeedError, Point},
-    replicator::{CommitAge, Rows},
-    txn::snapshot::{SnapshotReader, Snapshots},
-};
+use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, txn::snapshot::Snapshots};
 use kvorum_storage::{
-    Entry, StorageError,
+    Entry,
     cp_shard::{Row, ScanRange},
+    index::IndexSpec,
 };
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
@@ -41,6 +38,10 @@ use tokio::{sync::Semaphore, time::Instant};
 /// Rows and bytes that one job reads and decodes: a few milliseconds of work.
 pub(super) const PAGE_ROWS: usize = 2_048;
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+
+/// Rows and bytes of a short query that cost less to compute than to hand over to the pool.
+const LIGHT_ROWS_MAX: usize = 16;
+const LIGHT_BYTES_MAX: usize = 16 << 10;
 
 /// Shards of one query that are in flight at once.
 pub(super) const FAN_OUT: usize = 64;
@@ -71,7 +72,7 @@ pub struct Task {
     /// What to compute.
     pub job: Job,
     /// The type of each column of the plan. Where there is none, the shard infers it from its first rows.
-    pub kinds: Vec<Option<ValueType>>,
+    pub kinds: Vec<Option<ColumnType>>,
     /// Which kernels compute an aggregate.
     pub executor: KernelChoice,
     /// How fresh the rows must be.
@@ -102,6 +103,8 @@ pub struct LocalShard {
     pub range: ScanRange,
     /// Further restricts the range.
     pub keys: Option<KeyFilter>,
+    /// The indexes that the plan was made with.
+    pub indexes: Vec<IndexSpec>,
     /// Session, epoch, and the time for proving the level.
     pub context: RequestContext,
 }
@@ -111,8 +114,12 @@ pub struct LocalShard {
 pub struct ShardStats {
     /// Whether the mirror answered.
     pub is_mirror: bool,
-    /// Why it did not; empty if there is none.
+    /// Otherwise, how the rows were found.
+    pub path: AccessPath,
+    /// Which index was used, or why an index or the mirror was not; empty if there is none.
     pub source_reason: String,
+    /// Live rows that were examined, selected or not.
+    pub rows: u64,
     /// The kernel that ran last; empty if none did.
     pub executor: String,
     /// Why other kernels did not answer.
@@ -126,10 +133,10 @@ pub struct ShardStats {
 }
 
 impl ShardStats {
-    /// `mirror` or `scan`.
+    /// `mirror`, or the word of the path.
     #[must_use]
     pub fn source(&self) -> &'static str {
-        if self.is_mirror { "mirror" } else { "scan" }
+        if self.is_mirror { "mirror" } else { self.path.word() }
     }
 }
 
@@ -169,7 +176,7 @@ pub struct ShardOutput {
     /// Their type counts.
     pub profile: Profile,
     /// The types that the payload was computed with.
-    pub kinds: Vec<ValueType>,
+    pub kinds: Vec<ColumnType>,
     /// The result.
     pub payload: Payload,
     /// How it came about.
@@ -255,33 +262,55 @@ impl ShardRunner {
         let overloaded = Refused::Overloaded { limit: "query.concurrent_max", max: self.config.concurrent_max as u64 };
         let _admitted = self.tasks.try_acquire().map_err(|_| overloaded)?;
         let started = Instant::now();
+        let barrier = barrier(&shard, &task).await?;
+        let paths = Paths { shard: &shard, task: &task, barrier: &barrier, pool: &self.pool };
+        let Narrowed { source, note } = paths.narrow().await?;
         let mut output = match task.job {
             Job::Filter { .. } => {
-                let barrier = barrier(&shard, &task).await?;
                 let page = Page::new(self.clone(), &shard, task.clone());
-                Box::pin(self.scan(&shard, &task, barrier, page)).await?
+                Box::pin(self.read(&paths, source, page)).await?
             }
-            Job::Aggregate | Job::Profile => self.fold(&shard, task).await?,
+            Job::Aggregate | Job::Profile => Box::pin(self.fold(&paths, source)).await?,
         };
-        output.stats.commit_age = shard.replicator.commit_age();
-        output.stats.elapsed = started.elapsed();
-        metrics::shard_answered(&output.stats, output.profile.rows);
+        let stats = &mut output.stats;
+        if !note.is_empty() {
+            let separator = if stats.source_reason.is_empty() { "" } else { "; " };
+            stats.source_reason = format!("{note}{separator}{}", stats.source_reason);
+        }
+        stats.commit_age = shard.replicator.commit_age();
+        stats.elapsed = started.elapsed();
+        metrics::shard_answered(stats);
         Ok(output)
     }
 
-    async fn fold(self: &Arc<Self>, shard: &LocalShard, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let barrier = barrier(shard, &task).await?;
-        let mut fold = Fold::new(self.clone(), shard, task.clone());
-        let MirrorRows { view, overlay, receipt } = match from_mirror(shard, barrier, task.plan.clone()).await {
+    async fn fold(self: &Arc<Self>, paths: &Paths<'_>, source: Option<Source>) -> Result<ShardOutput, QueryFailure> {
+        let Paths { shard, task, barrier, .. } = *paths;
+        let fold = Fold::new(self.clone(), shard, task.clone());
+        let is_fetched = source.as_ref().is_some_and(|source| matches!(source.rows, Rows::Fetched(_)));
+        // A mirror does not keep its rows in scan order, so it has no first rows.
+        if is_fetched || task.plan.row_limit().is_some() {
+            return self.read(paths, source, fold).await;
+        }
+        let rows = match from_mirror(shard, barrier, task.plan.clone()).await {
             Ok(rows) => rows,
-            Err(NoMirror { barrier, reason }) => {
-                let mut output = Box::pin(self.scan(shard, &task, barrier, fold)).await?;
+            Err(reason) => {
+                let mut output = self.read(paths, source, fold).await?;
                 output.stats.source_reason = reason;
                 return Ok(output);
             }
         };
-        for piece in view.split(task.plan.rows_per_call()) {
-            fold = self.pool.run(move || fold.add(&piece).map(|()| fold)).await?;
+        let has_many_candidates = source.is_some_and(|source| source.path == AccessPath::Index);
+        let mut output = self.fold_mirror(rows, fold, task.plan.rows_per_call()).await?;
+        if has_many_candidates {
+            "it finds so many rows that the mirror is faster".clone_into(&mut output.stats.source_reason);
+        }
+        Ok(output)
+    }
+
+    async fn fold_mirror(&self, rows: MirrorRows, mut fold: Fold, rows_max: usize) -> Result<ShardOutput, QueryFailure> {
+        let MirrorRows { view, overlay, receipt } = rows;
+        for piece in view.split(rows_max) {
+            fold = self.pool.run(move || fold.add_mirrored(piece).map(|()| fold)).await?;
         }
         if let Some(overlay) = overlay {
             fold = self.pool.run(move || fold.add_overlay(overlay).map(|()| fold)).await?;
@@ -291,34 +320,64 @@ impl ShardRunner {
         Ok(output)
     }
 
-    async fn scan<S: Sink>(
+    /// Passes the rows of `source`, or else of a scan, to the sink.
+    async fn read<S: Sink>(
         &self,
-        shard: &LocalShard,
-        task: &Task,
-        barrier: Barrier,
+        paths: &Paths<'_>,
+        source: Option<Source>,
         mut sink: S,
     ) -> Result<ShardOutput, QueryFailure> {
-        let _slot = self.scans.acquire().await.expect("the semaphore is never closed");
-        let keys_only = task.plan.reads_only_keys() && !matches!(task.job, Job::Filter { .. });
-        let (mut source, receipt) = open(shard, ScanRange { keys_only, ..shard.range.clone() }, task, barrier).await?;
+        // A lookup must not wait behind long scans.
+        let _slot = match &source {
+            Some(Source { rows: Rows::Fetched(_), .. }) => None,
+            _ => Some(self.scans.acquire().await.expect("the semaphore is never closed")),
+        };
+        let Source { rows, receipt, path } = match source {
+            Some(source) => source,
+            None => paths.scan().await?,
+        };
+        let mut output = match rows {
+            Rows::Fetched(rows) => {
+                let is_heavy = !is_light(paths.task, &rows);
+                self.pool.run_if(is_heavy, move || consume(sink, rows, receipt)).await?
+            }
+            Rows::Pinned(pager) => self.drain(pager, sink, receipt).await?,
+            Rows::Repairing(mut pages) => loop {
+                let rows = pages.next(PAGE_BYTES, PAGE_ROWS).await?;
+                let is_done;
+                (is_done, sink) = self.pool.run(move || (sink.accept(rows), sink)).await;
+                if is_done? {
+                    break self.pool.run(move || sink.finish(receipt)).await?;
+                }
+            },
+        };
+        output.stats.path = path;
+        Ok(output)
+    }
+
+    async fn drain<S: Sink>(&self, mut pager: Pager, mut sink: S, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
         loop {
             let is_done;
-            (source, sink, is_done) = match source {
-                RowSource::Pinned(mut next) => {
-                    let job = move || sink.accept(next()?).map(|is_done| (RowSource::Pinned(next), sink, is_done));
-                    self.pool.run(job).await?
-                }
-                RowSource::Repairing(mut source) => {
-                    let rows = source.next(PAGE_BYTES, PAGE_ROWS).await?;
-                    let (is_done, sink) = self.pool.run(move || (sink.accept(rows), sink)).await;
-                    (RowSource::Repairing(source), sink, is_done?)
-                }
-            };
+            let job = move || sink.accept(pager()?).map(|is_done| (pager, sink, is_done));
+            (pager, sink, is_done) = self.pool.run(job).await?;
             if is_done {
                 return self.pool.run(move || sink.finish(receipt)).await;
             }
         }
     }
+}
+
+fn is_light(task: &Task, rows: &[Row]) -> bool {
+    let is_small = rows.len() <= LIGHT_ROWS_MAX && rows.iter().map(Row::bytes).sum::<usize>() <= LIGHT_BYTES_MAX;
+    is_small && !task.plan.is_long() && task.executor != KernelChoice::Cuda
+}
+
+/// Passes all rows of a shard to the sink.
+fn consume(mut sink: impl Sink, rows: Vec<Row>, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+    if !sink.accept(rows)? {
+        sink.accept(Vec::new())?;
+    }
+    sink.finish(receipt)
 }
 
 /// A shard's rows from its mirror.
@@ -330,63 +389,39 @@ pub struct MirrorRows {
     receipt: Receipt,
 }
 
-/// Why the rows must be scanned, and the barrier to scan behind.
-struct NoMirror {
-    barrier: Barrier,
-    reason: String,
-}
-
-async fn from_mirror(shard: &LocalShard, barrier: Barrier, plan: Arc<Plan>) -> Result<MirrorRows, NoMirror> {
-    let (receipt, at) = match &barrier {
+/// The error says why the rows must be read instead; it is empty if there is no mirror.
+async fn from_mirror(shard: &LocalShard, barrier: &Barrier, plan: Arc<Plan>) -> Result<MirrorRows, String> {
+    let (receipt, at) = match barrier {
         Barrier::Present(receipt) => (receipt.clone(), None),
         Barrier::Snapshot(reader) => (reader.receipt().clone(), Some(reader.stamp())),
-        Barrier::NeedsRepair => {
-            let reason = "the replica lacks writes, so it scans with read repair".to_owned();
-            return Err(NoMirror { barrier, reason });
-        }
+        Barrier::NeedsRepair => return Err("the replica lacks writes, so it scans with read repair".to_owned()),
     };
-    let Some(mirror) = &shard.mirror else { return Err(NoMirror { barrier, reason: String::new() }) };
-    let MirrorView { view, point, masked } = match mirror.view(plan, at).await {
-        Ok(view) => view,
-        Err(why) => return Err(NoMirror { barrier, reason: why.to_string() }),
-    };
+    let Some(mirror) = &shard.mirror else { return Err(String::new()) };
+    let MirrorView { view, point, masked } = mirror.view(plan, at).await.map_err(|why| why.to_string())?;
     let overlay = match barrier {
         Barrier::Snapshot(reader) if !masked.is_empty() => {
-            Some(Overlay { reader: *reader, sharding: shard.sharding, keys: masked })
+            Some(Overlay { reader: reader.clone(), sharding: shard.sharding, keys: masked })
         }
         _ => None,
     };
     Ok(MirrorRows { view, overlay, receipt: receipt_at(receipt, point) })
 }
 
-/// The rows that `task` reads, as the columns of `plan`; `None` unless the shard's mirror can answer.
+/// The rows that `task` reads, as the columns of `plan` and before its selection; `None` unless the shard's mirror can
+/// answer, or if a lookup is faster.
 pub(super) async fn mirror_rows(shard: &LocalShard, task: &Task, plan: Arc<Plan>) -> Option<MirrorRows> {
-    shard.mirror.as_ref()?;
-    let rows = from_mirror(shard, barrier(shard, task).await.ok()?, plan).await.ok()?;
-    metrics::shard_answered(&ShardStats { is_mirror: true, ..ShardStats::default() }, rows.view.rows() as u64);
+    if shard.mirror.is_none() || is_lookup(&task.plan) {
+        return None;
+    }
+    let rows = from_mirror(shard, &barrier(shard, task).await.ok()?, plan).await.ok()?;
+    metrics::shard_answered(&ShardStats { is_mirror: true, rows: rows.view.rows() as u64, ..ShardStats::default() });
     Some(rows)
-}
-
-enum RowSource {
-    /// Reads the next page of an engine view, on the calling thread.
-    Pinned(Box<dyn FnMut() -> Result<Vec<Row>, ReadError> + Send>),
-    Repairing(Box<dyn Rows>),
-}
-
-/// What a task may read once it has waited.
-enum Barrier {
-    /// The local rows satisfy the level.
-    Present(Receipt),
-    /// The replica has everything up to the snapshot.
-    Snapshot(Box<SnapshotReader>),
-    /// An AP replica cannot satisfy the level without read repair.
-    NeedsRepair,
 }
 
 async fn barrier(shard: &LocalShard, task: &Task) -> Result<Barrier, QueryFailure> {
     if let Some(id) = &task.at {
         let reader = Box::pin(shard.snapshots.reader(id, shard.id, shard.context.clone())).await?;
-        return Ok(Barrier::Snapshot(Box::new(reader)));
+        return Ok(Barrier::Snapshot(Arc::new(reader)));
     }
     let can_repair =
         shard.mode == Mode::Ap && matches!(task.level, ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_));
@@ -396,43 +431,9 @@ async fn barrier(shard: &LocalShard, task: &Task) -> Result<Barrier, QueryFailur
     }
 }
 
-async fn open(
-    shard: &LocalShard,
-    range: ScanRange,
-    task: &Task,
-    barrier: Barrier,
-) -> Result<(RowSource, Receipt), ReadError> {
-    match barrier {
-        Barrier::Present(receipt) => {
-            // Unlike `Replicator::scan`, these rows can be read on the low-priority pool.
-            let mut rows = shard.replicator.subscribe().await?.snapshot(range).await.map_err(|error| match error {
-                FeedError::Unavailable(error) => error,
-                error => ReadError::Storage { shard: shard.id, why: error.to_string() },
-            })?;
-            let receipt = receipt_at(receipt, rows.point.clone());
-            let shard = shard.id;
-            let unreadable = move |error: StorageError| ReadError::Storage { shard, why: error.to_string() };
-            Ok((RowSource::Pinned(Box::new(move || rows.next(PAGE_BYTES, PAGE_ROWS).map_err(unreadable))), receipt))
-        }
-        Barrier::Snapshot(reader) => {
-            let receipt = reader.receipt().clone();
-            // Opening the scan may wait for the disk, so the first page does it.
-            let mut rows = None;
-            let next = move || rows.get_or_insert_with(|| reader.scan(&range)).next(PAGE_BYTES, PAGE_ROWS);
-            Ok((RowSource::Pinned(Box::new(next)), receipt))
-        }
-        Barrier::NeedsRepair => {
-            // The scan's own vector is an upper bound, which may name writes that its rows lack.
-            let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
-            let rows = shard.replicator.scan(range, task.level, shard.context.clone()).await?;
-            let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
-            Ok((RowSource::Repairing(rows), receipt))
-        }
-    }
-}
-
-fn receipt_at(barrier: Receipt, point: Point) -> Receipt {
-    Receipt { position: point.position.unwrap_or_default(), seen: point.vector, ..barrier }
+/// Whether the lock recipe has flagged the row as its own. Such a row is not data.
+pub(super) fn is_lock_row(entry: &Entry) -> bool {
+    entry.expires_ms == Some(Expiry::LOCK_ROW_MS)
 }
 
 /// The value that a get would return. For a counter that is its sum in decimal.

@@ -6,17 +6,16 @@ use super::{
     budget::Reservation,
     overlay::Overlay,
     shard::{
-        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, shown_value,
+        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, is_lock_row, shown_value,
         user_key,
     },
 };
 use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
-    ValueType,
     aggregate::Merger,
     executor::{ExecuteError, KernelChoice},
-    keyspace::{Batch, Profile, Projection, View},
+    keyspace::{Batch, ColumnType, Profile, Projection, View},
     limits::{CHUNK_ROWS, Limits},
     query::QueryError,
 };
@@ -53,7 +52,7 @@ pub struct Fold {
     batch: Option<Box<Batch>>,
     profile: Profile,
     /// Fixed by the first rows. The coordinator repeats the request if they turn out to be wrong.
-    kinds: Vec<ValueType>,
+    kinds: Vec<ColumnType>,
     limits: Limits,
     merger: Merger,
     /// After an error only types are counted: the error may be due to wrong types.
@@ -71,13 +70,26 @@ impl Fold {
         Fold { runner, task, sharding, keys, batch, profile, kinds, limits, merger, error, stats, memory }
     }
 
-    pub fn add(&mut self, view: &View) -> Result<(), QueryFailure> {
-        let is_first = self.profile.rows == 0;
-        self.profile.add(&view.profile());
-        if is_first {
-            self.kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
+    /// Adds a piece of a mirror's view.
+    pub fn add_mirrored(&mut self, view: View) -> Result<(), QueryFailure> {
+        if self.task.plan.selects_rows() {
+            self.stats.rows += view.rows() as u64;
+            let selected = view.select(&self.task.plan);
+            return self.add(&selected);
         }
-        if self.task.job == Job::Aggregate && self.error.is_none() && view.rows() > 0 {
+        self.add(&view)?;
+        self.stats.rows = self.profile.rows;
+        Ok(())
+    }
+
+    fn add(&mut self, view: &View) -> Result<(), QueryFailure> {
+        let is_first = self.profile.rows == 0;
+        let profile = view.profile();
+        self.profile.add(&profile);
+        if is_first {
+            self.kinds = self.task.plan.types(&self.profile, &self.task.kinds);
+        }
+        if self.task.job == Job::Aggregate && self.error.is_none() && profile.rows > 0 {
             self.error = self.aggregate(view).err();
         }
         if self.error.is_some() {
@@ -91,6 +103,7 @@ impl Fold {
         // The report names the kernel that did the bulk of the work.
         let executor = self.stats.executor.clone();
         while let Some(view) = overlay.next_view(&self.task.plan)? {
+            self.stats.rows += view.rows() as u64;
             self.add(&view)?;
         }
         if !executor.is_empty() {
@@ -100,10 +113,10 @@ impl Fold {
     }
 
     fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {
-        let bound = self.task.plan.bind(&self.kinds)?;
+        let bound = self.task.plan.bind_types(&self.kinds)?;
         let started = Instant::now();
         self.limits = self.runner.limits(&bound);
-        let chunks = view.chunks(&self.kinds).into_iter().map(|chunk| bound.program.prepare(&chunk));
+        let chunks = view.typed_chunks(&self.kinds).into_iter().map(|chunk| bound.program.prepare(&chunk));
         let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
         let clock = || started.elapsed();
         let mut choice = self.task.executor;
@@ -138,19 +151,29 @@ fn note(fallbacks: &mut Vec<String>, fallback: String) {
 
 impl Sink for Fold {
     fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure> {
+        // Most shards of a lookup have no row, and need no decoder.
+        if rows.is_empty() && self.batch.is_none() {
+            return Ok(true);
+        }
         let batch = self.batch.get_or_insert_with(|| Box::new(Batch::new(&self.task.plan)));
         for row in &rows {
-            if self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&self.sharding.key(&row.key))) {
+            if batch.is_at_limit() {
+                break;
+            }
+            let is_within_bounds = self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&self.sharding.key(&row.key)));
+            if is_within_bounds && !is_lock_row(&row.entry) {
                 batch.push(user_key(self.sharding, &row.key), &shown_value(&row.entry));
+                self.stats.rows += 1;
             }
         }
+        let is_end = rows.is_empty() || batch.is_at_limit();
         let only_types = self.task.job == Job::Profile;
         let is_full = batch.rows() + PAGE_ROWS > CHUNK_ROWS || batch.bytes() > BATCH_BYTES_MAX;
-        if rows.is_empty() || is_full || only_types {
+        if is_end || is_full || only_types {
             let view = batch.take();
             self.add(&view)?;
         }
-        Ok(rows.is_empty() || (only_types && self.task.plan.is_resolved_by(&self.profile)))
+        Ok(is_end || (only_types && self.task.plan.is_resolved_by(&self.profile)))
     }
 
     fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
@@ -178,6 +201,7 @@ pub struct Page {
     batch: Box<Batch>,
     projection: Option<Box<Projection>>,
     profile: Profile,
+    examined: u64,
     entries: Vec<proto::Entry>,
     bytes: usize,
     /// The last key examined, if the page ended before the shard did.
@@ -190,8 +214,8 @@ impl Page {
         let projection = task.plan.projection().map(Box::new);
         let sharding = shard.sharding;
         let keys = shard.keys.clone();
-        let (profile, entries, bytes, resume_after) = Default::default();
-        Page { runner, task, sharding, keys, batch, projection, profile, entries, bytes, resume_after }
+        let (profile, examined, entries, bytes, resume_after) = Default::default();
+        Page { runner, task, sharding, keys, batch, projection, profile, examined, entries, bytes, resume_after }
     }
 
     fn decode(&mut self, entries: &[proto::Entry]) -> View {
@@ -202,9 +226,9 @@ impl Page {
     }
 
     fn matching(&self, view: &View) -> Result<Vec<usize>, QueryError> {
-        let kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
-        let bound = self.task.plan.bind(&kinds)?;
-        match view.chunks(&kinds).first() {
+        let kinds = self.task.plan.types(&self.profile, &self.task.kinds);
+        let bound = self.task.plan.bind_types(&kinds)?;
+        match view.typed_chunks(&kinds).first() {
             Some(chunk) => bound.program.matching(chunk),
             None => Ok(Vec::new()),
         }
@@ -215,7 +239,8 @@ impl Sink for Page {
     fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure> {
         let Job::Filter { limit, keys_only, .. } = self.task.job else { unreachable!("a page is made for a filter") };
         let Some(mut last_key) = rows.last().map(|row| self.sharding.key(&row.key)) else { return Ok(true) };
-        let mut entries: Vec<proto::Entry> = rows.into_iter().map(|row| to_proto::row(row, self.sharding)).collect();
+        let data = rows.into_iter().filter(|row| !is_lock_row(&row.entry));
+        let mut entries: Vec<proto::Entry> = data.map(|row| to_proto::row(row, self.sharding)).collect();
         entries.retain(|entry| self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&entry.key)));
         let mut view = self.decode(&entries);
         let mut is_full = false;
@@ -237,7 +262,8 @@ impl Sink for Page {
             }
         }
         self.profile.add(&view.profile());
-        self.resume_after = (is_full || self.profile.rows >= PAGE_ROWS_EXAMINED).then_some(last_key);
+        self.examined += view.rows() as u64;
+        self.resume_after = (is_full || self.examined >= PAGE_ROWS_EXAMINED).then_some(last_key);
         Ok(self.resume_after.is_some())
     }
 
@@ -245,7 +271,7 @@ impl Sink for Page {
         let mut memory = self.runner.memory().reservation();
         self.runner.reserve(&mut memory, self.bytes)?;
         let payload = Payload::Page(self.entries, self.resume_after);
-        let stats = ShardStats::default();
+        let stats = ShardStats { rows: self.examined, ..ShardStats::default() };
         Ok(ShardOutput { receipt, profile: self.profile, kinds: Vec::new(), payload, stats, _memory: memory })
     }
 }

@@ -2,28 +2,41 @@
 
 use super::{
     QueryFailure,
-    coordinator::{AggregateResult, UnreadableValues},
+    access_path::AccessPath,
+    coordinator::{AggregateResult, Notices},
     mirror::{MirrorState, MirrorStatus},
     shard::{Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
 };
 use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
-    Value, ValueType,
+    LogicalType, Value, ValueType,
     executor::KernelChoice,
-    keyspace::{Profile, TypeCounts},
+    keyspace::{ColumnType, Profile, TypeCounts},
+    query::Rules,
+    result::ResultSet,
 };
 use kvorum_api::{
-    KeyspaceId, Receipt, Refused, ShardId,
+    KeyspaceId, Receipt, Refused, ShardId, Stamp,
     frame::WireReceipt,
     proto::{self, query_value},
 };
 use kvorum_consensus::replicator::CommitAge;
+use kvorum_storage::index::IndexSpec;
 use prost::Message as _;
 use std::time::Duration;
 
 /// Bytes after which a message ends; well below the 4 MiB that gRPC clients accept by default.
 const MESSAGE_BYTES: usize = 512 << 10;
+
+/// Which messages carry a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// Those of `sql.proto`, with column types and warnings.
+    Logical,
+    /// Only those of `query.proto`, so a value must be right without its column's type.
+    Physical,
+}
 
 pub fn unknown(field: &'static str, value: impl std::fmt::Debug) -> Refused {
     Refused::Malformed { field, problem: format!("is {value:?}, which this build does not know") }
@@ -39,88 +52,181 @@ pub fn choice(executor: i32) -> Result<KernelChoice, Refused> {
 }
 
 /// An empty word is `None`.
-pub fn kinds(words: &[String]) -> Result<Vec<Option<ValueType>>, Refused> {
+pub fn kinds(words: &[String]) -> Result<Vec<Option<ColumnType>>, Refused> {
     let kind = |word: &String| match ValueType::ALL.into_iter().find(|kind| kind.word() == word) {
-        None if !word.is_empty() => Err(unknown("types", word.chars().take(32).collect::<String>())),
-        kind => Ok(kind),
+        Some(physical) => Ok(Some(physical.into())),
+        None if word.is_empty() => Ok(None),
+        None => match ColumnType::from_word(word) {
+            Some(kind) => Ok(Some(kind)),
+            None => Err(unknown("types", word.chars().take(32).collect::<String>())),
+        },
     };
     words.iter().map(kind).collect()
+}
+
+/// The inverse of [`kinds`], in a word that every node with these rules knows.
+pub fn word(kind: ColumnType, rules: Rules) -> String {
+    if rules == Rules::Released { kind.physical().word().to_owned() } else { kind.word() }
+}
+
+/// What a coordinator fixes for a query that starts at `now`.
+pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> proto::QueryBindings {
+    let field =
+        |index: &IndexSpec| proto::IndexedField { index: index.id, field: index.field.clone(), r#type: index.kind.clone() };
+    proto::QueryBindings { parameters, now_micros: now.ms() as i64 * 1_000, indexes: indexes.iter().map(field).collect() }
+}
+
+/// The indexes that a query was planned with.
+pub fn indexes(bindings: Option<&proto::QueryBindings>) -> Vec<IndexSpec> {
+    let spec = |it: &proto::IndexedField| IndexSpec { id: it.index, field: it.field.clone(), kind: it.r#type.clone() };
+    bindings.iter().flat_map(|bindings| &bindings.indexes).map(spec).collect()
 }
 
 pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
     to_proto::receipt(&WireReceipt { keyspace, receipt })
 }
 
-fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::ShardReport {
+fn report(receipt: proto::Receipt, stats: ShardStats) -> proto::ShardReport {
     let source = stats.source().to_owned();
     let micros = stats.elapsed.as_micros() as u64;
-    let ShardStats { source_reason, executor, fallbacks, rounds, .. } = stats;
+    let ShardStats { source_reason, executor, fallbacks, rows, rounds, .. } = stats;
     proto::ShardReport { receipt: Some(receipt), source, source_reason, executor, fallbacks, rows, micros, rounds }
 }
 
-pub fn summary(skipped: &UnreadableValues) -> proto::QuerySummary {
+/// The summary of a query and its warnings.
+pub fn summary(
+    notices: &Notices,
+    shards: &[(Receipt, ShardStats)],
+    keyspace: KeyspaceId,
+) -> (proto::QuerySummary, Vec<proto::QueryWarning>) {
     let mismatch = |(column, kind, values): &(String, ValueType, u64)| proto::TypeMismatch {
         column: column.clone(),
         r#type: kind.word().to_owned(),
         values: *values,
     };
-    let mismatches = skipped.mismatches.iter().map(mismatch).collect();
-    proto::QuerySummary { shards: Vec::new(), not_json: skipped.not_json, mismatches, estimates: Vec::new() }
+    let mismatches: Vec<_> = notices.mismatches.iter().map(mismatch).collect();
+    // By the current rules each mismatch has a warning already.
+    let unexplained = if notices.warnings.is_empty() { &mismatches[..] } else { &[] };
+    let mut warnings = kvorum_client::query::skipped_warnings(notices.not_json, unexplained);
+    for warning in &notices.warnings {
+        warnings.push(proto::QueryWarning {
+            message: warning.message.clone(),
+            column: warning.column.clone(),
+            values: warning.count,
+            example: warning.example.clone(),
+        });
+    }
+    let shards = shards.iter().cloned().map(|(it, stats)| report(receipt(it, keyspace), stats)).collect();
+    (proto::QuerySummary { shards, not_json: notices.not_json, mismatches, estimates: Vec::new() }, warnings)
 }
 
-fn row(values: &[Value]) -> proto::QueryRow {
-    let kind = |value: &Value| {
-        Some(match value {
-            Value::I64(number) => query_value::Kind::Integer(*number),
-            Value::Wide(number) => query_value::Kind::WideInteger(number.to_string()),
-            Value::F64(number) => query_value::Kind::Number(*number),
-            Value::Bool(flag) => query_value::Kind::Boolean(*flag),
-            Value::Timestamp(micros) => query_value::Kind::TimestampMicros(*micros),
-            Value::Text(text) => query_value::Kind::Text(text.to_string()),
-            Value::List(values) => query_value::Kind::List(row(values)),
-            Value::Missing => return None,
-        })
+/// Adds a warning to the note of the first shard, which is the only free text in the messages of `query.proto`.
+pub fn note_warning(summary: &mut proto::QuerySummary, warning: &str) {
+    if let Some(report) = summary.shards.first_mut() {
+        let separator = if report.source_reason.is_empty() { "" } else { "; " };
+        report.source_reason = format!("{}{separator}warning: {warning}", report.source_reason);
+    }
+}
+
+fn cell(value: &Value, logical: Option<LogicalType>, form: Form) -> proto::QueryValue {
+    use query_value::Kind;
+    let kind = match (value, logical, form) {
+        (Value::Missing, ..) => return proto::QueryValue::default(),
+        (Value::F64(number), ..) => Kind::Number(*number),
+        (Value::List(values), ..) => Kind::List(row(values, &[], form)),
+        (_, Some(decimal @ LogicalType::Decimal { .. }), _) => match decimal.json(value).as_f64() {
+            // It is a JSON number only if a double has all its digits.
+            Some(number) if form == Form::Physical => Kind::Number(number),
+            _ => Kind::Text(decimal.text(value)),
+        },
+        (_, Some(LogicalType::Time), Form::Physical) => Kind::Text(LogicalType::Time.text(value)),
+        (Value::I64(number), ..) => Kind::Integer(*number),
+        (Value::Wide(number), ..) => Kind::WideInteger(number.to_string()),
+        (Value::Bool(flag), ..) => Kind::Boolean(*flag),
+        (Value::Timestamp(micros), ..) => Kind::TimestampMicros(*micros),
+        (Value::Text(text), ..) => Kind::Text(text.to_string()),
     };
-    proto::QueryRow { values: values.iter().map(|value| proto::QueryValue { kind: kind(value) }).collect() }
+    proto::QueryValue { kind: Some(kind) }
 }
 
-/// The messages of a result, made one at a time.
+fn row(values: &[Value], types: &[Option<LogicalType>], form: Form) -> proto::QueryRow {
+    let cells = values.iter().enumerate().map(|(index, value)| cell(value, types.get(index).copied().flatten(), form));
+    proto::QueryRow { values: cells.collect() }
+}
+
+/// The word of a column's type. One without a logical type is what its values are.
+fn column_type(answer: &ResultSet, index: usize) -> String {
+    if let Some(Some(logical)) = answer.types().get(index) {
+        return logical.word();
+    }
+    let word = match answer.rows().iter().map(|row| &row[index]).find(|value| !value.is_missing()) {
+        Some(Value::I64(_) | Value::Wide(_)) => "i64",
+        Some(Value::F64(_)) => "f64",
+        Some(Value::Bool(_)) => "bool",
+        Some(Value::Timestamp(_)) => "timestamp",
+        Some(Value::Text(_)) => "text",
+        Some(Value::List(_)) => "list",
+        Some(Value::Missing) | None => "null",
+    };
+    word.to_owned()
+}
+
+/// The messages of a result, made one at a time, without its scope.
 pub fn aggregate_replies(
     result: &AggregateResult,
     keyspace: KeyspaceId,
-) -> impl Iterator<Item = proto::AggregateReply> {
-    let mut columns = result.answer.names().to_vec();
-    let mut rows = result.answer.rows().iter();
-    let shards = result.shards.iter().cloned().map(|(it, stats, rows)| report(receipt(it, keyspace), stats, rows));
-    let estimates = result.estimates.clone();
-    let mut summary = Some(proto::QuerySummary { shards: shards.collect(), estimates, ..summary(&result.skipped) });
+    rules: Rules,
+    form: Form,
+) -> impl Iterator<Item = proto::SelectReply> {
+    let answer = &result.answer;
+    let mut columns = answer.names().to_vec();
+    let mut column_types = Vec::new();
+    if rules == Rules::Current {
+        column_types.extend((0..columns.len()).map(|index| column_type(answer, index)));
+    }
+    let mut rows = answer.rows().iter();
+    let (mut summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
+    summary.estimates.clone_from(&result.estimates);
+    if form == Form::Physical {
+        for warning in &result.notices.warnings {
+            note_warning(&mut summary, &warning.message);
+        }
+    }
+    let mut summary = Some(summary);
     std::iter::from_fn(move || {
         summary.as_ref()?;
-        let mut reply = proto::AggregateReply { columns: std::mem::take(&mut columns), ..Default::default() };
+        let mut reply = proto::SelectReply { column_types: std::mem::take(&mut column_types), ..Default::default() };
+        let part = reply.result.insert(proto::AggregateReply::default());
+        part.columns = std::mem::take(&mut columns);
         let mut bytes = 0;
         while bytes < MESSAGE_BYTES {
-            let Some(next) = rows.next().map(|values| row(values)) else {
-                reply.summary = summary.take();
+            let Some(next) = rows.next().map(|values| row(values, answer.types(), form)) else {
+                part.summary = summary.take();
+                reply.warnings = std::mem::take(&mut warnings);
                 break;
             };
             bytes += next.encoded_len() + 4;
-            reply.rows.push(next);
+            part.rows.push(next);
         }
         Some(reply)
     })
 }
 
 /// The messages of a shard's output. The output keeps its memory reservation.
-pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<proto::ShardQueryAtReply> {
-    let profile = &output.profile;
+pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId, rules: Rules) -> Vec<proto::ShardTaskReply> {
     let mut result = proto::ShardResult {
-        report: Some(report(receipt(output.receipt.clone(), keyspace), output.stats.clone(), profile.rows)),
-        types: output.kinds.iter().map(|kind| kind.word().to_owned()).collect(),
-        type_counts: profile.columns.iter().flat_map(|counts| counts.to_array()).collect(),
-        field_names: profile.names.iter().cloned().collect(),
-        not_json: profile.not_json,
+        report: Some(report(receipt(output.receipt.clone(), keyspace), output.stats.clone())),
+        types: output.kinds.iter().map(|kind| word(*kind, rules)).collect(),
         ..Default::default()
     };
+    let mut profile = Bytes::new();
+    if rules == Rules::Released {
+        result.type_counts = output.profile.columns.iter().flat_map(|counts| counts.to_array()).collect();
+        result.field_names = output.profile.names.iter().cloned().collect();
+        result.not_json = output.profile.not_json;
+    } else {
+        profile = output.profile.encode().into();
+    }
     let mut partial = Bytes::new();
     match std::mem::take(&mut output.payload) {
         Payload::None => {}
@@ -137,24 +243,28 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
     let mut replies = Vec::new();
     while partial.len() > MESSAGE_BYTES {
         let query = Some(proto::ShardQueryReply { partial: partial.split_to(MESSAGE_BYTES), result: None });
-        replies.push(proto::ShardQueryAtReply { query, ..Default::default() });
+        let shard = Some(proto::ShardQueryAtReply { query, ..Default::default() });
+        replies.push(proto::ShardTaskReply { shard, profile: Bytes::new() });
     }
     let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
     let commit = output.stats.commit_age;
     let commit_age_micros = commit.map(|commit| commit.age.as_micros().try_into().unwrap_or(u64::MAX));
     let commit_seen = commit.is_some_and(|commit| commit.is_seen);
-    replies.push(proto::ShardQueryAtReply { query, commit_age_micros, commit_seen });
+    let shard = Some(proto::ShardQueryAtReply { query, commit_age_micros, commit_seen });
+    replies.push(proto::ShardTaskReply { shard, profile });
     replies
 }
 
 /// The inverse of [`shard_replies`].
 pub fn read_output(
-    replies: Vec<proto::ShardQueryAtReply>,
+    replies: Vec<proto::ShardTaskReply>,
     shard: ShardId,
     task: &Task,
     runner: &ShardRunner,
 ) -> Result<ShardOutput, QueryFailure> {
     let malformed = || QueryFailure::ShardUnavailable { shard, why: "its reply is malformed".to_owned() };
+    let encoded_profile = replies.iter().map(|reply| &reply.profile).find(|bytes| !bytes.is_empty()).cloned();
+    let replies: Vec<proto::ShardQueryAtReply> = replies.into_iter().filter_map(|reply| reply.shard).collect();
     let commit_age = replies.iter().find_map(|reply| {
         Some(CommitAge { age: Duration::from_micros(reply.commit_age_micros?), is_seen: reply.commit_seen })
     });
@@ -165,10 +275,14 @@ pub fn read_output(
     let report = result.report.ok_or_else(malformed)?;
     let receipt = kvorum_client::query::read_receipt(report.receipt).filter(|receipt| receipt.shard == shard);
     let mut profile = Profile::default();
-    profile.rows = report.rows;
-    profile.not_json = result.not_json;
-    profile.columns = result.type_counts.as_chunks().0.iter().copied().map(TypeCounts::from_array).collect();
-    profile.names = result.field_names.into_iter().collect();
+    if task.plan.rules() == Rules::Released {
+        profile.rows = report.rows;
+        profile.not_json = result.not_json;
+        profile.columns = result.type_counts.as_chunks().0.iter().copied().map(TypeCounts::from_array).collect();
+        profile.names = result.field_names.into_iter().collect();
+    } else {
+        profile = Profile::decode(&encoded_profile.unwrap_or_default()).ok_or_else(malformed)?;
+    }
     let partial = replies.iter().map(|reply| &reply.partial[..]).collect::<Vec<_>>().concat();
     let payload = match task.job {
         Job::Filter { .. } => Payload::Page(result.entries, Some(result.resume_after).filter(|key| !key.is_empty())),
@@ -184,7 +298,9 @@ pub fn read_output(
     };
     let stats = ShardStats {
         is_mirror: report.source == "mirror",
+        path: AccessPath::from_word(&report.source).unwrap_or_default(),
         source_reason: report.source_reason,
+        rows: report.rows,
         executor: report.executor,
         fallbacks: report.fallbacks,
         elapsed: Duration::from_micros(report.micros),

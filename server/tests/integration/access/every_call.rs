@@ -51,6 +51,8 @@ const READS: &[&str] = &[
     "SnapshotReads/TransactAt",
     "SnapshotQueries/AggregateAt",
     "SnapshotQueries/FilterAt",
+    "Sql/Select",
+    "Sql/FilterRows",
     "History/KeyHistory",
     "Kv/Get",
     "Kv/Scan",
@@ -235,8 +237,8 @@ fn request(method: &str) -> Vec<u8> {
         "SnapshotReads/GetAt" => at_present(request("Kv/Get")),
         "SnapshotReads/ScanAt" => at_present(request("Kv/Scan")),
         "SnapshotReads/TransactAt" => at_present(transact([Step::Get(proto::TxnGet { key })]).encode_to_vec()),
-        "SnapshotQueries/AggregateAt" => at_present(request("Query/Aggregate")),
-        "SnapshotQueries/FilterAt" => at_present(request("Query/Filter")),
+        "SnapshotQueries/AggregateAt" | "Sql/Select" => at_present(request("Query/Aggregate")),
+        "SnapshotQueries/FilterAt" | "Sql/FilterRows" => at_present(request("Query/Filter")),
         "History/KeyHistory" => proto::KeyHistoryRequest { header, key, ..Default::default() }.encode_to_vec(),
         "Snapshots/RenewSnapshot" | "Snapshots/ReleaseSnapshot" => {
             // A moment of the second keyspace, which is `SHOP`.
@@ -376,8 +378,10 @@ async fn ranges_are_judged_whole_and_positions_name_no_other_key() {
         let filter = proto::FilterRequest { scan: Some(scan(start, end)), ..Default::default() };
         assert!(secured.is_denied(&who, "Query/Filter", filter.encode_to_vec()).await, "{start}..{end}");
         assert!(secured.is_denied(&who, "SnapshotReads/ScanAt", at_present(scan(start, end).encode_to_vec())).await);
+        assert!(secured.is_denied(&who, "Sql/FilterRows", at_present(filter.encode_to_vec())).await);
         assert!(secured.is_denied(&who, "SnapshotQueries/FilterAt", at_present(filter.encode_to_vec())).await);
     }
+    assert!(secured.is_denied(&who, "Sql/Select", request("Sql/Select")).await);
     assert!(secured.is_denied(&who, "Query/Aggregate", request("Query/Aggregate")).await);
 
     // A snapshot of a hash-sharded keyspace reads the rows of other prefixes too.

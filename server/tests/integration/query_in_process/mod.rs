@@ -9,7 +9,7 @@ use kvorum_analytics::{
     executor::{Executor, KernelChoice},
     kernel::{Cpu, cuda::Emulator},
     keyspace::Plan,
-    query::Statement,
+    query::{Bindings, Statement},
 };
 use kvorum_api::{ClusterId, Mode, NodeId, ReadAt, ReadLevel, Sharding, SnapshotId, StartCount};
 use kvorum_consensus::{
@@ -112,7 +112,7 @@ impl SnapshotSource for RacedShards {
 }
 
 fn sum_of(column: &str, executor: KernelChoice) -> Task {
-    let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
+    let statement = Statement::parse_with(&format!("select sum({column})"), &[], &Bindings::default()).unwrap();
     let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
     Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable, at: None }
 }
@@ -160,7 +160,7 @@ impl OneShard {
         let sharding = Sharding::Range;
         let budget = Budget::new(1 << 30);
         let env = MirrorEnv::new(Blocking::inline(), clock, budget.clone(), 1);
-        let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None }, env);
+        let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() }, env);
         let range = ScanRange::default();
         let keys = None;
         let snapshots = node.snapshots().clone();
@@ -173,6 +173,7 @@ impl OneShard {
             sharding,
             range,
             keys,
+            indexes: Vec::new(),
             context,
         };
         let config = QueryConfig {

@@ -1,0 +1,373 @@
+//! Access paths: how a replica finds the rows of a task, by key, by ranges of keys, through an index, or by a scan.
+//!
+//! **Invariant.** Every path returns, in scan order and from one position, at least the rows that the plan selects. The
+//! sinks apply the selection itself, so the path never changes an answer.
+
+use super::{
+    Pool,
+    shard::{Job, LocalShard, PAGE_BYTES, PAGE_ROWS, Task},
+};
+use bytes::Bytes;
+use kvorum_analytics::{keyspace::Plan, query::{KeyRange, Rules}};
+use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Receipt, Sharding, limits::INDEX_TERMS_MAX};
+use kvorum_consensus::{
+    feed::{FeedError, Point},
+    txn::snapshot::SnapshotReader,
+};
+use kvorum_storage::{
+    StorageError,
+    cp_shard::{Row, ScanRange},
+    index::IndexSpec,
+};
+use std::sync::Arc;
+
+/// Keys of one shard that are read as gets. More of them pin an engine view, which writes the node's buffer back.
+const GETS_MAX: usize = 32;
+
+/// How a replica found its rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AccessPath {
+    /// It read the rows within the bounds of the request.
+    #[default]
+    Scan,
+    /// It looked up single keys.
+    Key,
+    /// It read the ranges that conditions on the key leave.
+    Range,
+    /// It looked up values in an index.
+    Index,
+}
+
+impl AccessPath {
+    const ALL: [AccessPath; 4] = [AccessPath::Scan, AccessPath::Key, AccessPath::Range, AccessPath::Index];
+
+    /// Its name in reports and metrics.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            AccessPath::Scan => "scan",
+            AccessPath::Key => "key",
+            AccessPath::Range => "range",
+            AccessPath::Index => "index",
+        }
+    }
+
+    pub(super) fn from_word(word: &str) -> Option<AccessPath> {
+        AccessPath::ALL.into_iter().find(|path| path.word() == word)
+    }
+}
+
+/// The placement keys that the conditions on `_key` leave, ascending.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum KeySelection {
+    All,
+    Points(Vec<Bytes>),
+    Ranges(Vec<PlacementRange>),
+}
+
+impl KeySelection {
+    pub fn of(plan: &Plan, sharding: Sharding) -> KeySelection {
+        // By the released rules every row counts towards the types.
+        if plan.rules() != Rules::Current {
+            return KeySelection::All;
+        }
+        let Some(ranges) = plan.key_ranges() else { return KeySelection::All };
+        let placement = |range: KeyRange| PlacementRange {
+            start: range.start.into(),
+            end: range.end.map(Bytes::from),
+        };
+        let ranges: Vec<PlacementRange> = ranges.into_iter().map(placement).collect();
+        if ranges.iter().all(is_point) {
+            let mut keys: Vec<Bytes> = ranges.iter().map(|range| sharding.placement_key(&range.start)).collect();
+            keys.sort_unstable();
+            return KeySelection::Points(keys);
+        }
+        match sharding {
+            Sharding::Range => KeySelection::Ranges(ranges),
+            Sharding::Hash => KeySelection::All,
+        }
+    }
+
+    /// Its parts within `range`, in the direction of that.
+    pub fn spans(&self, range: &ScanRange) -> Vec<ScanRange> {
+        let bounds = PlacementRange { start: range.start.clone(), end: range.end.clone() };
+        let parts: Vec<PlacementRange> = match self {
+            KeySelection::All => return vec![range.clone()],
+            KeySelection::Points(keys) => keys.iter().filter(|key| bounds.contains(key)).map(point).collect(),
+            KeySelection::Ranges(ranges) => ranges.iter().map(|part| part.intersection(&bounds)).collect(),
+        };
+        let mut spans = Vec::new();
+        for part in parts {
+            if part.contains(&part.start) {
+                spans.push(ScanRange { start: part.start, end: part.end, ..range.clone() });
+            }
+        }
+        if range.reverse {
+            spans.reverse();
+        }
+        spans
+    }
+}
+
+fn point(key: &Bytes) -> PlacementRange {
+    PlacementRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) }
+}
+
+fn is_point(range: &PlacementRange) -> bool {
+    range.end.as_ref().is_some_and(|end| end.strip_suffix(&[0]) == Some(&range.start[..]))
+}
+
+/// Whether the plan names its rows by key or by an indexed value, so that it probably reads few.
+pub(super) fn is_lookup(plan: &Plan) -> bool {
+    // Whether the ranges are points does not depend on the sharding.
+    !plan.index_conditions().is_empty() || matches!(KeySelection::of(plan, Sharding::Range), KeySelection::Points(_))
+}
+
+/// What a task may read once it has waited.
+pub(super) enum Barrier {
+    /// The local rows satisfy the level.
+    Present(Receipt),
+    /// The replica has everything up to the snapshot.
+    Snapshot(Arc<SnapshotReader>),
+    /// An AP replica cannot satisfy the level without read repair.
+    NeedsRepair,
+}
+
+/// Reads the next page, on the calling thread; empty at the end.
+pub(super) type Pager = Box<dyn FnMut() -> Result<Vec<Row>, ReadError> + Send>;
+
+pub(super) enum Rows {
+    /// All of them: at most one page.
+    Fetched(Vec<Row>),
+    /// From a pinned engine view.
+    Pinned(Pager),
+    Repairing(Box<dyn kvorum_consensus::replicator::Rows>),
+}
+
+/// The rows of one path.
+pub(super) struct Source {
+    pub rows: Rows,
+    pub receipt: Receipt,
+    pub path: AccessPath,
+}
+
+/// The outcome of looking for a path that is narrower than a scan.
+#[derive(Default)]
+pub(super) struct Narrowed {
+    /// `None` if there is no such path.
+    pub source: Option<Source>,
+    /// Names the index that is used, or says why it is not.
+    pub note: String,
+}
+
+/// Opens the paths of one task, behind its barrier.
+pub(super) struct Paths<'a> {
+    pub shard: &'a LocalShard,
+    pub task: &'a Task,
+    pub barrier: &'a Barrier,
+    pub pool: &'a Pool,
+}
+
+impl Paths<'_> {
+    /// The narrowest path: single keys, else an index, else ranges of keys.
+    pub async fn narrow(&self) -> Result<Narrowed, ReadError> {
+        let selection = KeySelection::of(&self.task.plan, self.shard.sharding);
+        let spans = selection.spans(&self.range());
+        if matches!(selection, KeySelection::Points(_)) {
+            let source = match self.get(&spans).await? {
+                Some(source) => source,
+                None => Box::pin(self.prefetch(spans, AccessPath::Key)).await?,
+            };
+            return Ok(Narrowed { source: Some(source), note: String::new() });
+        }
+        let mut narrowed = self.look_up_index().await?;
+        if narrowed.source.is_none() && selection != KeySelection::All {
+            narrowed.source = Some(Box::pin(self.prefetch(spans, AccessPath::Range)).await?);
+        }
+        Ok(narrowed)
+    }
+
+    /// Every row within the bounds of the request.
+    pub async fn scan(&self) -> Result<Source, ReadError> {
+        self.open(vec![self.range()], AccessPath::Scan).await
+    }
+
+    fn range(&self) -> ScanRange {
+        let keys_only = self.task.plan.reads_only_keys() && !matches!(self.task.job, Job::Filter { .. });
+        ScanRange { keys_only, ..self.shard.range.clone() }
+    }
+
+    /// Reads a few keys as gets; `None` if there are more, or a write came between two of them.
+    async fn get(&self, points: &[ScanRange]) -> Result<Option<Source>, ReadError> {
+        let shard = self.shard;
+        if points.len() > GETS_MAX {
+            return Ok(None);
+        }
+        let (mut receipt, level) = match (self.barrier, shard.mode) {
+            (Barrier::Present(receipt), Mode::Cp) => (receipt.clone(), ReadLevel::Local),
+            (Barrier::Present(receipt), Mode::Ap) => (receipt.clone(), ReadLevel::One),
+            (Barrier::NeedsRepair, _) => {
+                let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
+                (Receipt { level: Some(self.task.level), ..before }, self.task.level)
+            }
+            (Barrier::Snapshot(_), _) => return Ok(None),
+        };
+        let keys: Vec<Bytes> = points.iter().map(|span| span.start.clone()).collect();
+        let mut rows = Vec::new();
+        if !keys.is_empty() {
+            let results = shard.replicator.get_many(keys.clone(), level, shard.context.clone()).await;
+            for (index, (key, result)) in keys.into_iter().zip(results.into_per_key()).enumerate() {
+                let result = result?;
+                if index > 0 && result.receipt.position != receipt.position {
+                    return Ok(None);
+                }
+                receipt.position = result.receipt.position;
+                if let Some(entry) = result.entry.filter(|entry| !entry.is_deleted()) {
+                    rows.push(Row { key, entry });
+                }
+            }
+        }
+        Ok(Some(Source { rows: Rows::Fetched(rows), receipt, path: AccessPath::Key }))
+    }
+
+    /// The index of the condition with the fewest values, and those.
+    fn best_index(&self) -> Option<(&IndexSpec, &[Vec<u8>])> {
+        let conditions = self.task.plan.index_conditions().iter();
+        let usable = conditions.filter_map(|condition| {
+            let index = self.shard.indexes.iter().find(|index| index.field == condition.field)?;
+            Some((index, &condition.terms[..]))
+        });
+        usable.min_by_key(|(_, terms)| terms.len())
+    }
+
+    async fn look_up_index(&self) -> Result<Narrowed, ReadError> {
+        let Some((index, terms)) = self.best_index() else { return Ok(Narrowed::default()) };
+        let name = format!("the index on `{}`", index.field);
+        let unused = |why: &str| Ok(Narrowed { source: None, note: format!("{name} {why}") });
+        let Barrier::Present(receipt) = self.barrier else { return unused("does not serve a snapshot") };
+        if terms.len() > INDEX_TERMS_MAX {
+            return unused(&format!("serves at most {INDEX_TERMS_MAX} values"));
+        }
+        let not_built = "is not built yet on this replica";
+        let Some(reader) = self.shard.replicator.index_reader() else { return unused(not_built) };
+        let index = index.clone();
+        let terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
+        let range = self.shard.range.clone();
+        let unreadable = self.unreadable();
+        let job = move || {
+            let Some(mut scan) = reader.lookup(&index, &terms, &range)? else { return Ok(None) };
+            let position = scan.position().unwrap_or_default();
+            let rows = first_pages(Box::new(move || scan.next(PAGE_BYTES, PAGE_ROWS).map_err(unreadable)))?;
+            Ok::<_, ReadError>(Some((rows, position)))
+        };
+        let Some((rows, position)) = self.pool.run(job).await? else { return unused(not_built) };
+        let source = Source { rows, receipt: Receipt { position, ..receipt.clone() }, path: AccessPath::Index };
+        Ok(Narrowed { source: Some(source), note: name })
+    }
+
+    async fn prefetch(&self, spans: Vec<ScanRange>, path: AccessPath) -> Result<Source, ReadError> {
+        let mut source = self.open(spans, path).await?;
+        if let Rows::Pinned(pager) = source.rows {
+            source.rows = self.pool.run(move || first_pages(pager)).await?;
+        }
+        Ok(source)
+    }
+
+    async fn open(&self, spans: Vec<ScanRange>, path: AccessPath) -> Result<Source, ReadError> {
+        let shard = self.shard;
+        let hull = self.hull(&spans);
+        match self.barrier {
+            Barrier::Present(receipt) => {
+                // Unlike `Replicator::scan`, these rows can be read on the low-priority pool.
+                let mut subscription = shard.replicator.subscribe().await?;
+                let mut snapshot = subscription.snapshot(hull).await.map_err(|error| match error {
+                    FeedError::Unavailable(error) => error,
+                    error => ReadError::Storage { shard: shard.id, why: error.to_string() },
+                })?;
+                let receipt = receipt_at(receipt.clone(), snapshot.point.clone());
+                let unreadable = self.unreadable();
+                let pager = across(spans, move |span, bytes_max, rows_max| {
+                    if let Some(span) = span {
+                        snapshot.seek(span);
+                    }
+                    snapshot.next(bytes_max, rows_max).map_err(unreadable)
+                });
+                Ok(Source { rows: Rows::Pinned(pager), receipt, path })
+            }
+            Barrier::Snapshot(reader) => {
+                let receipt = reader.receipt().clone();
+                let reader = reader.clone();
+                let mut scan = None;
+                let pager = across(spans, move |span, bytes_max, rows_max| {
+                    if let Some(span) = span {
+                        scan = Some(reader.scan(span));
+                    }
+                    scan.as_mut().map_or(Ok(Vec::new()), |scan| scan.next(bytes_max, rows_max))
+                });
+                Ok(Source { rows: Rows::Pinned(pager), receipt, path })
+            }
+            Barrier::NeedsRepair => {
+                // The scan's own vector is an upper bound, which may name writes that its rows lack.
+                let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
+                let rows = shard.replicator.scan(hull, self.task.level, shard.context.clone()).await?;
+                let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
+                let path = if path == AccessPath::Key { AccessPath::Range } else { path };
+                Ok(Source { rows: Rows::Repairing(rows), receipt, path })
+            }
+        }
+    }
+
+    /// The smallest range that covers the spans.
+    fn hull(&self, spans: &[ScanRange]) -> ScanRange {
+        let range = self.range();
+        let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
+            return ScanRange { end: Some(range.start.clone()), ..range };
+        };
+        let (lowest, highest) = if range.reverse { (last, first) } else { (first, last) };
+        ScanRange { start: lowest.start.clone(), end: highest.end.clone(), ..range }
+    }
+
+    fn unreadable(&self) -> impl Fn(StorageError) -> ReadError + Copy + Send + use<> {
+        let shard = self.shard.id;
+        move |error| ReadError::Storage { shard, why: error.to_string() }
+    }
+}
+
+/// Pages through the spans in turn. `read` starts the span that it is given, or else continues the last one.
+fn across(
+    spans: Vec<ScanRange>,
+    mut read: impl FnMut(Option<&ScanRange>, usize, usize) -> Result<Vec<Row>, ReadError> + Send + 'static,
+) -> Pager {
+    let mut index = 0;
+    let mut is_started = false;
+    Box::new(move || {
+        let mut page: Vec<Row> = Vec::new();
+        let mut bytes = 0;
+        while index < spans.len() && page.len() < PAGE_ROWS && bytes < PAGE_BYTES {
+            let span = if is_started { None } else { Some(&spans[index]) };
+            let rows = read(span, PAGE_BYTES - bytes, PAGE_ROWS - page.len())?;
+            is_started = !rows.is_empty();
+            if rows.is_empty() {
+                index += 1;
+            }
+            bytes += rows.iter().map(Row::bytes).sum::<usize>();
+            page.extend(rows);
+        }
+        Ok(page)
+    })
+}
+
+/// Reads ahead far enough to know whether the rows fit into one page.
+fn first_pages(mut pager: Pager) -> Result<Rows, ReadError> {
+    let first = pager()?;
+    let second = if first.is_empty() { Vec::new() } else { pager()? };
+    if second.is_empty() {
+        return Ok(Rows::Fetched(first));
+    }
+    let mut ahead = [first, second].into_iter();
+    Ok(Rows::Pinned(Box::new(move || ahead.next().map_or_else(&mut pager, Ok))))
+}
+
+pub(super) fn receipt_at(barrier: Receipt, point: Point) -> Receipt {
+    Receipt { position: point.position.unwrap_or_default(), seen: point.vector, ..barrier }
+}

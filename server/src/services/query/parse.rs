@@ -1,0 +1,141 @@
+//! Makes the plan of a request, by the rules that every node of the cluster knows.
+//!
+//! Each shard parses the text itself. A request with bindings is planned by the current rules, and one without by the
+//! released rules, which are the only ones until the cluster is finalized. All of this needs the stack of the pool.
+//!
+//! **Invariant.** A request and its bindings give the same plan on every node.
+
+use super::{QueryFailure, wire};
+use kvorum_analytics::{
+    LogicalType,
+    keyspace::{self, Plan, Profile, parse_schema},
+    query::{Bindings, Clauses, Parameter, Statement, Table},
+    result::ResultSet,
+    schema::Schema,
+};
+use kvorum_api::proto;
+use kvorum_storage::index::IndexSpec;
+
+/// The first feature version whose nodes know the current rules.
+pub const FEATURE_VERSION_MIN: u32 = 5;
+
+const FINALIZE: &str = "needs feature version 5: upgrade every node, then run `kvctl cluster upgrade finalize`";
+
+/// What a coordinator makes of a request.
+pub(super) struct Parsed {
+    pub plan: Plan,
+    /// The result of a statement that reads no rows.
+    pub constant: Option<ResultSet>,
+}
+
+/// The plan of a request for `keyspace`.
+pub fn plan(
+    request: &proto::ShardQueryRequest,
+    keyspace: &str,
+    bindings: Option<&proto::QueryBindings>,
+) -> Result<Plan, QueryFailure> {
+    plan_of(statement(request, keyspace, bindings)?, request, bindings)
+}
+
+/// As [`plan`]. Unless the cluster `is_finalized`, it uses the released rules, and refuses what only the current ones
+/// can answer.
+pub(super) fn for_coordinator(
+    request: &proto::ShardQueryRequest,
+    keyspace: &str,
+    bindings: &proto::QueryBindings,
+    is_finalized: bool,
+) -> Result<Parsed, QueryFailure> {
+    let current = statement(request, keyspace, Some(bindings));
+    let constant = match &current {
+        Ok(statement) if !request.statement.is_empty() && statement.reads_no_table() => Some(statement.evaluate()?),
+        _ => None,
+    };
+    if is_finalized || constant.is_some() {
+        return Ok(Parsed { plan: plan_of(current?, request, Some(bindings))?, constant });
+    }
+    if !bindings.parameters.is_empty() {
+        return Err(QueryFailure::Invalid(format!("a query with parameters {FINALIZE}")));
+    }
+    if schema(request)?.is_some_and(|schema| schema.has_logical_types()) {
+        return Err(QueryFailure::Invalid(format!("a schema with date, time, interval, decimal or json {FINALIZE}")));
+    }
+    let refusal = match (plan(request, keyspace, None), current) {
+        (Err(QueryFailure::Invalid(refusal)), Ok(_)) => refusal,
+        (Ok(plan), Ok(current)) if current.needs_current_rules() => {
+            match plan.bind(&plan.kinds(&Profile::default(), &[])) {
+                Ok(_) => return Ok(Parsed { plan, constant }),
+                Err(refusal) => refusal.to_string(),
+            }
+        }
+        (plan, _) => return Ok(Parsed { plan: plan?, constant }),
+    };
+    Err(QueryFailure::Invalid(format!("{refusal}. As written, the query {FINALIZE}")))
+}
+
+/// The field and type of each index whose type this build knows.
+pub(super) fn index_types(indexes: &[IndexSpec]) -> Vec<(String, LogicalType)> {
+    indexes.iter().filter_map(|index| Some((index.field.clone(), LogicalType::from_word(&index.kind)?))).collect()
+}
+
+fn schema(request: &proto::ShardQueryRequest) -> Result<Option<Schema>, QueryFailure> {
+    let text = request.rows.as_ref().map_or("", |rows| &rows.schema);
+    parse_schema(text).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))
+}
+
+fn plan_of(
+    statement: Statement,
+    request: &proto::ShardQueryRequest,
+    bindings: Option<&proto::QueryBindings>,
+) -> Result<Plan, QueryFailure> {
+    let select = request.rows.as_ref().map_or(&[][..], |rows| &rows.select);
+    let indexes = index_types(&wire::indexes(bindings));
+    let plan = Plan::with_indexes(statement, select, schema(request)?.as_ref(), &indexes)?;
+    Ok(plan.approximate(request.approximate))
+}
+
+fn statement(
+    request: &proto::ShardQueryRequest,
+    keyspace: &str,
+    bindings: Option<&proto::QueryBindings>,
+) -> Result<Statement, QueryFailure> {
+    let mut clauses = Clauses::default();
+    clauses.aggregates = &request.aggregates;
+    clauses.filter = request.rows.as_ref().map_or("", |rows| &rows.filter);
+    clauses.group_by = &request.group_by;
+    clauses.having = &request.having;
+    clauses.order_by = &request.order_by;
+    clauses.limit = request.limit;
+    let bindings = bindings.map(read_bindings).transpose()?;
+    let statement = match (request.statement.as_str(), &bindings) {
+        ("", None) => Statement::of_clauses(clauses, Statement::TERMS_MAX)?,
+        ("", Some(bindings)) => Statement::of_clauses_with(clauses, Statement::TERMS_MAX, bindings)?,
+        _ if clauses != Clauses::default() => {
+            let problem = "a statement is a whole query: leave the other clauses empty";
+            return Err(QueryFailure::Invalid(problem.to_owned()));
+        }
+        (text, None) => Statement::parse(text, &request.star_columns)?,
+        (text, Some(bindings)) if request.star_columns.is_empty() => {
+            Statement::parse_with(text, &keyspace::star_columns(), bindings)?
+        }
+        (text, Some(bindings)) => Statement::parse_with(text, &request.star_columns, bindings)?,
+    };
+    if statement.table().is_some_and(|table| *table != Table::Keyspace(keyspace.to_owned())) {
+        return Err(QueryFailure::Invalid(format!("FROM must name the keyspace of the request, {keyspace}")));
+    }
+    Ok(statement)
+}
+
+fn read_bindings(message: &proto::QueryBindings) -> Result<Bindings, QueryFailure> {
+    let mut bindings = Bindings::at(message.now_micros);
+    for (index, parameter) in message.parameters.iter().enumerate() {
+        let invalid = |problem: String| QueryFailure::Invalid(format!("parameter {}: {problem}", index + 1));
+        let json = serde_json::from_str(&parameter.json).map_err(|error| invalid(format!("not JSON: {error}")))?;
+        let value = Parameter::from_json(&json)?;
+        if parameter.name.is_empty() {
+            bindings.positional.push(value);
+        } else if bindings.named.insert(parameter.name.clone(), value).is_some() {
+            return Err(invalid("an earlier one has the same name: give each name one value".to_owned()));
+        }
+    }
+    Ok(bindings)
+}
