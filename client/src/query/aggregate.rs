@@ -248,7 +248,9 @@ impl QueryRequest for proto::SelectRequest {
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
         match sender.messages_at(sender.sql().select(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.at.is_none() => refuse_parameters(&self.parameters, failure)?,
+            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {
+                refuse_parameters(&self.parameters, failure)?
+            }
             messages => return messages,
         }
         sender.messages(sender.queries().aggregate(sender.request(self.query.unwrap_or_default())).await)

@@ -156,7 +156,11 @@ impl FilteredStream {
     }
 
     async fn open(&mut self) -> Result<(), Failure> {
-        let request = proto::FilterRowsRequest { filter: Some(self.request.clone()), at: self.moment.request(), parameters: self.parameters.clone() };
+        let request = proto::FilterRowsRequest {
+            filter: Some(self.request.clone()),
+            at: self.moment.request(),
+            parameters: self.parameters.clone(),
+        };
         self.replies = Some(QueryCall::to_coordinator(self.reading.clone(), request, None).open().await?);
         Ok(())
     }
@@ -192,8 +196,8 @@ impl FilteredStream {
         }
         if let Some(mut summary) = message.summary {
             for report in std::mem::take(&mut summary.shards) {
- self.shards.push(ShardReport::read(report, &self.reading, &replies.node)?);
- }
+                self.shards.push(ShardReport::read(report, &self.reading, &replies.node)?);
+            }
             self.skipped = Skipped::read(summary);
         }
         self.ready.extend(message.entries);
@@ -258,7 +262,9 @@ impl QueryRequest for proto::FilterRowsRequest {
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
         match sender.messages_at(sender.sql().filter_rows(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.at.is_none() => refuse_parameters(&self.parameters, failure)?,
+            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {
+                refuse_parameters(&self.parameters, failure)?
+            }
             messages => return messages,
         }
         sender.messages(sender.queries().filter(sender.request(self.filter.unwrap_or_default())).await)

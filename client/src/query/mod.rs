@@ -26,9 +26,9 @@ mod mirrors;
 mod parameter;
 
 pub use aggregate::{Aggregate, Distribution, Executor};
-pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value, Warning};
 #[doc(hidden)]
 pub use answer::skipped_warnings;
+pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value, Warning};
 #[doc(hidden)]
 pub use call::read_receipt;
 pub use filter::{FilteredScan, FilteredStream};

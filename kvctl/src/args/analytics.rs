@@ -45,6 +45,9 @@ pub struct Query {
 /// How a query is computed and shown.
 #[derive(Debug, Args)]
 pub struct Execution {
+    /// The value of the next `?`, or NAME=VALUE for `$NAME`. It is JSON if it reads as that, and otherwise text
+    #[arg(long = "param", value_name = "VALUE", allow_hyphen_values = true)]
+    pub parameters: Vec<String>,
     /// The kernel that runs the query
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
@@ -57,7 +60,7 @@ pub struct Execution {
     /// Memory for exact medians, quantiles and distinct counts of a file; beyond it they are estimates [default: 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub memory_max: Option<u64>,
-    /// Print on stderr the node, source, executor, rows and time of each shard, or the stages of a file
+    /// Print on stderr the node, access path, executor, rows and time of each shard, or the stages of a file
     #[arg(long)]
     pub explain: bool,
     /// Save the file's columns here, in a form that loads faster; overwrites only a file of that form

@@ -186,6 +186,12 @@ pub struct Scan {
     /// Only rows whose JSON fields pass this SQL expression, evaluated on the nodes: "origin = 'JFK' and user.age > 30"
     #[arg(long = "where", value_name = "EXPRESSION", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub filter: Option<String>,
+    /// The value of the next `?`, or NAME=VALUE for `$NAME`. It is JSON if it reads as that, and otherwise text
+    #[arg(long = "param", value_name = "VALUE", allow_hyphen_values = true, requires = "filter")]
+    pub parameters: Vec<String>,
+    /// Print on stderr how each shard found the rows of --where
+    #[arg(long, requires = "filter")]
+    pub explain: bool,
     /// Print a JSON object of these fields, separated by commas, instead of each value
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',', conflicts_with = "keys_only")]
     pub select: Vec<String>,

@@ -1,5 +1,6 @@
 //! `kvctl scan`: streams entries, holding one message in memory.
 
+use super::analytics;
 use crate::{
     args::{Globals, OutputFormat, Scan, parse},
     exit::print_stderr,
@@ -51,11 +52,16 @@ pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Resu
     let stream = match (scan.filter, scan.select) {
         (None, select) if select.is_empty() => Source::Plain(Box::new(request.await?)),
         (filter, select) => {
-            let request = request.filter(filter.unwrap_or_default()).select(select.iter().map(|name| name.trim()));
+            let filter = filter.unwrap_or_default();
+            let arguments = analytics::parameters::parse(&scan.parameters, &[&filter]);
+            let mut request = request.filter(filter).select(select.iter().map(|name| name.trim()));
+            for argument in &arguments {
+                request = request.named_param(&argument.name, argument.for_node());
+            }
             Source::Filtered(Box::new(request.await?))
         }
     };
-    print_all(&access, output, parts, stream).await
+    print_all(&access, output, parts, stream, scan.explain).await
 }
 
 enum Source {
@@ -91,6 +97,7 @@ async fn print_all(
     output: &Output,
     parts: Parts,
     mut stream: Source,
+    explains: bool,
 ) -> anyhow::Result<ExitCode> {
     let mut stdout = Stdout::new();
     let mut entries = 0_u64;
@@ -118,7 +125,10 @@ async fn print_all(
     stdout.flush()?;
     access.save_session()?;
     if let Source::Filtered(stream) = &stream {
-        super::analytics::warn_of_skipped(stream.skipped());
+        analytics::print_warnings(stream.warnings());
+        if explains {
+            print_stderr(&analytics::explanation(stream.shards()));
+        }
     }
     for receipt in stream.receipts() {
         output.receipt(receipt);

@@ -27,8 +27,8 @@ use kvorum_api::proto::{
     locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
     recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
-    watch_server::WatchServer,
+    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer,
+    txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};

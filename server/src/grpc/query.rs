@@ -120,13 +120,15 @@ impl proto::snapshot_queries_server::SnapshotQueries for QueryService {
     }
 
     async fn filter_at(&self, request: Request<proto::FilterAtRequest>) -> Reply<Self::FilterAtStream> {
-        let request = request.map(|it| proto::FilterRowsRequest { filter: it.filter, at: it.at, parameters: Vec::new() });
+        let request =
+            request.map(|it| proto::FilterRowsRequest { filter: it.filter, at: it.at, parameters: Vec::new() });
         let replies = self.start_filter(request, Form::Physical)?;
         with_keepalives(replies.map_ok(|it| proto::FilterAtReply { filter: it.filter, scope: it.scope }).boxed())
     }
 
     async fn run_shard_at(&self, request: Request<proto::ShardQueryAtRequest>) -> Reply<Self::RunShardAtStream> {
-        let request = request.map(|it| proto::ShardTaskRequest { query: it.query, snapshot: it.snapshot, bindings: None });
+        let request =
+            request.map(|it| proto::ShardTaskRequest { query: it.query, snapshot: it.snapshot, bindings: None });
         with_keepalives(self.start_shard(request)?.map_ok(|reply| reply.shard.unwrap_or_default()).boxed())
     }
 }

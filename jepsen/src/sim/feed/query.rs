@@ -182,8 +182,18 @@ impl Shards for Dispatch<'_> {
             let replicator = replica.replicator;
             let snapshots = replica.host.snapshots().clone();
             let range = ScanRange::default();
-            let shard =
-                LocalShard { id, replicator, snapshots, mirror, mode, sharding, range, keys: None, indexes: Vec::new(), context: context() };
+            let shard = LocalShard {
+                id,
+                replicator,
+                snapshots,
+                mirror,
+                mode,
+                sharding,
+                range,
+                keys: None,
+                indexes: Vec::new(),
+                context: context(),
+            };
             match store.call(replica.node, &replica.boot, Box::pin(queries.runner.run(shard, task.clone()))).await {
                 Some(Err(failure)) if failure.is_transient() => {}
                 Some(outcome) => return outcome,

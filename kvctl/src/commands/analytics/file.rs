@@ -1,6 +1,6 @@
 //! `aggregate --from` and `query` over a file: computed in this process.
 
-use super::{Job, print::print, read, usage, warn, warn_of_estimates};
+use super::{Job, parameters, print::print, read, usage, warn, warn_of_estimates};
 use crate::{
     args::{Globals, Kernel, Reading},
     exit::print_stderr,
@@ -13,7 +13,7 @@ use kvorum_analytics::{
     executor::{Executor, Explain, KernelChoice, open_device},
     kernel::Cpu,
     load::Dataset,
-    query::{Clauses, Statement},
+    query::{Bindings, Clauses, Statement},
     store::Store,
 };
 use std::{
@@ -44,7 +44,7 @@ pub enum Request<'a> {
 }
 
 pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>) -> anyhow::Result<()> {
-    let Job { request, reading, flags } = job;
+    let Job { request, reading, flags, arguments } = job;
     if flags.distribution.is_some() {
         return Err(usage("--distribution chooses among replicas, and a file has none: leave it out"));
     }
@@ -52,7 +52,8 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
         overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE)?;
     }
     let start = Instant::now();
-    let (statement, mut dataset) = load(path, reading, request, flags.keep.is_some())?;
+    let (statement, mut dataset) =
+        load(path, reading, request, &parameters::bindings(&arguments)?, flags.keep.is_some())?;
     let loaded = start.elapsed();
     // As read: the types that one query adapts are not those of the file.
     let kept = Store::of_chunks((**dataset.store().schema()).clone(), dataset.store().chunks());
@@ -87,13 +88,19 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
 }
 
 /// Parses the request, and reads the columns that it needs.
-fn load(path: &Path, reading: &Reading, request: Request<'_>, needs_all: bool) -> anyhow::Result<(Statement, Dataset)> {
+fn load(
+    path: &Path,
+    reading: &Reading,
+    request: Request<'_>,
+    bindings: &Bindings,
+    needs_all: bool,
+) -> anyhow::Result<(Statement, Dataset)> {
     let statement = match request {
-        Request::Clauses(clauses) => Statement::of_clauses(clauses, TERMS_MAX),
-        Request::Sql(text, false) => Statement::parse(text, &[]),
+        Request::Clauses(clauses) => Statement::of_clauses_with(clauses, TERMS_MAX, bindings),
+        Request::Sql(text, false) => Statement::parse_with(text, &[], bindings),
         Request::Sql(text, true) => {
             let dataset = read(path, reading, None)?;
-            return Ok((Statement::parse(text, dataset.names()).map_err(usage)?, dataset));
+            return Ok((Statement::parse_with(text, dataset.names(), bindings).map_err(usage)?, dataset));
         }
     };
     let statement = statement.map_err(usage)?;

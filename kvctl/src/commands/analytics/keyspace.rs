@@ -1,6 +1,6 @@
 //! `aggregate`, `query` and `correlate` over a keyspace, whose rows are its JSON values.
 
-use super::{Job, correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
+use super::{Job, correlate::Input, file::Request, not_blank, print::print, usage, warn, warn_of_estimates};
 use crate::{
     args::{Correlate, Distribution, Globals, Kernel, OutputFormat, Reading},
     commands::{
@@ -15,7 +15,9 @@ use crate::{
     session::KeyspaceAccess,
 };
 use kvorum_analytics::{
+    LogicalType,
     correlate::{SERIES_MAX, Series},
+    logical::parse_decimal,
     reader::for_each_field,
     result::ResultSet,
     value::Value,
@@ -23,7 +25,7 @@ use kvorum_analytics::{
 use kvorum_api::Mode;
 use kvorum_client::{
     ClientError, ReadAt, ReadLevel, ReadScope, SnapshotId,
-    query::{self, Aggregated, ShardReport, Skipped},
+    query::{self, Aggregated, ShardReport, Skipped, Warning},
 };
 use serde_json::{Map, Value as Json, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +46,7 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
     }
 }
 
-/// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
+/// For a cluster that cannot expand `*` itself: the fields of the first rows; for an object, the fields within it.
 /// `at` becomes the snapshot that was read, so that the query reads the same.
 async fn star_columns(
     globals: &Globals,
@@ -79,17 +81,17 @@ async fn star_columns(
     }
 }
 
-pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> anyhow::Result<()> {
-    let Job { request, reading, flags } = job;
-    let threads = ("--threads", flags.threads.is_some());
-    let keep = ("--keep", flags.keep.is_some());
-    refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
-    let access = KeyspaceAccess::open(globals)?;
-    let started = Instant::now();
-    let mut at = flags.moment.at();
+/// The request of a job. `star_columns` may be empty.
+fn request_of(
+    globals: &Globals,
+    access: &KeyspaceAccess,
+    job: &Job<'_>,
+    star_columns: Vec<String>,
+    at: Option<ReadAt>,
+) -> anyhow::Result<query::Aggregate> {
+    let Job { request, reading, flags, arguments } = job;
     let request = match request {
-        Request::Sql(text, false) => access.query(text),
-        Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access, &mut at).await?),
+        Request::Sql(text, _) => access.query(*text).star_columns(star_columns),
         Request::Clauses(it) => {
             let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
             let request = request.having(it.having).order_by(it.order_by);
@@ -122,12 +124,31 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if let Some(at) = at {
         request = request.at(at);
     }
-    let Aggregated { columns, rows, estimates, shards, skipped, scope, .. } = access.finish(request.await)?;
+    for argument in arguments {
+        request = request.named_param(&argument.name, argument.for_node());
+    }
+    Ok(request)
+}
+
+pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> anyhow::Result<()> {
+    let flags = job.flags;
+    let threads = ("--threads", flags.threads.is_some());
+    let keep = ("--keep", flags.keep.is_some());
+    refuse_file_flags(job.reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
+    let access = KeyspaceAccess::open(globals)?;
+    let started = Instant::now();
+    let mut at = flags.moment.at();
+    let mut outcome = request_of(globals, &access, &job, Vec::new(), at.clone())?.await;
+    if outcome.as_ref().is_err_and(ClientError::needs_star_columns) {
+        let columns = star_columns(globals, &access, &mut at).await?;
+        outcome = request_of(globals, &access, &job, columns, at)?.await;
+    }
+    let Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope, .. } =
+        access.finish(outcome)?;
     let elapsed = started.elapsed();
-    let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
-    print(globals, output, flags.form, &ResultSet::of_rows(columns, rows))?;
+    print(globals, output, flags.form, &result_set(columns, &column_types, rows))?;
     warn_of_estimates(&estimates, "query.memory_max");
-    warn_of_skipped(&skipped);
+    print_warnings(&warnings);
     if flags.executor == Kernel::Cuda {
         warn_of_fallbacks(&shards);
     }
@@ -139,8 +160,9 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if !is_table {
         output.scope(&scope);
     }
-    if !output.quiet {
-        print_stderr(&receipt(output.format, &shards, &skipped, &scope));
+    // A statement that reads no shard has no receipt to show in a table.
+    if !output.quiet && (!is_table || !shards.is_empty()) {
+        print_stderr(&receipt(output.format, &shards, &skipped, &warnings, &scope));
     }
     if is_table {
         output.scope(&scope);
@@ -148,25 +170,44 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     Ok(())
 }
 
-fn value(cell: query::Value) -> Value {
+/// `words` is empty if the cluster does not tell the types.
+fn result_set(columns: Vec<String>, words: &[String], rows: Vec<Vec<query::Value>>) -> ResultSet {
+    let mut types: Vec<Option<LogicalType>> = words.iter().map(|word| LogicalType::from_word(word)).collect();
+    types.resize(columns.len(), None);
+    let row =
+        |row: Vec<query::Value>| row.into_iter().zip(&types).map(|(cell, logical)| value(cell, *logical)).collect();
+    let rows = rows.into_iter().map(row).collect();
+    ResultSet::of_rows(columns, rows).with_types(types)
+}
+
+fn integer(number: i128) -> Value {
+    i64::try_from(number).map_or(Value::Wide(number), Value::I64)
+}
+
+fn value(cell: query::Value, logical: Option<LogicalType>) -> Value {
     match cell {
-        query::Value::Integer(number) => i64::try_from(number).map_or(Value::Wide(number), Value::I64),
+        query::Value::Integer(number) => integer(number),
+        query::Value::Decimal(digits) => match logical {
+            Some(LogicalType::Decimal { scale, .. }) => parse_decimal(&digits, scale).map_or(Value::Missing, integer),
+            _ => Value::Text(digits.into()),
+        },
         query::Value::Float(number) => Value::F64(number),
         query::Value::Bool(flag) => Value::Bool(flag),
         query::Value::Timestamp(micros) => Value::Timestamp(micros),
         query::Value::Text(text) => Value::Text(text.into()),
-        query::Value::List(cells) => Value::List(cells.into_iter().map(value).collect()),
+        query::Value::List(cells) => Value::List(cells.into_iter().map(|cell| value(cell, None)).collect()),
         _ => Value::Missing,
     }
 }
 
 /// Printed even with `--quiet`: the answer is not what the user may take it for.
-pub fn warn_of_skipped(skipped: &Skipped) {
-    if skipped.not_json > 0 {
-        print_stderr(&format!("warning: values that are not JSON, whose fields count as null: {}", skipped.not_json));
-    }
-    for mismatch in &skipped.mismatches {
-        warn_of_mismatch(&mismatch.column, &mismatch.column_type, mismatch.values);
+pub fn print_warnings(warnings: &[Warning]) {
+    for Warning { message, .. } in warnings {
+        if message.contains(char::is_control) {
+            warn(&escaped(message.as_bytes()));
+        } else {
+            warn(message);
+        }
     }
 }
 
@@ -182,7 +223,8 @@ fn warn_of_fallbacks(shards: &[ShardReport]) {
     }
 }
 
-fn explanation(shards: &[ShardReport]) -> String {
+/// How each shard found its rows.
+pub fn explanation(shards: &[ShardReport]) -> String {
     let row = |shard: &ShardReport| {
         let mut notes: Vec<String> = shard.fallbacks.iter().map(|why| format!("fell back from {why}")).collect();
         if !shard.source_reason.is_empty() {
@@ -205,7 +247,13 @@ fn explanation(shards: &[ShardReport]) -> String {
 }
 
 /// One line for stderr, so that stdout is the same as for a file.
-fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped, scope: &ReadScope) -> String {
+fn receipt(
+    form: OutputFormat,
+    shards: &[ShardReport],
+    skipped: &Skipped,
+    warnings: &[Warning],
+    scope: &ReadScope,
+) -> String {
     let rows: u64 = shards.iter().map(|shard| shard.rows).sum();
     if form == OutputFormat::Json {
         let receipts: Vec<Json> = shards.iter().map(|shard| receipt_json(&shard.receipt)).collect();
@@ -214,6 +262,7 @@ fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped, scope:
             "rows": rows,
             "not_json": skipped.not_json,
             "mismatched": mismatched,
+            "warnings": warnings.iter().map(|warning| warning.message.as_str()).collect::<Vec<_>>(),
             "receipts": receipts,
             "scope": scope_json(scope),
         });
@@ -310,12 +359,12 @@ async fn read_series(
     let mut stream = scan.select(wanted.iter().copied()).await?;
     let mut keys = Vec::new();
     let mut fields = BTreeMap::new();
-    let mut skipped = Skipped::default();
+    let mut not_json = 0_u64;
     while let Some(entry) = stream.next().await? {
         match serde_json::from_slice(&entry.value) {
             Ok(Json::Object(object)) => collect_fields(&mut fields, keys.len(), "", object),
             Ok(_) => {}
-            Err(_) => skipped.not_json += 1,
+            Err(_) => not_json += 1,
         }
         keys.push(bytes::Bytes::copy_from_slice(&entry.key));
         if fields.len() > SERIES_MAX || keys.len() * fields.len().max(8) > CELLS_MAX {
@@ -328,8 +377,10 @@ async fn read_series(
         output.receipt(receipt);
     }
     output.scope(stream.scope());
-    skipped.not_json += stream.skipped().not_json;
-    warn_of_skipped(&skipped);
+    not_json += stream.skipped().not_json;
+    for warning in query::skipped_warnings(not_json, &[]) {
+        warn(&warning.message);
+    }
     let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;
     let names: Vec<String> = if wanted.is_empty() {
         fields.iter().filter(|(_, field)| is_numeric(field)).map(|(name, _)| name.clone()).collect()

@@ -6,10 +6,11 @@
 pub(crate) mod correlate;
 mod file;
 mod keyspace;
+pub mod parameters;
 mod print;
 
 pub use correlate::run as correlate;
-pub use keyspace::warn_of_skipped;
+pub use keyspace::{explanation, print_warnings};
 
 use crate::{
     args::{Aggregate, Execution, Globals, OutputFormat, Query, Reading},
@@ -22,6 +23,7 @@ use kvorum_analytics::{
     query::{Clauses, Statement, Table},
     reader::ReadError,
 };
+use parameters::Argument;
 use std::{path::Path, process::ExitCode};
 
 /// A query with the flags of its command.
@@ -29,6 +31,7 @@ struct Job<'a> {
     request: Request<'a>,
     reading: &'a Reading,
     flags: &'a Execution,
+    arguments: Vec<Argument>,
 }
 
 pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) -> anyhow::Result<ExitCode> {
@@ -43,8 +46,10 @@ pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) ->
     ] {
         *clause = not_blank(flag, text.as_deref())?;
     }
+    let texts = [clauses.aggregates, clauses.filter, clauses.group_by, clauses.having, clauses.order_by];
+    let arguments = parameters::parse(&flags.execution.parameters, &texts);
     let request = Request::Clauses(clauses);
-    let job = Job { request, reading: &flags.reading, flags: &flags.execution };
+    let job = Job { request, reading: &flags.reading, flags: &flags.execution, arguments };
     run(globals, output, flags.from.as_deref(), job).await
 }
 
@@ -66,8 +71,9 @@ pub async fn query(
         }
         _ => None,
     };
+    let arguments = parameters::parse(&flags.execution.parameters, &[&flags.statement]);
     let request = Request::Sql(&flags.statement, outline.has_wildcard);
-    let job = Job { request, reading: &flags.reading, flags: &flags.execution };
+    let job = Job { request, reading: &flags.reading, flags: &flags.execution, arguments };
     run(&globals, output, path, job).await
 }
 

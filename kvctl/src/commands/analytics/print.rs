@@ -6,10 +6,7 @@ use crate::{
     output::{Output, Stdout, escaped},
 };
 use comfy_table::{CellAlignment, Table, presets};
-use kvorum_analytics::{
-    result::{ResultSet, text_of},
-    value::Value,
-};
+use kvorum_analytics::{LogicalType, result::ResultSet, value::Value};
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
 pub fn print(globals: &Globals, output: &Output, form: Option<ResultFormat>, answer: &ResultSet) -> anyhow::Result<()> {
@@ -52,11 +49,11 @@ fn csv(answer: &ResultSet, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     writer.write_record(answer.names().iter().map(|name| inert(name)))?;
     for row in answer.rows() {
-        let cell = |value: &Value| match value {
-            Value::Text(_) | Value::List(_) => inert(&text_of(value)),
-            _ => text_of(value),
+        let cell = |(index, value): (usize, &Value)| match value {
+            Value::Text(_) | Value::List(_) => inert(&answer.text(index, value)),
+            _ => answer.text(index, value),
         };
-        writer.write_record(row.iter().map(cell))?;
+        writer.write_record(row.iter().enumerate().map(cell))?;
     }
     Ok(writer.into_inner()?)
 }
@@ -68,11 +65,15 @@ pub fn table(answer: &ResultSet) -> String {
     let safe = |text: String| if text.contains(char::is_control) { escaped(text.as_bytes()) } else { text };
     table.set_header(answer.names().iter().cloned().map(safe));
     for row in answer.rows() {
-        table.add_row(row.iter().map(|value| if value.is_missing() { "-".to_owned() } else { safe(text_of(value)) }));
+        let cell = |(index, value): (usize, &Value)| {
+            if value.is_missing() { "-".to_owned() } else { safe(answer.text(index, value)) }
+        };
+        table.add_row(row.iter().enumerate().map(cell));
     }
     for (index, column) in table.column_iter_mut().enumerate() {
         let is_number = |row: &Vec<Value>| matches!(row[index], Value::I64(_) | Value::Wide(_) | Value::F64(_));
-        if answer.rows().iter().any(is_number) {
+        let is_decimal = matches!(answer.types().get(index), Some(Some(LogicalType::Decimal { .. })));
+        if is_decimal || answer.rows().iter().any(is_number) {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }

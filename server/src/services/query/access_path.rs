@@ -8,7 +8,10 @@ use super::{
     shard::{Job, LocalShard, PAGE_BYTES, PAGE_ROWS, Task},
 };
 use bytes::Bytes;
-use kvorum_analytics::{keyspace::Plan, query::{KeyRange, Rules}};
+use kvorum_analytics::{
+    keyspace::Plan,
+    query::{KeyRange, Rules},
+};
 use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Receipt, Sharding, limits::INDEX_TERMS_MAX};
 use kvorum_consensus::{
     feed::{FeedError, Point},
@@ -72,10 +75,7 @@ impl KeySelection {
             return KeySelection::All;
         }
         let Some(ranges) = plan.key_ranges() else { return KeySelection::All };
-        let placement = |range: KeyRange| PlacementRange {
-            start: range.start.into(),
-            end: range.end.map(Bytes::from),
-        };
+        let placement = |range: KeyRange| PlacementRange { start: range.start.into(), end: range.end.map(Bytes::from) };
         let ranges: Vec<PlacementRange> = ranges.into_iter().map(placement).collect();
         if ranges.iter().all(is_point) {
             let mut keys: Vec<Bytes> = ranges.iter().map(|range| sharding.placement_key(&range.start)).collect();

@@ -98,11 +98,7 @@ pub async fn send<T>(sender: &Sender<T>, message: T) {
 
 /// Each call fails at once if the gate refuses it. Any later error ends its replies.
 impl Queries {
-    pub fn sql(
-        self: &Arc<Self>,
-        caller: &Caller,
-        request: SqlRequest,
-    ) -> Result<Replies<proto::SelectReply>, Error> {
+    pub fn sql(self: &Arc<Self>, caller: &Caller, request: SqlRequest) -> Result<Replies<proto::SelectReply>, Error> {
         let SqlRequest { header, level, at, statement, schema, star_columns, parameters } = request;
         let request = proto::AggregateRequest {
             header: Some(to_proto::read_header(&header)),
@@ -386,7 +382,8 @@ async fn run_shard(
     request: proto::ShardTaskRequest,
     sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
-    let mut prepared = PreparedQuery::with_bindings(queries.clone(), request.query.unwrap_or_default(), request.bindings).await?;
+    let mut prepared =
+        PreparedQuery::with_bindings(queries.clone(), request.query.unwrap_or_default(), request.bindings).await?;
     if !request.snapshot.is_empty() {
         let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);

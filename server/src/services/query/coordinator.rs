@@ -298,14 +298,18 @@ pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ColumnType>>);
 impl TypeCache {
     /// The guess for [`Task::kinds`].
     pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ColumnType>> {
- if plan.selects_rows() { return Vec::new(); }
+        if plan.selects_rows() {
+            return Vec::new();
+        }
         let types = self.0.lock();
         plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()
     }
 
     /// Remembers the types of a query that was answered.
     pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[ColumnType]) {
-        if plan.selects_rows() { return; }
+        if plan.selects_rows() {
+            return;
+        }
         let mut types = self.0.lock();
         if types.len() > CACHED_TYPES_MAX {
             types.clear();

@@ -286,10 +286,10 @@ impl Mirror {
 
 fn put(table: &mut Table, key: &[u8], entry: &Entry) {
     if is_lock_row(entry) {
- table.delete(key);
- } else {
- table.put(key, &shown_value(entry), entry.expires_ms);
- }
+        table.delete(key);
+    } else {
+        table.put(key, &shown_value(entry), entry.expires_ms);
+    }
 }
 
 /// A built table and its position in the feed.

@@ -66,7 +66,7 @@ impl Mirrors {
                 continue;
             };
             let indexes = index_types(&row.options.indexes);
-let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema, indexes };
+            let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema, indexes };
             has_columnar = true;
             for shard in keyspace.shards().iter().filter(|route| route.is_local()).map(|route| route.row.shard) {
                 let Some(replicator) = frontend.node.replicator(shard) else { continue };

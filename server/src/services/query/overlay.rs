@@ -11,7 +11,10 @@ use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Plan, View};
 use kvorum_api::{ReadError, Sharding, Stamp};
 use kvorum_consensus::txn::snapshot::SnapshotReader;
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The memory of a tracked key, without its own bytes.
 const KEY_OVERHEAD_BYTES: usize = 128;
@@ -104,7 +107,9 @@ impl Overlay {
             && batch.rows() < PAGE_ROWS
             && let Some(key) = self.keys.pop()
         {
-            if let Some(entry) = self.reader.get(&self.sharding.placement_key(&key))? && !is_lock_row(&entry) {
+            if let Some(entry) = self.reader.get(&self.sharding.placement_key(&key))?
+                && !is_lock_row(&entry)
+            {
                 let value = shown_value(&entry);
                 bytes += key.len() + value.len();
                 batch.push(&key, &value);

@@ -23,8 +23,8 @@ use kvorum_analytics::{
     query::QueryError,
 };
 use kvorum_api::{
-    Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId, placement::HASH_BYTES,
-    proto,
+    Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId,
+    placement::HASH_BYTES, proto,
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, txn::snapshot::Snapshots};
 use kvorum_storage::{
@@ -307,7 +307,12 @@ impl ShardRunner {
         Ok(output)
     }
 
-    async fn fold_mirror(&self, rows: MirrorRows, mut fold: Fold, rows_max: usize) -> Result<ShardOutput, QueryFailure> {
+    async fn fold_mirror(
+        &self,
+        rows: MirrorRows,
+        mut fold: Fold,
+        rows_max: usize,
+    ) -> Result<ShardOutput, QueryFailure> {
         let MirrorRows { view, overlay, receipt } = rows;
         for piece in view.split(rows_max) {
             fold = self.pool.run(move || fold.add_mirrored(piece).map(|()| fold)).await?;
@@ -355,7 +360,12 @@ impl ShardRunner {
         Ok(output)
     }
 
-    async fn drain<S: Sink>(&self, mut pager: Pager, mut sink: S, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+    async fn drain<S: Sink>(
+        &self,
+        mut pager: Pager,
+        mut sink: S,
+        receipt: Receipt,
+    ) -> Result<ShardOutput, QueryFailure> {
         loop {
             let is_done;
             let job = move || sink.accept(pager()?).map(|is_done| (pager, sink, is_done));

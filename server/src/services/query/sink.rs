@@ -6,8 +6,8 @@ use super::{
     budget::Reservation,
     overlay::Overlay,
     shard::{
-        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, is_lock_row, shown_value,
-        user_key,
+        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, is_lock_row,
+        shown_value, user_key,
     },
 };
 use crate::frontend::convert::to_proto;

@@ -71,9 +71,16 @@ pub fn word(kind: ColumnType, rules: Rules) -> String {
 
 /// What a coordinator fixes for a query that starts at `now`.
 pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> proto::QueryBindings {
-    let field =
-        |index: &IndexSpec| proto::IndexedField { index: index.id, field: index.field.clone(), r#type: index.kind.clone() };
-    proto::QueryBindings { parameters, now_micros: now.ms() as i64 * 1_000, indexes: indexes.iter().map(field).collect() }
+    let field = |index: &IndexSpec| proto::IndexedField {
+        index: index.id,
+        field: index.field.clone(),
+        r#type: index.kind.clone(),
+    };
+    proto::QueryBindings {
+        parameters,
+        now_micros: now.ms() as i64 * 1_000,
+        indexes: indexes.iter().map(field).collect(),
+    }
 }
 
 /// The indexes that a query was planned with.

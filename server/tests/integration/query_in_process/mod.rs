@@ -160,7 +160,8 @@ impl OneShard {
         let sharding = Sharding::Range;
         let budget = Budget::new(1 << 30);
         let env = MirrorEnv::new(Blocking::inline(), clock, budget.clone(), 1);
-        let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() }, env);
+        let mirror =
+            Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() }, env);
         let range = ScanRange::default();
         let keys = None;
         let snapshots = node.snapshots().clone();
