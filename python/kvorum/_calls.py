@@ -30,10 +30,12 @@ from ._records import (
     Stalled,
     import_pyarrow,
 )
+from ._resources import Resource, Resources, closed_error
 from ._settings import Data, Seconds, Settings
 
 if TYPE_CHECKING:
     import dask.dataframe
+    import pandas
     import polars
     import pyarrow
     import ray.data
@@ -166,9 +168,12 @@ def star_columns(entries: Iterable[Entry]) -> list[str]:
     return [name for name, nests in is_object.items() if not nests] or ["_key", "_value"]
 
 
-class Client:
+class Client(Resource[_native.Client]):
     def __init__(self, native: _native.Client, settings: Settings) -> None:
-        self._native, self._settings = native, settings
+        super().__init__(native)
+        self._settings = settings
+        self._resources = Resources()
+        self._resources.add(self)
 
     def __repr__(self) -> str:
         return f"<kvorum client of {','.join(self._settings.endpoints)}>"
@@ -188,12 +193,16 @@ class Client:
         merge: Literal["lww", "siblings", "counter", "set"] | None = None,
         changes: Literal["keys", "new", "new_and_old"] | None = None,
         columnar: bool = False,
+        schema: str = "",
     ) -> Op[None]:
-        """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings."""
+        """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
+
+        `schema` declares the types of fields, such as "day:date, tags:json", for queries and data frames.
+        """
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
         spec = {"mode": mode, "shard_by": "hash" if shards else "", "shards": shards or 0, "replicas": replicas or 0}
-        more = {"merge": merge or "", "changes": changes or "", "columnar": columnar}
+        more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
         return self._native.create_keyspace(name, {**spec, **more})
 
     def _drop_keyspace(self, name: str) -> Op[None]:
@@ -241,7 +250,7 @@ class Client:
         return self._native.snapshots(_names(keyspaces))
 
 
-class Keyspace:
+class Keyspace(Resource[_native.Keyspace]):
     def __init__(
         self,
         client: Client,
@@ -251,27 +260,29 @@ class Keyspace:
         ack: Ack | None,
         timeout: Seconds | None = None,
     ) -> None:
+        super().__init__(handle)
         self.name = name
         self._client = client
-        self._handle = handle
+        self._resources = client._resources
         self._level = level
         self._ack = ack
         self._timeout = timeout
+        self._resources.add(self)
 
     def __repr__(self) -> str:
         return f"<kvorum keyspace {self.name}>"
 
     def session(self, token: bytes | None = None) -> Self:
         """A handle whose reads reflect its earlier reads and writes, on any replica. `token` resumes a session."""
-        return type(self)(self._client, self.name, self._handle.session(token), "session", self._ack, self._timeout)
+        return type(self)(self._client, self.name, self._native.session(token), "session", self._ack, self._timeout)
 
     @property
     def session_token(self) -> bytes | None:
         """What this session has seen, for `session` in another process; None outside of a session."""
-        return self._handle.token()
+        return self._native.token()
 
     def _reader(self, at: Moment | None) -> _native.Keyspace:
-        return self._handle if at is None else self._handle.at(cast(str, _moment(at)))
+        return self._native if at is None else self._native.at(cast(str, _moment(at)))
 
     def _get(self, key: Data, *, at: Moment | None = None) -> Op[bytes | None]:
         """The value of a key; None if it is absent.
@@ -292,7 +303,7 @@ class Keyspace:
 
     def _history(self, key: Data, *, limit: int | None = 100) -> Op[list[KeyVersion]]:
         """The versions of a key that are kept, newest first; with `limit=None` all of them."""
-        return self._handle.history(key, _limit(limit) or None)
+        return self._native.history(key, _limit(limit) or None)
 
     def _put(
         self,
@@ -309,28 +320,28 @@ class Keyspace:
         With a `lease` of this keyspace, the key is deleted when that ends, unless it was written again.
         """
         if lease is not None:
-            return self._handle.put_with_lease((key, value), ttl, _test(condition), request_id, lease)
-        return self._handle.put(key, value, ttl, _test(condition), request_id)
+            return self._native.put_with_lease((key, value), ttl, _test(condition), request_id, lease)
+        return self._native.put(key, value, ttl, _test(condition), request_id)
 
     def _put_many(self, values: Mapping[Any, Data], *, ttl: Seconds | None = None) -> Op[None]:
         """Stores many values, not atomically. Raises `Incomplete` if only some were stored."""
-        return self._handle.put_many(list(values.items()), ttl)
+        return self._native.put_many(list(values.items()), ttl)
 
     def _delete(self, key: Data, *, request_id: str | None = None, **condition: Unpack[Condition]) -> Op[str | None]:
         """Removes a key, which need not exist, and returns the version of the delete."""
-        return self._handle.delete(key, _test(condition), request_id)
+        return self._native.delete(key, _test(condition), request_id)
 
     def _increment(self, key: Data, by: int = 1, *, request_id: str | None = None) -> Op[int]:
         """Adds to a decimal number or an AP counter, and returns the sum. An absent key counts from 0."""
-        return self._handle.increment(key, by, request_id)
+        return self._native.increment(key, by, request_id)
 
     def _add(self, key: Data, element: Data) -> Op[str]:
         """Adds an element, in a keyspace that merges by set. `entry(key).values` has the elements."""
-        return self._handle.add(key, element)
+        return self._native.add(key, element)
 
     def _remove(self, key: Data, element: Data) -> Op[str]:
         """Removes an element, in a keyspace that merges by set."""
-        return self._handle.remove(key, element)
+        return self._native.remove(key, element)
 
     def _scan(
         self,
@@ -370,7 +381,7 @@ class Keyspace:
 
         `start` is "now", "begin" or a cursor. With `initial` the current rows come first.
         """
-        return self._handle.watch(_watched(key, prefix), start, [key is None, initial, previous, keys_only])
+        return self._native.watch(_watched(key, prefix), start, [key is None, initial, previous, keys_only])
 
     def _watch_transactions(
         self,
@@ -389,47 +400,47 @@ class Keyspace:
         `resolved_every`; 0 is never.
         """
         flags = [key is None, initial, previous, keys_only]
-        return self._handle.watch_transactions(_watched(key, prefix), start, flags, resolved_every)
+        return self._native.watch_transactions(_watched(key, prefix), start, flags, resolved_every)
 
     def _lock(self, name: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
         """Acquires a lock, waiting in line for at most `wait`. A holder that dies blocks the others for `ttl`."""
-        return self._handle.elect(name, b"", ttl, wait)
+        return self._native.elect(name, b"", ttl, wait)
 
     def _elect(self, name: Data, value: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
         """Waits to become the leader of an election: a lock whose holder publishes `value`, such as its address."""
-        return self._handle.elect(name, value, ttl, wait)
+        return self._native.elect(name, value, ttl, wait)
 
     def _leader(self, name: Data) -> Op[Leader | None]:
         """The leader of an election or the holder of a lock; None if there is none."""
-        return self._handle.leader(name)
+        return self._native.leader(name)
 
     def _watch_leader(self, name: Data) -> Op[_native.Stream[tuple[Leader | None]]]:
         """Iterates over the leaders of an election: the current one, then each change. None means no leader."""
-        return self._handle.watch_leader(name)
+        return self._native.watch_leader(name)
 
     def _lease(self, ttl: Seconds = 10.0) -> Op[_native.Lease]:
         """Grants a lease of 1 second to 1 day, and keeps it alive in the background. Attach keys with `put(lease=)`."""
-        return self._handle.lease(ttl)
+        return self._native.lease(ttl)
 
     def _keep_lease(self, lease: LeaseRef) -> Op[_native.Lease]:
         """Keeps a lease that exists alive in the background."""
-        return self._handle.keep_lease(lease)
+        return self._native.keep_lease(lease)
 
     def _grant_lease(self, ttl: Seconds) -> Op[LeaseInfo]:
         """Grants a lease that expires after `ttl` unless the caller keeps it alive."""
-        return self._handle.grant_lease(ttl)
+        return self._native.grant_lease(ttl)
 
     def _keep_lease_alive(self, lease: LeaseRef) -> Op[LeaseInfo]:
         """Restarts a lease's time to live, once. The error's reason is LEASE_NOT_FOUND if it has ended."""
-        return self._handle.keep_lease_alive(lease)
+        return self._native.keep_lease_alive(lease)
 
     def _revoke_lease(self, lease: LeaseRef) -> Op[None]:
         """Ends a lease and deletes its keys. The error's reason is LEASE_NOT_FOUND if it had ended."""
-        return self._handle.revoke_lease(lease)
+        return self._native.revoke_lease(lease)
 
     def _leases(self) -> Op[list[LeaseInfo]]:
         """The caller's leases; all of them for an administrator of the keyspace."""
-        return self._handle.leases()
+        return self._native.leases()
 
     def _near_cache(
         self,
@@ -440,7 +451,7 @@ class Keyspace:
         bytes_max: int = 64 << 20,
     ) -> Op[_native.Cache]:
         """A cache in this process whose reads reflect every write acknowledged more than `staleness` ago."""
-        return self._handle.near_cache(strategy, staleness, prefix, bytes_max)
+        return self._native.near_cache(strategy, staleness, prefix, bytes_max)
 
     def _aggregate(
         self,
@@ -464,7 +475,7 @@ class Keyspace:
         """The client's settings, with this handle's timeout and all the nodes that it knows as endpoints."""
         settings = self._client._settings
         timeout = settings.timeout if self._timeout is None else self._timeout
-        return dataclasses.replace(settings, endpoints=self._handle.node_addresses().wait(), timeout=timeout)
+        return dataclasses.replace(settings, endpoints=self._native.node_addresses().wait(), timeout=timeout)
 
     def _dataset(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> Dataset:
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
@@ -483,6 +494,10 @@ class Keyspace:
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:
         """Reads `dataset(...)` into an Arrow table, the shards in parallel."""
         return self._dataset(columns, **rows).pinned().to_arrow()
+
+    def _to_pandas(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pandas.DataFrame:
+        """Reads `dataset(...)` into a pandas frame, the shards in parallel. Integers stay integers beside nulls."""
+        return self._dataset(columns, **rows).pinned().to_pandas()
 
     def _to_polars(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> polars.DataFrame:
         """Reads `dataset(...)` into a Polars frame, the shards in parallel."""
@@ -509,10 +524,7 @@ class Keyspace:
         return load(self._flight_settings(), command, data, ttl)
 
 
-class Transaction:
-    def __init__(self, native: _native.Transaction) -> None:
-        self._native = native
-
+class Transaction(Resource[_native.Transaction]):
     def get(self, keyspace: str | Keyspace, key: Data) -> Self:
         """Adds a read; its result has the entry."""
         self._native.get(keyspace, key)
@@ -618,19 +630,20 @@ class Txn:
         return self._native.holding(lock._native)
 
 
-class Lease:
+class Lease(Resource[_native.Lease]):
     def __init__(self, native: _native.Lease) -> None:
-        self._native = native
+        super().__init__(native)
+        self._id = native.id
 
     @property
     def id(self) -> str:
         """Its id, as `kvctl` takes it."""
-        return self._native.id
+        return self._id
 
     @property
     def is_lost(self) -> bool:
         """Whether it has ended or may end at any moment."""
-        return self._native.is_lost()
+        return self._held is None or self._native.is_lost()
 
     def _lost(self) -> Op[None]:
         """Returns once the lease is lost."""
@@ -640,10 +653,14 @@ class Lease:
         """Ends it and deletes its keys; a second time does nothing. Raises `InvalidRequest` if it had ended."""
         return self._native.revoke()
 
+    def _end(self) -> None:
+        # Not revoked: another process may keep the same lease alive.
+        self._native.stop()
 
-class Snapshot:
+
+class Snapshot(Resource[_native.Snapshot]):
     def __init__(self, native: _native.Snapshot) -> None:
-        self._native = native
+        super().__init__(native)
         self._info = native.info()
         self._is_released = False
 
@@ -682,29 +699,34 @@ class Snapshot:
         self._is_released = True
         return self._native.release()
 
+    def _end(self) -> Op[None] | None:
+        return None if self._is_released else self._release()
+
     def _log_unreleased(self, error: Exception) -> None:
         """The work of a `with` block is done, and the snapshot ends by itself."""
         logging.getLogger("kvorum").warning("snapshot %s was not released, and will expire: %s", self.id, error)
 
 
-class Lock:
+class Lock(Resource[_native.Lock]):
     def __init__(self, native: _native.Lock) -> None:
-        self._native = native
+        super().__init__(native)
+        self._token = native.token
+        self._lease = native.lease
 
     @property
     def token(self) -> int:
         """The fencing token: greater than that of every earlier holder."""
-        return self._native.token
+        return self._token
 
     @property
     def lease(self) -> str:
         """The id of its lease. Keys that are attached to it go when the lock does."""
-        return self._native.lease
+        return self._lease
 
     @property
     def is_lost(self) -> bool:
         """Whether it was released, its key was deleted, or its lease has ended or may end at any moment."""
-        return self._native.is_lost()
+        return self._held is None or self._native.is_lost()
 
     def _lost(self) -> Op[None]:
         """Returns once the lock is lost."""
@@ -714,10 +736,13 @@ class Lock:
         """Releases it; a second time does nothing. Raises `LockLost` if it had been lost."""
         return self._native.release()
 
+    def _end(self) -> Op[None]:
+        return self._release()
 
-class Cache:
-    def __init__(self, native: _native.Cache) -> None:
-        self._native = native
+
+class Cache(Resource[_native.Cache]):
+    # A lock may protect the writes that it buffers.
+    _ends_first = True
 
     def stats(self) -> CacheStats:
         """Its counters and its size."""
@@ -743,18 +768,26 @@ class Cache:
         """Waits until the buffered writes are stored."""
         return self._native.flush()
 
+    def _end(self) -> Op[None]:
+        return self._flush()
 
-class Buffered:
+
+class Buffered(Resource["_native.Stream[Any]"]):
     """The items that a native stream has handed over, and that the program has not taken yet."""
 
     def __init__(self, stream: _native.Stream[Any]) -> None:
-        self._stream, self._has_ended = stream, False
+        super().__init__(stream)
+        self._stream = stream
+        self._has_ended = False
         self._items: deque[Any] = deque()
 
     def close(self) -> None:
         """Ends it, also for a thread or task that is waiting for it."""
         self._stream.close()
         self._items.clear()
+
+    def _end(self) -> None:
+        self.close()
 
     def _receive(self, items: list[Any] | None) -> None:
         if items is None:
@@ -777,6 +810,12 @@ class Buffered:
 class Scan(Buffered):
     scope: ReadScope | None = None
     """Whether the entries are of one moment, and of which. Known once the first was requested."""
+
+    def _end(self) -> None:
+        if not self._has_ended:
+            self.close()
+            # Otherwise the entries so far would pass for all.
+            self._items.append(closed_error())
 
     def _is_waiting(self) -> bool:
         if self._items and isinstance(self._items[0], ReadScope):

@@ -119,7 +119,7 @@ def spawn(work: Callable[[], T]) -> Future[T]:
     return future
 
 
-def _named(call: Callable[P, T], start: Callable[..., object]) -> Callable[P, T]:
+def named(call: Callable[P, T], start: Callable[..., object]) -> Callable[P, T]:
     functools.update_wrapper(call, start)
     call.__name__ = call.__qualname__ = start.__name__.lstrip("_")
     return call
@@ -129,14 +129,14 @@ def blocking(start: Callable[P, Op[T]]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return start(*args, **kwargs).wait()
 
-    return _named(call, start)
+    return named(call, start)
 
 
 def awaitable(start: Callable[P, Op[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return await run(start(*args, **kwargs))
 
-    return _named(call, start)
+    return named(call, start)
 
 
 def in_thread(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -144,20 +144,11 @@ def in_thread(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
         with Scope() as scope:
             return await asyncio.to_thread(scope.run, functools.partial(function, *args, **kwargs))
 
-    return _named(call, function)
+    return named(call, function)
 
 
 def wrapped(wrap: Callable[[T], U], function: Callable[P, T]) -> Callable[P, U]:
     def call(*args: P.args, **kwargs: P.kwargs) -> U:
         return wrap(function(*args, **kwargs))
 
-    return _named(call, function)
-
-
-def wrapped_async(
-    wrap: Callable[[T], U], function: Callable[P, Coroutine[Any, Any, T]]
-) -> Callable[P, Coroutine[Any, Any, U]]:
-    async def call(*args: P.args, **kwargs: P.kwargs) -> U:
-        return wrap(await function(*args, **kwargs))
-
-    return _named(call, function)
+    return named(call, function)

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from . import _calls, _native, errors
 from ._records import Change, Entry, Leader, import_pyarrow
+from ._resources import owned, owned_async
 from ._settings import Seconds, Settings, settings
-from ._wait import awaitable, in_thread, run, wrapped, wrapped_async
+from ._wait import awaitable, in_thread, run, wrapped
 
 if TYPE_CHECKING:
     import pyarrow
@@ -163,22 +164,23 @@ class Keyspace(_calls.Keyspace):
     add = awaitable(_calls.Keyspace._add)
     remove = awaitable(_calls.Keyspace._remove)
     aggregate = awaitable(_calls.Keyspace._aggregate)
-    scan = wrapped(Scan, _calls.Keyspace._scan)
-    watch = wrapped_async(Watch, awaitable(_calls.Keyspace._watch))
-    watch_transactions = wrapped_async(TransactionWatch, awaitable(_calls.Keyspace._watch_transactions))
-    lock = wrapped_async(Lock, awaitable(_calls.Keyspace._lock))
-    elect = wrapped_async(Lock, awaitable(_calls.Keyspace._elect))
-    watch_leader = wrapped_async(LeaderWatch, awaitable(_calls.Keyspace._watch_leader))
-    lease = wrapped_async(Lease, awaitable(_calls.Keyspace._lease))
-    keep_lease = wrapped_async(Lease, awaitable(_calls.Keyspace._keep_lease))
+    scan = owned(Scan, _calls.Keyspace._scan)
+    watch = owned_async(Watch, awaitable(_calls.Keyspace._watch))
+    watch_transactions = owned_async(TransactionWatch, awaitable(_calls.Keyspace._watch_transactions))
+    lock = owned_async(Lock, awaitable(_calls.Keyspace._lock))
+    elect = owned_async(Lock, awaitable(_calls.Keyspace._elect))
+    watch_leader = owned_async(LeaderWatch, awaitable(_calls.Keyspace._watch_leader))
+    lease = owned_async(Lease, awaitable(_calls.Keyspace._lease))
+    keep_lease = owned_async(Lease, awaitable(_calls.Keyspace._keep_lease))
     leader = awaitable(_calls.Keyspace._leader)
     grant_lease = awaitable(_calls.Keyspace._grant_lease)
     keep_lease_alive = awaitable(_calls.Keyspace._keep_lease_alive)
     revoke_lease = awaitable(_calls.Keyspace._revoke_lease)
     leases = awaitable(_calls.Keyspace._leases)
-    near_cache = wrapped_async(Cache, awaitable(_calls.Keyspace._near_cache))
+    near_cache = owned_async(Cache, awaitable(_calls.Keyspace._near_cache))
     dataset = in_thread(_calls.Keyspace._dataset)
     to_arrow = in_thread(_calls.Keyspace._to_arrow)
+    to_pandas = in_thread(_calls.Keyspace._to_pandas)
     to_polars = in_thread(_calls.Keyspace._to_polars)
     to_dask = in_thread(_calls.Keyspace._to_dask)
     to_ray = in_thread(_calls.Keyspace._to_ray)
@@ -196,18 +198,39 @@ class Keyspace(_calls.Keyspace):
 
 
 class Client(_calls.Client):
-    """A client of one cluster, for any event loop. Its connections close when it is garbage collected."""
+    """A client of one cluster, for any event loop. `close`, `async with` or garbage collection disconnects it."""
 
     create_keyspace = awaitable(_calls.Client._create_keyspace)
     drop_keyspace = awaitable(_calls.Client._drop_keyspace)
     keyspaces = awaitable(_calls.Client._keyspaces)
     configure_history = awaitable(_calls.Client._configure_history)
     describe_history = awaitable(_calls.Client._describe_history)
-    snapshot = wrapped_async(Snapshot, awaitable(_calls.Client._snapshot))
+    snapshot = owned_async(Snapshot, awaitable(_calls.Client._snapshot))
     create_snapshot = awaitable(_calls.Client._create_snapshot)
     renew_snapshot = awaitable(_calls.Client._renew_snapshot)
     release_snapshot = awaitable(_calls.Client._release_snapshot)
     snapshots = awaitable(_calls.Client._snapshots)
+
+    async def close(self) -> None:
+        """Flushes near caches, releases locks and snapshots, ends watches and the renewal of leases, and disconnects.
+
+        Later calls of the client and its handles raise `RuntimeError`. If a flush or a release fails, the client is
+        closed nevertheless, and the first error is raised. Safe to repeat.
+        """
+        failures = []
+        for call in self._resources.close():
+            try:
+                await run(call)
+            except errors.KvorumError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     def keyspace(
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
@@ -217,7 +240,7 @@ class Client(_calls.Client):
 
     def transaction(self) -> Transaction:
         """Starts a one-shot transaction over any CP keyspaces."""
-        return Transaction(self._native.transaction())
+        return self._resources.add(Transaction(self._native.transaction()))
 
     async def transact(
         self, body: Callable[[Txn], Awaitable[T]], *, timeout: Seconds = 60.0, attempts_max: int | None = None

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from . import _calls, _native, errors
 from ._records import Change, Entry, Leader, import_pyarrow
+from ._resources import owned
 from ._settings import Seconds, Settings, settings
 from ._wait import blocking, wrapped
 
@@ -171,22 +172,23 @@ class Keyspace(_calls.Keyspace):
     add = blocking(_calls.Keyspace._add)
     remove = blocking(_calls.Keyspace._remove)
     aggregate = blocking(_calls.Keyspace._aggregate)
-    scan = wrapped(Scan, _calls.Keyspace._scan)
-    watch = wrapped(Watch, blocking(_calls.Keyspace._watch))
-    watch_transactions = wrapped(TransactionWatch, blocking(_calls.Keyspace._watch_transactions))
-    lock = wrapped(Lock, blocking(_calls.Keyspace._lock))
-    elect = wrapped(Lock, blocking(_calls.Keyspace._elect))
-    watch_leader = wrapped(LeaderWatch, blocking(_calls.Keyspace._watch_leader))
-    lease = wrapped(Lease, blocking(_calls.Keyspace._lease))
-    keep_lease = wrapped(Lease, blocking(_calls.Keyspace._keep_lease))
+    scan = owned(Scan, _calls.Keyspace._scan)
+    watch = owned(Watch, blocking(_calls.Keyspace._watch))
+    watch_transactions = owned(TransactionWatch, blocking(_calls.Keyspace._watch_transactions))
+    lock = owned(Lock, blocking(_calls.Keyspace._lock))
+    elect = owned(Lock, blocking(_calls.Keyspace._elect))
+    watch_leader = owned(LeaderWatch, blocking(_calls.Keyspace._watch_leader))
+    lease = owned(Lease, blocking(_calls.Keyspace._lease))
+    keep_lease = owned(Lease, blocking(_calls.Keyspace._keep_lease))
     leader = blocking(_calls.Keyspace._leader)
     grant_lease = blocking(_calls.Keyspace._grant_lease)
     keep_lease_alive = blocking(_calls.Keyspace._keep_lease_alive)
     revoke_lease = blocking(_calls.Keyspace._revoke_lease)
     leases = blocking(_calls.Keyspace._leases)
-    near_cache = wrapped(Cache, blocking(_calls.Keyspace._near_cache))
+    near_cache = owned(Cache, blocking(_calls.Keyspace._near_cache))
     dataset = _calls.Keyspace._dataset
     to_arrow = _calls.Keyspace._to_arrow
+    to_pandas = _calls.Keyspace._to_pandas
     to_polars = _calls.Keyspace._to_polars
     to_dask = _calls.Keyspace._to_dask
     to_ray = _calls.Keyspace._to_ray
@@ -202,18 +204,39 @@ class Keyspace(_calls.Keyspace):
 
 
 class Client(_calls.Client):
-    """A client of one cluster. Its connections close when it and its handles are garbage collected."""
+    """A client of one cluster. `close`, the end of its `with` block, or garbage collection disconnects it."""
 
     create_keyspace = blocking(_calls.Client._create_keyspace)
     drop_keyspace = blocking(_calls.Client._drop_keyspace)
     keyspaces = blocking(_calls.Client._keyspaces)
     configure_history = blocking(_calls.Client._configure_history)
     describe_history = blocking(_calls.Client._describe_history)
-    snapshot = wrapped(Snapshot, blocking(_calls.Client._snapshot))
+    snapshot = owned(Snapshot, blocking(_calls.Client._snapshot))
     create_snapshot = blocking(_calls.Client._create_snapshot)
     renew_snapshot = blocking(_calls.Client._renew_snapshot)
     release_snapshot = blocking(_calls.Client._release_snapshot)
     snapshots = blocking(_calls.Client._snapshots)
+
+    def close(self) -> None:
+        """Flushes near caches, releases locks and snapshots, ends watches and the renewal of leases, and disconnects.
+
+        Later calls of the client and its handles raise `RuntimeError`. If a flush or a release fails, the client is
+        closed nevertheless, and the first error is raised. Safe to repeat.
+        """
+        failures = []
+        for call in self._resources.close():
+            try:
+                call.wait()
+            except errors.KvorumError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def keyspace(
         self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
@@ -223,7 +246,7 @@ class Client(_calls.Client):
 
     def transaction(self) -> Transaction:
         """Starts a one-shot transaction over any CP keyspaces."""
-        return Transaction(self._native.transaction())
+        return self._resources.add(Transaction(self._native.transaction()))
 
     def transact(self, body: Callable[[Txn], T], *, timeout: Seconds = 60.0, attempts_max: int | None = None) -> T:
         """Runs `body` as a serializable transaction, again after each conflict, and returns its result.

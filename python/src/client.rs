@@ -39,6 +39,7 @@ struct Spec {
     merge: String,
     changes: String,
     columnar: bool,
+    schema: String,
 }
 
 #[pyclass(frozen, module = "kvorum._native")]
@@ -110,11 +111,12 @@ impl Client {
 
     fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
-        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar } = spec;
+        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema } = spec;
         let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
         Ok(Op::new(async move {
-            if columnar {
-                admin.create_keyspace_with(&name, spec, KeyspaceOptions::default().columnar(true)).await?;
+            if columnar || !schema.is_empty() {
+                let options = KeyspaceOptions::default().columnar(columnar).schema(schema);
+                admin.create_keyspace_with(&name, spec, options).await?;
             } else {
                 admin.create_keyspace(&name, spec).await?;
             }

@@ -77,6 +77,16 @@ impl Lease {
         }))
     }
 
+    /// Ends the renewal, and leaves the lease to expire.
+    fn stop(&self) -> PyResult<()> {
+        let keeper = self.keeper.get()?.lock().take();
+        if let Some(keeper) = keeper {
+            keeper.stop();
+            drop(Owned::new(keeper));
+        }
+        Ok(())
+    }
+
     fn revoke(&self) -> PyResult<Op> {
         let keeper = self.keeper.get()?.lock().take();
         let keyspace = self.keyspace.get()?.clone();

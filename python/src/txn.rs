@@ -36,7 +36,7 @@ impl FromPyObject<'_, '_> for Target {
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
         match object.cast::<PyString>() {
             Ok(name) => Ok(Target(name.to_str()?.into())),
-            Err(_) => Ok(Target(object.getattr("_handle")?.cast::<Keyspace>()?.get().handle()?.into())),
+            Err(_) => Ok(Target(object.getattr("_native")?.cast::<Keyspace>()?.get().handle()?.into())),
         }
     }
 }
