@@ -37,6 +37,14 @@ fn bytes(octets: Option<&Octets>) -> Bytes {
     }
 }
 
+/// The values of a filter's placeholders.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(untagged, expecting = "expected an array of values for ? and $1, or an object with a member for each $name")]
+enum Parameters {
+    Positional(Vec<serde_json::Value>),
+    Named(BTreeMap<String, serde_json::Value>),
+}
+
 /// The descriptor of a read; `docs/guide/arrow.md` explains the fields.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
@@ -44,6 +52,8 @@ pub struct Read {
     pub keyspace: String,
     pub columns: Option<Vec<String>>,
     pub filter: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parameters: Option<Parameters>,
     pub schema: String,
     pub raw: bool,
     /// In a ticket, a snapshot id. Older nodes refuse a field that they do not know, even if it is null.
@@ -69,15 +79,46 @@ pub struct Ticket {
     /// The snapshot that the plan took by default. Unlike `read.at`, the read goes on without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
+    /// Absent if the read has the released typing rules, which older nodes know too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bindings: Option<TicketBindings>,
+    /// Whether it stands for all shards, which are read through an index.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lookup: bool,
+}
+
+/// What the plan fixed for all shards.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct TicketBindings {
+    now_micros: i64,
+    /// The id, field and type of each.
+    indexes: Vec<(u64, String, String)>,
+}
+
+impl TicketBindings {
+    pub fn of(bindings: &proto::QueryBindings) -> TicketBindings {
+        let indexes = bindings.indexes.iter().map(|it| (it.index, it.field.clone(), it.r#type.clone())).collect();
+        TicketBindings { now_micros: bindings.now_micros, indexes }
+    }
+}
+
+impl Ticket {
+    /// `None` selects the released rules.
+    pub fn query_bindings(&self) -> Option<proto::QueryBindings> {
+        let TicketBindings { now_micros, indexes } = self.bindings.clone()?;
+        let indexes = indexes.into_iter().map(|(index, field, r#type)| proto::IndexedField { index, field, r#type });
+        Some(proto::QueryBindings { parameters: self.read.parameters(), now_micros, indexes: indexes.collect() })
+    }
 }
 
 /// What `DoGet` streams.
 #[derive(Debug)]
 pub enum GetRequest {
     /// One shard of a planned read.
-    Shard(Ticket),
+    Shard(Box<Ticket>),
     /// All shards of a read that is not planned yet.
-    Whole(Read),
+    Whole(Box<Read>),
 }
 
 /// The descriptor of a bulk load.
@@ -156,6 +197,16 @@ impl Read {
     pub fn moment(&self) -> Result<Option<ReadAt>, Refused> {
         let at = self.at.as_deref().map(str::parse::<ReadAt>).transpose();
         at.map_err(|error| malformed("at", format!("is {error}")))
+    }
+
+    pub fn parameters(&self) -> Vec<proto::QueryParameter> {
+        let parameter =
+            |name: &str, value: &serde_json::Value| proto::QueryParameter { name: name.into(), json: value.to_string() };
+        match &self.parameters {
+            None => Vec::new(),
+            Some(Parameters::Positional(values)) => values.iter().map(|value| parameter("", value)).collect(),
+            Some(Parameters::Named(values)) => values.iter().map(|(name, value)| parameter(name, value)).collect(),
+        }
     }
 
     /// The rows that it covers, before the filter.

@@ -1,6 +1,6 @@
 //! Encodes the rows of a shard as Arrow record batches.
 //!
-//! **Invariant.** A value that its column cannot hold is counted in the batch's metadata if the column's type was
+//! **Invariant.** A value that its column cannot hold is reported in the stream's metadata if the column's type was
 //! declared, and is an error otherwise.
 
 use super::{
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     frontend::convert::from_proto,
-    services::query::{NO_AGGREGATES, QueryFailure, isolation::Scope, shard::ShardRunner},
+    services::query::{NO_AGGREGATES, QueryFailure, coordinator::Notices, isolation::Scope, parse, shard::{ShardRunner, Task}, wire},
 };
 use arrow_array::{
     ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
@@ -19,14 +19,16 @@ use arrow_ipc::writer::{DictionaryTracker, EncodedData, IpcDataGenerator, IpcWri
 use arrow_schema::{DataType, Field, SchemaRef, TimeUnit};
 use bytes::Bytes;
 use kvorum_analytics::{
-    ValueType,
+    LogicalType, Value, ValueType,
     chunk::{Chunk, Column},
-    keyspace::{KEY_COLUMN, Plan, View, parse_schema},
-    query::{Clauses, Statement},
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, View, Warning, parse_schema},
+    query::{Clauses, Rules, Statement},
+    result::{arrow_array, arrow_type},
     schema::{self, ColumnSource, Schema},
 };
 use kvorum_api::proto;
-use std::sync::Arc;
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// In a ticket, the type of a column that holds objects or arrays, which are sent as JSON text.
 pub const JSON: &str = "json";
@@ -35,6 +37,9 @@ pub const JSON: &str = "json";
 const BATCH_BYTES: usize = 2 << 20;
 
 const UTC: &str = "UTC";
+
+/// The key in a field's metadata that marks a column which is declared as `json`.
+const TYPE_KEY: &str = "kvorum.type";
 
 /// The columns of a read.
 pub struct Layout {
@@ -48,8 +53,37 @@ struct Output {
     name: String,
     /// In the plan.
     index: usize,
-    kind: ValueType,
+    kind: ColumnType,
     is_declared: bool,
+}
+
+impl Output {
+    fn field(&self) -> Field {
+        let mut field = Field::new(&self.name, arrow_type(self.kind.logical), true);
+        if self.is_declared && self.kind.logical == LogicalType::Json {
+            field.metadata_mut().insert(TYPE_KEY.to_owned(), JSON.to_owned());
+        }
+        field
+    }
+
+    /// Whether it holds values that have the type `found` by themselves.
+    fn holds(&self, found: ColumnType) -> bool {
+        match (self.kind.logical, found.logical) {
+            (LogicalType::Text, _)
+            | (LogicalType::F64, LogicalType::I64)
+            | (LogicalType::Timestamp, LogicalType::Date) => true,
+            (planned, logical) => planned == logical || found.readings.is_untyped,
+        }
+    }
+}
+
+/// The type counts of the rows of a stream so far.
+#[derive(Default)]
+pub struct Examined {
+    /// By the columns of the filter, of the rows that it was applied to.
+    pub filter: Profile,
+    /// By the columns of the layout.
+    pub output: Profile,
 }
 
 pub fn declared(read: &Read) -> Result<Option<Schema>, QueryFailure> {
@@ -63,36 +97,45 @@ impl Layout {
         runner.pool().run(move || Layout::new(&ticket).map(Arc::new)).await
     }
 
-    fn new(Ticket { read, columns, .. }: &Ticket) -> Result<Layout, QueryFailure> {
+    fn new(ticket: &Ticket) -> Result<Layout, QueryFailure> {
         let invalid = || malformed("ticket", "has invalid columns: take the tickets from GetFlightInfo");
-        let mut fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
-        for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
-            fields.push(schema::Field { name: name.clone(), kind: ValueType::Text, origin: ColumnSource::Field });
-        }
-        let declared = if fields.is_empty() { None } else { Some(Schema::new(fields.clone()).map_err(|_| invalid())?) };
-        let mut clauses = Clauses::default();
-        clauses.aggregates = NO_AGGREGATES;
-        clauses.filter = &read.filter;
+        let Ticket { read, columns, .. } = ticket;
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
-        let plan = Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?;
+        let mut fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
+        let bindings = ticket.query_bindings();
+        let plan = if bindings.is_some() {
+            let mut request = read.query()?;
+            request.rows.get_or_insert_default().select = names;
+            parse::plan(&request, &read.keyspace, bindings.as_ref())?
+        } else {
+            // By the released rules, only a column that is declared as text holds objects and arrays.
+            for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
+                fields.push(schema::Field { name: name.clone(), kind: ValueType::Text, origin: ColumnSource::Field });
+            }
+            let declared =
+                if fields.is_empty() { None } else { Some(Schema::new(fields.clone()).map_err(|_| invalid())?) };
+            let mut clauses = Clauses::default();
+            clauses.aggregates = NO_AGGREGATES;
+            clauses.filter = &read.filter;
+            Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?
+        };
+        let indexes = wire::indexes(bindings.as_ref());
         let output = |(name, word): &(String, String)| {
-            let kind = if word == JSON || name == KEY_COLUMN {
-                ValueType::Text
-            } else {
-                ValueType::ALL.into_iter().find(|kind| kind.word() == word)?
+            let kind = match &bindings {
+                _ if name == KEY_COLUMN => ValueType::Text.into(),
+                Some(_) => ColumnType::from_word(word)?,
+                None if word == JSON => ValueType::Text.into(),
+                None => ValueType::ALL.into_iter().find(|kind| kind.word() == word)?.into(),
             };
             let index = plan.names().position(|it| it == name)?;
-            let is_declared = fields.iter().any(|it| it.name == *name);
+            let is_declared = fields.iter().any(|it| it.name == *name) || indexes.iter().any(|it| it.field == *name);
             Some(Output { name: name.clone(), index, kind, is_declared })
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let fields = if read.raw {
-            raw_fields()
-        } else {
-            outputs.iter().map(|it| Field::new(&it.name, data_type(it.kind), true)).collect()
-        };
-        Ok(Layout { plan: Arc::new(plan), outputs, schema: Arc::new(arrow_schema::Schema::new(fields)) })
+        let fields = if read.raw { raw_fields() } else { outputs.iter().map(Output::field).collect() };
+        let plan = Arc::new(plan.with_typed_selection());
+        Ok(Layout { plan, outputs, schema: Arc::new(arrow_schema::Schema::new(fields)) })
     }
 
     fn encoded_schema(&self) -> EncodedData {
@@ -123,11 +166,45 @@ impl Layout {
         FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
     }
 
-    /// A batch without rows that states a scope. Released clients expect the counts in all metadata.
-    pub fn scope_message(&self, scope: Scope) -> FlightData {
-        let metadata = serde_json::json!({ "not_json": 0, "mismatched": {}, "scope": scope_json(scope) });
+    /// A batch without rows. Released clients expect `not_json` and `mismatched` in all metadata.
+    fn metadata_message(&self, metadata: &serde_json::Value) -> FlightData {
         let arrays = self.schema.fields().iter().map(|field| new_empty_array(field.data_type()));
         FlightData { app_metadata: metadata.to_string().into(), ..self.message(arrays.collect()) }
+    }
+
+    /// States a scope.
+    pub fn scope_message(&self, scope: Scope) -> FlightData {
+        self.metadata_message(&json!({ "not_json": 0, "mismatched": {}, "scope": scope_json(scope) }))
+    }
+
+    /// The last message of a stream, if a value was changed or could not be read. `filter` is the plan of the filter
+    /// alone. Needs the stack of the pool.
+    pub fn notices_message(&self, filter: &Task, examined: &Examined) -> Option<FlightData> {
+        let mut kinds = filter.plan.types(&Profile::default(), &filter.kinds);
+        let mut notices = Notices::new(&filter.plan, &examined.filter, &kinds);
+        let filter_columns = kinds.len();
+        kinds.resize(self.plan.names().len(), ValueType::Text.into());
+        for output in self.outputs.iter().filter(|output| output.index >= filter_columns) {
+            kinds[output.index] = output.kind;
+        }
+        // The filter has seen more rows of its own columns.
+        let is_only_output = |name: &str| filter.plan.names().all(|other| other != name);
+        let of_output = Notices::new(&self.plan, &examined.output, &kinds);
+        notices.mismatches.extend(of_output.mismatches.into_iter().filter(|(name, ..)| is_only_output(name)));
+        notices.warnings.extend(of_output.warnings.into_iter().filter(|warning| is_only_output(&warning.column)));
+        let not_json = notices.not_json.max(of_output.not_json);
+        if not_json == 0 && notices.mismatches.is_empty() && notices.warnings.is_empty() {
+            return None;
+        }
+        let mut mismatched = BTreeMap::<String, u64>::new();
+        for (name, _, count) in notices.mismatches {
+            *mismatched.entry(name).or_default() += count;
+        }
+        let mut metadata = json!({ "not_json": not_json, "mismatched": mismatched });
+        if self.plan.rules() != Rules::Released {
+            metadata["warnings"] = notices.warnings.iter().map(warning_json).collect();
+        }
+        Some(self.metadata_message(&metadata))
     }
 
     /// The batch of a page of a raw read.
@@ -142,31 +219,31 @@ impl Layout {
         ])
     }
 
-    /// What could not be read among the rows of `view`, as JSON; empty if nothing.
-    fn unread(&self, view: &View) -> Result<Bytes, QueryFailure> {
-        let profile = view.profile();
-        let mut mismatched = serde_json::Map::new();
-        for output in &self.outputs {
-            let count = profile.column(output.index).mismatched(output.kind);
-            if count == 0 {
-                continue;
-            }
-            if !output.is_declared {
+    /// Checks that the undeclared columns still hold the values of `profile`.
+    fn check_types(&self, profile: &Profile) -> Result<(), QueryFailure> {
+        let found = self.plan.types(profile, &[]);
+        for output in self.outputs.iter().filter(|output| !output.is_declared) {
+            let is_held = if self.plan.rules() == Rules::Released {
+                profile.column(output.index).mismatched(output.kind.physical()) == 0
+            } else {
+                output.holds(found[output.index])
+            };
+            if !is_held {
                 return Err(QueryFailure::Invalid(format!(
                     "`{}` has got values that are not {} since the read was planned: read again, or declare its type \
                      in the schema",
                     shown(&output.name),
-                    output.kind.word()
+                    output.kind.logical
                 )));
             }
-            mismatched.insert(output.name.clone(), count.into());
         }
-        let not_json = if self.plan.reads_json() { profile.not_json } else { 0 };
-        if not_json == 0 && mismatched.is_empty() {
-            return Ok(Bytes::new());
-        }
-        Ok(serde_json::json!({ "not_json": not_json, "mismatched": mismatched }).to_string().into())
+        Ok(())
     }
+}
+
+/// With the members that a warning has over HTTP.
+fn warning_json(warning: &Warning) -> serde_json::Value {
+    json!({ "message": warning.message, "column": warning.column, "values": warning.count, "example": warning.example })
 }
 
 fn raw_fields() -> Vec<Field> {
@@ -178,16 +255,6 @@ fn raw_fields() -> Vec<Field> {
     ]
 }
 
-fn data_type(kind: ValueType) -> DataType {
-    match kind {
-        ValueType::I64 => DataType::Int64,
-        ValueType::F64 => DataType::Float64,
-        ValueType::Bool => DataType::Boolean,
-        ValueType::Timestamp => DataType::Timestamp(TimeUnit::Microsecond, Some(UTC.into())),
-        ValueType::Text => DataType::Utf8,
-    }
-}
-
 /// The batches of some rows of one segment, made one at a time.
 pub struct Batches {
     layout: Arc<Layout>,
@@ -197,17 +264,19 @@ pub struct Batches {
     rows: Vec<usize>,
     /// How many of them were sent.
     sent: usize,
-    unread: Bytes,
+    /// Of all rows of the segment.
+    pub profile: Profile,
 }
 
 impl Batches {
     /// `view` has one segment, and `rows` ascend.
     pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Result<Batches, QueryFailure> {
         let fields = layout.outputs.iter().filter(|output| output.name != KEY_COLUMN);
-        let (indices, kinds): (Vec<usize>, Vec<ValueType>) = fields.map(|output| (output.index, output.kind)).unzip();
+        let (indices, kinds): (Vec<usize>, Vec<ValueType>) = fields.map(|output| (output.index, output.kind.physical())).unzip();
         let chunk = view.columns(indices).chunks(&kinds).swap_remove(0);
-        let unread = layout.unread(&view)?;
-        Ok(Batches { layout, view, chunk, rows, sent: 0, unread })
+        let profile = view.profile();
+        layout.check_types(&profile)?;
+        Ok(Batches { layout, view, chunk, rows, sent: 0, profile })
     }
 
     pub fn is_done(&self) -> bool {
@@ -222,7 +291,7 @@ impl Batches {
         let mut scratch = String::new();
         let arrays = self.layout.outputs.iter().map(|output| -> ArrayRef {
             if output.name != KEY_COLUMN {
-                return array(columns.next().expect("the chunk has every other column"), rows);
+                return array(columns.next().expect("the chunk has every other column"), output.kind.logical, rows);
             }
             let mut keys = StringBuilder::with_capacity(rows.len(), 0);
             for row in rows {
@@ -232,7 +301,7 @@ impl Batches {
         });
         let message = self.layout.message(arrays.collect());
         self.sent += rows.len();
-        FlightData { app_metadata: std::mem::take(&mut self.unread), ..message }
+        message
     }
 
     /// How many of `rows` make a batch. A dictionary stores a long text once, so rows cannot just be counted.
@@ -263,7 +332,11 @@ fn text(column: &Column, row: usize) -> Option<&str> {
     Some(dictionary.get(codes.get(row) as usize))
 }
 
-fn array(column: &Column, rows: &[usize]) -> ArrayRef {
+fn array(column: &Column, logical: LogicalType, rows: &[usize]) -> ArrayRef {
+    if !logical.is_physical() && logical != LogicalType::Json {
+        let values: Vec<Value> = rows.iter().map(|row| column.get(*row)).collect();
+        return arrow_array(logical, values.iter());
+    }
     // Patterns are unpacked from a multiple of 64.
     let first = rows[0] / 64 * 64;
     let patterns = || {

@@ -5,9 +5,10 @@
 
 use super::{
     command::{GetRequest, Ticket, malformed},
-    encode::{Batches, Layout},
+    encode::{Batches, Examined, Layout},
     holds::TicketHolds,
-    plan::{Purpose, ReadPlan, plan},
+    lookup,
+    plan::{Purpose, ReadPlan, default_snapshot, plan},
     proto::FlightData,
 };
 use crate::services::{
@@ -17,13 +18,17 @@ use crate::services::{
         dispatch::{PreparedQuery, RoutedShards},
         isolation::Scope,
         send,
-        shard::{Job, MirrorRows, Payload, Task},
+        shard::{Job, MirrorRows, Payload, ShardOutput, Task},
     },
     snapshot::Moment,
 };
 use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Profile, View};
-use kvorum_api::{ReadLevel, ShardId, proto};
+use kvorum_api::{
+    ReadLevel, Receipt, ShardId,
+    proto::{self, QueryDistribution},
+};
+use kvorum_consensus::replicator::CommitAge;
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
 
@@ -36,20 +41,40 @@ pub async fn get(
     request: GetRequest,
     sender: Sender<FlightData>,
 ) -> Result<(), QueryFailure> {
-    let (ticket, ids, planned) = match request {
+    let (ticket, mut ids, planned) = match request {
         GetRequest::Shard(ticket) => {
             let ids = vec![ShardId(ticket.shard)];
-            (ticket, ids, None)
+            (*ticket, ids, None)
         }
         GetRequest::Whole(read) => {
-            let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, read, Purpose::Rows)).await?;
+            let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, *read, Purpose::Rows)).await?;
             (ticket, routes.iter().map(|route| route.row.shard).collect(), Some(scope))
         }
     };
     let frontend = &queries.frontend;
     let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
-    let mut prepared = PreparedQuery::new(queries.clone(), request).await?;
+    let mut prepared = PreparedQuery::with_bindings(queries.clone(), request, ticket.query_bindings()).await?;
+    let layout = Layout::of(&queries.runner, &ticket).await?;
+    let mut looked_up = Vec::new();
+    let mut _keep_alive = None;
     let scope = match (planned, ticket.read.moment()?) {
+        (_, None) if ticket.lookup => match Box::pin(lookup::read(&prepared)).await? {
+            Some(pages) => {
+                looked_up = pages;
+                ids.clear();
+                Scope::Whole
+            }
+            None => {
+                ids = prepared.shards(QueryDistribution::Affinity)?.routes().map(|route| route.row.shard).collect();
+                match Box::pin(default_snapshot(&queries, &prepared, &ticket.read)).await? {
+                    Ok((id, guard)) => {
+                        _keep_alive = Some(guard);
+                        Scope::Snapshot(id)
+                    }
+                    Err(fallback) => fallback,
+                }
+            }
+        },
         (Some(scope), _) => scope,
         (None, Some(at)) => Scope::Snapshot(prepared.read_at(&at).await?.id),
         (None, None) => default_scope(&queries, &prepared, &ticket),
@@ -63,13 +88,17 @@ pub async fn get(
         prepared: &prepared,
         pool: queries.runner.pool(),
         task: Task { at: scope.snapshot().cloned(), ..prepared.task.clone() },
-        layout: Layout::of(&queries.runner, &ticket).await?,
+        layout,
         is_raw: ticket.read.raw,
+        examined: Examined::default(),
         sender,
     };
     send(&stream.sender, stream.layout.schema_message()).await;
     if matches!(scope, Scope::Fallback(_)) {
         send(&stream.sender, stream.layout.scope_message(scope)).await;
+    }
+    for page in looked_up {
+        stream.send_page(page).await?;
     }
     for (id, shard) in shards {
         let mut after = Bytes::new();
@@ -82,7 +111,27 @@ pub async fn get(
             outcome => outcome?,
         }
     }
+    stream.finish().await;
     Ok(())
+}
+
+/// One page of the rows of a shard that pass the filter.
+pub struct Page {
+    pub entries: Vec<proto::Entry>,
+    /// `None` if the shard has no more.
+    pub resume_after: Option<Bytes>,
+    pub receipt: Receipt,
+    pub commit_age: Option<CommitAge>,
+    /// Of the rows that the filter was applied to.
+    profile: Profile,
+}
+
+pub async fn read_page(shards: &RoutedShards<'_>, index: usize, task: Task) -> Result<Page, QueryFailure> {
+    let ShardOutput { receipt, profile, payload, stats, .. } = shards.run(index, task).await?;
+    let Payload::Page(entries, resume_after) = payload else {
+        return Err(QueryFailure::ShardUnavailable { shard: receipt.shard, why: "its reply has no rows".to_owned() });
+    };
+    Ok(Page { entries, resume_after, receipt, commit_age: stats.commit_age, profile })
 }
 
 /// The scope of a ticket whose read names no moment.
@@ -106,12 +155,13 @@ struct Stream<'a> {
     task: Task,
     layout: Arc<Layout>,
     is_raw: bool,
+    examined: Examined,
     sender: Sender<FlightData>,
 }
 
 impl Stream<'_> {
     /// Sends the rows of a shard that follow `after`, which it advances, so that a failed read can be continued.
-    async fn send_shard(&self, id: ShardId, shard: &RoutedShards<'_>, after: &mut Bytes) -> Result<(), QueryFailure> {
+    async fn send_shard(&mut self, id: ShardId, shard: &RoutedShards<'_>, after: &mut Bytes) -> Result<(), QueryFailure> {
         if !self.is_raw
             && after.is_empty()
             && let Some(rows) = self.prepared.mirror_rows(id, &self.task, self.layout.plan.clone()).await
@@ -121,13 +171,9 @@ impl Stream<'_> {
         let keys_only = !self.is_raw && self.layout.plan.reads_only_keys();
         loop {
             let job = Job::Filter { limit: PAGE_ROWS, after: after.clone(), keys_only };
-            let Payload::Page(entries, resume_after) = shard.run(0, Task { job, ..self.task.clone() }).await?.payload
-            else {
-                return Err(QueryFailure::ShardUnavailable { shard: id, why: "its reply has no rows".to_owned() });
-            };
-            if !entries.is_empty() {
-                self.send_entries(entries).await?;
-            }
+            let mut page = read_page(shard, 0, Task { job, ..self.task.clone() }).await?;
+            let resume_after = page.resume_after.take();
+            self.send_page(page).await?;
             match resume_after {
                 Some(key) => *after = key,
                 None => return Ok(()),
@@ -135,17 +181,24 @@ impl Stream<'_> {
         }
     }
 
-    async fn send_entries(&self, entries: Vec<proto::Entry>) -> Result<(), QueryFailure> {
+    async fn send_page(&mut self, page: Page) -> Result<(), QueryFailure> {
+        self.examined.filter.add(&page.profile);
+        let entries = page.entries;
+        if entries.is_empty() {
+            return Ok(());
+        }
         let layout = self.layout.clone();
         if self.is_raw {
             send(&self.sender, self.pool.run(move || layout.raw_message(&entries)).await).await;
         } else {
-            self.send_batches(self.pool.run(move || decoded(layout, &entries)).await?).await;
+            for batches in self.pool.run(move || decoded(&layout, &entries)).await? {
+                self.send_batches(batches).await;
+            }
         }
         Ok(())
     }
 
-    async fn send_mirror(&self, rows: MirrorRows) -> Result<(), QueryFailure> {
+    async fn send_mirror(&mut self, rows: MirrorRows) -> Result<(), QueryFailure> {
         // The overlay goes first: it pins an engine view, and the client may be slow.
         if let Some(mut overlay) = rows.overlay {
             loop {
@@ -164,34 +217,53 @@ impl Stream<'_> {
         Ok(())
     }
 
-    async fn send_segment(&self, segment: View) -> Result<(), QueryFailure> {
+    async fn send_segment(&mut self, segment: View) -> Result<(), QueryFailure> {
         let layout = self.layout.clone();
         let task = self.task.clone();
-        self.send_batches(self.pool.run(move || filtered(layout, segment, &task)).await?).await;
+        if let Some((batches, profile)) = self.pool.run(move || filtered(layout, segment, &task)).await? {
+            self.examined.filter.add(&profile);
+            self.send_batches(batches).await;
+        }
         Ok(())
     }
 
-    async fn send_batches(&self, mut batches: Batches) {
+    async fn send_batches(&mut self, mut batches: Batches) {
+        self.examined.output.add(&batches.profile);
         while !batches.is_done() {
             let message;
             (message, batches) = self.pool.run(move || (batches.next_message(), batches)).await;
             send(&self.sender, message).await;
         }
     }
-}
 
-/// The rows of a mirror's segment that pass the filter.
-fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Batches, QueryFailure> {
-    let kinds = task.plan.kinds(&Profile::default(), &task.kinds);
-    let operands = segment.columns(0..kinds.len()).chunks(&kinds);
-    let rows = task.plan.bind(&kinds)?.program.matching(&operands[0])?;
-    Batches::new(layout, segment, rows)
-}
-
-fn decoded(layout: Arc<Layout>, entries: &[proto::Entry]) -> Result<Batches, QueryFailure> {
-    let mut batch = Batch::new(&layout.plan);
-    for entry in entries {
-        batch.push(&entry.key, &entry.value);
+    async fn finish(self) {
+        let Stream { pool, task, layout, examined, sender, .. } = self;
+        if let Some(message) = pool.run(move || layout.notices_message(&task, &examined)).await {
+            send(&sender, message).await;
+        }
     }
-    Batches::new(layout, batch.take(), (0..entries.len()).collect())
+}
+
+/// The rows of a mirror's segment that pass the filter, and the type counts of the filter's columns; `None` if the
+/// filter selects no row of it.
+fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Option<(Batches, Profile)>, QueryFailure> {
+    let segment = segment.select(&layout.plan);
+    let kinds = task.plan.types(&Profile::default(), &task.kinds);
+    let operands = segment.columns(0..kinds.len());
+    let Some(chunk) = operands.typed_chunks(&kinds).pop() else { return Ok(None) };
+    let rows = task.plan.bind_types(&kinds)?.program.matching(&chunk)?;
+    Ok(Some((Batches::new(layout, segment, rows)?, operands.profile())))
+}
+
+/// `entries` have passed the filter, so the plan selects them all.
+fn decoded(layout: &Arc<Layout>, entries: &[proto::Entry]) -> Result<Vec<Batches>, QueryFailure> {
+    let mut decoded = Vec::new();
+    let mut batch = Batch::new(&layout.plan);
+    for entries in entries.chunks(PAGE_ROWS as usize) {
+        for entry in entries {
+            batch.push(&entry.key, &entry.value);
+        }
+        decoded.push(Batches::new(layout.clone(), batch.take(), (0..entries.len()).collect())?);
+    }
+    Ok(decoded)
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   GetFlightInfo ─▶ plan ─▶ snapshot, query coordinator (type counts) ─▶ schema, and a ticket for each shard
 //!   DoGet ─────────▶ get ──▶ mirror, or pages of a filtered scan, at the ticket's snapshot ─▶ encode
+//!                        └─▶ lookup (through an index, without a snapshot) ─────────────────────▶ encode
 //!   DoPut ─────────▶ put ──▶ decode ─▶ frontend writes
 //! ```
 //!
@@ -15,6 +16,7 @@ mod decode;
 mod encode;
 mod get;
 mod holds;
+mod lookup;
 mod plan;
 mod proto;
 mod put;

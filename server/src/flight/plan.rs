@@ -1,11 +1,13 @@
 //! Planning a read: finds its moment, its columns, one type for each over all shards, and the shards' replicas.
 //!
-//! **Invariant.** The columns and their types depend on the rows within the key bounds, and not on the filter.
+//! **Invariant.** The columns and their types depend on the rows that the key bounds and the filter's conditions on
+//! keys and indexed fields select, and not on the rest of the filter.
 
 use super::{
-    command::{Read, Ticket, malformed, scope_json},
+    command::{Read, Ticket, TicketBindings, malformed, scope_json},
     encode::{self, JSON, Layout},
     holds::TICKET_KEEP,
+    lookup,
     proto::{FlightEndpoint, FlightInfo, Location, Opaque},
 };
 use crate::{
@@ -15,18 +17,21 @@ use crate::{
         coordinator::{self, FilterCursor},
         dispatch::PreparedQuery,
         isolation::Scope,
+        wire,
     },
 };
 use kvorum_analytics::{
-    ValueType,
-    keyspace::{KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
+    LogicalType, ValueType,
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
+    query::Rules,
     schema::Schema,
 };
 use kvorum_api::{
     ReadAt, ReadLevel, Refused, Retry, SnapshotId,
-    proto::{QueryDistribution, ShardQueryRequest},
+    proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
 };
 use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest};
+use serde::de::IgnoredAny;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A shard lists its field names only when a column is missing, so the search for fields includes this one.
@@ -51,21 +56,30 @@ pub enum Purpose {
 struct Source<'a> {
     queries: &'a Arc<Queries>,
     at: Option<SnapshotId>,
+    bindings: Option<QueryBindings>,
+    /// Whether the filter selects rows before their types are counted.
+    selects_rows: bool,
 }
 
 impl Source<'_> {
     async fn prepare(&self, request: ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
-        let mut prepared = PreparedQuery::new(self.queries.clone(), request).await?;
+        let mut bindings = self.bindings.clone();
+        if let Some(bindings) = &mut bindings
+            && request.rows.as_ref().is_none_or(|rows| rows.filter.is_empty())
+        {
+            bindings.parameters.clear();
+        }
+        let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, bindings).await?;
         prepared.task.at.clone_from(&self.at);
         Ok(prepared)
     }
 }
 
 /// The type counts of all shards, by column name.
-#[derive(Default)]
 struct Counts {
+    rules: Rules,
     profile: Profile,
-    columns: BTreeMap<String, TypeCounts>,
+    columns: BTreeMap<String, (TypeCounts, ColumnType)>,
 }
 
 impl Counts {
@@ -76,21 +90,45 @@ impl Counts {
             names.iter().filter(|name| *name != KEY_COLUMN).map(|it| format!("\"{}\"", it.replace('"', "\"\"")));
         let mut request = read.query()?;
         request.group_by = quoted.collect::<Vec<_>>().join(",");
+        if names.iter().any(|name| name == ABSENT_FIELD) {
+            // As a group, the whole value would need the text of every document, which a mirror lacks.
+            request.aggregates = format!("sum({VALUE_COLUMN})");
+        }
         let prepared = source.prepare(request).await?;
         let mut profile = coordinator::profile(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await?;
         profile.names.remove(ABSENT_FIELD);
-        let named = prepared.task.plan.names().enumerate();
-        Ok(Counts { columns: named.map(|(index, name)| (name.to_owned(), profile.column(index))).collect(), profile })
+        let plan = &prepared.task.plan;
+        let mut columns = BTreeMap::new();
+        for (index, (name, kind)) in plan.names().zip(plan.types(&profile, &[])).enumerate() {
+            columns.insert(name.to_owned(), (profile.column(index), kind));
+        }
+        Ok(Counts { rules: plan.rules(), profile, columns })
     }
 
     fn column(&self, name: &str) -> TypeCounts {
-        self.columns.get(name).copied().unwrap_or_default()
+        self.columns.get(name).map(|(counts, _)| *counts).unwrap_or_default()
     }
 
-    fn profile_of(&self, plan: &Plan) -> Profile {
-        let mut profile = self.profile.clone();
+    /// By the current rules.
+    fn column_type(&self, name: &str) -> ColumnType {
+        self.columns.get(name).map_or(ValueType::Text.into(), |(_, kind)| *kind)
+    }
+
+    /// The types of the columns of a plan.
+    ///
+    /// # Errors
+    /// No row has one of them.
+    fn resolve(&self, plan: &Plan) -> Result<Vec<ColumnType>, QueryFailure> {
+        let mut profile = Profile::default();
+        profile.rows = self.profile.rows;
+        profile.not_json = self.profile.not_json;
+        profile.names.clone_from(&self.profile.names);
         profile.columns = plan.names().map(|name| self.column(name)).collect();
-        profile
+        let kinds = plan.resolve_types(&profile)?;
+        if self.rules == Rules::Released {
+            return Ok(kinds);
+        }
+        Ok(plan.names().map(|name| self.column_type(name)).collect())
     }
 
     /// Whether the field lies within an object, which has a column of its own.
@@ -98,14 +136,23 @@ impl Counts {
         name.match_indices('.').any(|(dot, _)| self.column(&name[..dot]).others > 0)
     }
 
-    fn type_of(&self, name: &str, declared: Option<&Schema>) -> &'static str {
+    /// The type of a column of the output, as a ticket has it.
+    fn word_of(&self, name: &str, declared: Option<&Schema>) -> String {
+        if self.rules != Rules::Released {
+            let mut kind = self.column_type(name);
+            if kind.readings.is_untyped {
+                kind.logical = LogicalType::Text;
+            }
+            return kind.word();
+        }
         let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == name));
-        match (field, self.column(name)) {
+        let word = match (field, self.column(name)) {
             (Some(field), _) => field.kind.word(),
             _ if name == KEY_COLUMN => ValueType::Text.word(),
             (None, counts) if counts.others > 0 => JSON,
             (None, counts) => counts.kind(Usage::Label).unwrap_or(ValueType::Text).word(),
-        }
+        };
+        word.to_owned()
     }
 }
 
@@ -117,6 +164,8 @@ pub struct ReadPlan {
     pub routes: Vec<Arc<ShardRoute>>,
     pub scope: Scope,
     layout: Arc<Layout>,
+    /// How many rows it selects at least.
+    rows: u64,
 }
 
 impl ReadPlan {
@@ -124,9 +173,12 @@ impl ReadPlan {
     pub fn into_info(mut self, frontend: &Frontend, scheme: &str) -> Result<FlightInfo, Refused> {
         let mut endpoints = Vec::new();
         let mut bytes = 0;
+        if self.ticket.lookup {
+            self.routes.truncate(1);
+        }
         for (index, route) in self.routes.iter().enumerate() {
             self.ticket.shard = route.row.shard.0;
-            let encoded = serde_json::to_vec(&self.ticket).expect("a ticket has only strings and integers");
+            let encoded = serde_json::to_vec(&self.ticket).expect("a ticket's maps have strings as keys");
             bytes += encoded.len();
             if bytes > TICKETS_BYTES_MAX {
                 let fix = "name fewer columns, or shorten the filter";
@@ -141,9 +193,10 @@ impl ReadPlan {
     }
 }
 
-/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can.
+/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can,
+/// unless an index finds its rows.
 pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> Result<ReadPlan, QueryFailure> {
-    let mut prepared = PreparedQuery::new(queries.clone(), read.query()?).await?;
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), read.query()?, read.parameters()).await?;
     if let Some(at) = read.moment()? {
         let moment = prepared.read_at(&at).await?;
         let _keep_alive = moment.keep_alive(&queries.frontend);
@@ -160,20 +213,39 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
     if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
         return plan_in(queries, &prepared, read, Scope::PerShard).await;
     }
-    let mut opened = open_snapshot(&queries.frontend, &prepared).await;
-    if opened.as_ref().is_err_and(QueryFailure::is_transient) {
-        // An election must not cost the read its snapshot.
-        wait_for_shards(queries, &read).await?;
-        opened = open_snapshot(&queries.frontend, &prepared).await;
+    if !prepared.task.plan.index_conditions().is_empty() {
+        let mut planned = plan_in(queries, &prepared, read.clone(), Scope::Whole).await?;
+        if planned.rows <= lookup::ROWS_MAX {
+            planned.ticket.lookup = true;
+            return Ok(planned);
+        }
     }
-    let fallback = match opened {
+    let fallback = match default_snapshot(queries, &prepared, &read).await? {
         Ok((id, _keep_alive)) => match plan_in(queries, &prepared, read.clone(), Scope::Snapshot(id)).await {
             Err(QueryFailure::Snapshot(error)) => Scope::fallback(error),
             outcome => return outcome,
         },
-        Err(failure) => Scope::fallback(failure),
+        Err(fallback) => fallback,
     };
     plan_in(queries, &prepared, read, fallback).await
+}
+
+/// The snapshot of a linearizable read that names no moment, or the scope of going on without one.
+///
+/// # Errors
+/// A shard is unavailable.
+pub async fn default_snapshot(
+    queries: &Arc<Queries>,
+    prepared: &PreparedQuery,
+    read: &Read,
+) -> Result<Result<(SnapshotId, KeepAlive), Scope>, QueryFailure> {
+    let mut opened = open_snapshot(&queries.frontend, prepared).await;
+    if opened.as_ref().is_err_and(QueryFailure::is_transient) {
+        // An election must not cost the read its snapshot.
+        wait_for_shards(queries, read).await?;
+        opened = open_snapshot(&queries.frontend, prepared).await;
+    }
+    Ok(opened.map_err(Scope::fallback))
 }
 
 async fn open_snapshot(frontend: &Frontend, prepared: &PreparedQuery) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
@@ -198,7 +270,9 @@ async fn plan_in(
     mut read: Read,
     scope: Scope,
 ) -> Result<ReadPlan, QueryFailure> {
-    let source = Source { queries, at: scope.snapshot().cloned() };
+    let filter = &prepared.task.plan;
+    let bindings = prepared.bindings.clone();
+    let source = Source { queries, at: scope.snapshot().cloned(), bindings, selects_rows: filter.selects_rows() };
     let stored_schema = &prepared.resolved.keyspace.row.options.schema;
     let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
     if has_stored_schema {
@@ -217,19 +291,17 @@ async fn plan_in(
         Some(names) => (Counts::of(&source, &read, &names).await?, names),
         None => discover(&source, &read, declared_names).await?,
     };
-    let columns = names.iter().map(|name| (name.clone(), counts.type_of(name, declared.as_ref()).to_owned())).collect();
+    let columns = names.iter().map(|name| (name.clone(), counts.word_of(name, declared.as_ref()))).collect();
     let snapshot = scope.snapshot().filter(|_| read.at.is_none()).map(SnapshotId::to_string);
-    let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns, snapshot };
-
-    let runner = &queries.runner;
-    let filter = &prepared.task.plan;
-    let kinds = filter.resolve(&counts.profile_of(filter))?;
-    coordinator::check_types(runner, filter, &kinds).await?;
-    ticket.filter_types = kinds.iter().map(|kind| kind.word().to_owned()).collect();
-    let layout = Layout::of(runner, &ticket).await?;
-    layout.plan.resolve(&counts.profile_of(&layout.plan))?;
+    let kinds = counts.resolve(filter)?;
+    coordinator::check_types(&queries.runner, filter, &kinds).await?;
+    let filter_types = kinds.iter().map(|kind| wire::word(*kind, filter.rules())).collect();
+    let bindings = prepared.bindings.as_ref().map(TicketBindings::of);
+    let ticket = Ticket { shard: 0, read, filter_types, columns, snapshot, bindings, lookup: false };
+    let layout = Layout::of(&queries.runner, &ticket).await?;
+    counts.resolve(&layout.plan)?;
     let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
-    Ok(ReadPlan { ticket, routes, scope, layout })
+    Ok(ReadPlan { ticket, routes, scope, layout, rows: counts.profile.rows })
 }
 
 fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
@@ -256,36 +328,40 @@ async fn discover(
     declared: Vec<String>,
 ) -> Result<(Counts, Vec<String>), QueryFailure> {
     let mut names = vec![KEY_COLUMN.to_owned()];
-    let mut counts = Counts::default();
-    let mut found = [first_fields(source, read).await?, declared.clone()].concat();
-    for _ in 0..2 {
-        let known = names.len();
-        for name in found {
-            if !names.contains(&name) && !counts.is_nested(&name) && name != ABSENT_FIELD {
-                names.push(name);
-            }
+    for name in [first_fields(source, read).await?, declared.clone()].concat() {
+        if !names.contains(&name) && name != ABSENT_FIELD {
+            names.push(name);
         }
-        if names.len() == known {
-            break;
-        }
-        names = checked(names)?;
-        counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
-        found = counts.profile.names.iter().cloned().collect();
     }
-    names.retain(|name| match name.as_str() {
-        _ if name == KEY_COLUMN || declared.contains(name) => true,
-        VALUE_COLUMN => counts.column(name).kind(Usage::Label).is_some(),
-        _ => counts.column(name).total() > 0 && !counts.is_nested(name),
+    names = checked(names)?;
+    let mut counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
+    let known = names.len();
+    if counts.column(VALUE_COLUMN).kind(Usage::Label).is_some() && !names.iter().any(|name| name == VALUE_COLUMN) {
+        names.insert(1, VALUE_COLUMN.to_owned());
+    }
+    for name in &counts.profile.names {
+        if !names.contains(name) && !counts.is_nested(name) && name != VALUE_COLUMN {
+            names.push(name.clone());
+        }
+    }
+    if names.len() > known {
+        names = checked(names)?;
+        counts = Counts::of(source, read, &names).await?;
+    }
+    names.retain(|name| {
+        name == KEY_COLUMN || declared.contains(name) || (counts.column(name).total() > 0 && !counts.is_nested(name))
     });
     Ok((counts, names))
 }
 
-/// [`VALUE_COLUMN`], and the fields of the first page of rows.
+/// The fields of the first page of rows, and [`VALUE_COLUMN`] if one of those is JSON but no object.
 async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, QueryFailure> {
     const ROWS: u64 = 256;
     let mut request = read.query()?;
     let rows = request.rows.get_or_insert_default();
-    rows.filter.clear();
+    if !source.selects_rows {
+        rows.filter.clear();
+    }
     rows.scan.get_or_insert_default().limit = ROWS;
     let prepared = source.prepare(request).await?;
     let runner = &source.queries.runner;
@@ -302,7 +378,11 @@ async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, Q
         for entry in &entries {
             table.put(&entry.key, &entry.value, None);
         }
-        table.column_names().map(str::to_owned).collect()
+        let is_bare = |value: &[u8]| {
+            !value.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok()
+        };
+        let has_bare_value = entries.iter().any(|entry| is_bare(&entry.value));
+        table.column_names().filter(|name| has_bare_value || *name != VALUE_COLUMN).map(str::to_owned).collect()
     };
     Ok(runner.pool().run(fields).await)
 }
