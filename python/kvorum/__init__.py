@@ -16,6 +16,7 @@ from ._records import (
     Entry,
     FailedWrite,
     HistoryInfo,
+    IndexInfo,
     KeyVersion,
     Leader,
     LeaseInfo,
@@ -24,6 +25,7 @@ from ._records import (
     Result,
     SnapshotInfo,
     scope_of,
+    warnings_of,
 )
 from .blocking import (
     Cache,
@@ -77,6 +79,7 @@ __all__ = [
     "HistoryInfo",
     "HistoryUnavailable",
     "Incomplete",
+    "IndexInfo",
     "InvalidRequest",
     "KeyVersion",
     "Keyspace",
@@ -107,4 +110,5 @@ __all__ = [
     "aio",
     "connect",
     "scope_of",
+    "warnings_of",
 ]

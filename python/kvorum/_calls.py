@@ -5,13 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
-import re
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast
 
-from . import _native
+from . import _native, _parameters
+from ._parameters import Parameters
 from ._records import (
     CacheStats,
     Change,
@@ -20,15 +20,18 @@ from ._records import (
     Entry,
     FailedWrite,
     HistoryInfo,
+    IndexInfo,
     KeyVersion,
     Leader,
     LeaseInfo,
     ReadScope,
     Resolved,
+    ScanWarnings,
     SnapshotDone,
     SnapshotInfo,
     Stalled,
     import_pyarrow,
+    warn,
 )
 from ._resources import Resource, Resources, closed_error
 from ._settings import Data, Seconds, Settings
@@ -58,7 +61,7 @@ TransactionEvent: TypeAlias = Change | Commit | Resolved
 E = TypeVar("E", bound=TransactionEvent)
 
 STAR_ROWS = 1_000
-"""`*` stands for the fields of this many rows."""
+"""Until a cluster's upgrade is finalized, `*` stands for the fields of this many rows."""
 
 
 class Condition(TypedDict, total=False):
@@ -74,6 +77,7 @@ class Selection(TypedDict, total=False):
     """The rows of a Flight read, and how they are typed."""
 
     where: str
+    parameters: Parameters
     prefix: Data
     start: Data
     end: Data
@@ -151,10 +155,6 @@ def _watched(key: Data | None, prefix: Data | None) -> Data:
     return key or prefix or b""
 
 
-def has_star(sql: str) -> bool:
-    return re.search(r"(\bselect|\bdistinct|,)\s*\*", sql, re.IGNORECASE) is not None
-
-
 def star_columns(entries: Iterable[Entry]) -> list[str]:
     """The fields of these rows that are not objects, as in `kvctl query`."""
     is_object: dict[str, bool] = {}
@@ -197,7 +197,8 @@ class Client(Resource[_native.Client]):
     ) -> Op[None]:
         """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
 
-        `schema` declares the types of fields, such as "day:date, tags:json", for queries and data frames.
+        `schema` declares the types of fields, such as "day:date, tags:json", for queries and data frames. It needs
+        `columnar`.
         """
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
@@ -354,18 +355,22 @@ class Keyspace(Resource[_native.Keyspace]):
         reverse: bool = False,
         keys_only: bool = False,
         where: str = "",
+        parameters: Parameters = None,
         select: Sequence[str] = (),
         at: Moment | None = None,
-    ) -> _native.Stream[Entry | ReadScope]:
+    ) -> _native.Stream[Entry | ReadScope | ScanWarnings]:
         """Iterates over entries: in key order, unless the keyspace is sharded by hash, where it reads every shard.
 
         `end` is exclusive, and `after` resumes behind the last key of an earlier scan. `where` is an SQL condition on
-        JSON fields, and `select` replaces each value by an object of those fields. Only with `at`, such as "now",
-        are all shards read at one moment.
+        JSON fields, with `parameters` as in `query`, and `select` replaces each value by an object of those fields.
+        Only with `at`, such as "now", are all shards read at one moment.
         """
         _check_bounds(prefix, start, end)
         bounds = (prefix, start, end, after)
-        return self._reader(at).scan(bounds, _limit(limit), (reverse, keys_only), where, _listed(select))
+        if parameters and not where:
+            raise ValueError("parameters belong to where: give a condition such as 'day = ?'")
+        condition = (where, _parameters.encode(parameters))
+        return self._reader(at).scan(bounds, _limit(limit), (reverse, keys_only), condition, _listed(select))
 
     def _watch(
         self,
@@ -462,6 +467,7 @@ class Keyspace(Resource[_native.Keyspace]):
         having: str = "",
         order_by: str = "",
         limit: int | None = None,
+        parameters: Parameters = None,
         schema: str = "",
         timeout: Seconds | None = None,
         at: Moment | None = None,
@@ -469,7 +475,22 @@ class Keyspace(Resource[_native.Keyspace]):
         """Computes aggregates such as `count(), avg(dep_delay) as delay` on the nodes."""
         import_pyarrow()
         clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
-        return self._reader(at).query((clauses, limit), schema, timeout)
+        return self._reader(at).query((clauses, limit), _parameters.encode(parameters), schema, timeout)
+
+    def _create_index(self, field: str, type: str = "text", *, wait: bool = True) -> Op[IndexInfo]:
+        """Indexes a JSON field of a CP keyspace for `=` and `IN`, and declares its type for all queries.
+
+        It is built online. With `wait` this returns once every replica has it; the build outlasts an interrupted wait.
+        """
+        return self._client._native.create_index(self.name, field, type, wait)
+
+    def _drop_index(self, field: str) -> Op[None]:
+        """Removes the index on a field."""
+        return self._client._native.drop_index(self.name, field)
+
+    def _indexes(self) -> Op[list[IndexInfo]]:
+        """The indexes, and how far each is built."""
+        return self._client._native.indexes(self.name)
 
     def _flight_settings(self) -> Settings:
         """The client's settings, with this handle's timeout and all the nodes that it knows as endpoints."""
@@ -489,6 +510,7 @@ class Keyspace(Resource[_native.Keyspace]):
         _check_names(rows, Selection.__annotations__)
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
         command.update(keyspace=self.name, level=self._level, session=self.session_token, at=_moment(rows.get("at")))
+        command["parameters"] = _parameters.to_json(rows.get("parameters")) or None
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:
@@ -820,6 +842,10 @@ class Scan(Buffered):
     def _is_waiting(self) -> bool:
         if self._items and isinstance(self._items[0], ReadScope):
             self.scope = self._items.popleft()
+        if self._items and isinstance(self._items[0], ScanWarnings):
+            messages = self._items.popleft().messages
+            if messages:
+                warn("\n".join(messages))
         return super()._is_waiting()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import warnings
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -11,11 +12,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 from . import errors
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     import pyarrow
 
 T = TypeVar("T")
 
 _SCOPE_KEY = b"kvorum.scope"
+_WARNINGS_KEY = b"kvorum.warnings"
 
 
 class Entry(NamedTuple):
@@ -185,6 +189,36 @@ class Stalled(NamedTuple):
     why: str
 
 
+class ScanWarnings(NamedTuple):
+    """The last item of a filtered scan."""
+
+    messages: list[str]
+
+
+class IndexInfo(NamedTuple):
+    """An index, and how far it is built."""
+
+    keyspace: str
+    field: str
+    type: str
+    is_ready: bool
+    """Whether every replica has built it. Until then the others scan, with the same answers."""
+    replicas: int
+    replicas_ready: int
+    rows_indexed: int
+    rows_left_out: int
+    """Rows whose value of the field does not convert to the type."""
+
+
+def built_index(index: IndexInfo) -> IndexInfo:
+    if index.rows_left_out:
+        warn(
+            f"the index on {index.field!r} leaves out {index.rows_left_out} values that are not {index.type}, and "
+            "queries take them as null: an index of the type text holds every value"
+        )
+    return index
+
+
 def error(kind: str, message: str, reason: str, details: Iterable[tuple[str, object]]) -> errors.KvorumError:
     made: errors.KvorumError = getattr(errors, kind)(message)
     vars(made).update(details, reason=reason)
@@ -205,7 +239,7 @@ def committed(id: str, version: str | None, results: list[Result], scope: ReadSc
 
 def partial(result: T, unreachable_shards: int) -> T:
     if unreachable_shards:
-        warnings.warn(f"the result leaves out {unreachable_shards} shards that did not answer", errors.DataWarning, 3)
+        warn(f"the result leaves out {unreachable_shards} shards that did not answer")
     return result
 
 
@@ -218,16 +252,24 @@ def scope_of(result: pyarrow.Table) -> ReadScope | None:
     return ReadScope(**fields | {"time": fields["time"] and datetime.fromisoformat(fields["time"])})
 
 
+def warnings_of(result: pyarrow.Table) -> list[str]:
+    """The warnings of the nodes about a table that `query` or `aggregate` returned; empty for any other."""
+    messages: list[str] = json.loads((result.schema.metadata or {}).get(_WARNINGS_KEY, "[]"))
+    return messages
+
+
 def timestamp(micros: int) -> datetime:
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=micros)
 
 
-def warn_of_nulls(not_json: int, mismatched: Iterable[tuple[str, int]]) -> None:
-    problems = [f"{count} values of {column!r} do not have the column's type" for column, count in mismatched]
-    if not_json:
-        problems.append(f"{not_json} values are not JSON (scan, or read with raw=True, for their bytes)")
-    if problems:
-        warnings.warn("; ".join(problems) + ": they count as null", errors.DataWarning, stacklevel=4)
+def warn(message: str) -> None:
+    """Issues a `DataWarning` at the line that called this package."""
+    level = 1
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, errors.DataWarning, level)
 
 
 def import_pyarrow() -> Any:
@@ -240,24 +282,26 @@ def import_pyarrow() -> Any:
 
 def table(
     names: list[str],
+    types: list[str],
     rows: list[list[Any]],
-    not_json: int,
-    mismatched: list[tuple[str, int]],
+    messages: list[str],
     estimates: list[str],
     scope: ReadScope,
 ) -> pyarrow.Table:
-    """The result of a query. As in `kvctl --as arrow`, lists are JSON text and sums beyond 64 bits are decimals."""
+    """The result of a query. `types` is empty if the cluster's upgrade is not finalized."""
     arrow = import_pyarrow()
+    from . import _tables
 
-    def array(index: int) -> Any:
-        cells = [json.dumps(row[index], default=str) if isinstance(row[index], list) else row[index] for row in rows]
-        is_wide = any(isinstance(cell, int) and not -(2**63) <= cell < 2**63 for cell in cells)
-        return arrow.array(cells, arrow.decimal128(38, 0) if is_wide else None)
-
-    warn_of_nulls(not_json, mismatched)
     if estimates:
-        warnings.warn(f"these are estimates, for lack of memory: {', '.join(estimates)}", errors.DataWarning, 3)
+        messages.append(f"these are estimates, for lack of memory: {', '.join(estimates)}")
     if scope.warning:
-        warnings.warn(scope.warning, errors.DataWarning, 3)
+        messages.append(scope.warning)
+    if messages:
+        warn("\n".join(messages))
+    columns = []
+    for index, name in enumerate(names):
+        columns.append(_tables.column(name, types[index] if types else "", [row[index] for row in rows]))
+    result = arrow.table(columns, names=names)
     metadata = {_SCOPE_KEY: json.dumps(scope._asdict(), default=datetime.isoformat)}
-    return arrow.table([array(index) for index in range(len(names))], names=names, metadata=metadata)
+    metadata[_WARNINGS_KEY] = json.dumps(messages)
+    return result.replace_schema_metadata(metadata | _tables.pandas_metadata(result))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native, errors
+from . import _calls, _native, _parameters, errors
 from ._records import Change, Entry, Leader, import_pyarrow
 from ._resources import owned, owned_async
 from ._settings import Seconds, Settings, settings
@@ -164,6 +164,9 @@ class Keyspace(_calls.Keyspace):
     add = awaitable(_calls.Keyspace._add)
     remove = awaitable(_calls.Keyspace._remove)
     aggregate = awaitable(_calls.Keyspace._aggregate)
+    create_index = awaitable(_calls.Keyspace._create_index)
+    drop_index = awaitable(_calls.Keyspace._drop_index)
+    indexes = awaitable(_calls.Keyspace._indexes)
     scan = owned(Scan, _calls.Keyspace._scan)
     watch = owned_async(Watch, awaitable(_calls.Keyspace._watch))
     watch_transactions = owned_async(TransactionWatch, awaitable(_calls.Keyspace._watch_transactions))
@@ -187,14 +190,26 @@ class Keyspace(_calls.Keyspace):
     load = in_thread(_calls.Keyspace._load)
 
     async def query(
-        self, sql: str, *, schema: str = "", timeout: Seconds | None = None, at: _calls.Moment | None = None
+        self,
+        sql: str,
+        parameters: _parameters.Parameters = None,
+        *,
+        schema: str = "",
+        timeout: Seconds | None = None,
+        at: _calls.Moment | None = None,
     ) -> pyarrow.Table:
-        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
+        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out.
+
+        `parameters` is a list for `?` and `$1`, or a dict for `$name`.
+        """
         import_pyarrow()
-        star = []
-        if _calls.has_star(sql):
+        reader = self._reader(at)
+        encoded = _parameters.encode(parameters)
+        table = await run(reader.query((sql, []), encoded, schema, timeout))
+        if table is None:
             star = _calls.star_columns([entry async for entry in self.scan(limit=_calls.STAR_ROWS, at=at)])
-        return await run(self._reader(at).query((sql, star), schema, timeout))
+            table = await run(reader.query((sql, star), encoded, schema, timeout))
+        return table
 
 
 class Client(_calls.Client):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native, errors
+from . import _calls, _native, _parameters, errors
 from ._records import Change, Entry, Leader, import_pyarrow
 from ._resources import owned
 from ._settings import Seconds, Settings, settings
@@ -172,6 +172,9 @@ class Keyspace(_calls.Keyspace):
     add = blocking(_calls.Keyspace._add)
     remove = blocking(_calls.Keyspace._remove)
     aggregate = blocking(_calls.Keyspace._aggregate)
+    create_index = blocking(_calls.Keyspace._create_index)
+    drop_index = blocking(_calls.Keyspace._drop_index)
+    indexes = blocking(_calls.Keyspace._indexes)
     scan = owned(Scan, _calls.Keyspace._scan)
     watch = owned(Watch, blocking(_calls.Keyspace._watch))
     watch_transactions = owned(TransactionWatch, blocking(_calls.Keyspace._watch_transactions))
@@ -195,12 +198,26 @@ class Keyspace(_calls.Keyspace):
     load = _calls.Keyspace._load
 
     def query(
-        self, sql: str, *, schema: str = "", timeout: Seconds | None = None, at: _calls.Moment | None = None
+        self,
+        sql: str,
+        parameters: _parameters.Parameters = None,
+        *,
+        schema: str = "",
+        timeout: Seconds | None = None,
+        at: _calls.Moment | None = None,
     ) -> pyarrow.Table:
-        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
+        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out.
+
+        `parameters` is a list for `?` and `$1`, or a dict for `$name`.
+        """
         import_pyarrow()
-        star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS, at=at)) if _calls.has_star(sql) else []
-        return self._reader(at).query((sql, star), schema, timeout).wait()
+        reader = self._reader(at)
+        encoded = _parameters.encode(parameters)
+        table = reader.query((sql, []), encoded, schema, timeout).wait()
+        if table is None:
+            star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS, at=at))
+            table = reader.query((sql, star), encoded, schema, timeout).wait()
+        return table
 
 
 class Client(_calls.Client):

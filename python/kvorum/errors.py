@@ -118,8 +118,7 @@ class Incomplete(OutcomeUnknown):
 
 
 class DataWarning(UserWarning):
-    """Some values counted as null because they could not be read, or a result is an estimate, partial or not of one
-    moment."""
+    """Some values were changed or counted as null, or a result is an estimate, partial or not of one moment."""
 
 
 class DuplicateKeyWarning(UserWarning):

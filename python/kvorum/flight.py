@@ -5,21 +5,19 @@ from __future__ import annotations
 import dataclasses
 import json
 import uuid
-import warnings
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import pyarrow as pa
 from pyarrow import flight
 
-from . import errors
+from . import _notices, _tables, errors
 from ._connection import Connection, on_any
-from ._records import warn_of_nulls
+from ._records import warn
 from ._settings import Seconds, Settings, seconds
 from ._upload import SourceError, Upload
 from ._wait import Scope, poll
@@ -32,6 +30,9 @@ if TYPE_CHECKING:
 
 _SHARDS_AT_ONCE = 8
 
+_Notices: TypeAlias = list[Mapping[str, Any]]
+"""The metadata of the batches of a read."""
+
 
 def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
     # Bytes are sent as arrays of numbers.
@@ -41,7 +42,7 @@ def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
 def _warn_of_scope(metadata: Mapping[str, Any]) -> bool:
     """Warns if the read has lost the snapshot that it takes by default, and returns whether it has."""
     if warning := metadata.get("scope", {}).get("warning"):
-        warnings.warn(warning, errors.DataWarning, stacklevel=3)
+        warn(warning)
     return bool(warning)
 
 
@@ -58,16 +59,15 @@ class Shard:
     has_warned: bool = False
     """Whether the plan has already warned that the read has no snapshot."""
 
-    def _stream(self, connection: Connection) -> Iterator[pa.RecordBatch]:
-        """An empty batch with the schema, then the rows."""
+    def _stream(self, connection: Connection, notices: _Notices) -> Iterator[pa.RecordBatch]:
+        """An empty batch with the schema, then the rows. Adds to `notices` once the last has arrived."""
 
         def request() -> tuple[flight.FlightStreamReader, pa.Schema]:
             reader = connection.client.do_get(flight.Ticket(self.ticket), connection.options)
             connection.cleanup.callback(reader.cancel)
             return reader, reader.schema
 
-        not_json = 0
-        mismatched = Counter[str]()
+        received: _Notices = []
         has_warned = self.has_warned
         with connection:
             reader, schema = connection.call(request)
@@ -77,25 +77,35 @@ class Shard:
                 while (chunk := connection.call(next_chunk)) is not None:
                     if chunk.app_metadata:
                         metadata = json.loads(chunk.app_metadata.to_pybytes())
-                        not_json += metadata["not_json"]
-                        mismatched.update(metadata["mismatched"])
+                        received.append(metadata)
                         has_warned = has_warned or _warn_of_scope(metadata)
                     if chunk.data.num_rows:
                         yield chunk.data
             finally:
                 # Ends a step that is still waiting for the node.
                 reader.cancel()
-        warn_of_nulls(not_json, mismatched.items())
+        notices.extend(received)
 
     def read(self) -> pa.Table:
         """All its rows. If a node fails, the read starts again on another, at the same snapshot."""
-        return on_any(self.settings, self.addresses, lambda node: pa.Table.from_batches(list(self._stream(node))))
+        notices: _Notices = []
+        table = self._read(notices)
+        _notices.report(notices)
+        return table
+
+    def _read(self, notices: _Notices) -> pa.Table:
+        def attempt(connection: Connection) -> pa.Table:
+            return pa.Table.from_batches(list(self._stream(connection, notices)))
+
+        return on_any(self.settings, self.addresses, attempt)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Its rows, as they arrive. If a node fails after the first of them, this raises."""
+        return _batches([self])
 
+    def _batches(self, notices: _Notices) -> Iterator[pa.RecordBatch]:
         def start(connection: Connection) -> tuple[pa.RecordBatch | None, Iterator[pa.RecordBatch]]:
-            stream = self._stream(connection)
+            stream = self._stream(connection, notices)
             next(stream)
             return next(stream, None), stream
 
@@ -111,6 +121,16 @@ class Shard:
         # Without any column the rows could not be counted.
         ticket["columns"] = kept or ticket["columns"][:1]
         return dataclasses.replace(self, ticket=json.dumps(ticket).encode())
+
+
+def _batches(shards: list[Shard]) -> Iterator[pa.RecordBatch]:
+    notices: _Notices = []
+    try:
+        for shard in shards:
+            yield from shard._batches(notices)
+    finally:
+        # A reader that stops early has still used the rows of the earlier shards.
+        _notices.report(notices)
 
 
 def _to_pandas(table: pa.Table) -> pandas.DataFrame:
@@ -137,7 +157,7 @@ class Dataset:
     """A read of the same keys that takes a snapshot and looks at no row."""
 
     def pinned(self) -> Dataset:
-        """The same read, with every use at the moment of the plan."""
+        """The same read, with every use at the moment of the plan; but a lookup by index reads the present."""
         return Dataset(self.schema, self.shards)
 
     def _current_shards(self) -> list[Shard]:
@@ -156,28 +176,33 @@ class Dataset:
 
     def to_reader(self) -> pa.RecordBatchReader:
         """Streams the shards one after the other, in bounded memory."""
-        batches = (batch for shard in self._current_shards() for batch in shard.batches())
-        return pa.RecordBatchReader.from_batches(self.schema, batches)
+        return pa.RecordBatchReader.from_batches(self.schema, _batches(self._current_shards()))
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return self.to_reader().__arrow_c_stream__(requested_schema)
 
     def to_arrow(self) -> pa.Table:
-        """All rows, read by several threads."""
+        """All rows, read by several threads. Columns that are declared as `json` become lists and structs."""
         shards = self._current_shards()
+        notices: _Notices = []
         threads = ThreadPoolExecutor(_SHARDS_AT_ONCE, "kvorum-flight")
         try:
             with Scope() as scope:
-                reads = [threads.submit(scope.run, shard.read) for shard in shards]
+                reads = [threads.submit(scope.run, partial(shard._read, notices)) for shard in shards]
                 running = set(reads)
                 while running:
                     for read in poll(running):
                         # The first error ends the other reads.
                         read.result()
                         running.remove(read)
-            return pa.concat_tables(read.result() for read in reads)
         finally:
             threads.shutdown(wait=False, cancel_futures=True)
+        _notices.report(notices)
+        return _tables.with_documents(pa.concat_tables(read.result() for read in reads))
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """All rows, read by several threads. Integers and booleans beside nulls have pandas' nullable types."""
+        return _tables.to_pandas(self.to_arrow())
 
     def to_polars(self) -> polars.DataFrame:
         """All rows, read by several threads."""
@@ -209,8 +234,8 @@ class Dataset:
 
 def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     """Requests the schema and the shards of a read."""
-    # Older nodes refuse the name `at`, even with a null.
-    command = {name: value for name, value in command.items() if name != "at" or value is not None}
+    # Older nodes refuse these names, even with a null.
+    command = {name: value for name, value in command.items() if name not in ("at", "parameters") or value is not None}
 
     def request(connection: Connection) -> flight.FlightInfo:
         with connection:
@@ -225,9 +250,11 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     read_id = uuid.uuid4().hex
     # The oldest supported pyarrow lacks the attribute; the streams then warn.
     has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
-    keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "schema")}
-    snapshot_command = None if "at" in command else {**keys, "raw": True}
-    return Dataset(info.schema, [shard(endpoint) for endpoint in info.endpoints], snapshot_command)
+    keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "parameters", "schema")}
+    shards = [shard(endpoint) for endpoint in info.endpoints]
+    is_lookup = len(shards) == 1 and "lookup" in json.loads(shards[0].ticket)
+    snapshot_command = None if "at" in command or is_lookup else {**keys, "raw": True}
+    return Dataset(info.schema, shards, snapshot_command)
 
 
 def load(settings: Settings, command: Mapping[str, object], data: object, ttl: Seconds | None) -> int:

@@ -2,6 +2,7 @@
 
 use crate::{
     convert::{self, Data, Deferred, NONE, Seconds, invalid},
+    error::Error,
     keyspace::Keyspace,
     op::{Op, Stream},
     runtime::Owned,
@@ -10,7 +11,7 @@ use crate::{
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
-    admin::{KeyspaceOptions, KeyspaceSpec},
+    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec},
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
@@ -53,6 +54,13 @@ impl Client {
             None => Ok(create),
         }
     }
+}
+
+fn index_info(index: IndexInfo) -> Deferred {
+    let IndexInfo { keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_left_out, .. } =
+        index;
+    let fields = (keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_left_out);
+    Deferred::record("IndexInfo", fields)
 }
 
 #[pymethods]
@@ -132,6 +140,35 @@ impl Client {
     fn keyspaces(&self) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
         Ok(Op::new(async move { Ok(admin.keyspaces(&[]).await?.into_iter().map(|it| it.name).collect::<Vec<_>>()) }))
+    }
+
+    fn create_index(&self, keyspace: String, field: String, kind: String, waits: bool) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move {
+            let mut index = admin.create_index(&keyspace, &field, &kind).await?;
+            if waits {
+                let built = Box::pin(admin.wait_for_index(&keyspace, &index.field, |_| {})).await;
+                // The index exists, so a `NotApplied` would be wrong.
+                index = built.map_err(|error| {
+                    let message = format!("the index was created, but the wait for its build failed: {error}");
+                    Error::new("OutcomeUnknown", "UNKNOWN", message, Vec::new())
+                })?;
+            }
+            Ok(Deferred::record("built_index", (index_info(index),)))
+        }))
+    }
+
+    fn drop_index(&self, keyspace: String, field: String) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move { Ok(admin.drop_index(&keyspace, &field).await.map(|()| NONE)?) }))
+    }
+
+    fn indexes(&self, keyspace: String) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move {
+            let indexes = admin.indexes(Some(&keyspace)).await?;
+            Ok(indexes.into_iter().map(index_info).collect::<Vec<_>>())
+        }))
     }
 
     fn configure_history(&self, name: String, keep: Option<Seconds>, bytes_max: Option<u64>) -> PyResult<Op> {

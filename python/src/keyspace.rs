@@ -13,7 +13,8 @@ use crate::{
 };
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_client::{
-    Ap, ClientError, Cp, Effect, Entry, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written, query::Value,
+    Ap, ClientError, Cp, Effect, Entry, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written,
+    query::{Aggregated, FilteredStream, Parameter, Value},
 };
 use pyo3::prelude::*;
 
@@ -30,6 +31,9 @@ pub struct Keyspace {
 
 /// The prefix, the start and the end of a scan, and the key after which it resumes.
 type Bounds = (Option<Data>, Option<Data>, Option<Data>, Option<Data>);
+
+/// The name and the JSON of each parameter; a positional one has an empty name.
+type Parameters = Vec<(String, String)>;
 
 /// A statement and what its `*` stands for; or aggregates, filter, groups, having and order, and a limit.
 #[derive(FromPyObject)]
@@ -226,11 +230,12 @@ impl Keyspace {
         bounds: Bounds,
         limit: u64,
         flags: (bool, bool),
-        filter: String,
+        filter: (String, Parameters),
         select: Vec<String>,
     ) -> PyResult<Stream> {
         let (prefix, start, end, after) = bounds;
         let (reverse, keys_only) = flags;
+        let (filter, parameters) = filter;
         let mut scan = self.handle()?.scan().full_scan().limit(limit);
         let setters: [fn(Scan, bytes::Bytes) -> Scan; 4] = [Scan::prefix, Scan::start, Scan::end, Scan::after];
         for (set, bound) in setters.into_iter().zip([prefix, start, end, after]) {
@@ -251,8 +256,12 @@ impl Keyspace {
             let items = scan.into_future().map_ok(|it| with_scope(it.scope().clone(), it.into_stream()));
             return Ok(Stream::new(items.try_flatten_stream()));
         }
-        let filtered = scan.filter(filter).select(select).into_future();
-        Ok(Stream::new(filtered.map_ok(|it| with_scope(it.scope().clone(), it.into_stream())).try_flatten_stream()))
+        let mut filtered = scan.filter(filter).select(select);
+        for (name, json) in parameters {
+            let value = Parameter::from_json(json);
+            filtered = if name.is_empty() { filtered.param(value) } else { filtered.named_param(name, value) };
+        }
+        Ok(Stream::new(filtered.into_future().map_ok(filtered_items).try_flatten_stream()))
     }
 
     fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
@@ -268,7 +277,9 @@ impl Keyspace {
         Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
     }
 
-    fn query(&self, query: Query, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
+    /// `None` if the statement has a `*` that the cluster cannot expand yet.
+    fn query(&self, query: Query, parameters: Parameters, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
+        let lacks_star_columns = matches!(&query, Query::Statement(_, star) if star.is_empty());
         let query = match query {
             Query::Statement(text, star) => self.handle()?.query(text).star_columns(star),
             Query::Clauses([aggregates, filter, groups, having, order], limit) => {
@@ -281,6 +292,10 @@ impl Keyspace {
             }
         };
         let mut query = query.schema(schema);
+        for (name, json) in parameters {
+            let value = Parameter::from_json(json);
+            query = if name.is_empty() { query.param(value) } else { query.named_param(name, value) };
+        }
         if let Some(timeout) = timeout {
             query = query.timeout(timeout.0);
         }
@@ -288,12 +303,11 @@ impl Keyspace {
             query = query.at(at);
         }
         Ok(Op::new(async move {
-            let answer = query.await?;
-            let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();
-            let mismatched: Vec<_> = answer.skipped.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
-            let scope = snapshot::scope(&answer.scope);
-            let fields = (answer.columns, rows, answer.skipped.not_json, mismatched, answer.estimates, scope);
-            Ok(Deferred::record("table", fields))
+            match query.await {
+                Ok(answer) => Ok(Some(table(answer))),
+                Err(error) if lacks_star_columns && error.needs_star_columns() => Ok(None),
+                Err(error) => Err(error.into()),
+            }
         }))
     }
 
@@ -387,13 +401,34 @@ fn with_scope<E>(
     stream::iter([Ok(snapshot::scope(&scope))]).chain(entries.map_ok(convert::entry))
 }
 
+/// The items of a filtered scan: its scope, its entries, then its warnings.
+fn filtered_items(scan: FilteredStream) -> impl futures::Stream<Item = Result<Deferred, ClientError>> {
+    let scope = snapshot::scope(scan.scope());
+    let rest = stream::try_unfold(Some(scan), |scan| async move {
+        let Some(mut scan) = scan else { return Ok::<_, ClientError>(None) };
+        if let Some(entry) = scan.next().await? {
+            return Ok(Some((convert::entry(entry), Some(scan))));
+        }
+        let messages: Vec<String> = scan.warnings().iter().map(|warning| warning.message.clone()).collect();
+        Ok(Some((Deferred::record("ScanWarnings", (messages,)), None)))
+    });
+    stream::iter([Ok(scope)]).chain(rest)
+}
+
+fn table(answer: Aggregated) -> Deferred {
+    let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();
+    let warnings: Vec<String> = answer.warnings.into_iter().map(|warning| warning.message).collect();
+    let scope = snapshot::scope(&answer.scope);
+    Deferred::record("table", (answer.columns, answer.column_types, rows, warnings, answer.estimates, scope))
+}
+
 fn cell(value: Value) -> Deferred {
     match value {
         Value::Integer(number) => Deferred::new(number),
         Value::Float(number) => Deferred::new(number),
         Value::Bool(flag) => Deferred::new(flag),
         Value::Timestamp(micros) => Deferred::record("timestamp", (micros,)),
-        Value::Text(text) => Deferred::new(text),
+        Value::Text(text) | Value::Decimal(text) => Deferred::new(text),
         Value::List(values) => Deferred::new(values.into_iter().map(cell).collect::<Vec<_>>()),
         _ => Deferred::new(NONE),
     }

@@ -200,8 +200,10 @@ impl Read {
     }
 
     pub fn parameters(&self) -> Vec<proto::QueryParameter> {
-        let parameter =
-            |name: &str, value: &serde_json::Value| proto::QueryParameter { name: name.into(), json: value.to_string() };
+        let parameter = |name: &str, value: &serde_json::Value| proto::QueryParameter {
+            name: name.into(),
+            json: value.to_string(),
+        };
         match &self.parameters {
             None => Vec::new(),
             Some(Parameters::Positional(values)) => values.iter().map(|value| parameter("", value)).collect(),

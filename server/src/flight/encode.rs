@@ -9,7 +9,14 @@ use super::{
 };
 use crate::{
     frontend::convert::from_proto,
-    services::query::{NO_AGGREGATES, QueryFailure, coordinator::Notices, isolation::Scope, parse, shard::{ShardRunner, Task}, wire},
+    services::query::{
+        NO_AGGREGATES, QueryFailure,
+        coordinator::Notices,
+        isolation::Scope,
+        parse,
+        shard::{ShardRunner, Task},
+        wire,
+    },
 };
 use arrow_array::{
     ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
@@ -272,7 +279,8 @@ impl Batches {
     /// `view` has one segment, and `rows` ascend.
     pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Result<Batches, QueryFailure> {
         let fields = layout.outputs.iter().filter(|output| output.name != KEY_COLUMN);
-        let (indices, kinds): (Vec<usize>, Vec<ValueType>) = fields.map(|output| (output.index, output.kind.physical())).unzip();
+        let (indices, kinds): (Vec<usize>, Vec<ValueType>) =
+            fields.map(|output| (output.index, output.kind.physical())).unzip();
         let chunk = view.columns(indices).chunks(&kinds).swap_remove(0);
         let profile = view.profile();
         layout.check_types(&profile)?;

@@ -161,7 +161,12 @@ struct Stream<'a> {
 
 impl Stream<'_> {
     /// Sends the rows of a shard that follow `after`, which it advances, so that a failed read can be continued.
-    async fn send_shard(&mut self, id: ShardId, shard: &RoutedShards<'_>, after: &mut Bytes) -> Result<(), QueryFailure> {
+    async fn send_shard(
+        &mut self,
+        id: ShardId,
+        shard: &RoutedShards<'_>,
+        after: &mut Bytes,
+    ) -> Result<(), QueryFailure> {
         if !self.is_raw
             && after.is_empty()
             && let Some(rows) = self.prepared.mirror_rows(id, &self.task, self.layout.plan.clone()).await
