@@ -26,6 +26,7 @@ use kvorum_api::{
     ReadAt, ReadLevel, Refused,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
+use kvorum_consensus::txn::snapshot::Race;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc::{self, Sender},
@@ -296,8 +297,9 @@ async fn compute(
         prepared = PreparedQuery::with_bindings(queries.clone(), request.clone(), prepared.bindings.clone()).await?;
     };
     queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
-    // A query that is over at once, or reads one shard, says little about the next one.
-    if snapshot.is_none() && scope != Scope::PerShard && !prepared.task.plan.selects_rows() {
+    // A query of few rows may miss the transactions that the next one meets.
+    let is_telling = result.race == Race::Seen || !prepared.task.plan.selects_rows();
+    if snapshot.is_none() && scope != Scope::PerShard && is_telling {
         queries.races.remember(keyspace, result.race);
     }
     Ok((result, scope))

@@ -243,6 +243,7 @@ impl Sink for Page {
         let mut entries: Vec<proto::Entry> = data.map(|row| to_proto::row(row, self.sharding)).collect();
         entries.retain(|entry| self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&entry.key)));
         let mut view = self.decode(&entries);
+        let mut examined = entries.len();
         let mut is_full = false;
         for index in self.matching(&view)? {
             let entry = &entries[index];
@@ -255,14 +256,15 @@ impl Sink for Page {
             self.entries.push(proto::Entry { value, ..entry.clone() });
             if self.bytes >= PAGE_BYTES || self.entries.len() as u64 >= limit {
                 // The next page examines the rest, and must not count it twice.
-                view = self.decode(&entries[..=index]);
+                examined = index + 1;
+                view = self.decode(&entries[..examined]);
                 last_key = entry.key.clone();
                 is_full = true;
                 break;
             }
         }
         self.profile.add(&view.profile());
-        self.examined += view.rows() as u64;
+        self.examined += examined as u64;
         self.resume_after = (is_full || self.examined >= PAGE_ROWS_EXAMINED).then_some(last_key);
         Ok(self.resume_after.is_some())
     }
