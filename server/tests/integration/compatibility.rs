@@ -241,3 +241,49 @@ async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
         after_roles
     );
 }
+
+/// Until then a node of the release may hold a shard, and would plan the same text differently.
+#[tokio::test]
+async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
+    let cluster = start_on_released_data(SECOND);
+    let token = cluster.root().join("admin.token").display().to_string();
+    let run = async |line: &str| {
+        let arguments: Vec<&str> = ["--token-file", &token].into_iter().chain(line.split('|')).collect();
+        kvctl(&cluster, &arguments).await
+    };
+    read(&cluster, "keyspace create notes --shard-by hash:3").await;
+    for (key, value) in [("a", r#"{"n":1,"tags":["x"]}"#), ("b", r#"{"n":2}"#), ("c", r#"{"n":"many"}"#)] {
+        read_with(&cluster, &["-k", "notes", "put", key, value]).await;
+    }
+    let query = async |rest: &str| run(&format!("-k|notes|query|--as|csv|--distribution|round-robin|{rest}")).await;
+    let lookup = "SELECT sum(n) AS n WHERE _key IN ('a', 'b')|--explain";
+    let released = query(lookup).await.ok();
+    assert_eq!((released.out.as_str(), released.err.matches(" scan ").count()), ("n\n3\n", 3), "{released:?}");
+    assert!(released.err.contains("`n` that are not i64 and count as null: 1"), "{released:?}");
+    assert!(query("SELECT * WHERE _key = 'b'").await.ok().out.contains('2'));
+    assert_eq!(query("SELECT 1 + 1 AS two").await.ok().out, "two\n2\n");
+    let newer = [
+        "SELECT n WHERE _key = ?|--param|a",
+        "SELECT n WHERE list_contains(tags, 'x')",
+        "SELECT count(*) WHERE now() > '2024-01-01'",
+        "SELECT count(day)|--schema|day:date",
+    ];
+    for rest in newer {
+        query(rest).await.refused(&["kvctl cluster upgrade finalize"]);
+    }
+    // The lock works without its flag, so its two counters are rows.
+    let count_after_lock = async || {
+        run("-k|notes|lock|job|--|/bin/true").await.ok();
+        query("SELECT count(*) AS n").await.ok().out
+    };
+    assert_eq!(count_after_lock().await, "n\n5\n");
+
+    read(&cluster, "cluster upgrade finalize").await;
+    wait_until("every node to flag the rows", || async { (count_after_lock().await == "n\n3\n").then_some(()) }).await;
+    for rest in newer {
+        wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
+    }
+    let current = wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });
+    let current = current.await;
+    assert!(current.out == released.out && !current.err.contains("warning"), "{current:?}");
+}

@@ -40,6 +40,7 @@ mod protocols;
 mod python;
 mod query;
 mod query_in_process;
+mod query_selection;
 mod query_snapshots;
 mod readiness;
 mod recovery;

@@ -26,35 +26,35 @@ use std::{
 const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"500ms\"\nelection_max = \"1000ms\"\n";
 
 /// A running cluster and a client of it.
-struct Fixture {
-    cluster: Cluster,
-    client: Client,
+pub struct Fixture {
+    pub cluster: Cluster,
+    pub client: Client,
 }
 
 impl Fixture {
-    async fn start(nodes: u64, config: &str) -> Fixture {
+    pub async fn start(nodes: u64, config: &str) -> Fixture {
         let cluster = Cluster::start_with(nodes, |_| format!("{QUICK}{config}")).await;
         let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
         Fixture { client: Client::new(cluster.endpoints(), options).unwrap(), cluster }
     }
 
     /// Runs `kvctl`; arguments are separated by `|`.
-    async fn run(&self, line: &str) -> Run {
+    pub async fn run(&self, line: &str) -> Run {
         kvctl(&self.cluster, &line.split('|').collect::<Vec<_>>()).await
     }
 
-    async fn create(&self, name: &str, flags: &str) {
+    pub async fn create(&self, name: &str, flags: &str) {
         self.run(&format!("keyspace create {name} {flags}").trim().replace(' ', "|")).await.ok();
     }
 
-    async fn put_all(&self, keyspace: &str, rows: &[(&str, &str)]) {
+    pub async fn put_all(&self, keyspace: &str, rows: &[(&str, &str)]) {
         for (key, value) in rows {
             self.client.keyspace(keyspace).put(key.to_string(), value.to_string()).await.unwrap();
         }
     }
 
     /// Waits until the keyspace has this many mirrors, all in this state.
-    async fn mirrors_are(&self, keyspace: &str, count: usize, state: &str) {
+    pub async fn mirrors_are(&self, keyspace: &str, count: usize, state: &str) {
         wait_until("the mirrors", || async {
             let mirrors = self.client.admin().mirrors(keyspace).await;
             (mirrors.len() == count && mirrors.iter().all(|mirror| mirror.state == state)).then_some(())

@@ -189,6 +189,13 @@ fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     let result = query("select odd, sum(n) as total from hashed group by odd order by odd").json();
     assert_eq!((&result["columns"], &result["rows"]), (&json!(["odd", "total"]), &json!([[0, 6], [1, 9]])));
     assert_eq!(query("select * where n = 3").json()["rows"][0][0], "k3");
+    let body = json!({ "sql": "select * where n = $n", "parameters": { "n": 3 }, "star_fields": true });
+    let own = two.json("POST", "/v1/keyspaces/hashed/query", body).json();
+    assert!(own["columns"].as_array().unwrap().contains(&json!("odd")) && own["warnings"] == json!([]), "{own}");
+    let body = json!({ "sql": "select ? + 1 as day, 0.1 + 0.2 as sum", "parameters": [{ "date": "2024-01-31" }] });
+    let typed = two.json("POST", "/v1/keyspaces/hashed/query", body).json();
+    assert_eq!((&typed["rows"], &typed["column_types"][0]), (&json!([["2024-02-01", 0.3]]), &json!("date")));
+    two.json("POST", "/v1/keyspaces/hashed/query", json!({ "sql": "select ?", "parameters": 1 })).fails(400, "MALFORMED");
     query("select from where").fails(400, "QUERY_INVALID");
 
     assert_eq!(one.get("/v1/nodes").json()["nodes"].as_array().unwrap().len(), 3);

@@ -1,0 +1,223 @@
+//! Row selection on real nodes: access paths, `*`, parameters, logical types, and the rows of locks.
+
+use crate::{cluster::wait_until, query::Fixture};
+use kvorum_api::proto::{self, query_client::QueryClient, query_value::Kind};
+use kvorum_client::{
+    ReadAt,
+    query::{Aggregated, Distribution, Parameter, Value},
+};
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// Each of two shards gets more than one page of them.
+const USERS: i64 = 5_000;
+
+async fn load_users(fixture: &Fixture, name: &str, flags: &str) {
+    fixture.create(name, flags).await;
+    let row = |n: i64| (format!("u/{n:04}"), json!({ "n": n, "email": format!("{n}@x"), "plan": "free" }).to_string());
+    let file = fixture.cluster.root().join("users.jsonl");
+    let line = |(key, value)| json!({ "key": key, "value": value }).to_string() + "\n";
+    std::fs::write(&file, (0..USERS).map(row).map(line).collect::<String>()).unwrap();
+    fixture.run(&format!("-k|{name}|import|{}", file.display())).await.ok();
+}
+
+fn integers(answer: &Aggregated) -> Vec<i64> {
+    answer.rows.iter().map(|row| row[0].as_i64().unwrap()).collect()
+}
+
+/// The sources that answered, the number of shards, and the rows that they read.
+fn access(answer: &Aggregated) -> (String, usize, u64) {
+    let sources: BTreeSet<&str> = answer.shards.iter().map(|shard| shard.source.as_str()).collect();
+    (Vec::from_iter(sources).join(" "), answer.shards.len(), answer.shards.iter().map(|shard| shard.rows).sum())
+}
+
+async fn numbers_where(fixture: &Fixture, name: &str, filter: &str) -> Aggregated {
+    let query = fixture.client.keyspace(name).query(format!("SELECT n WHERE {filter} ORDER BY n"));
+    // In turn, so that some shards answer from another node.
+    query.distribution(Distribution::RoundRobin).await.unwrap()
+}
+
+async fn check_keys(fixture: &Fixture, name: &str) {
+    let one = numbers_where(fixture, name, "_key = 'u/0007'").await;
+    assert_eq!((integers(&one), access(&one)), (vec![7], ("key".into(), 1, 1)), "{name}");
+    let none = numbers_where(fixture, name, "_key = 'u/0007' AND _key = 'u/0008'").await;
+    assert_eq!((integers(&none), access(&none)), (vec![], ("key".into(), 1, 0)), "{name}");
+    // More keys than a shard reads as gets.
+    let wanted: Vec<i64> = (0..USERS).step_by(50).collect();
+    let keys: Vec<String> = wanted.iter().map(|n| format!("u/{n:04}")).chain(["absent".to_owned()]).collect();
+    let query = fixture.client.keyspace(name).query("SELECT n WHERE _key IN ? ORDER BY n").param(keys);
+    let many = query.await.unwrap();
+    assert_eq!((integers(&many), many.shards.len()), (wanted, 2), "{name}");
+    let first = fixture.client.keyspace(name).query("SELECT n LIMIT 3").await.unwrap();
+    assert_eq!((first.rows.len(), access(&first).2), (3, 2_000), "{name}");
+}
+
+async fn check_ranges(fixture: &Fixture) {
+    let filter = "_key LIKE 'u/000%' OR _key BETWEEN 'u/1000' AND 'u/1001'";
+    let expected: Vec<i64> = (0..10).chain([1_000, 1_001]).collect();
+    let ranged = numbers_where(fixture, "ranged", filter).await;
+    assert_eq!((integers(&ranged), access(&ranged)), (expected.clone(), ("range".into(), 1, 12)));
+    let hashed = numbers_where(fixture, "hashed", filter).await;
+    assert_eq!((integers(&hashed), access(&hashed)), (expected, ("scan".into(), 2, USERS as u64)));
+    let line = "-k|ranged|scan|--where|_key IN ('u/0001', 'u/0003', 'u/4000')|--reverse|--keys-only|-o|raw|--explain";
+    let scanned = fixture.run(line).await.ok();
+    assert_eq!((scanned.out.as_str(), scanned.err.matches(" key ").count()), ("u/4000\nu/0003\nu/0001\n", 2));
+}
+
+async fn check_index(fixture: &Fixture) {
+    let admin = fixture.client.admin();
+    for field in ["email", "plan"] {
+        admin.create_index("hashed", field, "text").await.unwrap();
+        admin.wait_for_index("hashed", field, |_| {}).await.unwrap();
+    }
+    let filter = "email IN ('7@x', '4321@x', 'nobody') AND n > 0";
+    let found = numbers_where(fixture, "hashed", filter).await;
+    assert_eq!((integers(&found), access(&found)), (vec![7, 4_321], ("index".into(), 2, 2)));
+    let query = fixture.client.keyspace("hashed").query(format!("SELECT n WHERE {filter} ORDER BY n"));
+    let past = query.at(ReadAt::NewSnapshot).await.unwrap();
+    assert_eq!((&past.rows, access(&past).0.as_str()), (&found.rows, "scan"));
+    assert!(past.shards[0].source_reason.contains("does not serve a snapshot"), "{past:?}");
+    let scanned = fixture.run("-k|hashed|scan|--where|email = ?|--param|7@x|--keys-only|-o|raw|--explain").await.ok();
+    assert!(scanned.out == "u/0007\n" && scanned.err.contains("the index on `email`"), "{scanned:?}");
+
+    let count = async || fixture.client.keyspace("hashed").aggregate("count()").filter("plan = 'free'").await.unwrap();
+    let indexed = count().await;
+    assert_eq!((integers(&indexed), access(&indexed).0.as_str()), (vec![USERS], "index"));
+    fixture.run("keyspace|alter|hashed|--columnar").await.ok();
+    fixture.mirrors_are("hashed", 6, "ready").await;
+    let mirrored = count().await;
+    assert_eq!((integers(&mirrored), access(&mirrored).0.as_str()), (vec![USERS], "mirror"));
+    assert_eq!(access(&numbers_where(fixture, "hashed", filter).await).0, "index");
+}
+
+/// Transfers keep the sum of the accounts at 0, within each shard's keys and across both.
+async fn check_lookups_under_transfers(fixture: &Fixture) {
+    let accounts = fixture.client.keyspace("ranged");
+    let transfers = async {
+        for _ in 0..40 {
+            let transfer = fixture.client.transaction().increment(&accounts, "a", 2).increment(&accounts, "b", -1);
+            transfer.increment(&accounts, "z", -1).await.unwrap();
+        }
+    };
+    let sums = async {
+        for _ in 0..40 {
+            let sum = accounts.aggregate("coalesce(sum(_value), 0)").filter("_key IN ('a', 'b', 'z')").await.unwrap();
+            assert!(integers(&sum) == [0] && sum.scope.warning.is_none(), "{sum:?}");
+        }
+    };
+    tokio::join!(transfers, sums);
+    let last = accounts.query("SELECT _value WHERE _key = 'a'").await.unwrap();
+    assert_eq!(integers(&last), [80]);
+}
+
+#[tokio::test]
+async fn conditions_on_keys_and_indexes_read_only_their_rows() {
+    let fixture = Fixture::start(3, "").await;
+    for (name, flags) in
+        [("ranged", "--split-at u/2500"), ("hashed", "--shard-by hash:2"), ("ap", "--mode ap --shard-by hash:2")]
+    {
+        load_users(&fixture, name, flags).await;
+        check_keys(&fixture, name).await;
+    }
+    check_ranges(&fixture).await;
+    check_index(&fixture).await;
+    check_lookups_under_transfers(&fixture).await;
+}
+
+const SHOP: &[(&str, &str)] = &[
+    ("order/1", r#"{"id":1,"total":"12.50","day":"2024-01-31","at":"09:30:00","tags":["a"],"n":1}"#),
+    ("order/2", r#"{"id":2,"total":"0.25","day":"2024-02-01","at":"10:00:00","tags":[],"n":"many"}"#),
+    ("order/3", r#"{"id":3,"n":3}"#),
+    ("user/1", r#"{"name":"O'Hara","plan":"free"}"#),
+];
+
+const SCHEMA: &str = "total:decimal(9,2),day:date,at:time";
+
+async fn check_star_and_parameters(fixture: &Fixture) {
+    let shop = fixture.client.keyspace("shop");
+    let user = shop.query("SELECT * WHERE name = $name").named_param("name", "O'Hara").await.unwrap();
+    assert_eq!((user.columns, user.rows[0][0].as_str()), (vec!["name".into(), "plan".into()], Some("O'Hara")));
+    let sorted = shop.query("SELECT * EXCLUDE (tags) ORDER BY 1 DESC NULLS LAST LIMIT 1").await.unwrap();
+    assert!(integers(&sorted) == [3] && !sorted.columns.contains(&"tags".to_owned()), "{sorted:?}");
+    let named = shop.query("SELECT * LIMIT 1").star_columns(["_key"]).await.unwrap();
+    assert_eq!(named.columns, ["_key"]);
+    let since = shop.query("SELECT id WHERE day >= ? AND day < now()").param(Parameter::date("2024-02-01"));
+    assert_eq!(integers(&since.await.unwrap()), [2]);
+    let constant = shop.query("SELECT 1 + ?").param(1).await.unwrap();
+    assert_eq!((integers(&constant), constant.shards.len()), (vec![2], 0));
+
+    let query = async |rest: &str| fixture.run(&format!("-k|shop|query|{rest}")).await;
+    let run = query("SELECT * WHERE _key = ? AND plan = $plan|--param|user/1|--param|plan=free|-o|json").await;
+    assert_eq!(run.ok().json(), json!([{ "name": "O'Hara", "plan": "free" }]));
+    query("SELECT id WHERE id = ?").await.refused(&["?"]);
+    query(r#"SELECT id WHERE day = ?|--param|{"date":"soon"}"#).await.refused(&["is no date"]);
+    let malformed = shop.query("SELECT ?").param(Parameter::from_json("{")).await.unwrap_err();
+    assert!(malformed.to_string().contains("parameter 1: not JSON"), "{malformed}");
+}
+
+async fn check_types_and_warnings(fixture: &Fixture) {
+    let statement = "SELECT sum(total) AS total, min(day) AS day, min(\"at\") AS first, sum(n) AS n";
+    let answer = fixture.client.keyspace("shop").query(statement).schema(SCHEMA).await.unwrap();
+    let day = 1_706_659_200_000_000;
+    let expected =
+        [Value::Decimal("12.75".into()), Value::Timestamp(day), Value::Integer(34_200_000_000), Value::Integer(4)];
+    assert_eq!(answer.rows, [expected]);
+    assert_eq!(answer.column_types[1..], ["date", "time", "i64"]);
+    let warned: Vec<_> = answer.warnings.iter().map(|it| (it.column.as_str(), it.values)).collect();
+    assert_eq!(warned, [("n", 1)]);
+    let run = fixture.run(&format!("-k|shop|query|{statement}|--schema|{SCHEMA}|--as|csv")).await.ok();
+    assert_eq!(run.out, "total,day,first,n\n12.75,2024-01-31,09:30:00,4\n");
+    assert!(run.err.contains(&format!("warning: {}", answer.warnings[0])) && run.err.contains("many"), "{run:?}");
+
+    // A released client has neither the types nor the warnings' own field.
+    let header = Some(proto::RequestHeader { keyspace: "shop".to_owned(), ..Default::default() });
+    let request =
+        proto::AggregateRequest { header, statement: statement.into(), schema: SCHEMA.into(), ..Default::default() };
+    let mut replies = QueryClient::new(fixture.cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
+    let mut reply = proto::AggregateReply::default();
+    while reply.summary.is_none() {
+        reply = replies.message().await.unwrap().unwrap();
+    }
+    let values: Vec<Kind> = reply.rows.remove(0).values.into_iter().filter_map(|value| value.kind).collect();
+    assert_eq!(values, [Kind::Number(12.75), Kind::TimestampMicros(day), Kind::Text("09:30:00".into()), Kind::Integer(4)]);
+    let summary = reply.summary.unwrap();
+    assert!(summary.mismatches[0].column == "n" && summary.shards[0].source_reason.contains("many"), "{summary:?}");
+}
+
+async fn check_lock_rows(fixture: &Fixture) {
+    let shop = fixture.client.keyspace("shop");
+    let count = async |name: &str| integers(&fixture.client.keyspace(name).aggregate("count()").await.unwrap())[0];
+    let stored = async |name: &str| fixture.run(&format!("-k|{name}|scan|--keys-only|-o|raw")).await.ok().out;
+    // A name alone does not make a row a lock's.
+    shop.put("page/next", "2").await.unwrap();
+    let holder = shop.lock("job").await.unwrap();
+    let waiter = async { shop.lock("job").await.unwrap() };
+    let handover = async {
+        wait_until("the waiter's key", || async { (stored("shop").await.lines().count() == 9).then_some(()) }).await;
+        assert_eq!(count("shop").await, 5);
+        holder.release().await.unwrap();
+    };
+    let (holder, ()) = tokio::join!(waiter, handover);
+    let filtered = fixture.run("-k|shop|scan|--where|_key > 'a'|--keys-only|-o|raw").await.ok().out;
+    assert_eq!(filtered.lines().count(), 5, "{filtered}");
+    assert!(shop.query("SELECT _key WHERE _key = 'job/holder'").await.unwrap().rows.is_empty());
+    fixture.run("keyspace|alter|shop|--columnar").await.ok();
+    fixture.mirrors_are("shop", 2, "ready").await;
+    holder.release().await.unwrap();
+    assert_eq!(count("shop").await, 5);
+
+    let place = fixture.cluster.root().join("backup").display().to_string();
+    fixture.run(&format!("backup|create|{place}")).await.ok();
+    fixture.run(&format!("backup|restore|{place}|-k|shop|--as|restored")).await.ok();
+    assert_eq!((stored("restored").await.lines().count(), count("restored").await), (7, 5));
+}
+
+#[tokio::test]
+async fn results_have_their_own_fields_and_types_and_no_rows_of_locks() {
+    let fixture = Fixture::start(1, "").await;
+    fixture.create("shop", "--split-at order/2").await;
+    fixture.put_all("shop", SHOP).await;
+    check_star_and_parameters(&fixture).await;
+    check_types_and_warnings(&fixture).await;
+    check_lock_rows(&fixture).await;
+}
