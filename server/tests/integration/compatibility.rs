@@ -283,7 +283,8 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     for rest in newer {
         wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
     }
-    let current = wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });
+    let current =
+        wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });
     let current = current.await;
     assert!(current.out == released.out && !current.err.contains("warning"), "{current:?}");
 }

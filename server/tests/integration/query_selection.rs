@@ -173,13 +173,17 @@ async fn check_types_and_warnings(fixture: &Fixture) {
     let header = Some(proto::RequestHeader { keyspace: "shop".to_owned(), ..Default::default() });
     let request =
         proto::AggregateRequest { header, statement: statement.into(), schema: SCHEMA.into(), ..Default::default() };
-    let mut replies = QueryClient::new(fixture.cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
+    let mut replies =
+        QueryClient::new(fixture.cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
     let mut reply = proto::AggregateReply::default();
     while reply.summary.is_none() {
         reply = replies.message().await.unwrap().unwrap();
     }
     let values: Vec<Kind> = reply.rows.remove(0).values.into_iter().filter_map(|value| value.kind).collect();
-    assert_eq!(values, [Kind::Number(12.75), Kind::TimestampMicros(day), Kind::Text("09:30:00".into()), Kind::Integer(4)]);
+    assert_eq!(
+        values,
+        [Kind::Number(12.75), Kind::TimestampMicros(day), Kind::Text("09:30:00".into()), Kind::Integer(4)]
+    );
     let summary = reply.summary.unwrap();
     assert!(summary.mismatches[0].column == "n" && summary.shards[0].source_reason.contains("many"), "{summary:?}");
 }

@@ -195,7 +195,8 @@ fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     let body = json!({ "sql": "select ? + 1 as day, 0.1 + 0.2 as sum", "parameters": [{ "date": "2024-01-31" }] });
     let typed = two.json("POST", "/v1/keyspaces/hashed/query", body).json();
     assert_eq!((&typed["rows"], &typed["column_types"][0]), (&json!([["2024-02-01", 0.3]]), &json!("date")));
-    two.json("POST", "/v1/keyspaces/hashed/query", json!({ "sql": "select ?", "parameters": 1 })).fails(400, "MALFORMED");
+    two.json("POST", "/v1/keyspaces/hashed/query", json!({ "sql": "select ?", "parameters": 1 }))
+        .fails(400, "MALFORMED");
     query("select from where").fails(400, "QUERY_INVALID");
 
     assert_eq!(one.get("/v1/nodes").json()["nodes"].as_array().unwrap().len(), 3);
