@@ -1,12 +1,15 @@
 //! Arrow Flight end to end: loads rows with `DoPut`, and reads them back from every endpoint of `GetFlightInfo`.
 
-use crate::cluster::{Cluster, program::kvctl};
+use crate::{
+    cluster::{CLUSTER, Cluster, Kvd, http, program::kvctl, wait_until},
+    txn_library::{QUICK, start},
+};
 use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, cast::AsArray as _, types::Int64Type};
 use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
 use futures::{TryStreamExt as _, stream};
 use prost::Message;
-use serde_json::Value;
-use std::{collections::BTreeMap, sync::Arc};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, sync::Arc};
 use tonic::{Request, Status, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
@@ -78,7 +81,7 @@ pub async fn put_row(channel: Channel, keyspace: &str, row: Request<[&str; 2]>) 
     let request = row.map(|row| {
         let [key, value] = row.map(|text| Arc::new(StringArray::from(vec![text])) as ArrayRef);
         let mut upload = encode(&RecordBatch::try_from_iter([("key", key), ("value", value)]).unwrap());
-        let command = serde_json::json!({ "keyspace": keyspace, "raw": true }).to_string();
+        let command = json!({ "keyspace": keyspace, "raw": true }).to_string();
         upload[0].descriptor = Some(Descriptor { kind: COMMAND, command });
         upload
     });
@@ -170,4 +173,94 @@ async fn loaded_rows_come_back_filtered_from_every_shard() {
         }
     }
     assert_eq!(read, (100..ROWS).map(|row| (format!("order-{row}"), row)).collect());
+}
+
+/// The shards that all nodes have answered from `source`.
+fn shards_answered(cluster: &Cluster, source: &str) -> u64 {
+    let name = format!("kv_query_shards_total{{source=\"{source}\"}} ");
+    let pages = cluster.nodes.iter().filter_map(|node| http(node.ports.admin, "/metrics"));
+    pages.filter_map(|(_, page)| page.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())).sum()
+}
+
+#[tokio::test]
+async fn lookup_uses_its_index_and_shows_whole_transactions() {
+    let (cluster, client) = start(1).await;
+    let node = || cluster.nodes[0].channel();
+    let account = |owner: &str, balance: i64| json!({ "owner": owner, "balance": balance }).to_string();
+    let set_balances = |amount: i64| {
+        let mut transaction = client.transaction().put("data", "other", account("bob", 5));
+        for pair in 0..8 {
+            transaction = transaction.put("data", format!("giver{pair}"), account("ann", 100 - amount));
+            transaction = transaction.put("data", format!("taker{pair}"), account("ann", 100 + amount));
+        }
+        transaction
+    };
+    set_balances(0).await.unwrap();
+    client.admin().create_index("data", "owner", "text").await.unwrap();
+    client.admin().wait_for_index("data", "owner", |_| {}).await.unwrap();
+
+    let command = json!({ "keyspace": "data", "columns": ["balance"], "filter": "owner = ?", "parameters": ["ann"] });
+    let planned = tickets(node(), &command).await.unwrap();
+    assert_eq!(planned.len(), 1);
+    for tickets in [&planned[..], std::slice::from_ref(&command)] {
+        assert_eq!(sum(node(), tickets).await.unwrap(), (1_600, Vec::new()));
+    }
+    let by_key = json!({ "keyspace": "data", "columns": ["balance"], "filter": "_key = 'other'" });
+    let by_key = tickets(node(), &by_key).await.unwrap();
+    assert_eq!((by_key.len(), sum(node(), &by_key).await.unwrap().0), (1, 5));
+    assert!(shards_answered(&cluster, "index") >= 16);
+    assert_eq!(shards_answered(&cluster, "scan"), 0);
+
+    let transfers = async {
+        for amount in 1..=30 {
+            set_balances(amount).await.unwrap();
+        }
+    };
+    let reads = async {
+        loop {
+            assert_eq!(sum(node(), &planned).await.unwrap(), (1_600, Vec::new()));
+        }
+    };
+    tokio::select! {
+        () = transfers => {}
+        () = reads => {}
+    }
+}
+
+#[tokio::test]
+async fn tickets_keep_the_released_rules_until_the_cluster_is_finalized() {
+    let root = tempfile::tempdir().unwrap();
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/6dbf6f1.tar.gz");
+    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
+    let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
+    let mut cluster = Cluster::prepare(root, 3);
+    for node in &cluster.nodes {
+        fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
+        node.configure(&cluster.configuration(QUICK).replace(CLUSTER, id.trim()));
+    }
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    let put = ["put", "flight/1", r#"{"n":7,"day":"2024-01-31","tags":[1]}"#];
+    wait_until("a write", async || (kvctl(&cluster, &put).await.code == 0).then_some(())).await;
+    let node = || cluster.nodes[0].channel();
+    let command = json!({ "keyspace": "default", "prefix": "flight/", "columns": ["n", "day", "tags"] });
+    let mut with_parameter = command.clone();
+    with_parameter["filter"] = "n = ?".into();
+    with_parameter["parameters"] = json!([7]);
+
+    let released = tickets(node(), &command).await.unwrap();
+    let members: Vec<&String> = released[0].as_object().unwrap().keys().collect();
+    assert!(members.len() == 4 && released[0]["read"].get("parameters").is_none(), "{}", released[0]);
+    assert_eq!(released[0]["columns"], json!([["n", "i64"], ["day", "timestamp"], ["tags", "json"]]));
+    let refusal = tickets(node(), &with_parameter).await.unwrap_err();
+    assert!(refusal.message().contains("kvctl cluster upgrade finalize"), "{refusal}");
+
+    let current = wait_until("the current rules", async || {
+        kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
+        tickets(node(), &with_parameter).await.ok()
+    })
+    .await;
+    assert_eq!(current[0]["columns"][1], json!(["day", "date"]));
+    for tickets in [released, current] {
+        assert_eq!(sum(node(), &tickets).await.unwrap().0, 7);
+    }
 }
