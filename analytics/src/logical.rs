@@ -389,6 +389,20 @@ pub(crate) fn parse_iso_interval(text: &str) -> Option<i64> {
     Some(if text.starts_with('-') { -total } else { total })
 }
 
+/// Writes nanoseconds as a duration of ISO 8601, such as `PT300S`: the form in which an interval is stored in JSON.
+pub(crate) fn format_iso_interval(nanos: i128) -> String {
+    let sign = if nanos < 0 { "-" } else { "" };
+    format!("{sign}PT{}S", format_decimal(nanos.abs(), 9).trim_end_matches('0').trim_end_matches('.'))
+}
+
+/// A decimal as a JSON value. It is a string if a reader could take it for a rounded f64 without noticing.
+pub(crate) fn decimal_json(number: i128, scale: u8) -> String {
+    let text = format_decimal(number, scale);
+    let is_doubtful = scale > 0 && (FLOAT_DIGITS + 1..=FLOAT_DIGITS + 2).contains(&significant_digits(&text));
+    let is_kept = |float: f64| parse_decimal(&float.to_string(), scale) == Some(number);
+    if is_doubtful && !text.parse().is_ok_and(is_kept) { format!("\"{text}\"") } else { text }
+}
+
 fn format_clock(micros: i128) -> String {
     let sign = if micros < 0 { "-" } else { "" };
     let seconds = micros.unsigned_abs() / 1_000_000;
@@ -409,7 +423,7 @@ fn format_interval(micros: i128) -> String {
 }
 
 /// Each character of JSON text, and whether it belongs to a string.
-fn letters(json: &str) -> impl Iterator<Item = (char, bool)> {
+pub(crate) fn letters(json: &str) -> impl Iterator<Item = (char, bool)> {
     let mut is_in_string = false;
     let mut is_escaped = false;
     json.chars().map(move |letter| {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   file    "KVCHUNKS" │ version 1 │ schema │ crc │ (length u64 │ chunk)*  │ length 0
+//!           version 2, if a column has a logical type: each name in the schema is followed by "\0" and the type
 //!   chunk   version 1 │ id u64 │ rows u32 │ columns u16 │ deleted │ column* │ crc
 //!   column  kind │ missing u32 │ nans u32 │ zone │ present │ layout
 //! ```
@@ -14,6 +15,7 @@
 use super::{Chunk, Column, Dictionary, Encoding, Packed, Selection, ZoneMap};
 use crate::{
     limits::CHUNK_ROWS,
+    logical::LogicalType,
     schema::{COLUMNS_MAX, ColumnSource, Field, Schema, SchemaError},
     value::{Value, ValueType},
 };
@@ -25,6 +27,9 @@ use thiserror::Error;
 
 const MAGIC: &[u8; 8] = b"KVCHUNKS";
 const VERSION: u8 = 1;
+
+/// The version of a file whose schema has logical types. Its chunks are those of [`VERSION`].
+const TYPED_VERSION: u8 = 2;
 
 /// Larger than any chunk of [`COLUMNS_MAX`] reasonable columns.
 const CHUNK_BYTES_MAX: u64 = 1 << 32;
@@ -315,9 +320,10 @@ fn zone_bound(kind: ValueType, pattern: u64) -> Result<Value, DecodeError> {
 /// If writing fails.
 pub fn write_chunks(out: &mut impl Write, schema: &Schema, chunks: &[Arc<Chunk>]) -> io::Result<()> {
     let mut header = MAGIC.to_vec();
-    header.push(VERSION);
+    let is_typed = schema.has_logical_types();
+    header.push(if is_typed { TYPED_VERSION } else { VERSION });
     header.extend((schema.len() as u16).to_be_bytes());
-    for field in schema.fields() {
+    for (field, logical) in schema.typed_fields() {
         let kind = ValueType::ALL.iter().position(|kind| *kind == field.kind).expect("every kind is listed");
         header.push(kind as u8);
         let (tag, first, second) = match field.origin {
@@ -328,8 +334,9 @@ pub fn write_chunks(out: &mut impl Write, schema: &Schema, chunks: &[Arc<Chunk>]
         header.push(tag);
         header.extend(first.to_be_bytes());
         header.extend(second.to_be_bytes());
-        header.extend((field.name.len() as u32).to_be_bytes());
-        header.extend_from_slice(field.name.as_bytes());
+        let name = if is_typed { format!("{}\0{logical}", field.name) } else { field.name.clone() };
+        header.extend((name.len() as u32).to_be_bytes());
+        header.extend_from_slice(name.as_bytes());
     }
     header.extend(crc32fast::hash(&header).to_be_bytes());
     out.write_all(&header)?;
@@ -386,7 +393,8 @@ fn read_header(input: &mut impl Read) -> Result<Schema, DecodeError> {
     if &header[..8] != MAGIC {
         return Err(DecodeError::Foreign);
     }
-    if header[8] != VERSION {
+    let is_typed = header[8] == TYPED_VERSION;
+    if header[8] != VERSION && !is_typed {
         return Err(DecodeError::Version(header[8]));
     }
     let mut fields = Vec::new();
@@ -422,9 +430,14 @@ fn read_header(input: &mut impl Read) -> Result<Schema, DecodeError> {
             _ => return Err(DecodeError::Malformed("origin of a column")),
         };
         let name = String::from_utf8(name).map_err(|_| DecodeError::Malformed("name of a column"))?;
-        Ok(Field { name, kind, origin })
+        if !is_typed {
+            return Ok((Field { name, kind, origin }, kind.into()));
+        }
+        let (name, word) = name.rsplit_once('\0').unwrap_or_default();
+        let logical = LogicalType::from_word(word).filter(|logical| logical.physical() == kind);
+        Ok((Field { name: name.to_owned(), kind, origin }, logical.ok_or(DecodeError::Malformed("type of a column"))?))
     };
-    Ok(Schema::new(fields.into_iter().map(field).collect::<Result<_, DecodeError>>()?)?)
+    Ok(Schema::with_types(fields.into_iter().map(field).collect::<Result<Vec<_>, DecodeError>>()?)?)
 }
 
 #[cfg(test)]
@@ -486,6 +499,18 @@ mod tests {
         let (read, chunks) = read_chunks(&file[..]).unwrap();
         assert_eq!((read, chunks.len()), (schema(), 2));
         assert_eq!(*chunks[1], chunk);
+    }
+
+    #[test]
+    fn logical_types_need_version_2() {
+        let mut file = Vec::new();
+        write_chunks(&mut file, &schema(), &[]).unwrap();
+        assert_eq!(file[8], 1);
+        let typed = Schema::parse("p:decimal(9,2)").unwrap();
+        file.clear();
+        write_chunks(&mut file, &typed, &[]).unwrap();
+        assert_eq!(&file[8..39], b"\x02\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\x0ep\0decimal(9,2)");
+        assert_eq!(read_chunks(&file[..]).unwrap().0, typed);
     }
 
     /// If these bytes change, the format version must change too.

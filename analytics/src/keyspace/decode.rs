@@ -5,24 +5,26 @@
 //!
 //! **Invariant.** No key or value makes it panic. Of a field that occurs twice, the last occurrence counts.
 
-use super::{KEY_COLUMN, VALUE_COLUMN, flat, table::COLUMNS_MAX};
+use super::{KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, flat, shapes::has_nanoseconds, table::COLUMNS_MAX};
 use crate::{
     chunk::Cell,
     intern::{TextInterner, Texts},
     load::{cells, key_value},
-    result::json_of,
+    logical::{FLOAT_DIGITS, LogicalType, compact, significant_digits},
     schema::{ColumnSource, Field},
     value::{Value, ValueType},
 };
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::value::RawValue;
-use std::{fmt, ops::Range};
+use serde::de::IgnoredAny;
+use std::ops::Range;
 
 /// Longest column name, including the path of a nested field.
 pub const NAME_BYTES_MAX: usize = 256;
 
 /// Objects nested more deeply are not looked into.
-const DEPTH_MAX: usize = 16;
+pub const DEPTH_MAX: usize = 16;
+
+/// The longest array or object whose text a mirror keeps. Its fields are columns too, so it is a second copy.
+const MIRRORED_DOCUMENT_BYTES_MAX: usize = 1_024;
 
 /// Distinct field names that are remembered besides the wanted ones.
 const NAMES_MAX: usize = 1_024;
@@ -39,14 +41,32 @@ pub enum ColumnSpec {
     /// A JSON field whose values keep their own types.
     Inferred(String),
     /// A column whose values are converted to a declared type.
-    Declared(Field),
+    Declared(Field, LogicalType),
+    /// The whole value as JSON, from which `*` takes its fields.
+    Row,
 }
 
 impl ColumnSpec {
+    /// A JSON field of a declared type.
+    pub fn declared(name: &str, logical: LogicalType) -> ColumnSpec {
+        let field = Field { name: name.to_owned(), kind: logical.physical(), origin: ColumnSource::Field };
+        ColumnSpec::Declared(field, logical)
+    }
+
+    /// The type, unless the values decide it.
+    pub fn fixed_type(&self) -> Option<LogicalType> {
+        match self {
+            ColumnSpec::Inferred(_) => self.is_key().then_some(LogicalType::Text),
+            ColumnSpec::Declared(_, logical) => Some(*logical),
+            ColumnSpec::Row => Some(LogicalType::Json),
+        }
+    }
+
     pub fn name(&self) -> &str {
         match self {
             ColumnSpec::Inferred(name) => name,
-            ColumnSpec::Declared(field) => &field.name,
+            ColumnSpec::Declared(field, _) => &field.name,
+            ColumnSpec::Row => STAR_COLUMN,
         }
     }
 
@@ -55,7 +75,7 @@ impl ColumnSpec {
     }
 
     pub fn reads_json(&self) -> bool {
-        !self.is_key() && !matches!(self, ColumnSpec::Declared(field) if field.origin != ColumnSource::Field)
+        !self.is_key() && !matches!(self, ColumnSpec::Declared(field, _) if field.origin != ColumnSource::Field)
     }
 }
 
@@ -63,9 +83,13 @@ impl ColumnSpec {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Datum<'a> {
     Null,
-    /// An object, an array, or a value that does not convert to the declared type.
-    Other,
     Value(ValueType, Cell<'a>),
+    /// A value that lost digits, and how it was written.
+    Rounded(ValueType, u64, &'a str),
+    /// An array or an object: its compact text, or only its first character.
+    Document(&'a str),
+    /// A value that does not convert to the declared type.
+    Misfit(&'a str),
 }
 
 /// What to do with a field name.
@@ -83,7 +107,10 @@ pub struct Decoder {
     columns: Vec<ColumnSpec>,
     /// Columns that come from the key or from fixed byte offsets.
     positional: Vec<usize>,
-    value_column: Option<usize>,
+    /// Columns that hold the whole value.
+    value_columns: Vec<usize>,
+    /// For each column, the longest array or object whose text is kept.
+    document_bytes_max: Vec<usize>,
     reads_json: bool,
     /// Whether every new field becomes a column.
     discovers: bool,
@@ -103,27 +130,36 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Decodes exactly these columns.
-    pub fn new(columns: impl IntoIterator<Item = ColumnSpec>) -> Decoder {
+    /// Decodes exactly these columns, each with whether the text of its arrays and objects is needed.
+    pub fn new(columns: impl IntoIterator<Item = (ColumnSpec, bool)>) -> Decoder {
         let mut decoder = Decoder::default();
-        columns.into_iter().for_each(|column| decoder.add_column(column));
+        for (column, needs_documents) in columns {
+            decoder.add_column(column, if needs_documents { usize::MAX } else { 0 });
+        }
         decoder.names_max = decoder.actions.len() + NAMES_MAX;
         decoder
     }
 
-    /// Decodes every field, up to [`COLUMNS_MAX`] columns.
-    pub fn discovering() -> Decoder {
-        Decoder { discovers: true, ..Decoder::new([ColumnSpec::Inferred(VALUE_COLUMN.to_owned())]) }
+    /// Decodes these declared columns and every other field, up to [`COLUMNS_MAX`] columns.
+    pub fn discovering(mut declared: Vec<ColumnSpec>) -> Decoder {
+        if declared.iter().all(|column| column.name() != VALUE_COLUMN) {
+            declared.insert(0, ColumnSpec::Inferred(VALUE_COLUMN.to_owned()));
+        }
+        let mut decoder = Decoder { discovers: true, ..Decoder::default() };
+        for column in declared {
+            decoder.add_column(column, 0);
+        }
+        decoder
     }
 
-    fn add_column(&mut self, column: ColumnSpec) {
+    fn add_column(&mut self, column: ColumnSpec, document_bytes_max: usize) {
         let index = self.columns.len();
         let name = column.name();
         self.reads_json |= column.reads_json();
         if !column.reads_json() {
             self.positional.extend((!column.is_key()).then_some(index));
-        } else if name == VALUE_COLUMN {
-            self.value_column = Some(index);
+        } else if name == VALUE_COLUMN || column == ColumnSpec::Row {
+            self.value_columns.push(index);
         } else {
             for (dot, _) in name.match_indices('.').filter(|_| !self.discovers).collect::<Vec<_>>() {
                 self.action_mut(&name[..dot]).descend = true;
@@ -131,6 +167,7 @@ impl Decoder {
             self.action_mut(name).column = Some(index);
         }
         self.columns.push(column);
+        self.document_bytes_max.push(document_bytes_max);
         self.spans.push(0..0);
     }
 
@@ -159,10 +196,14 @@ impl Decoder {
         let text = self.locate(value);
         for &column in &self.found {
             let raw = &text.unwrap_or_default()[self.spans[column].clone()];
-            convert(raw, &self.columns[column], |datum| emit(column, datum));
+            match &self.columns[column] {
+                ColumnSpec::Inferred(_) => infer(raw, self.document_bytes_max[column], |datum| emit(column, datum)),
+                ColumnSpec::Declared(_, logical) => convert(raw, *logical, |datum| emit(column, datum)),
+                ColumnSpec::Row => convert(raw, LogicalType::Json, |datum| emit(column, datum)),
+            }
         }
         for &column in &self.positional {
-            emit(column, positional(&self.columns[column], key, value));
+            positional(&self.columns[column], key, value, |datum| emit(column, datum));
         }
         text.is_some() || !self.reads_json
     }
@@ -175,28 +216,48 @@ impl Decoder {
         }
         self.rows += 1;
         self.path.clear();
-        let text = std::str::from_utf8(value).ok()?.trim_matches([' ', '\t', '\n', '\r']);
-        let is_flat = flat::scan(text, |name, span| {
-            if let Some(column) = self.look_up(name).column {
-                self.set(column, span);
-            }
-        });
-        let parsed = if is_flat.is_some() {
-            Ok(())
-        } else if text.starts_with('{') {
-            self.clear();
-            ObjectVisitor { decoder: self, row: text, depth: 0 }.parse(text)
+        let text = json_text(value)?;
+        let parsed = if text.starts_with('{') {
+            self.walk(text, text, 0)
         } else {
-            serde_json::from_str::<IgnoredAny>(text).map(drop)
+            serde_json::from_str(text).map(|IgnoredAny| ())
         };
         if parsed.is_err() {
             self.clear();
             return None;
         }
-        if let Some(column) = self.value_column {
-            self.set(column, 0..text.len());
+        for index in 0..self.value_columns.len() {
+            self.set(self.value_columns[index], 0..text.len());
         }
         Some(text)
+    }
+
+    /// Looks for the columns in one object of `row`. `self.path` holds the object's name and a dot.
+    fn walk(&mut self, row: &str, object: &str, depth: usize) -> serde_json::Result<()> {
+        let prefix = self.path.len();
+        flat::members(object, |name, raw| {
+            let action = if depth == 0 { self.look_up(name) } else { self.look_up_nested(prefix, name) };
+            if let Some(column) = action.column {
+                let start = raw.as_ptr().addr() - row.as_ptr().addr();
+                self.set(column, start..start + raw.len());
+            }
+            if action.descend && depth < DEPTH_MAX && raw.starts_with('{') {
+                self.path.truncate(prefix);
+                self.path.push_str(name);
+                self.path.push('.');
+                // The text was validated; only a name with an unpaired surrogate fails here.
+                let _ = self.walk(row, raw, depth + 1);
+            }
+        })
+    }
+
+    fn look_up_nested(&mut self, prefix: usize, name: &str) -> Action {
+        let mut path = std::mem::take(&mut self.path);
+        path.truncate(prefix);
+        path.push_str(name);
+        let action = self.look_up(&path);
+        self.path = path;
+        action
     }
 
     fn clear(&mut self) {
@@ -235,7 +296,7 @@ impl Decoder {
             return None;
         }
         if is_wanted {
-            self.add_column(ColumnSpec::Inferred(name.to_owned()));
+            self.add_column(ColumnSpec::Inferred(name.to_owned()), MIRRORED_DOCUMENT_BYTES_MAX);
         } else if self.actions.len() < self.names_max {
             self.action_mut(name);
         } else {
@@ -245,118 +306,104 @@ impl Decoder {
     }
 }
 
-/// Walks the fields of one object, whose path is in `decoder.path`.
-struct ObjectVisitor<'a> {
-    decoder: &'a mut Decoder,
-    row: &'a str,
-    depth: usize,
-}
-
-impl ObjectVisitor<'_> {
-    fn parse(self, object: &str) -> serde_json::Result<()> {
-        let mut parser = serde_json::Deserializer::from_str(object);
-        parser.deserialize_map(self)?;
-        parser.end()
-    }
-}
-
-impl<'de> Visitor<'de> for ObjectVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let ObjectVisitor { decoder, row, depth } = self;
-        let prefix = decoder.path.len();
-        while let Some(action) = map.next_key_seed(NameVisitor { decoder, prefix })? {
-            if action.column.is_none() && !action.descend {
-                map.next_value::<IgnoredAny>()?;
-                continue;
-            }
-            let raw = map.next_value::<&RawValue>()?.get();
-            if let Some(column) = action.column {
-                let start = raw.as_ptr().addr() - row.as_ptr().addr();
-                decoder.set(column, start..start + raw.len());
-            }
-            if action.descend && depth < DEPTH_MAX && raw.starts_with('{') {
-                decoder.path.push('.');
-                // The text was validated above; only a name with an unpaired surrogate fails here.
-                let _ = ObjectVisitor { decoder, row, depth: depth + 1 }.parse(raw);
-            }
-        }
-        Ok(())
-    }
-}
-
-struct NameVisitor<'a> {
-    decoder: &'a mut Decoder,
-    prefix: usize,
-}
-
-impl<'de> DeserializeSeed<'de> for NameVisitor<'_> {
-    type Value = Action;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Action, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for NameVisitor<'_> {
-    type Value = Action;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a field name")
-    }
-
-    #[inline]
-    fn visit_str<E>(self, name: &str) -> Result<Action, E> {
-        let mut path = std::mem::take(&mut self.decoder.path);
-        path.truncate(self.prefix);
-        path.push_str(name);
-        let action = self.decoder.look_up(&path);
-        self.decoder.path = path;
-        Ok(action)
-    }
-}
-
-/// Converts the text of a valid JSON value.
+/// A value as text, without the white space that JSON allows around it.
 #[inline]
-fn convert(raw: &str, column: &ColumnSpec, emit: impl FnOnce(Datum<'_>)) {
-    let declared = if let ColumnSpec::Declared(field) = column { Some(field.kind) } else { None };
-    let read = |kind, text| cells::read(kind, text).map_or(Datum::Other, |cell| Datum::Value(kind, cell));
-    let unescaped;
-    emit(match (raw.as_bytes()[0], declared) {
-        (b'n', _) => Datum::Null,
-        (b'"', _) if !raw.contains('\\') => read(declared.unwrap_or(ValueType::Text), &raw[1..raw.len() - 1]),
-        (b'"', _) => {
-            unescaped = serde_json::from_str::<String>(raw);
-            unescaped.as_ref().map_or(Datum::Other, |text| read(declared.unwrap_or(ValueType::Text), text))
+pub fn json_text(value: &[u8]) -> Option<&str> {
+    let text = std::str::from_utf8(value).ok()?;
+    match value {
+        [b'{', .., b'}'] => Some(text),
+        _ => Some(text.trim_matches([' ', '\t', '\n', '\r'])),
+    }
+}
+
+/// Calls `read` with the content of a valid JSON string; `None` if an escape is no character.
+#[inline]
+fn unquoted(raw: &str, read: impl FnOnce(Option<&str>)) {
+    let content = &raw[1..raw.len() - 1];
+    if content.as_bytes().contains(&b'\\') {
+        read(serde_json::from_str::<String>(raw).ok().as_deref());
+    } else {
+        read(Some(content));
+    }
+}
+
+/// Gives a valid JSON value its own type.
+#[inline]
+pub fn infer(raw: &str, document_bytes_max: usize, emit: impl FnOnce(Datum<'_>)) {
+    match raw.as_bytes()[0] {
+        b'n' => emit(Datum::Null),
+        b'"' => unquoted(raw, |text| {
+            emit(text.map_or(Datum::Misfit(raw), |text| Datum::Value(ValueType::Text, Cell::Text(text))));
+        }),
+        b'{' | b'[' if raw.len() > document_bytes_max => emit(Datum::Document(&raw[..1])),
+        b'{' | b'[' => emit(Datum::Document(&compact(raw))),
+        first @ (b't' | b'f') => emit(Datum::Value(ValueType::Bool, Cell::Pattern(u64::from(first == b't')))),
+        _ => emit(number(raw)),
+    }
+}
+
+#[inline]
+fn number(raw: &str) -> Datum<'_> {
+    if let Ok(integer) = raw.parse::<i64>() {
+        return Datum::Value(ValueType::I64, Cell::Pattern(integer.cast_unsigned()));
+    }
+    if !raw.bytes().any(|byte| matches!(byte, b'.' | b'e' | b'E')) {
+        // A long id would lose digits as a float.
+        return Datum::Value(ValueType::Text, Cell::Text(raw));
+    }
+    // Programs write an f64 with up to 17 digits.
+    let is_long = raw.len() > FLOAT_DIGITS + 3 && significant_digits(raw) > FLOAT_DIGITS + 2;
+    match cells::read(ValueType::F64, raw) {
+        Some(Cell::Pattern(pattern)) if is_long => Datum::Rounded(ValueType::F64, pattern, raw),
+        Some(cell) => Datum::Value(ValueType::F64, cell),
+        None => Datum::Misfit(raw),
+    }
+}
+
+/// Converts a valid JSON value to a declared type.
+#[inline]
+pub fn convert(raw: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
+    match raw.as_bytes()[0] {
+        b'n' => emit(Datum::Null),
+        _ if logical == LogicalType::Json => emit(Datum::Value(ValueType::Text, Cell::Text(&compact(raw)))),
+        b'"' => unquoted(raw, |text| match text {
+            Some(text) => read(text, logical, emit),
+            None => emit(Datum::Misfit(raw)),
+        }),
+        _ => read(raw, logical, emit),
+    }
+}
+
+#[inline]
+fn read(text: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
+    let has_clock = matches!(logical, LogicalType::Timestamp | LogicalType::Time | LogicalType::Interval);
+    let mut scratch = String::new();
+    emit(match logical.read(text, &mut scratch) {
+        Some(Cell::Pattern(pattern)) if has_clock && has_nanoseconds(text) => {
+            Datum::Rounded(logical.physical(), pattern, text)
         }
-        (_, Some(kind)) => read(kind, raw),
-        (b'{' | b'[', None) => Datum::Other,
-        (b't' | b'f', None) => read(ValueType::Bool, raw),
-        (_, None) => match raw.parse::<i64>() {
-            Ok(number) => Datum::Value(ValueType::I64, Cell::Pattern(number.cast_unsigned())),
-            // A long id would lose digits as a float.
-            Err(_) if !raw.contains(['.', 'e', 'E']) => read(ValueType::Text, raw),
-            Err(_) => read(ValueType::F64, raw),
-        },
+        Some(cell) => Datum::Value(logical.physical(), cell),
+        None => Datum::Misfit(text),
     });
 }
 
-fn positional<'a>(column: &ColumnSpec, key: &'a [u8], value: &'a [u8]) -> Datum<'a> {
-    let ColumnSpec::Declared(field) = column else { return Datum::Null };
-    let cell = match field.origin {
-        ColumnSource::Field => Some(Cell::Missing),
-        ColumnSource::KeyPart(part) => key_value::key_part(field, key, KEY_SEPARATOR, part),
-        ColumnSource::Bytes { offset, width } => key_value::fixed(field, value, (offset, width)),
-    };
-    match cell {
-        None => Datum::Other,
-        Some(Cell::Missing) => Datum::Null,
-        Some(cell) => Datum::Value(field.kind, cell),
+/// Reads a column that comes from the key or from fixed byte offsets.
+fn positional(column: &ColumnSpec, key: &[u8], value: &[u8], emit: impl FnOnce(Datum<'_>)) {
+    let ColumnSpec::Declared(field, logical) = column else { return emit(Datum::Null) };
+    match field.origin {
+        ColumnSource::Field => emit(Datum::Null),
+        ColumnSource::KeyPart(part) => match key.split(|byte| *byte == KEY_SEPARATOR).nth(usize::from(part)) {
+            None => emit(Datum::Null),
+            Some(bytes) => match std::str::from_utf8(bytes) {
+                Ok(text) => read(text, *logical, emit),
+                Err(_) => emit(Datum::Misfit(key_text(bytes, &mut String::new()))),
+            },
+        },
+        ColumnSource::Bytes { offset, width } => match key_value::fixed(field, value, (offset, width)) {
+            None => emit(Datum::Misfit(key_text(&value[offset as usize..][..width as usize], &mut String::new()))),
+            Some(Cell::Missing) => emit(Datum::Null),
+            Some(cell) => emit(Datum::Value(field.kind, cell)),
+        },
     }
 }
 
@@ -393,13 +440,18 @@ impl Projection {
                 object.push_str(raw);
                 continue;
             }
-            let value = match positional(column, key, value) {
-                _ if column.is_key() => Value::Text(key_text(key, &mut String::new()).into()),
-                Datum::Value(_, Cell::Text(text)) => Value::Text(text.into()),
-                Datum::Value(kind, Cell::Pattern(pattern)) => Value::of_pattern(kind, pattern),
-                Datum::Value(_, Cell::Missing) | Datum::Null | Datum::Other => Value::Missing,
-            };
-            object.push_str(&json_of(&value).to_string());
+            let mut stored = Value::Missing;
+            positional(column, key, value, |datum| {
+                stored = match datum {
+                    _ if column.is_key() => Value::Text(key_text(key, &mut String::new()).into()),
+                    Datum::Value(_, Cell::Text(text)) => Value::Text(text.into()),
+                    Datum::Value(kind, Cell::Pattern(pattern)) | Datum::Rounded(kind, pattern, _) => {
+                        Value::of_pattern(kind, pattern)
+                    }
+                    _ => Value::Missing,
+                };
+            });
+            object.push_str(&column.fixed_type().unwrap_or(LogicalType::Text).json(&stored).to_string());
         }
         object + "}"
     }

@@ -7,30 +7,42 @@
 //! ```
 //!
 //! A field has no fixed type, so a segment stores one column for each type that occurs in it. The type of a column in
-//! a query is resolved from the type counts of the live rows of all shards ([`TypeCounts::kind`]).
+//! a query is resolved from the counts of the selected rows of all shards (`typing.rs`, which files use too).
 //!
 //! **Invariant.** The counts and the typed columns depend only on the live rows: not on how they are split into
 //! shards or segments, and not on whether they come from a [`Batch`] or a [`Table`].
 
-mod decode;
+pub(crate) mod decode;
+mod extractor;
+pub(crate) mod field;
 pub(crate) mod flat;
 mod plan;
 mod segment;
+mod selection;
+pub(crate) mod shapes;
+mod star;
 mod table;
 #[cfg(test)]
 mod tests;
 mod types;
+pub(crate) mod typing;
 mod view;
 
 pub use decode::Projection;
+pub use extractor::{Extracted, Extractor};
 pub use plan::{BoundQuery, Plan, parse_schema};
+pub use selection::IndexCondition;
+pub use star::{star_columns, star_needs_names};
 pub use table::{COLUMNS_MAX, Table};
 pub use types::{Profile, TypeCounts, Usage};
+pub use typing::{ColumnType, Warning};
 pub use view::{Batch, View};
-pub(crate) use {decode::NAME_BYTES_MAX, segment::convert, types::classify};
 
 /// The column that holds a row's key as text.
 pub const KEY_COLUMN: &str = "_key";
 
-/// The column that holds a row's whole value, if that is a JSON number, string or boolean.
+/// The column that holds a row's whole value, if that is JSON.
 pub const VALUE_COLUMN: &str = "_value";
+
+/// The column that stands for a row's fields until [`Plan::expand_star`] replaces it.
+const STAR_COLUMN: &str = "*";

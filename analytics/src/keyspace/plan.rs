@@ -3,23 +3,29 @@
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
 use super::{
-    KEY_COLUMN, Profile, Projection, Usage,
+    ColumnType, IndexCondition, KEY_COLUMN, Profile, Projection, STAR_COLUMN, Usage, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
+    selection::Selector,
+    star,
+    typing::{Declaration, Evidence},
 };
 use crate::{
     aggregate::{Group, State},
     limits::CHUNK_ROWS,
+    logical::LogicalType,
     query::{
-        CompileOptions, Program, QueryError, SourceLocation, Statement, key_ranges,
+        CompileOptions, Program, QueryError, Rules, SourceLocation, Statement, key_ranges,
         references::{self, Reference},
     },
+    result::ResultSet,
     schema::{Schema, SchemaError},
+    text::quoted,
     value::{Value, ValueType},
 };
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Columns that one query may name.
-const COLUMNS_MAX: usize = 512;
+pub(super) const COLUMNS_MAX: usize = 512;
 
 /// Aggregates of one query.
 const AGGREGATES_MAX: usize = 128;
@@ -39,12 +45,31 @@ pub fn parse_schema(text: &str) -> Result<Option<Schema>, SchemaError> {
     }
 }
 
+/// The columns whose types a schema or an index declares. The schema goes first.
+pub(super) fn declarations(schema: Option<&Schema>, indexes: &[(String, LogicalType)]) -> Vec<ColumnSpec> {
+    let fields = schema.into_iter().flat_map(Schema::typed_fields);
+    let mut specs: Vec<_> = fields.map(|(field, logical)| ColumnSpec::Declared(field.clone(), logical)).collect();
+    for (name, logical) in indexes {
+        if name != KEY_COLUMN && specs.iter().all(|spec| spec.name() != name) {
+            specs.push(ColumnSpec::declared(name, *logical));
+        }
+    }
+    specs
+}
+
 #[derive(Debug)]
 struct PlanColumn {
     spec: ColumnSpec,
     reference: Reference,
     /// Whether an expression or the grouping uses it; if not, it is only selected and its type does not matter.
     is_operand: bool,
+}
+
+impl PlanColumn {
+    fn evidence<'a>(&'a self, profile: &'a Profile, index: usize) -> Evidence<'a> {
+        let declaration = self.spec.fixed_type().map_or(Declaration::Values, Declaration::Fixed);
+        Evidence { name: self.spec.name(), declaration, shapes: profile.shapes(index) }
+    }
 }
 
 /// A parsed query whose column types are still open.
@@ -54,6 +79,8 @@ pub struct Plan {
     options: CompileOptions,
     columns: Vec<PlanColumn>,
     selected: Vec<usize>,
+    declarations: Vec<ColumnSpec>,
+    selector: Arc<Selector>,
     /// The last result of [`Plan::bind`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
 }
@@ -68,6 +95,7 @@ pub struct BoundQuery {
     pub schema: Schema,
     /// The type-checked query.
     pub program: Program,
+    types: Vec<ColumnType>,
 }
 
 impl Plan {
@@ -80,20 +108,32 @@ impl Plan {
     /// # Errors
     /// The query names too many.
     pub fn new(statement: Statement, select: &[String], declared: Option<&Schema>) -> Result<Plan, QueryError> {
+        Plan::with_indexes(statement, select, declared, &[])
+    }
+
+    /// As [`Plan::new`], for a keyspace with indexes on these fields. An index declares the type of its field unless
+    /// `declared` does.
+    ///
+    /// # Errors
+    /// The query names too many columns.
+    pub fn with_indexes(
+        statement: Statement,
+        select: &[String],
+        declared: Option<&Schema>,
+        indexes: &[(String, LogicalType)],
+    ) -> Result<Plan, QueryError> {
+        let is_released = statement.rules() == Rules::Released;
+        let declarations = declarations(declared, if is_released { &[] } else { indexes });
         let column = |reference: Reference, is_operand| {
-            let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == reference.name));
-            let spec =
-                field.cloned().map_or_else(|| ColumnSpec::Inferred(reference.name.clone()), ColumnSpec::Declared);
+            let spec = match declarations.iter().find(|spec| spec.name() == reference.name) {
+                Some(spec) => spec.clone(),
+                None if reference.name == STAR_COLUMN && is_operand && !is_released => ColumnSpec::Row,
+                None => ColumnSpec::Inferred(reference.name.clone()),
+            };
             PlanColumn { spec, reference, is_operand }
         };
         let mut operands = references::collect(&statement, COLUMNS_MAX)?;
-        let label = |name: &str, place| Reference {
-            name: name.to_owned(),
-            place,
-            expected: None,
-            usage: Usage::Label,
-            is_sort_key: false,
-        };
+        let label = Reference::label;
         let key_column = statement.selects_rows.then(|| {
             operands.iter().position(|operand| operand.name == KEY_COLUMN).unwrap_or_else(|| {
                 operands.push(label(KEY_COLUMN, SourceLocation { part: "query", line: 1, column: 1 }));
@@ -120,8 +160,28 @@ impl Plan {
         if columns.iter().any(|column| column.spec.name().len() > NAME_BYTES_MAX) {
             return Err(limit("the bytes of a column name", "name_bytes_max", NAME_BYTES_MAX));
         }
-        let options = CompileOptions { is_approximate: false, key_column };
-        Ok(Plan { statement, options, columns, selected, bound: Mutex::default() })
+        columns.iter().try_for_each(|column| check_column(column, &statement))?;
+        let options = CompileOptions { key_column, ..CompileOptions::default() };
+        let specs: Vec<&ColumnSpec> = columns.iter().map(|column| &column.spec).collect();
+        let selector =
+            Arc::new(if is_released { Selector::default() } else { Selector::new(&statement, &specs, indexes) });
+        Ok(Plan { statement, options, columns, selected, declarations, selector, bound: Mutex::default() })
+    }
+
+    /// The same query, in which the columns of `select` get types and warnings as if the query listed them.
+    #[must_use]
+    pub fn with_typed_selection(mut self) -> Plan {
+        for index in &self.selected {
+            self.columns[*index].is_operand = true;
+            self.columns[*index].reference.is_only_computed = false;
+        }
+        Plan { bound: Mutex::default(), ..self }
+    }
+
+    /// The rules of its statement.
+    #[must_use]
+    pub fn rules(&self) -> Rules {
+        self.statement.rules()
     }
 
     /// The same query with sketches in place of exact quantiles and distinct counts, if `is_approximate`.
@@ -148,6 +208,16 @@ impl Plan {
 
     pub(super) fn specs(&self) -> impl Iterator<Item = &ColumnSpec> {
         self.columns.iter().map(|column| &column.spec)
+    }
+
+    /// For each column, whether the text of its arrays and objects is needed.
+    pub(super) fn needs_documents(&self) -> impl Iterator<Item = bool> {
+        let is_current = self.rules() != Rules::Released;
+        self.columns.iter().map(move |column| is_current && column.is_operand && !column.reference.is_only_computed)
+    }
+
+    pub(super) fn selector(&self) -> &Arc<Selector> {
+        &self.selector
     }
 
     /// The names of the columns.
@@ -185,6 +255,31 @@ impl Plan {
         key_ranges::of_statement(&self.statement)
     }
 
+    /// The conditions on indexed fields that every selected row passes.
+    #[must_use]
+    pub fn index_conditions(&self) -> &[IndexCondition] {
+        &self.selector.conditions
+    }
+
+    /// How many selected rows of each shard the query reads, in the order of a scan; `None` = all.
+    #[must_use]
+    pub fn row_limit(&self) -> Option<u64> {
+        self.selector.row_limit
+    }
+
+    /// Whether it reads only some rows, which then decide the types alone.
+    #[must_use]
+    pub fn selects_rows(&self) -> bool {
+        self.selector.has_conditions() || self.row_limit().is_some()
+    }
+
+    /// Whether a row is within the [key ranges](Plan::key_ranges) and passes the [conditions on indexed
+    /// fields](Plan::index_conditions). By the released rules every row is selected.
+    #[must_use]
+    pub fn selects(&self, key: &[u8], value: &[u8]) -> bool {
+        self.selector.selects(key, value, &mut Vec::new())
+    }
+
     /// Whether no column needs the value of a row.
     #[must_use]
     pub fn reads_only_keys(&self) -> bool {
@@ -212,22 +307,63 @@ impl Plan {
         self.columns.iter().enumerate().map(kind).collect()
     }
 
-    /// The type of each column, given the profile of all rows.
+    /// The type of each column according to `profile`, by the rules of the statement. Where `hints` has an entry, that
+    /// is used instead.
+    #[must_use]
+    pub fn types(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> Vec<ColumnType> {
+        if self.rules() == Rules::Released {
+            let hints: Vec<Option<ValueType>> = hints.iter().map(|hint| hint.map(ColumnType::physical)).collect();
+            return self.kinds(profile, &hints).into_iter().map(ColumnType::from).collect();
+        }
+        let column_type = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
+            _ if !column.is_operand && column.spec.fixed_type().is_none() => ColumnType::untyped(false),
+            Some(hint) if column.spec.fixed_type().is_none() => hint,
+            _ => column.evidence(profile, index).column_type(column.reference.is_only_computed),
+        };
+        self.columns.iter().enumerate().map(column_type).collect()
+    }
+
+    /// The physical type of each column, given the profile of all rows.
     ///
     /// # Errors
     /// There are rows, and an undeclared column occurs in none of them.
     pub fn resolve(&self, profile: &Profile) -> Result<Vec<ValueType>, QueryError> {
-        let is_unknown = |index: usize| {
-            fixed_kind(&self.columns[index].spec).is_none() && profile.rows > 0 && profile.column(index).total() == 0
+        self.unknown_column(profile).map_or_else(|| Ok(self.kinds(profile, &[])), Err)
+    }
+
+    /// As [`Plan::types`], given the profile of all rows.
+    ///
+    /// # Errors
+    /// The query reads every row, there are some, and an undeclared column occurs in none of them.
+    pub fn resolve_types(&self, profile: &Profile) -> Result<Vec<ColumnType>, QueryError> {
+        match self.unknown_column(profile) {
+            Some(error) if !self.selects_rows() => Err(error),
+            _ => Ok(self.types(profile, &[])),
+        }
+    }
+
+    /// The columns that the query needs and that no row has.
+    fn absent_columns(&self, profile: &Profile) -> Vec<&Reference> {
+        let is_absent = |index: usize| {
+            self.columns[index].spec.fixed_type().is_none() && profile.rows > 0 && profile.column(index).total() == 0
         };
-        let unknown: Vec<&Reference> =
-            (0..self.columns.len()).filter(|index| is_unknown(*index)).map(|i| &self.columns[i].reference).collect();
-        let Some(first) = unknown.first() else { return Ok(self.kinds(profile, &[])) };
+        let is_name_absent = |name: &str| self.names().position(|other| other == name).is_some_and(is_absent);
+        let absent = (0..self.columns.len()).filter(|index| is_absent(*index));
+        let references = absent.map(|index| &self.columns[index].reference);
+        references.filter(|reference| !reference.is_optional && reference.is_needed(is_name_absent)).collect()
+    }
+
+    fn unknown_column(&self, profile: &Profile) -> Option<QueryError> {
+        let unknown = self.absent_columns(profile);
+        Some(self.unknown_column_error(unknown.first()?, profile))
+    }
+
+    fn unknown_column_error(&self, first: &Reference, profile: &Profile) -> QueryError {
+        let absent = self.names().enumerate().filter(|(index, _)| profile.column(*index).total() == 0);
+        let unknown: Vec<&str> = absent.map(|(_, name)| name).collect();
         // The decoder also lists the names that it looked for, and their parents.
         let was_sought = |name: &str| {
-            unknown
-                .iter()
-                .any(|it| it.name.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
+            unknown.iter().any(|it| it.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
         };
         let known = profile.names.iter().map(String::as_str).filter(|name| !was_sought(name));
         let mut error =
@@ -235,7 +371,51 @@ impl Plan {
         if let (QueryError::UnknownColumn { hint, .. }, 1..) = (&mut error, profile.not_json) {
             hint.push_str(&format!(" ({} of {} values are not JSON)", profile.not_json, profile.rows));
         }
-        Err(error)
+        error
+    }
+
+    /// What the query changes or drops among the rows of `profile`. The released rules give none.
+    #[must_use]
+    pub fn warnings(&self, profile: &Profile, types: &[ColumnType]) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        if self.rules() == Rules::Released {
+            return warnings;
+        }
+        let bound = self.bind_types(types).ok();
+        let conversions = bound.as_ref().map_or(&[][..], |bound| bound.program.conversions());
+        let is_absent = |name: &str| self.names().zip(types).any(|(other, it)| other == name && it.readings.is_absent);
+        for (index, (column, column_type)) in self.columns.iter().zip(types).enumerate() {
+            if column.is_operand && column.reference.is_needed(is_absent) {
+                let targets: Vec<LogicalType> = conversions.iter().filter(|it| it.0 == index).map(|it| it.1).collect();
+                warnings.extend(column.evidence(profile, index).warnings(*column_type, &targets));
+            }
+        }
+        // A profile may be that of a few rows, which need not have a column that other rows gave a type.
+        let is_typed =
+            |name: &str| self.columns.iter().any(|it| it.is_operand && it.spec.name() == name) && !is_absent(name);
+        for reference in
+            self.absent_columns(profile).into_iter().filter(|it| self.selects_rows() && !is_typed(&it.name))
+        {
+            let column = reference.name.clone();
+            let message = format!(
+                "{}: no row that the query read has this column, so it is null; check the name, or declare it in a \
+                 schema",
+                quoted(&column)
+            );
+            warnings.push(Warning { column, count: profile.rows, example: String::new(), message, dropped_as: None });
+        }
+        warnings
+    }
+
+    /// Replaces the columns of [`super::star_columns`] in the result by the fields of its rows.
+    ///
+    /// # Errors
+    /// The rows have more fields than a query may name.
+    pub fn expand_star(&self, result: ResultSet) -> Result<(ResultSet, Vec<Warning>), QueryError> {
+        if self.specs().all(|spec| *spec != ColumnSpec::Row) {
+            return Ok((result, Vec::new()));
+        }
+        star::expand(&result, &self.declarations)
     }
 
     /// For each column that the query computes with: its name, its type, and how many values count as null because
@@ -255,18 +435,31 @@ impl Plan {
     /// # Errors
     /// It does not fit these types.
     pub fn bind(&self, kinds: &[ValueType]) -> Result<Arc<BoundQuery>, QueryError> {
-        if let Some(bound) = self.last_bound().as_ref().filter(|bound| bound.kinds == kinds) {
+        self.bind_types(&kinds.iter().map(|kind| ColumnType::from(*kind)).collect::<Vec<_>>())
+    }
+
+    /// Type-checks the query against the types of [`Plan::types`].
+    ///
+    /// # Errors
+    /// It does not fit these types.
+    pub fn bind_types(&self, types: &[ColumnType]) -> Result<Arc<BoundQuery>, QueryError> {
+        if let Some(bound) = self.last_bound().as_ref().filter(|bound| bound.types == types) {
             return Ok(bound.clone());
         }
-        // A schema cannot be empty, but `count()` names no column.
-        let placeholder = self.columns.is_empty().then_some((KEY_COLUMN, ValueType::Text));
-        let schema = Schema::of(self.names().zip(kinds.iter().copied()).chain(placeholder));
+        let mut columns: Vec<(&str, ColumnType)> = self.names().zip(types.iter().copied()).collect();
+        if columns.is_empty() {
+            // A schema cannot be empty, but `count()` names no column.
+            columns.push((KEY_COLUMN, ValueType::Text.into()));
+        }
+        let schema = Schema::of_logical(columns.iter().map(|(name, column)| (*name, column.logical)));
         let schema = schema.expect("names are distinct and bounded in number");
-        let program = self.statement.compile(&schema, self.options)?;
+        let readings: Vec<_> = columns.iter().map(|(_, column)| column.readings).collect();
+        let program = self.statement.compile_with(&schema, &readings, self.options)?;
         if program.query().aggregates.len() > AGGREGATES_MAX {
             return Err(limit("the aggregates of a query", "aggregates_max", AGGREGATES_MAX));
         }
-        let bound = Arc::new(BoundQuery { kinds: kinds.to_vec(), schema, program });
+        let kinds = types.iter().map(|column| column.physical()).collect();
+        let bound = Arc::new(BoundQuery { kinds, schema, program, types: types.to_vec() });
         *self.last_bound() = Some(bound.clone());
         Ok(bound)
     }
@@ -274,19 +467,30 @@ impl Plan {
     /// Builds the output of a filtered scan; `None` if no columns are selected.
     #[must_use]
     pub fn projection(&self) -> Option<Projection> {
-        let specs = self.selected.iter().map(|index| self.columns[*index].spec.clone());
+        let specs = self.selected.iter().map(|index| (self.columns[*index].spec.clone(), false));
         (!self.selected.is_empty()).then(|| Projection(Decoder::new(specs)))
     }
 }
 
 fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {
-    match spec {
-        ColumnSpec::Declared(field) => Some(field.kind),
-        ColumnSpec::Inferred(_) => spec.is_key().then_some(ValueType::Text),
-    }
+    spec.fixed_type().map(LogicalType::physical)
 }
 
-fn limit(what: &'static str, limit: &'static str, limit_value: usize) -> QueryError {
+fn check_column(column: &PlanColumn, statement: &Statement) -> Result<(), QueryError> {
+    let message = match &column.spec {
+        ColumnSpec::Row if !statement.selects_rows || column.reference.is_sort_key => {
+            "the fields of `*` are known only from the result, so they cannot group or order it: name the columns"
+                .into()
+        }
+        ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::Released => {
+            format!("{} is declared as {logical}, which needs the rules of feature version 5", quoted(&field.name))
+        }
+        _ => return Ok(()),
+    };
+    Err(QueryError::Mismatch { message, place: column.reference.place.clone() })
+}
+
+pub(super) fn limit(what: &'static str, limit: &'static str, limit_value: usize) -> QueryError {
     QueryError::Limit { what, limit, limit_value }
 }
 

@@ -1,21 +1,17 @@
-//! Segment: up to 65,536 rows, with one column for each type that occurs in a field.
+//! Segment: the keys and fields of up to 65,536 rows.
 //!
-//! **Invariant.** A segment is immutable. A row has a value in at most one of the columns of a field.
+//! **Invariant.** A segment is immutable.
 
 use super::{
-    TypeCounts,
-    decode::{Datum, Decoder, key_text},
-    types::{TextClasses, classify},
+    decode::{Decoder, key_text},
+    field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, Target, bitmap_bytes, count_live, is_present},
+    shapes::{Shape, Shapes},
 };
 use crate::{
     chunk::{Cell, Chunk, Column, Selection},
-    intern::TextInterner,
-    number::Number,
-    result::text_of,
-    timestamp,
     value::{Value, ValueType},
 };
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 
 /// Typed chunks that a segment caches.
 const PROJECTIONS_MAX: usize = 8;
@@ -26,31 +22,6 @@ pub enum Source {
     Key,
     /// The field with this index in the decoder. An index beyond the segment's fields is absent in every row.
     Field(usize),
-}
-
-/// A growable bitmap.
-#[derive(Debug, Default)]
-pub struct Bitmap(Vec<u64>);
-
-impl Bitmap {
-    #[inline]
-    pub fn insert(&mut self, row: usize) {
-        if self.0.len() <= row / 64 {
-            self.0.resize(row / 64 + 1, 0);
-        }
-        self.0[row / 64] |= 1 << (row % 64);
-    }
-
-    fn into_selection(mut self, rows: usize) -> Selection {
-        self.0.resize(rows.div_ceil(64), 0);
-        self.0.shrink_to_fit();
-        Selection::of_words(self.0, rows).expect("only existing rows are inserted")
-    }
-
-    /// `None` if no bit is set.
-    pub fn finish(self, rows: usize) -> Option<Selection> {
-        (!self.0.is_empty()).then(|| self.into_selection(rows))
-    }
 }
 
 /// The keys of a segment, concatenated.
@@ -76,103 +47,6 @@ impl Keys {
     }
 }
 
-/// Values of one type, at ascending rows; the rows in between are missing.
-#[derive(Debug)]
-struct ColumnBuilder {
-    kind: ValueType,
-    patterns: Vec<u64>,
-    codes: Vec<u32>,
-    texts: TextInterner,
-    present: Bitmap,
-}
-
-impl ColumnBuilder {
-    fn new(kind: ValueType) -> ColumnBuilder {
-        let (patterns, codes, texts, present) = Default::default();
-        ColumnBuilder { kind, patterns, codes, texts, present }
-    }
-
-    #[inline]
-    fn set(&mut self, row: usize, cell: Cell<'_>) {
-        match cell {
-            Cell::Missing => {}
-            Cell::Pattern(pattern) => {
-                self.patterns.resize(row, 0);
-                self.patterns.push(pattern);
-                self.present.insert(row);
-            }
-            Cell::Text(text) => {
-                let code = self.texts.intern(text);
-                self.set_code(row, code);
-            }
-        }
-    }
-
-    #[inline]
-    fn set_code(&mut self, row: usize, code: u32) {
-        self.codes.resize(row, 0);
-        self.codes.push(code);
-        self.present.insert(row);
-    }
-
-    /// Copies `rows` of `column` to consecutive rows from `first` on.
-    fn extend(&mut self, first: usize, column: &Column, rows: &[usize]) {
-        let patterns = patterns_of(column);
-        let present = rows.iter().zip(first..).filter(|(from, _)| is_present(column, **from));
-        let Some((dictionary, _)) = column.dictionary() else {
-            return present.for_each(|(from, to)| self.set(to, Cell::Pattern(patterns[*from])));
-        };
-        let mut codes = vec![None; dictionary.len()];
-        for (from, to) in present {
-            let old = patterns[*from] as usize;
-            let code = *codes[old].get_or_insert_with(|| self.texts.intern(dictionary.get(old)));
-            self.set_code(to, code);
-        }
-    }
-
-    fn finish(mut self, rows: usize) -> Column {
-        let present = self.present.into_selection(rows);
-        if self.kind == ValueType::Text {
-            self.codes.resize(rows, 0);
-            return Column::of_codes(self.texts.texts(), &self.codes, present);
-        }
-        self.patterns.resize(rows, 0);
-        Column::of_patterns(self.kind, self.patterns, present)
-    }
-
-    fn memory(&self) -> usize {
-        self.patterns.capacity() * 8 + self.codes.capacity() * 4 + self.texts.texts().bytes() * 2
-    }
-}
-
-fn patterns_of(column: &Column) -> Vec<u64> {
-    let mut patterns = vec![0; column.rows()];
-    column.patterns(0, &mut patterns);
-    patterns
-}
-
-fn is_present(column: &Column, row: usize) -> bool {
-    column.present().is_none_or(|present| present.contains(row))
-}
-
-#[derive(Debug, Default)]
-struct FieldBuilder {
-    columns: Vec<ColumnBuilder>,
-    others: Bitmap,
-    nulls: Bitmap,
-}
-
-impl FieldBuilder {
-    #[inline]
-    fn column(&mut self, kind: ValueType) -> &mut ColumnBuilder {
-        let index = self.columns.iter().position(|column| column.kind == kind).unwrap_or_else(|| {
-            self.columns.push(ColumnBuilder::new(kind));
-            self.columns.len() - 1
-        });
-        &mut self.columns[index]
-    }
-}
-
 /// The rows of a segment that is not sealed yet.
 #[derive(Debug, Default)]
 pub struct SegmentBuilder {
@@ -187,19 +61,20 @@ impl SegmentBuilder {
     /// Appends a row. Either all rows of a segment keep their key or none does.
     pub fn push(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8], keeps_key: bool) {
         let row = self.rows;
-        let is_valid = decoder.decode(key, value, |column, datum| {
-            let field = self.field(column);
-            match datum {
-                Datum::Null => field.nulls.insert(row),
-                Datum::Other => field.others.insert(row),
-                Datum::Value(kind, cell) => field.column(kind).set(row, cell),
-            }
-        });
+        let is_valid = decoder.decode(key, value, |column, datum| self.field(column).set(row, datum));
         if !is_valid {
             self.not_json.insert(row);
         }
         if keeps_key {
             self.keys.push(key);
+        }
+        self.rows += 1;
+    }
+
+    /// Appends a row that has no key and no field.
+    pub fn push_blank(&mut self, keeps_key: bool) {
+        if keeps_key {
+            self.keys.push(&[]);
         }
         self.rows += 1;
     }
@@ -225,20 +100,11 @@ impl SegmentBuilder {
     /// Appends `rows` of another segment.
     pub fn extend(&mut self, segment: &Segment, rows: &[usize]) {
         let first = self.rows;
-        let copy = |from: &Option<Selection>, to: &mut Bitmap| {
-            let Some(from) = from else { return };
-            rows.iter().zip(first..).filter(|(row, _)| from.contains(**row)).for_each(|(_, row)| to.insert(row));
-        };
-        let is_used = |column: &&Column| rows.iter().any(|row| is_present(column, *row));
         for (index, from) in segment.fields.iter().enumerate() {
-            let to = self.field(index);
-            for column in from.columns.iter().filter(is_used) {
-                to.column(column.kind()).extend(first, column, rows);
-            }
-            copy(&from.others, &mut to.others);
-            copy(&from.nulls, &mut to.nulls);
+            self.field(index).extend(first, from, rows);
         }
-        copy(&segment.not_json, &mut self.not_json);
+        self.not_json.extend(first, segment.not_json.as_ref(), rows);
+        let is_used = |column: &&Column| rows.iter().any(|row| is_present(column, *row));
         if let Some(expiry) = segment.expiry.as_ref().filter(is_used) {
             self.expiry().extend(first, expiry, rows);
         }
@@ -247,21 +113,15 @@ impl SegmentBuilder {
     }
 
     pub fn memory(&self) -> usize {
-        let columns = self.fields.iter().flat_map(|field| &field.columns).chain(&self.expiry);
-        columns.map(ColumnBuilder::memory).sum::<usize>() + self.keys.memory()
+        let fields: usize = self.fields.iter().map(FieldBuilder::memory).sum();
+        fields + self.expiry.as_ref().map_or(0, ColumnBuilder::memory) + self.keys.memory()
     }
 
     pub fn finish(self) -> Segment {
         let SegmentBuilder { rows, mut keys, fields, not_json, expiry } = self;
         keys.bytes.shrink_to_fit();
         keys.ends.shrink_to_fit();
-        let finish = |field: FieldBuilder| StoredField {
-            columns: field.columns.into_iter().map(|column| column.finish(rows)).collect(),
-            others: field.others.finish(rows),
-            nulls: field.nulls.finish(rows),
-            classes: OnceLock::new(),
-        };
-        let fields: Vec<StoredField> = fields.into_iter().map(finish).collect();
+        let fields: Vec<StoredField> = fields.into_iter().map(|field| field.finish(rows)).collect();
         let not_json = not_json.finish(rows);
         let expiry = expiry.map(|column| column.finish(rows));
         let memory = fields.iter().map(StoredField::memory).sum::<usize>()
@@ -272,70 +132,10 @@ impl SegmentBuilder {
     }
 }
 
-pub fn bitmap_bytes(bitmap: Option<&Selection>) -> usize {
-    bitmap.map_or(0, |bitmap| bitmap.words().len() * 8)
-}
-
-#[derive(Debug)]
-struct StoredField {
-    columns: Vec<Column>,
-    others: Option<Selection>,
-    nulls: Option<Selection>,
-    /// Of the text column; computed on first use.
-    classes: OnceLock<TextClasses>,
-}
-
-/// The values of `columns` as one column of `kind`; no two of them have a value in the same row. What does not convert
-/// is missing.
-pub fn convert(columns: &[Column], kind: ValueType, rows: usize) -> Column {
-    let mut patterns = vec![0; rows];
-    let mut present = Selection::none(rows);
-    let mut texts = TextInterner::default();
-    for column in columns {
-        let mut from_text = |text: &str| match kind {
-            ValueType::Text => Some(u64::from(texts.intern(text))),
-            ValueType::Timestamp => timestamp::parse(text).map(i64::cast_unsigned),
-            _ => Number::parse(text)?.pattern(kind),
-        };
-        let entries = column.dictionary().into_iter().flat_map(|(dictionary, _)| dictionary.iter());
-        let entries: Vec<Option<u64>> = entries.map(&mut from_text).collect();
-        for (row, pattern) in column.present_patterns() {
-            let converted = match (column.kind(), kind) {
-                (ValueType::Text, _) => entries[pattern as usize],
-                (from, ValueType::Text) => from_text(&text_of(&Value::of_pattern(from, pattern))),
-                (ValueType::I64, ValueType::F64) => Some((pattern.cast_signed() as f64).to_bits()),
-                (from, to) => (from == to).then_some(pattern),
-            };
-            if let Some(converted) = converted {
-                patterns[row] = converted;
-                present.insert(row);
-            }
-        }
-    }
-    match kind {
-        ValueType::Text => {
-            Column::of_codes(texts.texts(), &patterns.iter().map(|it| *it as u32).collect::<Vec<_>>(), present)
-        }
-        kind => Column::of_patterns(kind, patterns, present),
-    }
-}
-
-impl StoredField {
-    fn column(&self, kind: ValueType) -> Option<&Column> {
-        self.columns.iter().find(|column| column.kind() == kind)
-    }
-
-    fn memory(&self) -> usize {
-        let columns = self.columns.iter().map(|column| column.bytes() + size_of::<Column>());
-        let bitmaps = bitmap_bytes(self.others.as_ref()) + bitmap_bytes(self.nulls.as_ref());
-        size_of::<StoredField>() + columns.sum::<usize>() + bitmaps
-    }
-}
-
 /// A cached typed chunk.
 #[derive(Debug)]
 struct TypedChunk {
-    columns: Vec<(Source, ValueType)>,
+    columns: Vec<(Source, Target)>,
     chunk: Chunk,
     /// Bytes that it does not share with the segment.
     memory: usize,
@@ -354,48 +154,33 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Rows in `rows` (`None`: all) that are not deleted.
-    fn count(&self, rows: Option<&Selection>, deleted: Option<&Selection>) -> u64 {
-        match (rows, deleted) {
-            (Some(rows), Some(deleted)) => {
-                rows.words().iter().zip(deleted.words()).map(|(row, gone)| u64::from((row & !gone).count_ones())).sum()
-            }
-            (Some(rows), None) => rows.count(),
-            (None, deleted) => self.rows as u64 - deleted.map_or(0, Selection::count),
-        }
-    }
-
     pub fn live_rows(&self, deleted: Option<&Selection>) -> u64 {
-        self.count(None, deleted)
+        self.rows as u64 - deleted.map_or(0, Selection::count)
     }
 
     pub fn not_json(&self, deleted: Option<&Selection>) -> u64 {
-        self.not_json.as_ref().map_or(0, |rows| self.count(Some(rows), deleted))
+        self.not_json.as_ref().map_or(0, |rows| count_live(rows, deleted))
     }
 
-    pub fn type_counts(&self, source: Source, deleted: Option<&Selection>) -> TypeCounts {
-        let field = match source {
-            Source::Key => return TypeCounts { texts: self.live_rows(deleted), ..TypeCounts::default() },
+    /// `None` for the key, and for a field that no row has.
+    pub fn field(&self, source: Source) -> Option<&StoredField> {
+        match source {
+            Source::Key => None,
             Source::Field(index) => self.fields.get(index),
-        };
-        let Some(field) = field else { return TypeCounts::default() };
-        let values = |kind| field.column(kind).map_or(0, |column| self.count(column.present(), deleted));
-        let marked = |rows: &Option<Selection>| rows.as_ref().map_or(0, |rows| self.count(Some(rows), deleted));
-        let classes = field.classes.get_or_init(|| field.column(ValueType::Text).map(classify).unwrap_or_default());
-        let texts = TypeCounts::of_texts(values(ValueType::Text), classes, |rows| self.count(Some(rows), deleted));
-        TypeCounts {
-            integers: values(ValueType::I64),
-            floats: values(ValueType::F64),
-            booleans: values(ValueType::Bool),
-            timestamps: values(ValueType::Timestamp) + texts.timestamps,
-            others: marked(&field.others),
-            nulls: marked(&field.nulls),
-            ..texts
         }
     }
 
-    /// These columns with these types. Values that do not convert are missing.
-    pub fn chunk(&self, wanted: &[(Source, ValueType)]) -> Chunk {
+    /// Adds the rows that are not deleted to `shapes`.
+    pub fn tally(&self, source: Source, deleted: Option<&Selection>, shapes: &mut Shapes) {
+        if source == Source::Key {
+            shapes.add_count(Shape::Text, self.live_rows(deleted));
+        } else if let Some(field) = self.field(source) {
+            field.tally(deleted, shapes);
+        }
+    }
+
+    /// These columns with these types. Values that do not convert are missing, and so are the keys of `deleted`.
+    pub fn chunk(&self, wanted: &[(Source, Target)], deleted: Option<&Selection>) -> Chunk {
         let cache = || self.projections.lock().expect("nothing panics under the lock");
         {
             let mut cache = cache();
@@ -405,7 +190,12 @@ impl Segment {
                 return chunk;
             }
         }
-        let (columns, sizes): (Vec<Column>, Vec<usize>) = wanted.iter().map(|column| self.column(*column)).unzip();
+        let typed = wanted.iter().map(|(source, target)| match self.field(*source) {
+            Some(field) => field.column(*target, self.rows),
+            None if *source == Source::Key => (self.key_column(deleted), 0),
+            None => StoredField::default().column(*target, self.rows),
+        });
+        let (columns, sizes): (Vec<Column>, Vec<usize>) = typed.unzip();
         let chunk = Chunk::new(0, self.rows, columns);
         // A key column would double the memory of the segment.
         if wanted.iter().all(|(source, _)| *source != Source::Key) {
@@ -418,22 +208,13 @@ impl Segment {
         chunk
     }
 
-    /// A typed column, and the bytes that it does not share with the segment.
-    fn column(&self, (source, kind): (Source, ValueType)) -> (Column, usize) {
-        let mut built = ColumnBuilder::new(kind);
-        let column = match source {
-            Source::Key => {
-                let mut scratch = String::new();
-                (0..self.rows).for_each(|row| built.set(row, Cell::Text(key_text(self.keys.get(row), &mut scratch))));
-                built.finish(self.rows)
-            }
-            Source::Field(index) => match self.fields.get(index).map_or(&[][..], |field| &field.columns) {
-                [stored] if stored.kind() == kind => return (stored.clone(), bitmap_bytes(stored.present())),
-                columns => convert(columns, kind, self.rows),
-            },
-        };
-        let bytes = column.bytes();
-        (column, bytes)
+    fn key_column(&self, deleted: Option<&Selection>) -> Column {
+        let mut built = ColumnBuilder::new(ValueType::Text);
+        let mut scratch = String::new();
+        for row in (0..self.rows).filter(|row| deleted.is_none_or(|deleted| !deleted.contains(*row))) {
+            built.set(row, Cell::Text(key_text(self.keys.get(row), &mut scratch)));
+        }
+        built.finish(self.rows)
     }
 
     /// The earliest expiry of any row, deleted ones included.

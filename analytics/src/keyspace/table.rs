@@ -12,9 +12,10 @@
 use super::{
     KEY_COLUMN, Plan, View,
     decode::{ColumnSpec, Decoder},
-    segment::{Bitmap, Segment, SegmentBuilder, Source, bitmap_bytes},
+    field::{Bitmap, StoredField, bitmap_bytes},
+    segment::{Segment, SegmentBuilder, Source},
 };
-use crate::{chunk::Selection, intern::Texts, limits::CHUNK_ROWS, schema::Schema};
+use crate::{chunk::Selection, intern::Texts, limits::CHUNK_ROWS, logical::LogicalType, schema::Schema};
 use hashbrown::HashTable;
 use std::{cmp::Reverse, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -126,9 +127,16 @@ impl Table {
     /// An empty table of the declared columns, or of every field. `seed` seeds the hash of keys.
     #[must_use]
     pub fn new(schema: Option<&Schema>, seed: u64) -> Table {
+        Table::with_indexes(schema, &[], seed)
+    }
+
+    /// As [`Table::new`], for a keyspace whose indexes declare the types of these fields.
+    #[must_use]
+    pub fn with_indexes(schema: Option<&Schema>, indexes: &[(String, LogicalType)], seed: u64) -> Table {
+        let declared = super::plan::declarations(schema, indexes);
         let decoder = match schema {
-            Some(schema) => Decoder::new(schema.fields().iter().cloned().map(ColumnSpec::Declared)),
-            None => Decoder::discovering(),
+            Some(_) => Decoder::new(declared.into_iter().map(|column| (column, false))),
+            None => Decoder::discovering(declared),
         };
         let (open, open_deleted) = Default::default();
         let segments = Segments { slots: vec![None], open, open_slot: 0, open_deleted, open_bytes: 0 };
@@ -223,22 +231,33 @@ impl Table {
     /// The sealed rows; call [`Table::settle`] first to include all rows.
     ///
     /// # Errors
-    /// The name of a column of the plan that the table does not store.
+    /// The name of a column of the plan that the table does not store, or stores without the documents that the plan
+    /// needs.
     pub fn view<'p>(&self, plan: &'p Plan) -> Result<View, &'p str> {
-        let source = |wanted: &'p ColumnSpec| match self.decoder.columns().iter().position(|spec| spec == wanted) {
-            _ if wanted.name() == KEY_COLUMN => Ok(Source::Key),
-            Some(index) => Ok(Source::Field(index)),
-            None if self.decoder.has_all_fields() && matches!(wanted, ColumnSpec::Inferred(_)) => {
-                Ok(Source::Field(usize::MAX))
-            }
-            None => Err(wanted.name()),
-        };
         let live = self.segments.sealed().filter(|(_, sealed)| sealed.live > 0);
-        Ok(View {
-            sources: plan.specs().map(source).collect::<Result<_, _>>()?,
-            parts: live.map(|(_, sealed)| (sealed.segment.clone(), sealed.deleted.clone())).collect(),
-            names: self.names.clone(),
-        })
+        let parts: Vec<_> = live.map(|(_, sealed)| (sealed.segment.clone(), sealed.deleted.clone())).collect();
+        let mut sources = Vec::new();
+        for (wanted, needs_documents) in plan.specs().zip(plan.needs_documents()) {
+            let source = self.source(wanted).ok_or(wanted.name())?;
+            let mut fields = parts.iter().filter_map(|(segment, _)| segment.field(source));
+            if needs_documents && fields.any(StoredField::lacks_documents) {
+                return Err(wanted.name());
+            }
+            sources.push(source);
+        }
+        Ok(View { parts, sources, names: self.names.clone(), rules: plan.rules() })
+    }
+
+    fn source(&self, wanted: &ColumnSpec) -> Option<Source> {
+        let columns = self.decoder.columns();
+        match columns.iter().position(|spec| spec.name() == wanted.name()) {
+            _ if wanted.name() == KEY_COLUMN => Some(Source::Key),
+            Some(index) => (columns[index] == *wanted).then_some(Source::Field(index)),
+            None if self.decoder.has_all_fields() && matches!(wanted, ColumnSpec::Inferred(_)) => {
+                Some(Source::Field(usize::MAX))
+            }
+            None => None,
+        }
     }
 
     /// As [`Table::view`], without the rows of `keys` and those that have expired at `at_ms`. The table keeps them.

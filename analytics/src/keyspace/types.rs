@@ -1,13 +1,10 @@
-//! Type resolution: which type a column has when its values differ.
+//! Profiles: the counts from which column types are resolved, and the released rules for that.
 //!
 //! **Invariant.** The result is a function of counts that add up across shards.
 
-use crate::{
-    chunk::{Column, Selection},
-    number::Number,
-    timestamp,
-    value::ValueType,
-};
+use super::shapes::Shapes;
+use crate::value::ValueType;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// What a query does with a column, from the least to the most demanding.
@@ -65,13 +62,6 @@ impl TypeCounts {
         TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes }
     }
 
-    /// The counts of `texts` strings, of which `count` returns how many lie in each of [`TextClasses`].
-    pub(crate) fn of_texts(texts: u64, classes: &TextClasses, count: impl Fn(&Selection) -> u64) -> TypeCounts {
-        let [timestamps, numeric_texts, float_texts, codes] =
-            classes.each_ref().map(|it| it.as_ref().map_or(0, &count));
-        TypeCounts { timestamps, texts: texts - timestamps, numeric_texts, float_texts, codes, ..TypeCounts::default() }
-    }
-
     /// Adds the counts of other rows.
     pub fn add(&mut self, other: TypeCounts) {
         let mine = self.to_array();
@@ -121,26 +111,6 @@ impl TypeCounts {
     }
 }
 
-/// The rows of a text column that are timestamps, numeric, float and codes; `None` = no row.
-pub(crate) type TextClasses = [Option<Selection>; 4];
-
-pub(crate) fn classify(column: &Column) -> TextClasses {
-    let Some((dictionary, _)) = column.dictionary() else { return TextClasses::default() };
-    let classes_of = |text: &str| match Number::parse(text) {
-        Some(number) => [false, true, number.integer.is_none(), number.is_code],
-        None => [timestamp::parse(text).is_some(), false, false, false],
-    };
-    let classes: Vec<[bool; 4]> = dictionary.iter().map(classes_of).collect();
-    std::array::from_fn(|class| {
-        classes.iter().any(|classes| classes[class]).then(|| {
-            let mut rows = Selection::none(column.rows());
-            let members = column.present_patterns().filter(|(_, code)| classes[*code as usize][class]);
-            members.for_each(|(row, _)| rows.insert(row));
-            rows
-        })
-    })
-}
-
 /// Type statistics of some rows, for the columns of one [`super::Plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -153,6 +123,17 @@ pub struct Profile {
     pub columns: Vec<TypeCounts>,
     /// Field names that occur, for suggestions. Filled only when a column of the plan does not occur.
     pub names: BTreeSet<String>,
+    /// What `columns` sums up. Empty in a profile from a node of the released rules.
+    pub(super) shapes: Vec<Shapes>,
+}
+
+/// The wire format of a [`Profile`].
+#[derive(Serialize, Deserialize)]
+struct EncodedProfile {
+    rows: u64,
+    not_json: u64,
+    names: BTreeSet<String>,
+    shapes: Vec<Shapes>,
 }
 
 impl Profile {
@@ -164,9 +145,31 @@ impl Profile {
         self.not_json += other.not_json;
         self.columns.resize(self.columns.len().max(other.columns.len()), TypeCounts::default());
         self.columns.iter_mut().zip(&other.columns).for_each(|(mine, theirs)| mine.add(*theirs));
+        self.shapes.resize(self.shapes.len().max(other.shapes.len()), Shapes::default());
+        self.shapes.iter_mut().zip(&other.shapes).for_each(|(mine, theirs)| mine.add(theirs));
         let room = Self::NAMES_MAX.saturating_sub(self.names.len());
         let new: Vec<String> = other.names.difference(&self.names).take(room).cloned().collect();
         self.names.extend(new);
+    }
+
+    /// The wire form, as JSON.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let Profile { rows, not_json, names, shapes, .. } = self.clone();
+        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes }).expect("all keys are strings")
+    }
+
+    /// The inverse of [`Profile::encode`]; `None` if the bytes are no profile.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Profile> {
+        let EncodedProfile { rows, not_json, names, shapes } = serde_json::from_slice(bytes).ok()?;
+        let columns = shapes.iter().map(Shapes::type_counts).collect();
+        Some(Profile { rows, not_json, columns, names, shapes })
+    }
+
+    pub(super) fn shapes(&self, index: usize) -> &Shapes {
+        static NONE: Shapes = Shapes::NONE;
+        self.shapes.get(index).unwrap_or(&NONE)
     }
 
     /// The counts of one column of the plan.

@@ -1,14 +1,18 @@
 //! Views: an immutable copy of some rows, as the columns of one plan.
 
 use super::{
-    Plan, Profile, TypeCounts,
+    ColumnType, Plan, Profile,
     decode::{ColumnSpec, Decoder, key_text},
+    field::{Bitmap, Target},
     segment::{Segment, SegmentBuilder, Source},
+    selection::Selector,
+    shapes::Shapes,
 };
 use crate::{
     chunk::{Chunk, Selection},
     intern::Texts,
     limits::CHUNK_ROWS,
+    query::Rules,
     value::ValueType,
 };
 use std::sync::Arc;
@@ -21,21 +25,23 @@ pub struct View {
     /// One for each column of the plan.
     pub(super) sources: Vec<Source>,
     pub(super) names: Arc<Texts>,
+    pub(super) rules: Rules,
 }
 
 impl View {
     /// Counts rows and types.
     #[must_use]
     pub fn profile(&self) -> Profile {
-        let mut profile = Profile { columns: vec![TypeCounts::default(); self.sources.len()], ..Profile::default() };
+        let mut profile = Profile { shapes: vec![Shapes::default(); self.sources.len()], ..Profile::default() };
         for (segment, deleted) in &self.parts {
             let deleted = deleted.as_deref();
             profile.rows += segment.live_rows(deleted);
             profile.not_json += segment.not_json(deleted);
-            for (counts, source) in profile.columns.iter_mut().zip(&self.sources) {
-                counts.add(segment.type_counts(*source, deleted));
+            for (shapes, source) in profile.shapes.iter_mut().zip(&self.sources) {
+                segment.tally(*source, deleted, shapes);
             }
         }
+        profile.columns = profile.shapes.iter().map(Shapes::type_counts).collect();
         if profile.rows > 0 && profile.columns.iter().any(|counts| counts.total() == 0) {
             profile.names = self.names.iter().map(str::to_owned).collect();
         }
@@ -45,16 +51,39 @@ impl View {
     /// The rows as chunks whose columns have these types, one for each column of the plan.
     #[must_use]
     pub fn chunks(&self, kinds: &[ValueType]) -> Vec<Arc<Chunk>> {
-        let wanted: Vec<(Source, ValueType)> = self.sources.iter().copied().zip(kinds.iter().copied()).collect();
-        let chunks = self.parts.iter().map(|(segment, deleted)| segment.chunk(&wanted).with_deleted(deleted.clone()));
-        chunks.map(Arc::new).collect()
+        let has_documents = self.rules != Rules::Released;
+        let targets = kinds.iter().map(|kind| Target { kind: *kind, has_documents });
+        let wanted: Vec<(Source, Target)> = self.sources.iter().copied().zip(targets).collect();
+        let chunk = |(segment, deleted): &(Arc<Segment>, Option<Arc<Selection>>)| {
+            Arc::new(segment.chunk(&wanted, deleted.as_deref()).with_deleted(deleted.clone()))
+        };
+        self.parts.iter().map(chunk).collect()
+    }
+
+    /// As [`View::chunks`], for the types of [`Plan::types`].
+    #[must_use]
+    pub fn typed_chunks(&self, types: &[ColumnType]) -> Vec<Arc<Chunk>> {
+        self.chunks(&types.iter().map(|column| column.physical()).collect::<Vec<_>>())
+    }
+
+    /// The rows of a mirror's view that `plan`, for which the view was made, [selects](Plan::selects).
+    #[must_use]
+    pub fn select(mut self, plan: &Plan) -> View {
+        let selector = plan.selector();
+        if selector.has_conditions() {
+            for (segment, deleted) in &mut self.parts {
+                *deleted = Some(Arc::new(selector.mask(segment, &self.sources, deleted.as_deref())));
+            }
+            self.parts.retain(|(segment, deleted)| segment.live_rows(deleted.as_deref()) > 0);
+        }
+        self
     }
 
     /// The same rows with only these columns of the plan, in this order.
     #[must_use]
     pub fn columns(&self, indices: impl IntoIterator<Item = usize>) -> View {
         let sources = indices.into_iter().map(|index| self.sources[index]).collect();
-        View { parts: self.parts.clone(), sources, names: self.names.clone() }
+        View { parts: self.parts.clone(), sources, names: self.names.clone(), rules: self.rules }
     }
 
     /// The key column in one row of one chunk. Far cheaper than in [`View::chunks`], which sorts the keys.
@@ -67,16 +96,16 @@ impl View {
 
     /// Splits it into consecutive views of at most `rows_max` rows, or one segment if that has more.
     #[must_use]
-    pub fn split(self, rows_max: usize) -> Vec<View> {
+    pub fn split(mut self, rows_max: usize) -> Vec<View> {
         let mut views: Vec<View> = Vec::new();
         let mut rows: usize = 0;
-        for part in self.parts {
+        for part in std::mem::take(&mut self.parts) {
             rows += part.0.rows;
             match views.last_mut() {
                 Some(view) if rows <= rows_max => view.parts.push(part),
                 _ => {
                     rows = part.0.rows;
-                    views.push(View { parts: vec![part], sources: self.sources.clone(), names: self.names.clone() });
+                    views.push(View { parts: vec![part], ..self.clone() });
                 }
             }
         }
@@ -96,23 +125,57 @@ pub struct Batch {
     decoder: Decoder,
     builder: SegmentBuilder,
     keeps_keys: bool,
+    rules: Rules,
+    selector: Arc<Selector>,
+    /// The rows of `builder` that the plan does not select.
+    deselected: Bitmap,
+    selected_rows: u64,
+    /// Scratch space of the selector.
+    term: Vec<u8>,
 }
 
 impl Batch {
     /// An empty batch.
     #[must_use]
     pub fn new(plan: &Plan) -> Batch {
-        let keeps_keys = plan.specs().any(ColumnSpec::is_key);
-        Batch { decoder: Decoder::new(plan.specs().cloned()), builder: SegmentBuilder::default(), keeps_keys }
+        Batch {
+            decoder: Decoder::new(plan.specs().cloned().zip(plan.needs_documents())),
+            builder: SegmentBuilder::default(),
+            keeps_keys: plan.specs().any(ColumnSpec::is_key),
+            rules: plan.rules(),
+            selector: plan.selector().clone(),
+            deselected: Bitmap::default(),
+            selected_rows: 0,
+            term: Vec::new(),
+        }
     }
 
-    /// Appends a row.
+    /// Appends a row. One that the plan does not [select](Plan::selects), or that comes after its
+    /// [row limit](Plan::row_limit), keeps its position and is marked deleted.
     ///
     /// # Panics
     /// If the batch already has [`CHUNK_ROWS`] rows.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
         assert!(self.builder.rows < CHUNK_ROWS, "a full batch takes no more rows");
+        if self.is_at_limit() || !self.selector.selects(key, value, &mut self.term) {
+            self.deselected.insert(self.builder.rows);
+            self.builder.push_blank(self.keeps_keys);
+            return;
+        }
+        self.selected_rows += 1;
         self.builder.push(&mut self.decoder, key, value, self.keeps_keys);
+    }
+
+    /// Rows that were selected since the batch was made.
+    #[must_use]
+    pub fn selected_rows(&self) -> u64 {
+        self.selected_rows
+    }
+
+    /// Whether it has selected as many rows as [`Plan::row_limit`] allows.
+    #[must_use]
+    pub fn is_at_limit(&self) -> bool {
+        self.selector.row_limit.is_some_and(|limit| self.selected_rows >= limit)
     }
 
     /// Rows in the batch.
@@ -127,13 +190,20 @@ impl Batch {
         self.builder.memory()
     }
 
-    /// Returns the rows, in the order in which they were pushed, and empties the batch.
+    /// Returns the rows, in the order in which they were pushed, and empties the batch. If none is selected, the view
+    /// has no chunk.
     pub fn take(&mut self) -> View {
         let source =
             |(index, spec): (usize, &ColumnSpec)| if spec.is_key() { Source::Key } else { Source::Field(index) };
         let builder = std::mem::take(&mut self.builder);
+        let deleted = std::mem::take(&mut self.deselected).finish(builder.rows);
+        let mut parts = Vec::new();
+        if builder.rows as u64 > deleted.as_ref().map_or(0, Selection::count) {
+            parts.push((Arc::new(builder.finish()), deleted.map(Arc::new)));
+        }
         View {
-            parts: (builder.rows > 0).then(|| (Arc::new(builder.finish()), None)).into_iter().collect(),
+            parts,
+            rules: self.rules,
             sources: self.decoder.columns().iter().enumerate().map(source).collect(),
             names: Arc::new(self.decoder.names().clone()),
         }

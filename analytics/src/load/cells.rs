@@ -5,7 +5,7 @@
 use super::LoadError;
 use crate::{
     chunk::Cell,
-    schema::Schema,
+    logical::LogicalType,
     text::escaped,
     timestamp,
     value::{Value, ValueType},
@@ -37,24 +37,26 @@ impl Report {
     pub fn malformed(&self) -> u64 {
         self.columns.iter().map(|column| column.malformed).sum()
     }
+}
 
-    /// Fails if most of a column's values are malformed: a few are dirty data, a majority means that the schema is
-    /// wrong.
-    pub(super) fn check(&self, schema: &Schema) -> Result<(), LoadError> {
-        for (field, column) in schema.fields().iter().zip(&self.columns) {
-            let values = self.rows - column.missing;
-            if let (true, Some((line, text))) = (column.malformed * 2 > values, &column.first_malformed) {
-                return Err(LoadError::Contradiction {
-                    column: escaped(&field.name, 60),
-                    kind: field.kind,
-                    malformed: column.malformed,
-                    values,
-                    text: escaped(text, 60),
-                    line: *line,
-                });
-            }
+impl ColumnReport {
+    /// Fails if most of the values in `rows` rows are malformed: a few are dirty data, a majority means that the schema
+    /// is wrong.
+    pub(super) fn check(&self, name: &str, logical: LogicalType, rows: u64) -> Result<(), LoadError> {
+        let values = rows - self.missing;
+        let Some((line, text)) = self.first_malformed.as_ref().filter(|_| self.malformed * 2 > values) else {
+            return Ok(());
+        };
+        let column = escaped(name, 60);
+        let text = escaped(text, 60);
+        let malformed = self.malformed;
+        if !logical.is_physical() {
+            let message = format!(
+                "the schema says that `{column}` is {logical}, but {malformed} of {values} values are not: `{text}`"
+            );
+            return Err(LoadError::Row { line: *line, message });
         }
-        Ok(())
+        Err(LoadError::Contradiction { column, kind: logical.physical(), malformed, values, text, line: *line })
     }
 }
 

@@ -1,18 +1,20 @@
-//! Collects the columns of a file as dictionaries of their cells, and converts them once their types are known.
+//! Collects the columns of delimited text as dictionaries of their cells, and converts them once their types are known.
 //!
 //! **Invariant.** No spelling is lost before the last row is read, so any column can still become text.
 
-use super::{Report, cells::ColumnReport};
+use super::{LoadError, cells::ColumnReport, dataset::FileColumn};
 use crate::{
     chunk::{Cell, Column, Packed, Selection, packed::width_for},
     intern::{TextInterner, Texts},
-    keyspace::convert,
-    limits::CHUNK_ROWS,
-    reader::{
-        ColumnType, Format, ReadError, Reader, Record, for_each_field,
-        profile::{BOOL, GIVEN_DATE, INTEGER_SHIFT, ISO, PLAIN, Profile},
+    keyspace::{
+        field::{StoredField, convert},
+        typing::Declaration,
     },
+    limits::CHUNK_ROWS,
+    logical::LogicalType,
+    reader::{ColumnType, ReadError, Reader, Record, Warning, profile::Profile, types::resolve},
     schema::{COLUMNS_MAX, SchemaError},
+    text::quoted,
     value::ValueType,
 };
 
@@ -26,21 +28,18 @@ enum Piece {
 }
 
 /// One column of the file.
-pub struct Collected {
-    pub profile: Profile,
+struct Collected {
+    profile: Profile,
     /// If not, its cells are only profiled.
     is_wanted: bool,
-    /// Whether it has held a JSON object, whose fields are columns too.
-    pub is_object: bool,
     texts: TextInterner,
     codes: Vec<u32>,
     pieces: Vec<Piece>,
 }
 
 impl Collected {
-    fn new(profile: Profile, is_wanted: bool, chunks: usize) -> Collected {
-        let pieces = std::iter::repeat_with(|| Piece::Nulls).take(chunks).collect();
-        Collected { profile, is_wanted, is_object: false, texts: TextInterner::default(), codes: Vec::new(), pieces }
+    fn new(profile: Profile, is_wanted: bool) -> Collected {
+        Collected { profile, is_wanted, texts: TextInterner::default(), codes: Vec::new(), pieces: Vec::new() }
     }
 
     #[inline]
@@ -56,27 +55,6 @@ impl Collected {
             self.profile.observe_value(cell, line);
         }
         self.codes.push(code + 1);
-    }
-
-    /// A JSON value has a type of its own: `"12"` is no number unless it is declared one.
-    fn set_json(&mut self, row: usize, json: &str, line: u64) {
-        self.is_object |= json.starts_with('{');
-        let unescaped;
-        let (cell, fits) = match json.as_bytes()[0] {
-            b'n' => return self.codes.truncate(row),
-            b'"' if !json.contains('\\') => (&json[1..json.len() - 1], ISO | GIVEN_DATE),
-            b'"' => {
-                unescaped = serde_json::from_str::<String>(json).unwrap_or_else(|_| json.to_owned());
-                (unescaped.as_str(), ISO | GIVEN_DATE)
-            }
-            b't' | b'f' => (json, BOOL),
-            b'{' | b'[' => (json, 0),
-            _ => (json, PLAIN | PLAIN << INTEGER_SHIFT),
-        };
-        self.set(row, cell, line);
-        if self.profile.declared.is_none() && !self.profile.is_null(cell) {
-            self.profile.narrow(fits, cell, line);
-        }
     }
 
     fn seal(&mut self, rows: usize) {
@@ -102,40 +80,65 @@ impl Collected {
         });
     }
 
-    /// The column of each chunk, whose sizes are `rows`.
-    pub fn finish(self, column: &ColumnType, rows: &[usize]) -> (Vec<Column>, ColumnReport) {
-        let kind = column.kind;
+    /// Converts the cells of each chunk, whose sizes are `chunks`.
+    fn finish(self, column_type: &ColumnType, chunks: &[usize]) -> FileColumn {
+        let kind = column_type.kind.physical();
         let mut report = ColumnReport::default();
-        let convert_piece = |(piece, &rows): (Piece, &usize)| match piece {
-            Piece::Nulls => Column::nulls(kind, rows),
-            Piece::Integers(integers) if kind == ValueType::I64 => integers,
-            Piece::Integers(integers) => convert(&[integers], kind, rows),
-            Piece::Texts(texts, packed) => {
-                let mut codes = vec![0; rows];
-                packed.unpack(0, &mut codes);
-                let texts: Vec<_> = texts.iter().map(|text| column.normalized(text)).collect();
-                let cells: Vec<_> = texts.iter().map(|it| column.read(it)).collect();
-                let mut kept = TextInterner::default();
-                let entries = cells.iter().map(|cell| match cell {
-                    Some(Cell::Pattern(pattern)) => Some(*pattern),
-                    Some(Cell::Text(text)) => Some(u64::from(kept.intern(text))),
-                    Some(Cell::Missing) | None => None,
-                });
-                let entries: Vec<Option<u64>> = entries.collect();
-                let is_malformed = |code: &&u32| **code > 0 && cells[**code as usize - 1].is_none();
-                report.malformed += codes.iter().filter(is_malformed).count() as u64;
-                if kind != ValueType::Text {
-                    return column_of(kind, &entries, &codes);
+        let mut fields = Vec::new();
+        for (piece, &rows) in self.pieces.into_iter().zip(chunks) {
+            let column = match piece {
+                Piece::Nulls => {
+                    report.missing += rows as u64;
+                    fields.push(StoredField::default());
+                    continue;
                 }
-                let (codes, present) = decode(&entries, &codes);
-                Column::of_codes(kept.texts(), &codes.iter().map(|code| *code as u32).collect::<Vec<_>>(), present)
-            }
-        };
-        let columns: Vec<Column> = self.pieces.into_iter().zip(rows).map(convert_piece).collect();
-        report.missing = columns.iter().map(|column| u64::from(column.zone().missing)).sum::<u64>() - report.malformed;
-        let first = self.profile.misfit.or(self.profile.first).filter(|_| report.malformed > 0);
-        (columns, ColumnReport { first_malformed: first.map(|it| (it.line, it.text)), ..report })
+                Piece::Integers(integers) if kind == ValueType::I64 => integers,
+                Piece::Integers(integers) => convert(&[&integers], kind, rows),
+                Piece::Texts(texts, packed) => {
+                    let mut codes = vec![0; rows];
+                    packed.unpack(0, &mut codes);
+                    read_cells(column_type, &texts, &codes, &mut report)
+                }
+            };
+            report.missing += u64::from(column.zone().missing);
+            fields.push(column.into());
+        }
+        report.missing -= report.malformed;
+        let first = self.profile.misfit.clone().or(self.profile.first.clone()).filter(|_| report.malformed > 0);
+        report.first_malformed = first.map(|cell| (cell.line, cell.text));
+        let is_open = column_type.kind == LogicalType::Text && self.profile.declared.is_none();
+        let declaration = if is_open { Declaration::Cells } else { Declaration::Fixed(column_type.kind) };
+        let mut column = FileColumn::new(&self.profile.name, declaration, fields);
+        column.report = report;
+        column.profile = Some(self.profile);
+        column
     }
+}
+
+/// Converts the cells of one chunk, and counts those that are malformed.
+fn read_cells(column_type: &ColumnType, texts: &Texts, codes: &[u32], report: &mut ColumnReport) -> Column {
+    let mut kept = TextInterner::default();
+    let mut scratch = String::new();
+    let mut entries = Vec::new();
+    // Indexed by code.
+    let mut is_malformed = vec![false];
+    for text in texts.iter() {
+        let text = column_type.normalized(text);
+        let cell = column_type.read(&text, &mut scratch);
+        is_malformed.push(cell.is_none());
+        entries.push(match cell {
+            Some(Cell::Pattern(pattern)) => Some(pattern),
+            Some(Cell::Text(text)) => Some(u64::from(kept.intern(text))),
+            Some(Cell::Missing) | None => None,
+        });
+    }
+    report.malformed += codes.iter().filter(|code| is_malformed[**code as usize]).count() as u64;
+    let kind = column_type.kind.physical();
+    if kind != ValueType::Text {
+        return column_of(kind, &entries, codes);
+    }
+    let (codes, present) = decode(&entries, codes);
+    Column::of_codes(kept.texts(), &codes.iter().map(|code| *code as u32).collect::<Vec<_>>(), present)
 }
 
 /// The entry of each code, and which rows have one.
@@ -155,36 +158,25 @@ fn column_of(kind: ValueType, entries: &[Option<u64>], codes: &[u32]) -> Column 
 
 /// All rows of a file.
 pub struct Collection {
-    pub columns: Vec<Collected>,
+    pub columns: Vec<FileColumn>,
     /// The size of each chunk.
     pub chunks: Vec<usize>,
-    pub report: Report,
-}
-
-impl Collection {
-    /// Adds a column that no row has.
-    pub fn add_nulls(&mut self, profile: Profile) {
-        self.columns.push(Collected::new(profile, true, self.chunks.len()));
-    }
+    pub warnings: Vec<Warning>,
 }
 
 /// Reads all rows, and keeps the cells of the columns for which `is_wanted` holds.
-pub fn collect(reader: &mut Reader, is_wanted: impl Fn(&str) -> bool) -> Result<Collection, ReadError> {
-    let new_profile = reader.profile_factory();
-    let mut names = TextInterner::default();
-    let collected = |profile: Profile, chunks| {
+pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result<Collection, ReadError> {
+    let collected = |profile: Profile| {
         let is_wanted = is_wanted(&profile.name);
-        Collected::new(profile, is_wanted, chunks)
+        Collected::new(profile, is_wanted)
     };
-    let mut columns: Vec<Collected> = reader.profiles()?.into_iter().map(|profile| collected(profile, 0)).collect();
-    if reader.format() != Format::Delimited {
-        // Of two Parquet columns with one name, the last counts.
-        columns.retain(|column| names.texts().len() == names.intern(&column.profile.name) as usize);
+    let mut columns: Vec<Collected> = reader.profiles()?.into_iter().map(collected).collect();
+    if columns.len() > COLUMNS_MAX {
+        return Err(LoadError::from(SchemaError::TooMany(columns.len())).into());
     }
     let mut chunks = Vec::new();
     let mut row = 0;
-    let mut is_over_limit = columns.len() > COLUMNS_MAX;
-    while let Some((line, record)) = reader.next_record()?.filter(|_| !is_over_limit) {
+    while let Some((line, record)) = reader.next_record()? {
         match record {
             Record::Cells(cells) => {
                 columns.iter_mut().zip(cells.iter()).for_each(|(column, cell)| match column.is_wanted {
@@ -192,25 +184,11 @@ pub fn collect(reader: &mut Reader, is_wanted: impl Fn(&str) -> bool) -> Result<
                     false => column.profile.observe(cell, line),
                 })
             }
-            Record::Object(text) => {
-                let field = |name: &str, json: &str| {
-                    // Names that are not wanted are kept for suggestions only, and leave room for the others.
-                    let index = names.find(name).or_else(|| {
-                        let has_room = columns.len() < if is_wanted(name) { COLUMNS_MAX } else { COLUMNS_MAX / 4 };
-                        is_over_limit |= !has_room && is_wanted(name);
-                        has_room.then(|| columns.push(collected(new_profile(name), chunks.len())))?;
-                        Some(names.intern(name))
-                    });
-                    if let Some(column) = index.map(|index| &mut columns[index as usize]).filter(|it| it.is_wanted) {
-                        column.set_json(row, json, line);
-                    }
-                };
-                for_each_field(text, field).map_err(|error| ReadError::row(line, error.to_string()))?;
-            }
             Record::Ragged { cells, columns, hint, .. } => {
                 return Err(ReadError::row(line, format!("{cells} cells, where the first line has {columns}{hint}")));
             }
             Record::Bad { problem, .. } => return Err(ReadError::row(line, problem)),
+            Record::Object(_) => unreachable!("delimited text has no objects"),
         }
         row += 1;
         if row == CHUNK_ROWS {
@@ -218,13 +196,31 @@ pub fn collect(reader: &mut Reader, is_wanted: impl Fn(&str) -> bool) -> Result<
             chunks.push(std::mem::take(&mut row));
         }
     }
-    if is_over_limit {
-        return Err(super::LoadError::from(SchemaError::TooMany(columns.len().max(COLUMNS_MAX + 1))).into());
-    }
     if row > 0 {
         columns.iter_mut().for_each(|column| column.seal(row));
         chunks.push(row);
     }
-    let report = Report { rows: chunks.iter().sum::<usize>() as u64, columns: Vec::new() };
-    Ok(Collection { columns, chunks, report })
+    Ok(finish(columns, chunks))
+}
+
+fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Collection {
+    let profiles: Vec<Profile> = collected.iter().map(|column| column.profile.clone()).collect();
+    let (types, mut warnings) = resolve(&profiles);
+    let mut columns = Vec::new();
+    for (column, column_type) in collected.into_iter().zip(types).filter(|(_, column_type)| !column_type.is_padding) {
+        let column = column.finish(&column_type, &chunks);
+        if let Some((line, text)) = &column.report.first_malformed {
+            let count = column.report.malformed;
+            let message = format!(
+                "{}: {count} {} read as null instead of {}, such as {} in line {line}; correct the data, or declare text",
+                quoted(&column.name),
+                if count == 1 { "value" } else { "values" },
+                column_type.kind,
+                quoted(text),
+            );
+            warnings.push(Warning { column: Some(column.name.clone()), message });
+        }
+        columns.push(column);
+    }
+    Collection { columns, chunks, warnings }
 }

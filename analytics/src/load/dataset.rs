@@ -2,19 +2,95 @@
 
 use super::{
     LoadError, Report,
-    columns::{Collection, collect},
+    cells::ColumnReport,
+    columns::{self, Collection},
+    objects,
 };
 use crate::{
-    chunk::{Chunk, Column, Selection, read_chunks},
-    keyspace::{TypeCounts, Usage, classify, convert},
+    chunk::{Cell, Chunk, Column, Selection, read_chunks},
+    keyspace::{
+        ColumnType, Usage,
+        field::{ColumnBuilder, StoredField, Target},
+        shapes::Shapes,
+        typing::{Declaration, Evidence},
+    },
+    logical::{LogicalType, NARROW_PRECISION_MAX, unscaled},
     number::without_separators,
-    reader::{Format, ReadError, ReadOptions, Reader, Warning, profile::Profile, types::resolve},
-    schema::{ColumnSource, Field, Schema},
+    reader::{Format, ReadError, ReadOptions, Reader, Warning, profile::Profile},
+    schema::Schema,
     store::Store,
     text::quoted,
     value::ValueType,
 };
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+};
+
+/// The values of one column of a file.
+#[derive(Debug)]
+pub(super) struct FileColumn {
+    pub name: String,
+    pub declaration: Declaration,
+    /// One for each chunk.
+    pub fields: Vec<StoredField>,
+    pub report: ColumnReport,
+    /// Of delimited text.
+    pub profile: Option<Profile>,
+    /// Whether some row has an object here, whose fields are columns too.
+    pub has_fields: bool,
+    /// Whether some row has a value here that is no object.
+    pub has_values: bool,
+}
+
+impl FileColumn {
+    pub fn new(name: &str, declaration: Declaration, fields: Vec<StoredField>) -> FileColumn {
+        let name = name.to_owned();
+        let report = ColumnReport::default();
+        FileColumn { name, declaration, fields, report, profile: None, has_fields: false, has_values: false }
+    }
+
+    /// `deleted` has an entry for each chunk, or none at all.
+    pub fn shapes(&self, deleted: &[Option<Arc<Selection>>]) -> Shapes {
+        let mut shapes = Shapes::default();
+        for (index, field) in self.fields.iter().enumerate() {
+            field.tally(deleted.get(index).and_then(Option::as_deref), &mut shapes);
+        }
+        shapes
+    }
+
+    /// The column of each chunk. `chunks` are their sizes.
+    fn typed(&self, kind: ValueType, chunks: &[usize]) -> Vec<Column> {
+        let target = Target { kind, has_documents: true };
+        self.fields.iter().zip(chunks).map(|(field, rows)| field.column(target, *rows).0).collect()
+    }
+
+    /// Makes a wide decimal an integer if its values allow that, because arithmetic on those is exact. Spark and DuckDB
+    /// declare 38 digits for any sum.
+    pub fn narrow(&mut self, chunks: &[usize]) {
+        let Declaration::Fixed(wide @ LogicalType::Decimal { scale, .. }) = self.declaration else { return };
+        let Some(narrow) = LogicalType::decimal(NARROW_PRECISION_MAX, scale).filter(|_| wide.is_wide()) else { return };
+        let columns = self.typed(ValueType::Text, chunks);
+        let bounds = columns.iter().flat_map(|column| [&column.zone().min, &column.zone().max]);
+        if bounds.filter_map(unscaled).all(|number| number.abs() < 10_i128.pow(NARROW_PRECISION_MAX.into())) {
+            self.fields = columns.iter().map(|column| reread(column, wide, narrow).into()).collect();
+            self.declaration = Declaration::Fixed(narrow);
+        }
+    }
+}
+
+/// A column of the type `from` in the type `to`, by way of its text.
+fn reread(column: &Column, from: LogicalType, to: LogicalType) -> Column {
+    let mut builder = ColumnBuilder::new(to.physical());
+    let mut scratch = String::new();
+    for row in 0..column.rows() {
+        let value = column.get(row);
+        if !value.is_missing() {
+            builder.set(row, to.read(&from.text(&value), &mut scratch).unwrap_or(Cell::Missing));
+        }
+    }
+    builder.finish(column.rows())
+}
 
 /// A file in columns.
 ///
@@ -27,16 +103,25 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 /// ```
 #[derive(Debug)]
 pub struct Dataset {
-    pub(super) store: Store,
+    /// In the order of `schema`.
+    columns: Vec<FileColumn>,
+    /// The size of each chunk.
+    chunks: Vec<usize>,
+    /// The deleted rows of each chunk of a chunk file.
+    deleted: Vec<Option<Arc<Selection>>>,
+    /// Finds columns by name; its types mean nothing.
+    pub(super) schema: Schema,
+    /// Built on first use.
+    store: OnceLock<Store>,
     pub(super) report: Report,
     /// In the order of the file; the schema of JSON is sorted.
     names: Vec<String>,
-    profiles: BTreeMap<String, Profile>,
     warnings: Vec<Warning>,
 }
 
 impl Dataset {
-    /// Reads a file, or stdin for `-`. If `wanted` names columns, the others are in the schema and hold only nulls.
+    /// Reads a file, the files of a folder or a glob, or stdin for `-`. If `wanted` names columns, the others are in
+    /// the schema and hold only nulls.
     ///
     /// # Errors
     /// The file or one of its rows cannot be read, or most of a column contradicts its declared type.
@@ -45,79 +130,164 @@ impl Dataset {
         if let Some(bytes) = reader.take_chunks() {
             let (schema, chunks) =
                 read_chunks(bytes).map_err(|error| LoadError::Chunks { path: path.to_owned(), error })?;
-            let names = schema.fields().iter().map(|field| field.name.clone()).collect();
-            let (report, profiles) = Default::default();
-            let message = "--schema and --null do not apply to a chunk file, whose types are fixed".to_owned();
-            let has_flags = options.schema.is_some() || !options.nulls.is_empty();
-            let warnings = has_flags.then_some(Warning { column: None, message }).into_iter().collect();
-            return Ok(Dataset { store: Store::of_chunks(schema, chunks), report, names, profiles, warnings });
+            let mut dataset = Dataset::of_chunks(schema, chunks);
+            if options.schema.is_some() || !options.nulls.is_empty() {
+                dataset
+                    .warn(None, "--schema and --null do not apply to a chunk file, whose types are fixed".to_owned());
+            }
+            return Ok(dataset);
         }
-        let declared = || options.schema.iter().flat_map(Schema::fields).map(|field| &field.name);
+        let declared = options.schema.iter().flat_map(Schema::fields).map(|field| &field.name);
         let wanted: Option<Vec<String>> =
-            wanted.map(|it| it.iter().chain(declared()).map(|it| it.to_lowercase()).collect());
+            wanted.map(|it| it.iter().chain(declared).map(|it| it.to_lowercase()).collect());
+        if let Some(wanted) = wanted.clone() {
+            reader.project(move |top| {
+                let top = top.to_lowercase();
+                wanted
+                    .iter()
+                    .filter_map(|name| name.strip_prefix(&top))
+                    .any(|rest| rest.is_empty() || rest.starts_with('.'))
+            });
+        }
         let is_wanted = |name: &str| wanted.as_ref().is_none_or(|wanted| wanted.contains(&name.to_lowercase()));
-        reader.project(|top| {
-            let prefix = format!("{}.", top.to_lowercase());
-            is_wanted(top) || wanted.iter().flatten().any(|name| name.starts_with(&prefix))
-        });
-        let mut collection = collect(&mut reader, is_wanted)?;
-        if collection.columns.is_empty() && collection.report.rows == 0 && options.schema.is_none() {
+        let mut collection = match reader.format() {
+            Format::Delimited => columns::collect(&mut reader, &is_wanted)?,
+            _ => objects::collect(&mut reader, &is_wanted)?,
+        };
+        if collection.columns.is_empty() && collection.chunks.is_empty() {
             return Err(LoadError::Empty(path.to_owned()).into());
         }
-        // A declared field that no JSON object has is null.
-        let is_absent =
-            |name: &&String| !collection.columns.iter().any(|it| it.profile.name.eq_ignore_ascii_case(name));
-        let absent: Vec<Profile> = declared().filter(is_absent).map(|name| reader.profile_factory()(name)).collect();
-        let message = |it: &Profile| format!("--schema declares {}, which no row has", quoted(&it.name));
-        let unused: Vec<Warning> = absent.iter().map(|it| Warning { column: None, message: message(it) }).collect();
-        absent.into_iter().for_each(|profile| collection.add_nulls(profile));
+        collection.warnings.splice(0..0, reader.warnings());
         let mut dataset = Dataset::of(collection, reader.format() == Format::Json)?;
-        dataset.warnings.splice(0..0, reader.warnings().into_iter().chain(unused));
+        for index in 0..dataset.columns.len() {
+            let Declaration::Fixed(logical) = dataset.columns[index].declaration else { continue };
+            if options.schema.as_ref().is_some_and(|schema| schema.find(&dataset.columns[index].name).is_some()) {
+                dataset.columns[index].report.check(&dataset.columns[index].name, logical, dataset.report.rows)?;
+            }
+            if reader.format() != Format::Delimited {
+                dataset.warn_of_uses(index, logical.into(), &[]);
+            }
+        }
         Ok(dataset)
     }
 
-    fn of(Collection { columns, chunks, mut report }: Collection, is_sorted: bool) -> Result<Dataset, LoadError> {
-        let profiles: Vec<Profile> = columns.iter().map(|column| column.profile.clone()).collect();
-        let (types, mut warnings) = resolve(&profiles);
-        let mut typed: Vec<_> = columns.into_iter().zip(types).filter(|(_, kind)| !kind.is_padding).collect();
-        let names = typed
-            .iter()
-            .filter(|(column, _)| !column.is_object)
-            .map(|(column, _)| column.profile.name.clone())
-            .collect();
+    fn of(Collection { mut columns, chunks, warnings }: Collection, is_sorted: bool) -> Result<Dataset, LoadError> {
+        let shown = columns.iter().filter(|column| column.has_values || !column.has_fields);
+        let names = shown.map(|column| column.name.clone()).collect();
         if is_sorted {
-            typed.sort_by(|one, other| one.0.profile.name.cmp(&other.0.profile.name));
+            columns.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        let mut fields = Vec::new();
-        let mut pieces = vec![Vec::new(); chunks.len()];
-        for (column, column_type) in typed {
-            let name = column.profile.name.clone();
-            let kind = column_type.kind;
-            let (columns, counts) = column.finish(&column_type, &chunks);
-            if let Some((line, text)) = &counts.first_malformed {
-                let shown = quoted(&name);
-                let count = counts.malformed;
-                let text = quoted(text);
-                let message =
-                    format!("{shown}: {count} cells are no {kind} and count as missing, first {text} in line {line}");
-                warnings.push(Warning { column: Some(name.clone()), message });
-            }
-            pieces.iter_mut().zip(columns).for_each(|(chunk, column)| chunk.push(column));
-            report.columns.push(counts);
-            fields.push(Field { name, kind, origin: ColumnSource::Field });
-        }
-        let schema = Schema::new(fields)?;
-        report.check(&schema)?;
-        let chunk = |(id, (columns, rows)): (u64, (Vec<Column>, usize))| Arc::new(Chunk::new(id, rows, columns));
-        let store = Store::of_chunks(schema, (0..).zip(pieces.into_iter().zip(chunks)).map(chunk).collect());
-        let profiles = profiles.into_iter().map(|profile| (profile.name.clone(), profile)).collect();
-        Ok(Dataset { store, report, names, profiles, warnings })
+        let schema = Schema::of(columns.iter().map(|column| (column.name.as_str(), ValueType::Text)))?;
+        let rows = chunks.iter().sum::<usize>() as u64;
+        let report = Report { rows, columns: columns.iter().map(|column| column.report.clone()).collect() };
+        Ok(Dataset { columns, chunks, deleted: Vec::new(), schema, store: OnceLock::new(), report, names, warnings })
     }
 
-    /// Its columns.
+    fn of_chunks(schema: Schema, chunks: Vec<Arc<Chunk>>) -> Dataset {
+        let mut columns = Vec::new();
+        for (index, (field, logical)) in schema.typed_fields().enumerate() {
+            let declaration =
+                if logical == LogicalType::Text { Declaration::Cells } else { Declaration::Fixed(logical) };
+            let fields = chunks.iter().map(|chunk| chunk.columns()[index].clone().into()).collect();
+            columns.push(FileColumn::new(&field.name, declaration, fields));
+        }
+        let dataset = Dataset {
+            names: columns.iter().map(|column| column.name.clone()).collect(),
+            columns,
+            chunks: chunks.iter().map(|chunk| chunk.rows()).collect(),
+            deleted: chunks.iter().map(|chunk| chunk.deleted().cloned().map(Arc::new)).collect(),
+            schema: schema.clone(),
+            store: OnceLock::new(),
+            report: Report::default(),
+            warnings: Vec::new(),
+        };
+        if !schema.has_logical_types() {
+            dataset.store.get_or_init(|| Store::of_chunks(schema, chunks));
+        }
+        dataset
+    }
+
+    /// Its columns in the five physical types, in which a decimal is an f64 and a time of day is text.
     #[must_use]
     pub fn store(&self) -> &Store {
-        &self.store
+        self.store.get_or_init(|| {
+            let mut fields = Vec::new();
+            let mut columns = Vec::new();
+            for (index, column) in self.columns.iter().enumerate() {
+                let logical = self.stored_type(index);
+                let plain = match logical {
+                    LogicalType::Decimal { .. } => LogicalType::F64,
+                    LogicalType::Time => LogicalType::Text,
+                    _ => logical.physical().into(),
+                };
+                let mut typed = column.typed(logical.physical(), &self.chunks);
+                if matches!(logical, LogicalType::Decimal { .. } | LogicalType::Time) {
+                    typed = typed.iter().map(|column| reread(column, logical, plain)).collect();
+                }
+                fields.push((column.name.as_str(), plain));
+                columns.push(typed);
+            }
+            Store::of_chunks(
+                Schema::of_logical(fields).expect("the names are those of a schema"),
+                self.assemble(&columns),
+            )
+        })
+    }
+
+    /// Its columns in their logical types.
+    #[must_use]
+    pub fn typed_store(&self) -> Store {
+        let types: Vec<LogicalType> = (0..self.columns.len()).map(|index| self.stored_type(index)).collect();
+        let columns = self.columns.iter().zip(&types).map(|(column, it)| column.typed(it.physical(), &self.chunks));
+        Store::of_chunks(self.typed_schema(types.iter().copied()), self.assemble(&columns.collect::<Vec<_>>()))
+    }
+
+    /// The number of its chunks.
+    #[must_use]
+    pub fn chunk_count(&self) -> usize {
+        self.chunks.len()
+    }
+
+    /// The type of a column outside a query, where one without values is text.
+    fn stored_type(&self, index: usize) -> LogicalType {
+        let column_type = self.column_type(index, false);
+        if column_type.readings.is_untyped { LogicalType::Text } else { column_type.logical }
+    }
+
+    pub(super) fn column_type(&self, index: usize, is_only_computed: bool) -> ColumnType {
+        let column = &self.columns[index];
+        if let Declaration::Fixed(logical) = column.declaration {
+            return logical.into();
+        }
+        let shapes = column.shapes(&self.deleted);
+        let evidence = Evidence { name: &column.name, declaration: column.declaration, shapes: &shapes };
+        let mut column_type = evidence.column_type(is_only_computed);
+        column_type.readings.is_absent = false;
+        column_type
+    }
+
+    pub(super) fn typed_schema(&self, types: impl Iterator<Item = LogicalType>) -> Schema {
+        let names = self.columns.iter().map(|column| column.name.as_str());
+        Schema::of_logical(names.zip(types)).expect("the names are those of a schema")
+    }
+
+    /// Its chunks, with these types. The columns that are untyped share their nulls.
+    pub(super) fn typed_chunks(&self, types: &[ColumnType]) -> Vec<Arc<Chunk>> {
+        let nulls: Vec<Column> = self.chunks.iter().map(|rows| Column::nulls(ValueType::I64, *rows)).collect();
+        let typed = |(column, column_type): (&FileColumn, &ColumnType)| match column_type.readings.is_untyped {
+            true => nulls.clone(),
+            false => column.typed(column_type.physical(), &self.chunks),
+        };
+        self.assemble(&self.columns.iter().zip(types).map(typed).collect::<Vec<_>>())
+    }
+
+    /// Makes chunks of columns that are given chunk by chunk.
+    fn assemble(&self, columns: &[Vec<Column>]) -> Vec<Arc<Chunk>> {
+        let chunk = |(index, rows): (usize, &usize)| {
+            let columns = columns.iter().map(|column| column[index].clone()).collect();
+            Arc::new(Chunk::new(index as u64, *rows, columns).with_deleted(self.deleted.get(index).cloned().flatten()))
+        };
+        self.chunks.iter().enumerate().map(chunk).collect()
     }
 
     /// The names of its columns in the order of the file; for a JSON object, those of the fields within it.
@@ -132,97 +302,115 @@ impl Dataset {
         self.warnings.iter().filter(concerns).map(|warning| warning.message.clone()).collect()
     }
 
-    /// Gives a text column the type that a query over a keyspace would give it for this usage: numbers, if the query
-    /// needs them and at least half of the cells are. A column without any value gets the type `expected`.
+    pub(super) fn warn(&mut self, column: Option<String>, message: String) {
+        let warning = Warning { column, message };
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// Warns of what a query changes or drops in a column. For delimited text, the line of a cell and a flag follow.
+    pub(super) fn warn_of_uses(&mut self, index: usize, column_type: ColumnType, conversions: &[LogicalType]) {
+        let column = &self.columns[index];
+        if column.profile.is_some() && column.declaration != Declaration::Cells && conversions.is_empty() {
+            return;
+        }
+        let shapes = column.shapes(&self.deleted);
+        let evidence = Evidence { name: &column.name, declaration: column.declaration, shapes: &shapes };
+        let profile = column.profile.as_ref();
+        let mut messages = Vec::new();
+        for warning in evidence.warnings(column_type, conversions) {
+            let cell = match warning.dropped_as {
+                Some(LogicalType::I64 | LogicalType::F64) => profile.and_then(|profile| profile.first_text.as_ref()),
+                Some(_) => profile.and_then(|profile| profile.misfit.as_ref()),
+                None => None,
+            };
+            messages.push(match cell {
+                Some(cell) => format!("{warning}; for {cell}, {}", remedy(&cell.text)),
+                None => warning.message,
+            });
+        }
+        if conversions.contains(&LogicalType::Text) {
+            messages.extend(self.text_order_warning(index, &shapes));
+        }
+        let name = column.name.clone();
+        for message in messages {
+            self.warn(Some(name.clone()), message);
+        }
+    }
+
+    /// Gives a text column of [`Dataset::store`] numbers, if the usage needs them and at least half of the cells are.
+    /// A column without any value gets the type `expected`.
     pub fn adapt(&mut self, column: usize, usage: Usage, expected: Option<ValueType>) {
-        let Some(counts) = self.text_counts(column, usage >= Usage::Order) else { return };
-        let kind = match counts.kind(usage) {
+        let is_fixed = matches!(self.columns[column].declaration, Declaration::Fixed(_));
+        if is_fixed || self.store().schema().fields()[column].kind != ValueType::Text {
+            return;
+        }
+        let kind = match self.columns[column].shapes(&self.deleted).type_counts().kind(usage) {
             None => expected.unwrap_or(ValueType::I64),
-            Some(kind @ (ValueType::I64 | ValueType::F64)) => kind,
+            Some(kind @ (ValueType::I64 | ValueType::F64)) if usage >= Usage::Order => kind,
             Some(_) if usage == Usage::Order => return self.warn_of_text_order(column),
             Some(_) => return,
         };
-        let name = self.store.schema().fields()[column].name.clone();
-        let profile = self.profiles.get(&name);
-        let mut problems = Vec::new();
-        if counts.mismatched(kind) > 0 {
-            let first = profile.and_then(|profile| profile.first_text.as_ref());
-            let first = first.map(|cell| format!(", first {cell}; {}", remedy(&cell.text))).unwrap_or_default();
-            problems.push(format!("{} cells are no numbers and count as null{first}", counts.mismatched(kind)));
-        }
-        let code = profile.and_then(|profile| profile.first_code.as_ref());
-        if let Some(code) = code.filter(|_| kind == ValueType::F64 || !self.has_one_width(column)) {
-            problems.push(format!("codes like {code} are read as {kind}, because the query computes with them"));
-        } else if kind == ValueType::F64 && profile.is_some_and(|profile| profile.has_large) {
-            problems.push("integers above 2^53 are rounded, because the query computes with them".to_owned());
-        }
-        let warning = |it| Warning { column: Some(name.clone()), message: format!("{}: {it}", quoted(&name)) };
-        self.warnings.extend(problems.into_iter().map(warning));
-        self.retype(column, kind);
-    }
-
-    /// The counts of a column that is text and not declared so. Without `classifies` all cells count as plain text.
-    fn text_counts(&self, column: usize, classifies: bool) -> Option<TypeCounts> {
-        let field = &self.store.schema().fields()[column];
-        let is_declared = self.profiles.get(&field.name).is_some_and(|profile| profile.declared.is_some());
-        let mut counts = (field.kind == ValueType::Text && !is_declared).then(TypeCounts::default)?;
-        for chunk in self.store.chunks() {
-            let texts = &chunk.columns()[column];
-            let classes = if classifies { classify(texts) } else { Default::default() };
-            let present = texts.rows() as u64 - u64::from(texts.zone().missing);
-            counts.add(TypeCounts::of_texts(present, &classes, Selection::count));
-        }
-        Some(counts)
-    }
-
-    /// Codes of one width sort alike as text and as numbers, and no two are the same number.
-    fn has_one_width(&self, column: usize) -> bool {
-        let chunks = self.store.chunks();
-        let dictionaries = chunks.iter().filter_map(|chunk| chunk.columns()[column].dictionary());
-        let mut widths = dictionaries.flat_map(|(dictionary, _)| dictionary.iter().map(str::len));
-        widths.next().is_none_or(|first| widths.all(|width| width == first))
+        self.warn_of_uses(column, kind.into(), &[]);
+        let mut fields = self.store().schema().fields().to_vec();
+        fields[column].kind = kind;
+        let retyped = |(chunk, typed): (&Arc<Chunk>, Column)| {
+            let mut columns = chunk.columns().to_vec();
+            columns[column] = typed;
+            Arc::new(Chunk::new(chunk.id(), chunk.rows(), columns).with_deleted(chunk.deleted().cloned().map(Arc::new)))
+        };
+        let typed = self.columns[column].typed(kind, &self.chunks);
+        let chunks = self.store().chunks().iter().zip(typed).map(retyped).collect();
+        self.store = Store::of_chunks(Schema::new(fields).expect("the names are those of a schema"), chunks).into();
     }
 
     /// Warns if a column that is sorted as text looks like numbers.
     pub(super) fn warn_of_text_order(&mut self, column: usize) {
-        let name = &self.store.schema().fields()[column].name;
-        let (Some(counts), Some(profile)) = (self.text_counts(column, true), self.profiles.get(name)) else { return };
+        self.warn_of_uses(column, self.column_type(column, false), &[LogicalType::Text]);
+    }
+
+    /// The warning for cells like `$5`, or codes of several widths, that are sorted as text.
+    fn text_order_warning(&self, index: usize, shapes: &Shapes) -> Option<String> {
+        let column = &self.columns[index];
+        let profile = column.profile.as_ref().filter(|_| column.declaration == Declaration::Cells)?;
         let is_amount = |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
-        let is_numeric = matches!(counts.kind(Usage::Number), Some(ValueType::I64 | ValueType::F64));
-        let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(name));
+        let is_numeric = matches!(shapes.type_counts().kind(Usage::Number), Some(ValueType::I64 | ValueType::F64));
+        let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(&column.name));
         let cell = match &profile.first_text {
             Some(cell) => Some(cell).filter(|cell| is_numeric || (is_amount(&cell.text) && !is_explained)),
-            None => profile.first_code.as_ref().filter(|_| !self.has_one_width(column)),
-        };
-        let warning = |cell| Warning {
-            column: Some(name.clone()),
-            message: format!(
-                "{} is compared as text because of {cell}; --schema or try_cast make it numbers",
-                quoted(name)
-            ),
-        };
-        self.warnings.extend(cell.map(warning));
+            None => profile.first_code.as_ref().filter(|_| !self.has_one_width(index)),
+        }?;
+        Some(format!(
+            "{} is compared as text because of {cell}; --schema or try_cast make it numbers",
+            quoted(&column.name)
+        ))
     }
 
-    fn retype(&mut self, column: usize, kind: ValueType) {
-        let chunks = self.store.chunks();
-        let mut fields = self.store.schema().fields().to_vec();
-        fields[column].kind = kind;
-        let retyped = |chunk: &Arc<Chunk>| {
-            let mut columns = chunk.columns().to_vec();
-            columns[column] = convert(&columns[column..=column], kind, chunk.rows());
-            Arc::new(Chunk::new(chunk.id(), chunk.rows(), columns).with_deleted(chunk.deleted().cloned().map(Arc::new)))
-        };
-        let schema = Schema::new(fields).expect("the names are those of a schema");
-        self.store = Store::of_chunks(schema, chunks.iter().map(retyped).collect());
+    /// Codes of one width sort alike as text and as numbers.
+    fn has_one_width(&self, index: usize) -> bool {
+        let columns = self.columns[index].typed(ValueType::Text, &self.chunks);
+        let dictionaries = columns.iter().filter_map(Column::dictionary);
+        let mut widths = dictionaries.flat_map(|(dictionary, _)| dictionary.iter().map(str::len));
+        widths.next().is_none_or(|first| widths.all(|width| width == first))
     }
 
-    /// The cell that made a column text, and the flag that may change that.
+    /// The value that made a column text, and the flag that may change that.
     #[must_use]
     pub fn cause_of_text(&self, name: &str) -> Option<String> {
-        let profile = self.profiles.get(name).filter(|profile| profile.declared.is_none())?;
-        let cause = profile.misfit.as_ref().or(profile.first.as_ref())?;
-        Some(format!("{} is text because of {cause}: {}", quoted(name), remedy(&cause.text)))
+        let column = self.columns.iter().find(|column| column.name == name)?;
+        let (cause, text) = match (&column.profile, column.declaration) {
+            (Some(profile), Declaration::Cells) => {
+                let cell = profile.misfit.as_ref().or(profile.first.as_ref())?;
+                (cell.to_string(), cell.text.clone())
+            }
+            (_, Declaration::Values) => {
+                let text = column.shapes(&[]).example(|shape| shape.is_scalar())?.to_owned();
+                (quoted(&text), text)
+            }
+            _ => return None,
+        };
+        Some(format!("{} is text because of {cause}: {}", quoted(name), remedy(&text)))
     }
 }
 

@@ -8,9 +8,9 @@
 //! **Invariant.** An absent key part, field or byte range is a missing value. One that does not parse as its type is
 //! stored as missing and counted as malformed. No input causes a panic.
 
-use super::cells;
 use crate::{
     chunk::Cell,
+    logical::LogicalType,
     schema::{ColumnSource, Field, Schema},
     store::{RowId, Store},
     value::{Value, ValueType},
@@ -31,20 +31,19 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
     let schema = store.schema().clone();
     let object = needs_object(&schema).then(|| serde_json::from_slice::<Map<String, Json>>(value).ok()).flatten();
     let is_no_object = needs_object(&schema) && object.is_none();
-    let mut scratch = vec![String::new(); schema.len()];
+    let mut scratch = vec![<[String; 2]>::default(); schema.len()];
     let mut malformed = 0;
     let cells: Vec<Cell<'_>> = schema
-        .fields()
-        .iter()
+        .typed_fields()
         .zip(&mut scratch)
-        .map(|(field, scratch)| {
+        .map(|((field, logical), scratch)| {
             let cell = match &field.origin {
                 ColumnSource::Field if is_no_object => None,
                 ColumnSource::Field => match object.as_ref().and_then(|object| object.get(&field.name)) {
                     None => Some(Cell::Missing),
-                    Some(value) => json_cell(field.kind, value, scratch),
+                    Some(value) => json_cell(logical, value, scratch),
                 },
-                ColumnSource::KeyPart(part) => key_part(field, key, separator, *part),
+                ColumnSource::KeyPart(part) => key_part(logical, key, separator, *part, &mut scratch[0]),
                 ColumnSource::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
             };
             malformed += u32::from(cell.is_none());
@@ -54,15 +53,15 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
     Appended { place: store.append(cells), malformed }
 }
 
-/// Converts a JSON value for a column of `kind`; `None` if it is malformed. `scratch` holds the text of a non-string
-/// value.
-fn json_cell<'a>(kind: ValueType, value: &'a Json, scratch: &'a mut String) -> Option<Cell<'a>> {
+/// Converts a JSON value; `None` if it is malformed. `scratch` holds its text, and what is stored if that differs.
+fn json_cell<'a>(logical: LogicalType, value: &'a Json, scratch: &'a mut [String; 2]) -> Option<Cell<'a>> {
+    let [written, stored] = scratch;
     match value {
         Json::Null => Some(Cell::Missing),
-        Json::String(text) => cells::read(kind, text),
+        Json::String(text) if logical != LogicalType::Json => logical.read(text, stored),
         other => {
-            *scratch = other.to_string();
-            cells::read(kind, scratch)
+            *written = other.to_string();
+            logical.read(written, stored)
         }
     }
 }
@@ -72,10 +71,16 @@ fn needs_object(schema: &Schema) -> bool {
 }
 
 /// Parses one part of a key; `None` if it is malformed.
-pub(crate) fn key_part<'a>(field: &Field, key: &'a [u8], separator: u8, part: u16) -> Option<Cell<'a>> {
+fn key_part<'a>(
+    logical: LogicalType,
+    key: &'a [u8],
+    separator: u8,
+    part: u16,
+    scratch: &'a mut String,
+) -> Option<Cell<'a>> {
     match key.split(|byte| *byte == separator).nth(usize::from(part)) {
         None => Some(Cell::Missing),
-        Some(text) => cells::read(field.kind, std::str::from_utf8(text).ok()?),
+        Some(text) => logical.read(std::str::from_utf8(text).ok()?, scratch),
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod cells;
 mod columns;
 mod dataset;
 pub mod key_value;
+mod objects;
 mod run;
 
 pub use cells::Report;
@@ -144,14 +145,18 @@ pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError
     let read = ReadOptions { format, delimiter, nulls, schema, ..ReadOptions::default() };
     let invalid =
         |problem| LoadError::File { path: path.to_owned(), error: io::Error::new(io::ErrorKind::InvalidData, problem) };
-    let Dataset { store, report, .. } =
+    let mut dataset =
         Dataset::read(path, &read, options.schema.as_ref().map(|_| &[][..])).map_err(|error| match error {
             ReadError::Load(error) => error,
             ReadError::Unreadable { problem, .. } | ReadError::Option(problem) => invalid(problem),
         })?;
+    let report = std::mem::take(&mut dataset.report);
+    let is_typed = options.schema.as_ref().is_some_and(Schema::has_logical_types);
+    let typed = is_typed.then(|| dataset.typed_store());
+    let store = typed.as_ref().unwrap_or_else(|| dataset.store());
     // A chunk file has no report, and its own schema.
     let Some(schema) = options.schema.clone().filter(|_| !report.columns.is_empty()) else {
-        return Ok((store, report));
+        return Ok((Store::of_chunks(Schema::clone(store.schema()), store.chunks()), report));
     };
     let indices: Vec<usize> = schema.fields().iter().filter_map(|field| store.schema().find(&field.name)).collect();
     let select = |chunk: &Arc<Chunk>| {

@@ -3,14 +3,20 @@
 use super::Dataset;
 use crate::{
     aggregate::{Merger, Partial, State},
+    chunk::Chunk,
     executor::{Clock, ExecuteError, Executor, Explain, KernelChoice},
-    keyspace::Usage,
+    keyspace::{ColumnType, Usage},
     limits::Limits,
-    query::{CompileOptions, Program, QueryError, Statement, references},
+    logical::LogicalType,
+    query::{
+        CompileOptions, Program, QueryError, Rules, Statement,
+        references::{self, Reference},
+    },
     result::ResultSet,
     schema::COLUMNS_MAX,
     value::ValueType,
 };
+use std::sync::Arc;
 
 /// Chunks of one kernel call if its memory grows with the rows. It does not depend on the threads, so neither do sums.
 const CHUNKS_PER_CALL: usize = 4;
@@ -31,28 +37,74 @@ pub struct Outcome {
 }
 
 impl Dataset {
-    /// Adapts the columns to their use in `statement` and type-checks it.
+    /// Type-checks `statement`, and adds what it changes or drops to the [warnings](Dataset::warnings). For a statement
+    /// of the released rules, it [adapts](Dataset::adapt) the columns to their use.
     ///
     /// # Errors
     /// It does not fit the columns; if one of them is text because of some cell, the message names that.
     pub fn check(&mut self, statement: &Statement) -> Result<(), QueryError> {
-        let mut causes = Vec::new();
-        for reference in references::collect(statement, COLUMNS_MAX)? {
-            let Some(column) = self.store.schema().find(&reference.name) else { continue };
-            self.adapt(column, reference.usage, reference.expected);
-            if reference.is_sort_key && reference.usage != Usage::Order {
-                self.warn_of_text_order(column);
+        let references = self.references(statement)?;
+        if statement.rules() == Rules::Released {
+            for (column, reference) in &references {
+                self.adapt(*column, reference.usage, reference.expected);
+                if reference.is_sort_key && reference.usage != Usage::Order {
+                    self.warn_of_text_order(*column);
+                }
             }
-            let field = &self.store.schema().fields()[column];
-            let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
-            causes.extend(self.cause_of_text(&field.name).filter(|_| is_typed && field.kind == ValueType::Text));
         }
-        match statement.compile(self.store.schema(), CompileOptions::default()) {
+        let types = self.types(statement)?;
+        let program = self.compile(statement, &types, CompileOptions::default());
+        let mut causes = Vec::new();
+        for (column, reference) in &references {
+            if statement.rules() != Rules::Released {
+                let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
+                self.warn_of_uses(*column, types[*column], &conversions.map(|it| it.1).collect::<Vec<_>>());
+            }
+            let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
+            if program.is_err() && is_typed && types[*column].logical == LogicalType::Text {
+                causes.extend(self.cause_of_text(&self.schema.fields()[*column].name));
+            }
+        }
+        match program {
             Err(QueryError::Mismatch { message, place }) if message.contains("text") && !causes.is_empty() => {
                 Err(QueryError::Mismatch { message: format!("{message}; {}", causes.join("; ")), place })
             }
             outcome => outcome.map(drop),
         }
+    }
+
+    /// The columns that a statement reads, each with its index.
+    fn references(&self, statement: &Statement) -> Result<Vec<(usize, Reference)>, QueryError> {
+        let mut references = references::collect(statement, COLUMNS_MAX)?;
+        references.retain(|reference| reference.is_needed(|name| self.schema.find(name).is_none()));
+        Ok(references.into_iter().filter_map(|it| Some((self.schema.find(&it.name)?, it))).collect())
+    }
+
+    /// The type of each column in a statement. Those that it does not read are untyped.
+    fn types(&self, statement: &Statement) -> Result<Vec<ColumnType>, QueryError> {
+        if statement.rules() == Rules::Released {
+            return Ok(self.store().schema().fields().iter().map(|field| field.kind.into()).collect());
+        }
+        // Names that differ in case may mean one column.
+        let mut is_only_computed: Vec<Option<bool>> = vec![None; self.schema.len()];
+        for (column, reference) in self.references(statement)? {
+            *is_only_computed[column].get_or_insert(true) &= reference.is_only_computed;
+        }
+        let column_type = |(column, is_only_computed): (usize, Option<bool>)| match is_only_computed {
+            Some(is_only_computed) => self.column_type(column, is_only_computed),
+            None => ColumnType::untyped(false),
+        };
+        Ok(is_only_computed.into_iter().enumerate().map(column_type).collect())
+    }
+
+    fn compile(
+        &self,
+        statement: &Statement,
+        types: &[ColumnType],
+        options: CompileOptions,
+    ) -> Result<Program, QueryError> {
+        let readings: Vec<_> = types.iter().map(|column| column.readings).collect();
+        statement.compile_with(&self.typed_schema(types.iter().map(|column| column.logical)), &readings, options)
     }
 
     /// Answers a statement that [`Dataset::check`] accepted. If its exact aggregates need more than `memory_max` bytes,
@@ -67,14 +119,17 @@ impl Dataset {
         memory_max: usize,
         clock: Clock<'_>,
     ) -> Result<Outcome, ExecuteError> {
+        let types = self.types(statement)?;
+        let rows = if statement.rules() == Rules::Released { self.store().chunks() } else { self.typed_chunks(&types) };
         let attempt = |is_approximate| {
             let options = CompileOptions { is_approximate, ..CompileOptions::default() };
-            let program = statement.compile(self.store.schema(), options)?;
+            let program = self.compile(statement, &types, options)?;
             // Sketches and plain aggregates are bounded by the limit on groups.
             let is_bounded = is_approximate || !statement.is_approximable();
             let memory_max = if is_bounded { usize::MAX } else { memory_max };
             let chunks = if statement.grows_with_rows() { CHUNKS_PER_CALL } else { usize::MAX };
-            let (partial, mut explain) = self.scan(&program, (executor, choice), (chunks, memory_max), clock)?;
+            let (partial, mut explain) =
+                Dataset::scan(&rows, &program, (executor, choice), (chunks, memory_max), clock)?;
             let started = clock();
             let answer = program.finish(&partial)?;
             explain.stages.push(("finish", clock().saturating_sub(started)));
@@ -87,7 +142,7 @@ impl Dataset {
     }
 
     fn scan(
-        &self,
+        chunks: &[Arc<Chunk>],
         program: &Program,
         (executor, choice): (&Executor, KernelChoice),
         (chunks_per_call, memory_max): (usize, usize),
@@ -95,7 +150,6 @@ impl Dataset {
     ) -> Result<(Partial, Explain), ExecuteError> {
         let group_bytes: usize = program.query().aggregates.iter().map(|it| State::new(it).bytes()).sum();
         let groups_max = Limits::default().groups_max.min(GROUP_BYTES_MAX / group_bytes);
-        let chunks = self.store.chunks();
         let limits = Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() };
         let mut merger = Merger::default();
         let mut total: Option<Explain> = None;

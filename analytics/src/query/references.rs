@@ -24,6 +24,33 @@ pub struct Reference {
     pub usage: Usage,
     /// Whether the result is sorted by it.
     pub is_sort_key: bool,
+    /// Whether the name has another meaning if no row has the column: an alias, or `table.column`.
+    pub is_optional: bool,
+    /// Whether every use plainly needs a number.
+    pub is_only_computed: bool,
+    /// `table.name`, if the query reads the column only in place of that.
+    in_place_of: Option<String>,
+}
+
+impl Reference {
+    /// A column that is only shown.
+    pub fn label(name: &str, place: SourceLocation) -> Reference {
+        Reference {
+            name: name.to_owned(),
+            place,
+            expected: None,
+            usage: Usage::Label,
+            is_sort_key: false,
+            is_optional: false,
+            is_only_computed: false,
+            in_place_of: None,
+        }
+    }
+
+    /// Whether the query reads the column, given the columns that no row has.
+    pub fn is_needed(&self, is_absent: impl Fn(&str) -> bool) -> bool {
+        self.in_place_of.as_deref().is_none_or(is_absent)
+    }
 }
 
 /// What an expression's context implies about it.
@@ -41,7 +68,7 @@ pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Referenc
     let mut collector = Collector { statement, part: "", references: Vec::new(), columns_max };
     let mut walk = |term: &Term, context, sees_aliases| {
         collector.part = term.part;
-        collector.walk(&term.syntax, context, sees_aliases)
+        collector.walk(&term.syntax, context, false, sees_aliases)
     };
     statement.items.iter().try_for_each(|item| walk(&item.term, ANY, !statement.selects_rows))?;
     statement.filter.iter().try_for_each(|term| walk(term, CONDITION, false))?;
@@ -71,25 +98,54 @@ struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    fn walk(&mut self, syntax: &Syntax, context: Context, sees_aliases: bool) -> Result<(), QueryError> {
+    fn walk(
+        &mut self,
+        syntax: &Syntax,
+        context: Context,
+        is_computed: bool,
+        sees_aliases: bool,
+    ) -> Result<(), QueryError> {
         let Some(name) = column_name(syntax) else {
             let operands = operands(syntax);
             let sees_aliases = sees_aliases && !is_aggregate(syntax);
-            let contexts = contexts(syntax, &operands, context);
-            return operands.iter().zip(contexts).try_for_each(|(it, context)| self.walk(it, context, sees_aliases));
+            let mut contexts = contexts(syntax, &operands, context).into_iter();
+            let computed = computed_operands(syntax, &operands, is_computed);
+            for (index, operand) in operands.iter().enumerate() {
+                self.walk(operand, contexts.next().unwrap_or(ANY), index < computed, sees_aliases)?;
+            }
+            return Ok(());
         };
         if sees_aliases && self.statement.aliased(syntax).is_some() {
             return Ok(());
         }
         let (expected, usage) = context;
-        if let Some(known) = self.references.iter_mut().find(|known| known.name == name.value) {
+        let fallback = self.statement.fallback(self.part, &name);
+        let place = source_location(self.part, name.span.start);
+        let label = Reference::label(&name.value, place);
+        let reference = Reference { expected, usage, is_only_computed: is_computed, ..label };
+        self.add(Reference { is_optional: fallback.is_some(), ..reference.clone() })?;
+        // The columns of an alias are those of its item, which are collected there.
+        let is_alias = self.statement.earlier_item(self.part, &name).is_some();
+        match fallback.filter(|_| !is_alias).and_then(|term| column_name(&term.syntax)) {
+            Some(column) => self.add(Reference { name: column.value, in_place_of: Some(name.value), ..reference }),
+            None => Ok(()),
+        }
+    }
+
+    fn add(&mut self, reference: Reference) -> Result<(), QueryError> {
+        if let Some(known) = self.references.iter_mut().find(|known| known.name == reference.name) {
             // A timestamp may also be compared with text.
-            known.expected =
-                if expected == Some(ValueType::Timestamp) { expected } else { known.expected.or(expected) };
-            known.usage = known.usage.max(usage);
+            if reference.expected == Some(ValueType::Timestamp) || known.expected.is_none() {
+                known.expected = reference.expected;
+            }
+            known.usage = known.usage.max(reference.usage);
+            known.is_optional &= reference.is_optional;
+            known.is_only_computed &= reference.is_only_computed;
+            if known.in_place_of != reference.in_place_of {
+                known.in_place_of = None;
+            }
         } else if self.references.len() < self.columns_max {
-            let place = source_location(self.part, name.span.start);
-            self.references.push(Reference { name: name.value, place, expected, usage, is_sort_key: false });
+            self.references.push(reference);
         } else {
             let limit = "columns_max";
             let limit_value = self.columns_max;
@@ -97,6 +153,23 @@ impl Collector<'_> {
         }
         Ok(())
     }
+}
+
+/// How many of the first operands of `syntax` plainly need a number. The others are converted use by use, which is
+/// slower but always right.
+fn computed_operands(syntax: &Syntax, operands: &[&Syntax], is_computed: bool) -> usize {
+    use BinaryOperator::{Divide, Eq, Gt, GtEq, Lt, LtEq, Minus, Modulo, Multiply, NotEq, Plus};
+    const COMPUTING: [&str; 8] = ["sum", "avg", "mean", "stddev", "variance", "median", "abs", "round"];
+    let numbers = operands.iter().filter(|operand| literal_context(operand) == Some(NUMBER)).count();
+    let are_all_computed = match syntax {
+        Syntax::Nested(_) => is_computed,
+        Syntax::BinaryOp { op: Plus | Minus | Multiply | Divide | Modulo, .. } => true,
+        Syntax::BinaryOp { op: Eq | NotEq | Lt | LtEq | Gt | GtEq, .. }
+        | Syntax::Between { .. }
+        | Syntax::InList { .. } => numbers + 1 >= operands.len(),
+        _ => return usize::from(call_of(syntax).is_some_and(|(name, _)| COMPUTING.contains(&name.as_str()))),
+    };
+    if are_all_computed { operands.len() } else { 0 }
 }
 
 /// The context of each operand of `syntax`, whose own context is `outer`.

@@ -24,7 +24,7 @@ const TOTALS: [&str; 6] = ["total", "totals", "total:", "grand total", "sum", "s
 const FOOTER_LINES: u64 = 8;
 
 /// The cells of one row.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Cells {
     text: String,
     spans: Vec<Range<usize>>,
@@ -305,7 +305,7 @@ impl Delimited {
             self.total.as_ref().filter(|(line, _)| line + FOOTER_LINES >= self.buffer.line).map(|(line, word)| {
                 format!("line {line} begins with {word} and counts like any other: remove it if it is a total")
             });
-        [self.dialect.warning.clone(), legacy, swallowed, total].into_iter().flatten().collect()
+        self.dialect.warnings.iter().cloned().chain([legacy, swallowed, total].into_iter().flatten()).collect()
     }
 }
 

@@ -6,8 +6,8 @@ use super::{
     input::{Buffer, Decoding, NOT_UTF8, extension},
     profile::NULL_MARKERS,
 };
-use crate::{load::LoadError, number::Number, schema::SchemaError, text::escaped};
-use std::collections::BTreeSet;
+use crate::{load::LoadError, number::Number, text::quoted, timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 
 const DELIMITERS: [u8; 4] = [b',', b'\t', b';', b'|'];
 
@@ -22,7 +22,7 @@ pub struct Dialect {
     pub required: usize,
     /// Set if the header was read as Windows-1252.
     pub legacy_line: Option<u64>,
-    pub warning: Option<String>,
+    pub warnings: Vec<String>,
 }
 
 /// The first rows, as one delimiter splits them.
@@ -38,9 +38,20 @@ struct Row {
     filled: usize,
     /// Cells that begin like a number.
     numeric: usize,
+    /// Of those, the ones that may be a year.
+    years: usize,
+    dates: usize,
     /// Whether a cell is no name: a number, a date or a null.
     has_values: bool,
     ends_empty: bool,
+}
+
+impl Row {
+    /// Whether it has numbers or dates, and as many as `other`. Years above other numbers are names of columns.
+    fn is_typed_like(&self, other: &Row) -> bool {
+        let names_years = self.dates == 0 && self.years == self.numeric && other.years < self.years;
+        self.numeric + self.dates > 0 && (self.numeric, self.dates) == (other.numeric, other.dates) && !names_years
+    }
 }
 
 impl Sample {
@@ -58,12 +69,17 @@ impl Sample {
             let has_values = cells().any(|cell| is_numeric(&cell) || is_value(&cell));
             let filled = cells().filter(|cell| !cell.is_empty()).count();
             let numeric = cells().filter(|cell| is_numeric(cell)).count();
+            let is_year = |cell: &str| cell.parse().is_ok_and(|year: u16| (1_900..2_100).contains(&year));
+            let years = cells().filter(|cell| is_year(cell)).count();
+            let dates = cells().filter(|cell| timestamp::parse(cell).is_some()).count();
             let ends_empty = raw.spans.last().is_some_and(|span| span.is_empty());
             rows.extend((filled > 0).then_some(Row {
                 line,
                 width: raw.spans.len(),
                 filled,
                 numeric,
+                years,
+                dates,
                 has_values,
                 ends_empty,
             }));
@@ -105,6 +121,10 @@ impl Sample {
         match &self.rows[..] {
             [first, ..] if first.width > 1 && first.numeric == first.width => Some(format!(
                 "line {} holds only numbers and is read as the header; with --no-header it is a row",
+                first.line
+            )),
+            [first, rest @ ..] if rest.iter().any(|row| first.is_typed_like(row)) => Some(format!(
+                "line {} looks like the rows below it and is read as the header; with --no-header it is a row",
                 first.line
             )),
             [_, second, rest @ ..] if !second.has_values && second.filled > 1 && rest.len() > 1 => {
@@ -162,15 +182,15 @@ impl Dialect {
         if best.has_trailing_delimiter() {
             columns.push(String::new());
         }
-        name_columns(&mut columns, options.no_header)?;
+        let mut warnings: Vec<String> = name_columns(&mut columns, options.no_header).into_iter().collect();
         let rival = samples.get(1).filter(|it| score(it) == score(best) && score(it) > 1 && best.delimiter != usual);
         let tie = rival.map(|rival| {
             let best = char::from(best.delimiter);
             let rival = char::from(rival.delimiter);
             format!("the rows are split at {best:?}, though {rival:?} fits as well; --delimiter names it")
         });
-        let warning = tie.or(best.warning().filter(|_| !options.no_header));
-        Ok(Dialect { delimiter: best.delimiter, columns, required, legacy_line, warning })
+        warnings.extend(tie.or(best.warning().filter(|_| !options.no_header)));
+        Ok(Dialect { delimiter: best.delimiter, columns, required, legacy_line, warnings })
     }
 }
 
@@ -196,18 +216,34 @@ fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, 
     }
 }
 
-/// Names unnamed columns by their position. With a header, [`is_unnamed`] distinguishes them from the others.
-fn name_columns(columns: &mut [String], no_header: bool) -> Result<(), LoadError> {
-    let mut seen = BTreeSet::new();
-    for (position, name) in (1..).zip(columns) {
-        if name.is_empty() {
-            *name = if no_header { format!("column{position}") } else { format!("{UNNAMED}{position}") };
-        }
-        if !seen.insert(name.clone()) {
-            return Err(SchemaError::Twice(escaped(name, 60)).into());
-        }
+/// Names unnamed columns by their position, and numbers repeated names. Returns a warning about the first of those.
+/// With a header, [`is_unnamed`] distinguishes unnamed columns from the others.
+fn name_columns(columns: &mut [String], no_header: bool) -> Option<String> {
+    for (position, name) in (1..).zip(columns.iter_mut()).filter(|(_, name)| name.is_empty()) {
+        *name = if no_header { format!("column{position}") } else { format!("{UNNAMED}{position}") };
     }
-    Ok(())
+    let mut taken: BTreeSet<String> = columns.iter().cloned().collect();
+    // For each name so far, the last number that it was given.
+    let mut numbers: BTreeMap<String, usize> = BTreeMap::new();
+    let mut warning = None;
+    for name in columns {
+        let Some(number) = numbers.get_mut(name) else {
+            numbers.insert(name.clone(), 0);
+            continue;
+        };
+        let renamed = loop {
+            *number += 1;
+            let renamed = format!("{name}_{number}");
+            if taken.insert(renamed.clone()) {
+                break renamed;
+            }
+        };
+        warning.get_or_insert_with(|| {
+            format!("the header has {} more than once, so the second is called {}", quoted(name), quoted(&renamed))
+        });
+        *name = renamed;
+    }
+    warning
 }
 
 const UNNAMED: &str = "_column";

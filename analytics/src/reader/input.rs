@@ -217,11 +217,11 @@ pub struct Input {
     pub buffer: Buffer,
     pub format: Format,
     pub bytes_total: Option<u64>,
-    pub bytes_read: Arc<AtomicU64>,
 }
 
 impl Input {
-    pub fn open(path: &Path, options: &ReadOptions) -> Result<Input, ReadError> {
+    /// Adds the bytes that it reads to `bytes_read`.
+    pub fn open(path: &Path, options: &ReadOptions, bytes_read: Arc<AtomicU64>) -> Result<Input, ReadError> {
         let (name, inner, bytes_total): (PathBuf, Stream, _) = match path.as_os_str() == "-" {
             true => ("stdin".into(), Box::new(io::stdin()), None),
             false => {
@@ -233,13 +233,12 @@ impl Input {
                 (path.to_owned(), Box::new(file), is_file.then_some(metadata.len()))
             }
         };
-        let bytes_read = Arc::new(AtomicU64::new(0));
         let mut buffer = Buffer {
             name,
             decoding: Decoding::Unknown,
             row_bytes_max: options.row_bytes_max.unwrap_or(ROW_BYTES_MAX),
             line: 1,
-            stream: Box::new(Counted { inner, bytes_read: bytes_read.clone() }),
+            stream: Box::new(Counted { inner, bytes_read }),
             compression: None,
             bytes: Vec::new(),
             start: 0,
@@ -249,7 +248,7 @@ impl Input {
         buffer.fill_first()?;
         buffer.decompress()?;
         let format = detect_format(&mut buffer, options)?;
-        Ok(Input { buffer, format, bytes_total, bytes_read })
+        Ok(Input { buffer, format, bytes_total })
     }
 }
 

@@ -4,10 +4,8 @@ use super::{
     ReadError, Record,
     input::{Buffer, Decoding, NOT_UTF8, count_lines},
 };
-use crate::keyspace::flat;
-use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
-use serde_json::value::RawValue;
-use std::fmt;
+use crate::keyspace::{decode::NAME_BYTES_MAX, flat};
+use serde::de::Error as _;
 
 /// Levels of objects and arrays in one row.
 const DEPTH_MAX: usize = 128;
@@ -26,6 +24,10 @@ pub struct Objects {
     is_in_array: bool,
     /// Whether the rest of a line that is too long comes next.
     is_in_long_line: bool,
+    /// The current row, if it had to be rewritten.
+    rewritten: String,
+    /// The first line that was.
+    first_rewritten: Option<u64>,
 }
 
 impl Objects {
@@ -33,7 +35,14 @@ impl Objects {
         let text = buffer.data().trim_ascii_start();
         let first_line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
         let is_lines = !text.starts_with(b"[") && first_line.trim_ascii() != b"{";
-        Ok(Objects { buffer, is_lines, is_in_array: false, is_in_long_line: false })
+        Ok(Objects {
+            buffer,
+            is_lines,
+            is_in_array: false,
+            is_in_long_line: false,
+            rewritten: String::new(),
+            first_rewritten: None,
+        })
     }
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
@@ -48,7 +57,22 @@ impl Objects {
         }
         let Some(length) = found else { return Ok(None) };
         let lines = if self.is_lines { 1 } else { count_lines(&self.buffer.data()[..length]) };
-        Ok(Some((line, record(self.buffer.consume(length, lines).trim_ascii(), decoding))))
+        let record = record(self.buffer.consume(length, lines).trim_ascii(), decoding);
+        if let Record::Object(text) = record
+            && let Some(rewritten) = without_non_finite(text)
+        {
+            self.first_rewritten.get_or_insert(line);
+            self.rewritten = rewritten;
+            return Ok(Some((line, Record::Object(&self.rewritten))));
+        }
+        Ok(Some((line, record)))
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        let line = self.first_rewritten?;
+        Some(format!(
+            "JSON has no NaN or Infinity: they are read as null and as the string \"inf\", first in line {line}"
+        ))
     }
 
     /// Skips blank lines, and returns the length of the next one.
@@ -127,6 +151,29 @@ fn record(bytes: &[u8], decoding: Decoding) -> Record<'_> {
     }
 }
 
+/// The text with valid JSON for the `NaN` and `Infinity` that Python writes; `None` if it has neither.
+fn without_non_finite(text: &str) -> Option<String> {
+    const WORDS: [(&str, &str); 3] = [("NaN", "null"), ("Infinity", "\"inf\""), ("-Infinity", "\"-inf\"")];
+    if !text.contains("NaN") && !text.contains("Infinity") {
+        return None;
+    }
+    let mut rewritten = String::new();
+    let mut copied = 0;
+    let mut at = 0;
+    for (letter, is_in_string) in crate::logical::letters(text) {
+        if !is_in_string
+            && at >= copied
+            && let Some((word, json)) = WORDS.iter().find(|(word, _)| text[at..].starts_with(word))
+        {
+            rewritten.push_str(&text[copied..at]);
+            rewritten.push_str(json);
+            copied = at + word.len();
+        }
+        at += letter.len_utf8();
+    }
+    (copied > 0).then(|| rewritten + &text[copied..])
+}
+
 /// The length of the object or array that `bytes` begin with, if it ends, and its depth.
 fn measure(bytes: &[u8]) -> (Option<usize>, usize) {
     let mut depth = 0_usize;
@@ -153,51 +200,32 @@ fn measure(bytes: &[u8]) -> (Option<usize>, usize) {
 /// # Errors
 /// The text is not a JSON object; `field` may have been called by then.
 pub fn for_each_field<'a>(text: &'a str, mut field: impl FnMut(&str, &'a str)) -> Result<(), serde_json::Error> {
-    if flat::scan(text, |name, span| field(name, &text[span])).is_some() {
-        return Ok(());
-    }
     if !text.starts_with('{') {
         return Err(serde_json::Error::custom("not a JSON object"));
     }
-    let visited = Fields { prefix: "", depth: 0, field: &mut field }.parse(text);
-    visited
+    visit(text, "", 0, &mut field)
         .map_err(|error| serde_json::Error::custom(format!("not JSON: {}", error.to_string().replace(" line 1 ", " "))))
 }
 
-struct Fields<'a, 'f> {
-    prefix: &'f str,
+fn visit<'a>(
+    object: &'a str,
+    prefix: &str,
     depth: usize,
-    field: &'f mut dyn FnMut(&str, &'a str),
-}
-
-impl<'a> Fields<'a, '_> {
-    fn parse(self, object: &'a str) -> Result<(), serde_json::Error> {
-        let mut parser = serde_json::Deserializer::from_str(object);
-        parser.deserialize_map(self)?;
-        parser.end()
-    }
-}
-
-impl<'a> Visitor<'a> for Fields<'a, '_> {
-    type Value = ();
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
-            let name = if self.prefix.is_empty() { name } else { format!("{}{name}", self.prefix) };
-            (self.field)(&name, value.get());
-            if value.get().starts_with('{')
-                && self.depth < NAMED_DEPTH_MAX
-                && name.len() < crate::keyspace::NAME_BYTES_MAX
-            {
-                let nested = Fields { prefix: &format!("{name}."), depth: self.depth + 1, field: &mut *self.field };
-                // The text was validated above; only a name with an unpaired surrogate fails here.
-                let _ = nested.parse(value.get());
-            }
+    field: &mut impl FnMut(&str, &'a str),
+) -> serde_json::Result<()> {
+    let mut path = prefix.to_owned();
+    flat::members(object, |name, json| {
+        let name = if depth == 0 {
+            name
+        } else {
+            path.truncate(prefix.len());
+            path.push_str(name);
+            &path
+        };
+        field(name, json);
+        if json.starts_with('{') && depth < NAMED_DEPTH_MAX && name.len() < NAME_BYTES_MAX {
+            // The text was validated; only a name with an unpaired surrogate fails here.
+            let _ = visit(json, &format!("{name}."), depth + 1, field);
         }
-        Ok(())
-    }
+    })
 }

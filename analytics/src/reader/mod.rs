@@ -11,9 +11,11 @@
 
 mod delimited;
 mod dialect;
+mod files;
 mod input;
 mod json;
 mod parquet;
+mod parquet_types;
 pub(crate) mod profile;
 pub(crate) mod types;
 
@@ -21,14 +23,18 @@ pub use delimited::Cells;
 pub use json::for_each_field;
 pub use types::ColumnType;
 
-use crate::{load::LoadError, schema::Schema, text::escaped};
+use crate::{keyspace::typing::Declaration, load::LoadError, schema::Schema, text::escaped};
 use delimited::Delimited;
 use input::{Buffer, Input};
 use profile::Profile;
 use std::{
+    collections::BTreeMap,
     io::Read,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 use thiserror::Error;
 
@@ -37,6 +43,9 @@ pub const ROW_BYTES_MAX: usize = 17 << 20;
 
 /// Bytes at the start of a pipe from which [`Reader::infer_types`] decides.
 const PIPE_SAMPLE_BYTES: usize = 16 << 20;
+
+/// Warnings about several files; more would hide the result.
+const WARNINGS_MAX: usize = 10;
 
 /// What a file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +111,16 @@ impl ReadError {
     pub(crate) fn row(line: u64, message: impl Into<String>) -> ReadError {
         LoadError::Row { line, message: message.into() }.into()
     }
+
+    /// Names the file, which is one of several, unless the error does.
+    fn in_file(self, path: &Path) -> ReadError {
+        match self {
+            ReadError::Load(error @ LoadError::Row { .. }) => {
+                ReadError::Unreadable { path: path.to_owned(), problem: error.to_string() }
+            }
+            error => error,
+        }
+    }
 }
 
 /// One row.
@@ -154,29 +173,16 @@ pub struct Warning {
 
 enum Rows {
     Delimited(Box<Delimited>),
-    Json(json::Objects),
+    Json(Box<json::Objects>),
     Parquet(Box<parquet::Objects>),
     Chunks(Option<Buffer>),
 }
 
-/// An open file.
-pub struct Reader {
-    path: PathBuf,
-    options: ReadOptions,
-    rows: Rows,
-    bytes_total: Option<u64>,
-    bytes_read: Arc<AtomicU64>,
-}
-
-impl Reader {
-    /// Opens a file, or stdin for `-`, and reads its header.
-    ///
-    /// # Errors
-    /// It cannot be read, is of an unknown kind, or an option does not apply to it.
-    pub fn open(path: &Path, options: &ReadOptions) -> Result<Reader, ReadError> {
-        let mut options = options.clone();
-        options.date_format = options.date_format.as_deref().map(profile::checked_date_format).transpose()?;
-        let Input { buffer, format, bytes_total, bytes_read } = Input::open(path, &options)?;
+impl Rows {
+    /// Opens one file. Returns its size too, unless it is a pipe.
+    fn open(path: &Path, options: &ReadOptions, bytes_read: &Arc<AtomicU64>) -> Result<(Rows, Option<u64>), ReadError> {
+        let bytes_before = bytes_read.load(Ordering::Relaxed);
+        let Input { buffer, format, bytes_total } = Input::open(path, options, bytes_read.clone())?;
         let text_only = [
             ("--delimiter", options.delimiter.is_some()),
             ("--no-header", options.no_header),
@@ -190,18 +196,20 @@ impl Reader {
             return Err(ReadError::Option(format!("{flag} is for CSV and TSV, and {name} is neither: leave it out")));
         }
         let rows = match format {
-            Format::Delimited => Rows::Delimited(Box::new(Delimited::open(buffer, &options)?)),
-            Format::Json => Rows::Json(json::Objects::open(buffer)?),
-            Format::Parquet => Rows::Parquet(Box::new(parquet::Objects::open(path, bytes_total, bytes_read.clone())?)),
+            Format::Delimited => Rows::Delimited(Box::new(Delimited::open(buffer, options)?)),
+            Format::Json => Rows::Json(Box::new(json::Objects::open(buffer)?)),
+            Format::Parquet => {
+                // Its progress is counted in rows, not in the bytes that detected the format.
+                bytes_read.store(bytes_before, Ordering::Relaxed);
+                Rows::Parquet(Box::new(parquet::Objects::open(path, bytes_total, bytes_read.clone())?))
+            }
             Format::Chunks => Rows::Chunks(Some(buffer)),
         };
-        Ok(Reader { path: path.to_owned(), options, rows, bytes_total, bytes_read })
+        Ok((rows, bytes_total))
     }
 
-    /// What the file holds.
-    #[must_use]
-    pub fn format(&self) -> Format {
-        match self.rows {
+    fn format(&self) -> Format {
+        match self {
             Rows::Delimited(_) => Format::Delimited,
             Rows::Json(_) => Format::Json,
             Rows::Parquet(_) => Format::Parquet,
@@ -209,14 +217,110 @@ impl Reader {
         }
     }
 
-    /// The column names that are known before the rows: none for JSON.
-    #[must_use]
-    pub fn columns(&self) -> &[String] {
-        match &self.rows {
+    fn columns(&self) -> &[String] {
+        match self {
             Rows::Delimited(rows) => &rows.dialect.columns,
             Rows::Parquet(rows) => &rows.columns,
             Rows::Json(_) | Rows::Chunks(_) => &[],
         }
+    }
+
+    fn next(&mut self, path: &Path) -> Result<Option<(u64, Record<'_>)>, ReadError> {
+        match self {
+            Rows::Delimited(rows) => rows.next(),
+            Rows::Json(rows) => rows.next(),
+            Rows::Parquet(rows) => rows.next(),
+            Rows::Chunks(_) => {
+                let problem = "holds the columns that --keep wrote, not rows: use the original file".to_owned();
+                Err(ReadError::Unreadable { path: path.to_owned(), problem })
+            }
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        match self {
+            Rows::Delimited(rows) => rows.warnings(),
+            Rows::Json(rows) => rows.warning().into_iter().collect(),
+            Rows::Parquet(rows) => rows.warning.iter().cloned().collect(),
+            Rows::Chunks(_) => Vec::new(),
+        }
+    }
+}
+
+/// Which top-level columns of Parquet files are read.
+type Projection = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// An open file, or the files of a folder or a glob one after the other.
+pub struct Reader {
+    /// As it was given.
+    path: PathBuf,
+    /// At least one.
+    files: Vec<PathBuf>,
+    /// The index of the file that `rows` reads.
+    current: usize,
+    options: ReadOptions,
+    rows: Rows,
+    projection: Option<Projection>,
+    /// Those of the files before the current one.
+    earlier_warnings: Vec<String>,
+    /// A copy of the current row, if there are several files: the next file may have to be opened first.
+    cells: Cells,
+    object: String,
+    bytes_total: Option<u64>,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl Reader {
+    /// Opens a file, the files of a folder or a glob, or stdin for `-`, and reads the header.
+    ///
+    /// # Errors
+    /// It cannot be read, is of an unknown kind, or an option does not apply to it.
+    pub fn open(path: &Path, options: &ReadOptions) -> Result<Reader, ReadError> {
+        let mut options = options.clone();
+        options.date_format = options.date_format.as_deref().map(profile::checked_date_format).transpose()?;
+        let files = files::expand(path)?.unwrap_or_else(|| vec![path.to_owned()]);
+        let bytes_read = Arc::default();
+        let (rows, first_bytes) = Rows::open(&files[0], &options, &bytes_read)?;
+        if files.len() > 1 && rows.format() == Format::Chunks {
+            let problem = "chunk files are read one at a time: name one".to_owned();
+            return Err(ReadError::Unreadable { path: path.to_owned(), problem });
+        }
+        let other_bytes: u64 = files[1..].iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        Ok(Reader {
+            path: path.to_owned(),
+            files,
+            current: 0,
+            options,
+            rows,
+            projection: None,
+            earlier_warnings: Vec::new(),
+            cells: Cells::default(),
+            object: String::new(),
+            bytes_total: first_bytes.map(|bytes| bytes + other_bytes),
+            bytes_read,
+        })
+    }
+
+    /// What the file holds.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        self.rows.format()
+    }
+
+    /// The column names that are known before the rows: none for JSON.
+    #[must_use]
+    pub fn columns(&self) -> &[String] {
+        self.rows.columns()
+    }
+
+    /// The files that it reads, in order.
+    #[must_use]
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
+    pub(crate) fn options(&self) -> &ReadOptions {
+        &self.options
     }
 
     /// The size of the file; `None` for a pipe.
@@ -236,26 +340,96 @@ impl Reader {
     /// # Errors
     /// The rest of the file cannot be read: it is truncated, or a quote is never closed.
     pub fn next_record(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
-        match &mut self.rows {
-            Rows::Delimited(rows) => rows.next(),
-            Rows::Json(rows) => rows.next(),
-            Rows::Parquet(rows) => rows.next(),
-            Rows::Chunks(_) => {
-                let problem = "holds the columns that --keep wrote, not rows: use the original file".to_owned();
-                Err(ReadError::Unreadable { path: self.path.clone(), problem })
-            }
+        if self.files.len() == 1 {
+            return self.rows.next(&self.files[0]);
         }
+        loop {
+            let path = &self.files[self.current];
+            let Some((line, record)) = self.rows.next(path).map_err(|error| error.in_file(path))? else {
+                if self.current + 1 == self.files.len() {
+                    return Ok(None);
+                }
+                self.open_next()?;
+                continue;
+            };
+            let in_file = |problem: &str| format!("{problem} (in {})", path.display());
+            let record = match record {
+                Record::Cells(cells) => {
+                    self.cells.clone_from(cells);
+                    Record::Cells(&self.cells)
+                }
+                Record::Object(text) => {
+                    text.clone_into(&mut self.object);
+                    Record::Object(&self.object)
+                }
+                Record::Ragged { cells, columns, hint, text } => Record::Bad {
+                    problem: in_file(&format!("{cells} cells, where the header has {columns}{hint}")),
+                    text,
+                },
+                Record::Bad { problem, text } => Record::Bad { problem: in_file(&problem), text },
+            };
+            return Ok(Some((line, record)));
+        }
+    }
+
+    fn open_next(&mut self) -> Result<(), ReadError> {
+        let path = &self.files[self.current + 1];
+        let (mut rows, _) = Rows::open(path, &self.options, &self.bytes_read).map_err(|error| error.in_file(path))?;
+        let first = self.files[0].display();
+        let unreadable = |problem| Err(ReadError::Unreadable { path: path.clone(), problem });
+        if rows.format() != self.format() {
+            return unreadable(format!(
+                "has another format than {first}: name the files of one, as in 'DIR/*.parquet'"
+            ));
+        }
+        if rows.format() == Format::Delimited && rows.columns() != self.columns() {
+            return unreadable(format!("has another header than {first}: read files with the same columns together"));
+        }
+        if let (Rows::Parquet(rows), Some(projection)) = (&mut rows, &self.projection) {
+            rows.project(projection);
+        }
+        self.earlier_warnings = self.warnings().into_iter().map(|warning| warning.message).collect();
+        self.rows = rows;
+        self.current += 1;
+        Ok(())
+    }
+
+    /// The error for a line of the current file.
+    pub(crate) fn error_in(&self, line: u64, problem: &dyn std::fmt::Display) -> ReadError {
+        let error = ReadError::row(line, problem.to_string());
+        if self.files.len() > 1 { error.in_file(&self.files[self.current]) } else { error }
     }
 
     /// What was noticed in the rows so far.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
-        let messages = match &self.rows {
-            Rows::Delimited(rows) => rows.warnings(),
-            Rows::Parquet(rows) => rows.warning.iter().cloned().collect(),
-            Rows::Json(_) | Rows::Chunks(_) => Vec::new(),
-        };
+        let mut messages = self.earlier_warnings.clone();
+        for message in self.rows.warnings() {
+            if self.files.len() == 1 {
+                messages.push(message);
+            } else if messages.len() < WARNINGS_MAX {
+                let path = escaped(&self.files[self.current].to_string_lossy(), 200);
+                messages.push(format!("{path}: {message}"));
+            }
+        }
         messages.into_iter().map(|message| Warning { column: None, message }).collect()
+    }
+
+    /// The types that Parquet files declare. A column that they disagree on is typed by its values.
+    pub(crate) fn declarations(&self) -> Result<BTreeMap<String, Declaration>, ReadError> {
+        let Rows::Parquet(first) = &self.rows else { return Ok(BTreeMap::new()) };
+        let mut declarations = first.declarations();
+        for path in &self.files[1..] {
+            let opened = Rows::open(path, &self.options, &Arc::default()).map_err(|error| error.in_file(path))?;
+            let (Rows::Parquet(rows), _) = opened else { continue };
+            for (name, declaration) in rows.declarations() {
+                let known = declarations.entry(name).or_insert(declaration);
+                if *known != declaration {
+                    *known = Declaration::Values;
+                }
+            }
+        }
+        Ok(declarations)
     }
 
     /// The type of each column of delimited text, without consuming a row. A file is read once more for this; of a
@@ -266,44 +440,45 @@ impl Reader {
     pub fn infer_types(&mut self) -> Result<(Vec<ColumnType>, Vec<Warning>), ReadError> {
         let mut profiles = self.profiles()?;
         let Rows::Delimited(rows) = &mut self.rows else { return Ok(Default::default()) };
-        let mut second = match self.bytes_total {
-            Some(_) => Delimited::open(Input::open(&self.path, &self.options)?.buffer, &self.options)?,
-            None => rows.sample(PIPE_SAMPLE_BYTES),
-        };
-        // An error is reported by the reading that follows, after the rows before it.
-        while let Ok(Some((line, record))) = second.next() {
+        let mut observe = |next: Result<Option<(u64, Record<'_>)>, ReadError>| {
+            // An error is reported by the reading that follows, after the rows before it.
+            let Ok(Some((line, record))) = next else { return false };
             if let Record::Cells(cells) = record {
                 profiles.iter_mut().zip(cells.iter()).for_each(|(profile, cell)| profile.observe(cell, line));
             }
+            true
+        };
+        if self.bytes_total.is_some() {
+            let mut second = Reader::open(&self.path, &self.options)?;
+            while observe(second.next_record()) {}
+        } else {
+            let mut sample = rows.sample(PIPE_SAMPLE_BYTES);
+            while observe(sample.next()) {}
         }
         Ok(types::resolve(&profiles))
     }
 
-    /// An empty profile for each of [`Reader::columns`].
+    /// An empty profile for each column of delimited text.
     pub(crate) fn profiles(&self) -> Result<Vec<Profile>, ReadError> {
+        let Rows::Delimited(rows) = &self.rows else { return Ok(Vec::new()) };
         let is_there = |name: &str| self.columns().iter().any(|column| column.eq_ignore_ascii_case(name));
         let mut declared = self.options.schema.iter().flat_map(Schema::fields);
         let absent =
             declared.find(|field| field.origin != crate::schema::ColumnSource::Field || !is_there(&field.name));
-        if let (Some(field), Format::Delimited) = (absent, self.format()) {
+        if let Some(field) = absent {
             let there = escaped(&self.columns().join(", "), 2_000);
             return Err(LoadError::NoColumn { column: field.name.clone(), there }.into());
         }
-        Ok(self.columns().iter().map(|name| self.profile_factory()(name)).collect())
-    }
-
-    /// Makes the empty profile of a column.
-    pub(crate) fn profile_factory(&self) -> impl Fn(&str) -> Profile + use<> {
-        let delimiter = if let Rows::Delimited(rows) = &self.rows { Some(rows.dialect.delimiter) } else { None };
         let options = Arc::new(self.options.clone());
-        move |name| Profile::new(name, options.clone(), delimiter)
+        Ok(self.columns().iter().map(|name| Profile::new(name, options.clone(), rows.dialect.delimiter)).collect())
     }
 
     /// Allows it to leave out the columns for which `is_wanted` is false.
-    pub(crate) fn project(&mut self, is_wanted: impl Fn(&str) -> bool) {
+    pub(crate) fn project(&mut self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) {
         if let Rows::Parquet(rows) = &mut self.rows {
-            rows.project(is_wanted);
+            rows.project(&is_wanted);
         }
+        self.projection = Some(Box::new(is_wanted));
     }
 
     /// The bytes of a chunk file.

@@ -1,7 +1,15 @@
 //! Parquet input: each row becomes the JSON object that `import` stores, so that it means the same either way.
 
-use super::{ROW_BYTES_MAX, ReadError, Record};
-use crate::{load::LoadError, timestamp};
+use super::{
+    ROW_BYTES_MAX, ReadError, Record,
+    parquet_types::{Durations, declare, element_of, fields_of},
+};
+use crate::{
+    keyspace::typing::Declaration,
+    load::LoadError,
+    logical::{DAY_MICROS, decimal_json, format_iso_interval},
+    timestamp,
+};
 use parquet::{
     basic::{ConvertedType, LogicalType, TimeUnit},
     data_type::Decimal,
@@ -10,6 +18,7 @@ use parquet::{
     schema::types::{Type, TypePtr},
 };
 use std::{
+    collections::BTreeMap,
     fmt::Write as _,
     fs::File,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -26,6 +35,7 @@ pub struct Objects {
     pub columns: Vec<String>,
     /// The columns that are read.
     schema: Type,
+    durations: Durations,
     /// Until the first row is read.
     file: Option<SerializedFileReader<File>>,
     rows: Option<RowIter<'static>>,
@@ -54,6 +64,7 @@ impl Objects {
         let file = guarded(path, || SerializedFileReader::new(file))?;
         let metadata = file.metadata().file_metadata();
         let schema = metadata.schema().clone();
+        let durations = Durations::of(metadata);
         let bytes_per_row = bytes as f64 / metadata.num_rows().max(1) as f64;
         let columns = fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect();
         let path = path.to_owned();
@@ -62,6 +73,7 @@ impl Objects {
             path,
             columns,
             schema,
+            durations,
             file: Some(file),
             rows: None,
             row: 0,
@@ -70,6 +82,13 @@ impl Objects {
             text,
             warning: None,
         })
+    }
+
+    /// The declared type of each column that is read.
+    pub fn declarations(&self) -> BTreeMap<String, Declaration> {
+        let mut columns = BTreeMap::new();
+        declare(&self.schema, "", &self.durations, &mut columns);
+        columns
     }
 
     pub fn project(&mut self, is_wanted: impl Fn(&str) -> bool) {
@@ -96,13 +115,14 @@ impl Objects {
             return Ok(None);
         };
         self.row += 1;
-        self.bytes_read.store((self.row as f64 * self.bytes_per_row) as u64, Ordering::Relaxed);
+        let bytes_until = |row: u64| (row as f64 * self.bytes_per_row) as u64;
+        self.bytes_read.fetch_add(bytes_until(self.row) - bytes_until(self.row - 1), Ordering::Relaxed);
         if let Some((name, _)) = row.get_column_iter().find(|(_, field)| self.warning.is_none() && is_nan(field)) {
             self.warning =
                 Some(format!("NaN is read as null, first in {} of row {}", crate::text::quoted(name), self.row));
         }
         self.text.clear();
-        write_json(&mut self.text, &Field::Group(row), Some(&self.schema));
+        write_json(&mut self.text, &Field::Group(row), Some(&self.schema), &self.durations);
         let record = match self.text.len() > ROW_BYTES_MAX {
             true => {
                 Record::bad(format!("the row is longer than the limit of {ROW_BYTES_MAX} bytes"), self.text.as_bytes())
@@ -111,10 +131,6 @@ impl Objects {
         };
         Ok(Some((self.row, record)))
     }
-}
-
-fn fields_of(schema: Option<&Type>) -> &[TypePtr] {
-    schema.filter(|schema| schema.is_group()).map_or(&[], Type::get_fields)
 }
 
 fn interval_in(schema: &Type) -> Option<&str> {
@@ -149,13 +165,40 @@ fn write_list<T>(
     out.push(close);
 }
 
-fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
+/// A timestamp, with nine digits after the point if it needs them.
+fn nanos_text(nanos: i64) -> String {
+    if nanos % 1_000 == 0 {
+        return timestamp::format(nanos / 1_000);
+    }
+    let seconds = timestamp::format(nanos.div_euclid(1_000_000_000) * 1_000_000);
+    format!("{}.{:09}Z", seconds.trim_end_matches('Z'), nanos.rem_euclid(1_000_000_000))
+}
+
+fn time_of_day(nanos: i64) -> String {
+    if nanos == DAY_MICROS * 1_000 {
+        return "24:00:00".to_owned();
+    }
+    nanos_text(nanos.rem_euclid(DAY_MICROS * 1_000))[11..].replace('Z', "")
+}
+
+/// The text of an integer that stands for a timestamp, a time or a duration; the library leaves those to its caller.
+fn temporal_text(number: i64, leaf: &Type, durations: &Durations) -> Option<String> {
+    match leaf.get_basic_info().logical_type_ref() {
+        Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS => Some(nanos_text(number)),
+        Some(LogicalType::Time(time)) if time.unit == TimeUnit::NANOS => Some(time_of_day(number)),
+        _ => Some(format_iso_interval(i128::from(number) * durations.unit_nanos(leaf)?)),
+    }
+}
+
+fn write_json(out: &mut String, field: &Field, schema: Option<&Type>, durations: &Durations) {
     let logical = schema.and_then(|schema| schema.get_basic_info().logical_type_ref());
-    let is_nanos = matches!(logical, Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
-    let time_of_day = |micros: i64| timestamp::format(micros.rem_euclid(86_400_000_000))[11..].replace('Z', "");
+    if let (Field::Long(number), Some(leaf)) = (field, schema)
+        && let Some(text) = temporal_text(*number, leaf, durations)
+    {
+        return write_string(out, &text);
+    }
     let mut plain = |number: &dyn std::fmt::Display| write!(out, "{number}").expect("a string takes any text");
     match field {
-        Field::Long(nanos) if is_nanos => write_string(out, &timestamp::format(nanos.div_euclid(1_000))),
         Field::Null => plain(&"null"),
         _ if is_nan(field) => plain(&"null"),
         Field::Bool(flag) => plain(flag),
@@ -167,7 +210,7 @@ fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
         Field::UShort(number) => plain(number),
         Field::UInt(number) => plain(number),
         Field::ULong(number) => plain(number),
-        Field::Float16(number) => write_json(out, &Field::Float(number.to_f32()), None),
+        Field::Float16(number) => write_json(out, &Field::Float(number.to_f32()), None, durations),
         Field::Float(number) if number.is_finite() => plain(&format_args!("{number:?}")),
         Field::Double(number) if number.is_finite() => plain(&format_args!("{number:?}")),
         // JSON has no infinities; a query that computes with them reads them from text.
@@ -180,24 +223,24 @@ fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
             let (year, month, day) = timestamp::civil(i64::from(*days));
             write_string(out, &format!("{year:04}-{month:02}-{day:02}"));
         }
-        Field::TimeMillis(millis) => write_string(out, &time_of_day(i64::from(*millis) * 1_000)),
-        Field::TimeMicros(micros) => write_string(out, &time_of_day(*micros)),
+        Field::TimeMillis(millis) => write_string(out, &time_of_day(i64::from(*millis) * 1_000_000)),
+        Field::TimeMicros(micros) => write_string(out, &time_of_day(micros.saturating_mul(1_000))),
         Field::TimestampMillis(millis) => write_string(out, &timestamp::format(millis.saturating_mul(1_000))),
         Field::TimestampMicros(micros) => write_string(out, &timestamp::format(*micros)),
         Field::Group(row) => {
             write_list(out, ['{', '}'], row.get_column_iter().enumerate(), |out, (index, (name, field))| {
                 write_string(out, name);
                 out.push(':');
-                write_json(out, field, fields_of(schema).get(index).map(|field| &**field));
+                write_json(out, field, fields_of(schema).get(index).map(|field| &**field), durations);
             })
         }
-        Field::ListInternal(list) => {
-            write_list(out, ['[', ']'], list.elements().iter(), |out, it| write_json(out, it, None))
-        }
+        Field::ListInternal(list) => write_list(out, ['[', ']'], list.elements().iter(), |out, it| {
+            write_json(out, it, schema.and_then(element_of), durations)
+        }),
         Field::MapInternal(map) => write_list(out, ['{', '}'], map.entries().iter(), |out, (key, value)| {
             write_string(out, &if let Field::Str(text) = key { text.clone() } else { key.to_string() });
             out.push(':');
-            write_json(out, value, None);
+            write_json(out, value, fields_of(schema.and_then(element_of)).get(1).map(|field| &**field), durations);
         }),
     }
 }
@@ -214,11 +257,9 @@ fn bytes_text(bytes: &[u8], is_uuid: bool) -> String {
 fn decimal_text(decimal: &Decimal) -> String {
     let sign = if decimal.data().first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
     let shift = |sum: i128, byte: &u8| sum.checked_mul(256)?.checked_add(i128::from(*byte));
-    let scale = decimal.scale().clamp(0, 100) as usize;
+    let scale = decimal.scale().clamp(0, 100) as u8;
     let Some(unscaled) = decimal.data().iter().try_fold(sign, shift) else {
         return format!("\"{}\"", Field::Decimal(decimal.clone()));
     };
-    let digits = format!("{:0width$}", unscaled.unsigned_abs(), width = scale + 1);
-    let (whole, fraction) = digits.split_at(digits.len() - scale);
-    format!("{}{whole}{}{fraction}", if unscaled < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" })
+    decimal_json(unscaled, scale)
 }

@@ -5,7 +5,9 @@
 
 use super::{ReadError, ReadOptions};
 use crate::{
+    keyspace::shapes::has_nanoseconds,
     load::cells,
+    logical::{DAY_MICROS, FLOAT_DIGITS, LogicalType, significant_digits},
     number::{Number, without_separators},
     text::quoted,
     timestamp,
@@ -31,6 +33,8 @@ pub const ISO: Readings = 1 << 7;
 /// The format of `--date-format`.
 pub const GIVEN_DATE: Readings = 1 << 8;
 const FIRST_DATE: u32 = 9;
+/// `t` and `f`, as PostgreSQL writes booleans.
+pub const LETTERS: Readings = 1 << 31;
 const DATES: Readings = ((1 << DATE_FORMATS.len()) - 1) << FIRST_DATE;
 
 /// Each may be followed by a time.
@@ -80,9 +84,8 @@ impl fmt::Display for Example {
 pub struct Profile {
     pub name: String,
     pub options: Arc<ReadOptions>,
-    /// `None` for JSON, whose values have types of their own.
-    pub delimiter: Option<u8>,
-    pub declared: Option<ValueType>,
+    pub delimiter: u8,
+    pub declared: Option<LogicalType>,
     pub fits: Readings,
     /// The first number that would lose digits as one.
     pub first_code: Option<Example>,
@@ -91,6 +94,12 @@ pub struct Profile {
     /// The first cell like `1.200` or `0,5`, whatever the other cells are.
     pub first_comma_style: Option<Example>,
     pub has_large: bool,
+    /// Whether a date has a time of day.
+    pub has_clock: bool,
+    /// Whether `t` and `f` occur.
+    pub letters: [bool; 2],
+    /// The first number or timestamp with more digits than its type keeps.
+    pub first_long: Option<Example>,
     pub first: Option<Example>,
     /// The first cell that is not a plain number.
     pub first_text: Option<Example>,
@@ -103,23 +112,22 @@ pub struct Profile {
 }
 
 impl Profile {
-    pub fn new(name: &str, options: Arc<ReadOptions>, delimiter: Option<u8>) -> Profile {
-        let declared = options.schema.as_ref().and_then(|schema| Some(schema.fields()[schema.find(name)?].kind));
+    pub fn new(name: &str, options: Arc<ReadOptions>, delimiter: u8) -> Profile {
+        let declared = options.schema.as_ref().and_then(|schema| Some(schema.logical(schema.find(name)?)));
         let numbers = match delimiter {
-            None => PLAIN,
-            Some(_) if options.decimal_comma => COMMA,
+            _ if options.decimal_comma => COMMA,
             // There a quoted `1,5` is as likely a list.
-            Some(b',') => PLAIN | GROUPED,
-            Some(_) => NUMBERS,
+            b',' => PLAIN | GROUPED,
+            _ => NUMBERS,
         };
-        let dates = if options.date_format.is_some() { GIVEN_DATE } else { delimiter.map_or(0, |_| DATES) };
+        let dates = if options.date_format.is_some() { GIVEN_DATE } else { DATES };
         let fits = match declared {
-            None => numbers | numbers << INTEGER_SHIFT | BOOL | ISO | dates,
-            Some(ValueType::I64) => numbers << INTEGER_SHIFT,
-            Some(ValueType::F64) => numbers,
-            Some(ValueType::Bool) => BOOL,
-            Some(ValueType::Timestamp) => ISO | dates,
-            Some(ValueType::Text) => 0,
+            None => numbers | numbers << INTEGER_SHIFT | BOOL | LETTERS | ISO | dates,
+            Some(LogicalType::I64) => numbers << INTEGER_SHIFT,
+            Some(LogicalType::F64 | LogicalType::Decimal { .. }) => numbers,
+            Some(LogicalType::Bool) => BOOL | LETTERS,
+            Some(LogicalType::Timestamp | LogicalType::Date) => ISO | dates,
+            Some(_) => 0,
         };
         let (first_code, has_comma, first_comma_style, has_large) = Default::default();
         let (first, first_text, first_separated, misfit, markers) = Default::default();
@@ -134,6 +142,9 @@ impl Profile {
             has_comma,
             first_comma_style,
             has_large,
+            has_clock: false,
+            letters: [false; 2],
+            first_long: None,
             first,
             first_text,
             first_separated,
@@ -145,14 +156,14 @@ impl Profile {
     /// Whether the cell is null whatever the other cells are.
     #[inline]
     pub fn is_null(&self, cell: &str) -> bool {
-        (cell.is_empty() && self.delimiter.is_some()) || self.options.nulls.iter().any(|null| null == cell)
+        cell.is_empty() || self.options.nulls.iter().any(|null| null == cell)
     }
 
     /// Counts the cell if it is one of [`NULL_MARKERS`] and these apply. Returns whether it did.
     #[inline]
     pub fn count_marker(&mut self, cell: &str, line: u64) -> bool {
         let may_be_marker = cell.len() <= 4 && !cell.ends_with(|letter: char| letter.is_ascii_digit());
-        if !may_be_marker || self.delimiter.is_none() || !self.options.nulls.is_empty() {
+        if !may_be_marker || !self.options.nulls.is_empty() {
             return false;
         }
         let Some(index) = NULL_MARKERS.iter().position(|marker| *marker == cell) else { return false };
@@ -179,14 +190,27 @@ impl Profile {
             0 => is_small_integer && digits.iter().all(u8::is_ascii_digit) && self.first.is_some(),
             _ => false,
         };
+        if let Some(logical) = self.declared.filter(|logical| !logical.is_physical() && self.misfit.is_none())
+            && !self.has_type(cell, logical)
+        {
+            self.misfit = Example::new(line, cell);
+        }
         if !is_settled {
             self.examine(cell, line);
         }
     }
 
+    /// Whether some reading that is left gives the cell a type that has limits of its own.
+    fn has_type(&self, cell: &str, logical: LogicalType) -> bool {
+        let is_held = |text: &str| logical.parse(text).is_some();
+        let is_number = |style| self.fits & style != 0 && plain_number(cell, style).is_some_and(|it| is_held(&it));
+        let is_date = |(_, format)| parse_date(cell, format).is_some_and(|micros| micros % DAY_MICROS == 0);
+        is_held(cell) || is_number(GROUPED) || is_number(COMMA) || self.date_formats(self.fits).any(is_date)
+    }
+
     #[inline]
     fn may_be_comma_style(&self, cell: &str) -> bool {
-        let is_allowed = self.options.decimal_comma || self.delimiter == Some(b';');
+        let is_allowed = self.options.decimal_comma || self.delimiter == b';';
         is_allowed && self.first_comma_style.is_none() && cell.contains(['.', ','])
     }
 
@@ -220,15 +244,31 @@ impl Profile {
         // An ISO timestamp fits no other known format, but may appear among dates like 2024-1-6.
         let dates = if fits & ISO != 0 { self.fits & GIVEN_DATE } else { self.fits };
         fits |= if fits & ISO != 0 { UNPADDED_ISO } else { 0 };
+        let mut has_clock = false;
         for (reading, format) in self.date_formats(dates) {
-            fits |= Readings::from(parse_date(cell, format).is_some()) * reading;
+            if let Some(micros) = parse_date(cell, format) {
+                fits |= reading;
+                has_clock |= micros % DAY_MICROS != 0;
+            }
+        }
+        self.has_clock |= has_clock || (fits != 0 && cell.contains(':'));
+        if let Some(letter) = ["t", "f"].iter().position(|letter| *letter == cell) {
+            self.letters[letter] = true;
+            fits |= LETTERS;
+        }
+        let is_long = match plain {
+            Some(_) => cell.len() > FLOAT_DIGITS + 3 && significant_digits(cell) > FLOAT_DIGITS + 2,
+            None => fits & ISO != 0 && has_nanoseconds(cell),
+        };
+        if is_long && self.first_long.is_none() {
+            self.first_long = Example::new(line, cell);
         }
         self.narrow(fits, cell, line);
     }
 
     /// Rules out the readings beside `fits`. A declared column keeps its last ones: what misfits there is null.
     #[inline]
-    pub fn narrow(&mut self, fits: Readings, cell: &str, line: u64) {
+    fn narrow(&mut self, fits: Readings, cell: &str, line: u64) {
         if self.fits & fits == 0 && self.fits != 0 && self.misfit.is_none() {
             self.misfit = Example::new(line, cell);
         }

@@ -1,0 +1,285 @@
+//! Shapes: what the values of a column look like, as counts with one example each.
+//!
+//! **Invariant.** Counts add up and the example is the smallest, so neither depends on how rows are split.
+
+use super::TypeCounts;
+use crate::{
+    chunk::{Column, Selection},
+    logical::{LogicalType, parse_iso_interval},
+    number::Number,
+    result::text_of,
+    timestamp,
+    value::{Value, ValueType},
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Characters of an example.
+const EXAMPLE_CHARS_MAX: usize = 61;
+
+/// A class of values. The names are part of the wire format of a profile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Shape {
+    /// A string that has none of the other shapes.
+    Text,
+    /// A string like `007`.
+    IntegerCode,
+    /// A string like `007.5`, or an integer beyond 64 bits.
+    FloatCode,
+    IntegerText,
+    LargeIntegerText,
+    FloatText,
+    BooleanText,
+    Date,
+    Timestamp,
+    /// A timestamp with digits below a microsecond.
+    NanoTimestamp,
+    Time,
+    /// A duration like `PT300S`.
+    Interval,
+    Integer,
+    /// An integer beyond 2^53.
+    LargeInteger,
+    Float,
+    Boolean,
+    Array,
+    Object,
+    /// A value that does not convert to the declared type, or a string that is not Unicode.
+    Misfit,
+    Null,
+    /// A value that lost digits when it was stored. It has one of the other shapes too.
+    Rounded,
+}
+
+impl Shape {
+    pub const NUMBERS: &[Shape] = &[Shape::Integer, Shape::LargeInteger, Shape::Float];
+    pub const CODES: &[Shape] = &[Shape::IntegerCode, Shape::FloatCode];
+    pub const NUMERIC_TEXTS: &[Shape] =
+        &[Shape::IntegerCode, Shape::FloatCode, Shape::IntegerText, Shape::LargeIntegerText, Shape::FloatText];
+    pub const INSTANTS: &[Shape] = &[Shape::Date, Shape::Timestamp, Shape::NanoTimestamp];
+    pub const DOCUMENTS: &[Shape] = &[Shape::Array, Shape::Object];
+
+    /// Whether it is a string, a number or a boolean.
+    pub fn is_scalar(self) -> bool {
+        self <= Shape::Boolean
+    }
+
+    pub fn of_text(text: &str) -> Shape {
+        if let Some(number) = Number::parse(text) {
+            return match (number.integer, number.is_code) {
+                (Some(_), true) => Shape::IntegerCode,
+                (None, true) => Shape::FloatCode,
+                (Some(_), false) if number.is_large() => Shape::LargeIntegerText,
+                (Some(_), false) => Shape::IntegerText,
+                (None, false) => Shape::FloatText,
+            };
+        }
+        let starts_with_digit = text.starts_with(|letter: char| letter.is_ascii_digit());
+        if starts_with_digit && timestamp::parse(text).is_some() {
+            match text.len() {
+                10 => Shape::Date,
+                _ if has_nanoseconds(text) => Shape::NanoTimestamp,
+                _ => Shape::Timestamp,
+            }
+        } else if starts_with_digit && LogicalType::Time.parse(text).is_some() {
+            Shape::Time
+        } else if parse_iso_interval(text).is_some() {
+            Shape::Interval
+        } else if ["true", "false", "t", "f"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
+            Shape::BooleanText
+        } else {
+            Shape::Text
+        }
+    }
+
+    fn of_pattern(kind: ValueType, pattern: u64) -> Shape {
+        match kind {
+            ValueType::I64 if pattern.cast_signed().unsigned_abs() > 1 << 53 => Shape::LargeInteger,
+            ValueType::I64 => Shape::Integer,
+            ValueType::F64 => Shape::Float,
+            ValueType::Bool => Shape::Boolean,
+            ValueType::Timestamp => Shape::Timestamp,
+            ValueType::Text => Shape::Text,
+        }
+    }
+}
+
+/// Whether the fraction of a second has a digit other than 0 after the sixth.
+pub fn has_nanoseconds(text: &str) -> bool {
+    let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
+    fraction.bytes().take_while(u8::is_ascii_digit).skip(6).any(|digit| digit != b'0')
+}
+
+/// The values of one shape.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Tally {
+    count: u64,
+    /// Orders numbers; 0 for text.
+    rank: i64,
+    example: String,
+}
+
+/// The values of one column, by shape.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shapes(BTreeMap<Shape, Tally>);
+
+impl Shapes {
+    pub const NONE: Shapes = Shapes(BTreeMap::new());
+
+    /// Adds values without an example.
+    pub fn add_count(&mut self, shape: Shape, count: u64) {
+        if count > 0 {
+            self.add_tally(shape, Tally { count, rank: 0, example: String::new() });
+        }
+    }
+
+    fn add_tally(&mut self, shape: Shape, tally: Tally) {
+        let Some(known) = self.0.get_mut(&shape) else {
+            self.0.insert(shape, tally);
+            return;
+        };
+        let count = known.count.saturating_add(tally.count);
+        if (tally.rank, &tally.example) < (known.rank, &known.example) {
+            *known = tally;
+        }
+        known.count = count;
+    }
+
+    pub fn add(&mut self, other: &Shapes) {
+        for (shape, tally) in &other.0 {
+            self.add_tally(*shape, tally.clone());
+        }
+    }
+
+    pub fn count(&self, shapes: &[Shape]) -> u64 {
+        self.count_if(|shape| shapes.contains(&shape))
+    }
+
+    pub fn count_if(&self, test: impl Fn(Shape) -> bool) -> u64 {
+        self.0.iter().filter(|(shape, _)| test(**shape)).map(|(_, tally)| tally.count).sum()
+    }
+
+    /// The smallest value of the first shape that passes `test`.
+    pub fn example(&self, test: impl Fn(Shape) -> bool) -> Option<&str> {
+        self.0.iter().find(|(shape, _)| test(**shape)).map(|(_, tally)| tally.example.as_str())
+    }
+
+    /// Whether no row has the column.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The coarser counts of the released rules.
+    pub fn type_counts(&self) -> TypeCounts {
+        let timestamps = self.count(Shape::INSTANTS);
+        TypeCounts {
+            integers: self.count(&[Shape::Integer, Shape::LargeInteger]),
+            floats: self.count(&[Shape::Float]),
+            booleans: self.count(&[Shape::Boolean]),
+            timestamps,
+            texts: self.count_if(|shape| shape < Shape::Integer) - timestamps,
+            others: self.count(&[Shape::Array, Shape::Object, Shape::Misfit]),
+            nulls: self.count(&[Shape::Null]),
+            numeric_texts: self.count(Shape::NUMERIC_TEXTS),
+            float_texts: self.count(&[Shape::FloatText, Shape::FloatCode]),
+            codes: self.count(Shape::CODES),
+        }
+    }
+}
+
+/// The rows of a column that have one shape.
+#[derive(Debug)]
+pub struct Class {
+    shape: Shape,
+    column: Column,
+    rows: Selection,
+    /// The row of the smallest value.
+    smallest: usize,
+}
+
+/// Orders the patterns of one column as its values. The codes of a dictionary ascend with its texts.
+fn rank(kind: ValueType, pattern: u64) -> i64 {
+    let signed = pattern.cast_signed();
+    if kind == ValueType::F64 && signed < 0 { signed ^ i64::MAX } else { signed }
+}
+
+/// Splits the values of a column by shape. `shape_of_text` classifies the entries of a dictionary.
+pub fn classify(column: &Column, shape_of_text: impl Fn(&str) -> Shape) -> Vec<Class> {
+    let kind = column.kind();
+    let entries: Option<Vec<Shape>> = column.dictionary().map(|(texts, _)| texts.iter().map(shape_of_text).collect());
+    let mut found: Vec<(Shape, Selection, i64, usize)> = Vec::new();
+    for (row, pattern) in column.present_patterns() {
+        let shape = match &entries {
+            Some(entries) => entries[pattern as usize],
+            None => Shape::of_pattern(kind, pattern),
+        };
+        let rank = rank(kind, pattern);
+        let index = found.iter().position(|class| class.0 == shape).unwrap_or_else(|| {
+            found.push((shape, Selection::none(column.rows()), rank, row));
+            found.len() - 1
+        });
+        let (_, rows, lowest, smallest) = &mut found[index];
+        rows.insert(row);
+        if rank < *lowest {
+            *lowest = rank;
+            *smallest = row;
+        }
+    }
+    found
+        .into_iter()
+        .map(|(shape, rows, _, smallest)| Class { shape, column: column.clone(), rows, smallest })
+        .collect()
+}
+
+impl Class {
+    /// Adds the rows that are not deleted to `shapes`.
+    pub fn tally(&self, deleted: Option<&Selection>, shapes: &mut Shapes) {
+        let count = self.live_words(deleted).map(|word| u64::from(word.count_ones())).sum();
+        if count == 0 {
+            return;
+        }
+        let kind = self.column.kind();
+        let pattern = self.column.pattern(self.smallest_live(deleted));
+        let (rank, example) = match self.column.dictionary() {
+            // A mirror does not keep every document, so none is quoted.
+            Some(_) if self.shape == Shape::Array => (0, "[…]".to_owned()),
+            Some(_) if self.shape == Shape::Object => (0, "{…}".to_owned()),
+            Some((texts, _)) => (0, beginning(texts.get(pattern as usize)).to_owned()),
+            None => (rank(kind, pattern), text_of(&Value::of_pattern(kind, pattern))),
+        };
+        shapes.add_tally(self.shape, Tally { count, rank, example });
+    }
+
+    fn live_words<'a>(&'a self, deleted: Option<&'a Selection>) -> impl Iterator<Item = u64> + 'a {
+        let gone = move |index: usize| deleted.map_or(0, |deleted| deleted.words()[index]);
+        self.rows.words().iter().enumerate().map(move |(index, word)| word & !gone(index))
+    }
+
+    fn smallest_live(&self, deleted: Option<&Selection>) -> usize {
+        if deleted.is_none_or(|deleted| !deleted.contains(self.smallest)) {
+            return self.smallest;
+        }
+        let rank_of = |row: usize| rank(self.column.kind(), self.column.pattern(row));
+        let lowest = rank_of(self.smallest);
+        let mut best: Option<(i64, usize)> = None;
+        for (index, mut word) in self.live_words(deleted).enumerate() {
+            while word != 0 {
+                let row = index * 64 + word.trailing_zeros() as usize;
+                word &= word - 1;
+                let rank = rank_of(row);
+                if rank == lowest {
+                    return row;
+                }
+                if best.is_none_or(|best| rank < best.0) {
+                    best = Some((rank, row));
+                }
+            }
+        }
+        best.map_or(self.smallest, |(_, row)| row)
+    }
+}
+
+/// As much of a text as an example shows.
+pub fn beginning(text: &str) -> &str {
+    text.char_indices().nth(EXAMPLE_CHARS_MAX).map_or(text, |(end, _)| &text[..end])
+}
