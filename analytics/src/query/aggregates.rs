@@ -6,13 +6,18 @@
 use super::{
     Expr, Function, QueryError,
     computed::{Operation, carried_by},
+    decimal,
     functions::choice,
-    syntax::call_of,
-    translate::{Translator, as_float},
+    ordered::{self, Join},
+    syntax::{call_of, order_of},
+    temporal,
+    translate::Translator,
+    typed::{Translated, Typed},
 };
 use crate::{
     aggregate::{FloatSum, State},
     limits::Limits,
+    logical::{LogicalType, PRECISION_MAX},
     value::{Value, ValueType},
 };
 use sqlparser::ast::{
@@ -35,7 +40,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 pub fn is_aggregate(syntax: &Syntax) -> bool {
     let Syntax::Function(call) = syntax else { return false };
     let name = call.name.to_string();
-    names().any(|known| known.eq_ignore_ascii_case(&name))
+    names().chain(ordered::NAMES.split(' ')).any(|known| known.eq_ignore_ascii_case(&name))
 }
 
 pub fn is_distinct(call: &ast::Function) -> bool {
@@ -52,7 +57,7 @@ pub fn has_sketch(syntax: &Syntax) -> bool {
 }
 
 /// How the state of a kernel aggregate becomes the value of a call.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Finish {
     /// As [`State::finish`].
     Plain,
@@ -70,6 +75,13 @@ pub enum Finish {
     Mode,
     /// The value that the extreme sort key carries.
     Carried,
+    /// The value of `first` or `last`.
+    Entry,
+    Joined(Join),
+    /// A sum or an average of scaled integers, as a double.
+    Unscaled(u8),
+    /// The pairs of `top_k`, whose values have this type.
+    Ranked(LogicalType),
 }
 
 /// A translated call.
@@ -78,8 +90,8 @@ pub struct Call {
     pub function: Function,
     pub arguments: Vec<Expr>,
     pub finish: Finish,
-    /// The type of its value. Lists have none and count as text.
-    pub kind: ValueType,
+    /// An expression that has the type of its value. Lists have none and count as text.
+    pub result: Typed,
     /// Whether it is exact only if memory allows, and comes from a sketch otherwise.
     pub has_sketch: bool,
 }
@@ -91,25 +103,33 @@ pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact
         return Err(it.mismatch(message, syntax));
     };
     let is_distinct = is_distinct(call);
+    let is_ordered = it.is_current() && ordered::NAMES.split(' ').any(|known| known == name);
     if let FunctionArguments::List(list) = &call.args {
         let is_star = matches!(list.args[..], [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)]) && !is_distinct;
-        if !list.clauses.is_empty() || !(is_star || list.args.len() == arguments.len()) {
+        let has_clause = !list.clauses.is_empty() && (!is_ordered || order_of(call).is_empty());
+        if has_clause || !(is_star || list.args.len() == arguments.len()) {
             return Err(it.mismatch(format!("`{name}` takes expressions as arguments, and no clause"), syntax));
         }
     }
     let takes_order = name.starts_with("percentile_") || name == "mode";
     match &call.within_group[..] {
-        [] if call.over.is_none() && call.null_treatment.is_none() => {}
+        keys if (keys.is_empty() || is_ordered) && call.over.is_none() && call.null_treatment.is_none() => {}
         [order] if takes_order && order.options.sort != Some(OrderBySort::Desc) => arguments.insert(0, &order.expr),
         _ => return Err(it.mismatch(format!("`{name}` takes no window or order of this form"), syntax)),
     }
     let reader = Reader { it, limits, syntax, name: &name, arguments: &arguments, is_exact };
-    let mut translated = if is_distinct { reader.distinct()? } else { reader.read()? };
+    let mut translated = if is_ordered {
+        ordered::translate(it, call, &name, &arguments, syntax)?
+    } else if is_distinct {
+        reader.distinct()?
+    } else {
+        reader.read()?
+    };
     if let Some(filter) = &call.filter {
         let first = translated.arguments.first().cloned().unwrap_or(Expr::Constant(Value::I64(1)));
         // A row with a null argument does not count.
-        let first = choice(it, vec![it.condition(filter)?], vec![first], syntax)?;
-        translated.arguments.splice(..translated.arguments.len().min(1), [first]);
+        let first = choice(it, vec![it.condition(filter)?], vec![first.into()], syntax)?;
+        translated.arguments.splice(..translated.arguments.len().min(1), [first.expr]);
     }
     Ok(translated)
 }
@@ -123,14 +143,14 @@ struct Reader<'a> {
     is_exact: bool,
 }
 
-fn plain(function: Function, arguments: Vec<Expr>, kind: ValueType) -> Call {
-    Call { function, arguments, finish: Finish::Plain, kind, has_sketch: false }
+/// A call whose value has the type `logical`.
+fn plain(function: Function, arguments: Vec<Expr>, logical: LogicalType) -> Call {
+    Call::new(function, arguments, Typed::new(Expr::Column { index: 0, kind: logical.physical() }, logical))
 }
 
 /// A call whose value has the type of its argument.
-fn same_kind(function: Function, argument: Expr) -> Call {
-    let kind = argument.kind();
-    plain(function, vec![argument], kind)
+fn same_type(function: Function, argument: Typed) -> Call {
+    Call::new(function, vec![argument.expr.clone()], argument)
 }
 
 impl Reader<'_> {
@@ -139,46 +159,49 @@ impl Reader<'_> {
     }
 
     fn read(&self) -> Result<Call, QueryError> {
+        use LogicalType::{F64, I64, Text};
         Ok(match self.name {
-            "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), ValueType::I64),
-            "count" => plain(Function::Count, vec![self.any(0, 1)?], ValueType::I64),
+            "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), I64),
+            "count" => plain(Function::Count, vec![self.any(0, 1)?.expr], I64),
             "count_if" | "countif" => {
-                let condition = self.it.condition(self.syntax_of(0, 1)?)?;
-                let one = Expr::Constant(Value::I64(1));
-                plain(Function::Count, vec![choice(self.it, vec![condition], vec![one], self.syntax)?], ValueType::I64)
+                let one = choice(self.it, vec![self.condition()?.expr], vec![Value::I64(1).into()], self.syntax)?;
+                plain(Function::Count, vec![one.expr], I64)
             }
             "count_distinct" => self.distinct()?,
-            "approx_count_distinct" => plain(Function::CountDistinct, vec![self.any(0, 1)?], ValueType::I64),
-            "sum" => same_kind(Function::Sum, self.summand()?),
-            "avg" | "mean" => plain(Function::Average, vec![self.summand()?], ValueType::F64),
-            "min" | "any_value" => same_kind(Function::Min, self.any(0, 1)?),
-            "max" => same_kind(Function::Max, self.any(0, 1)?),
-            "bool_and" => same_kind(Function::Min, self.it.condition(self.syntax_of(0, 1)?)?),
-            "bool_or" => same_kind(Function::Max, self.it.condition(self.syntax_of(0, 1)?)?),
+            "approx_count_distinct" => plain(Function::CountDistinct, vec![self.any(0, 1)?.expr], I64),
+            "sum" => self.sum(Function::Sum, self.summand()?)?,
+            "avg" | "mean" => self.sum(Function::Average, self.summand()?)?,
+            "any_value" => same_type(Function::Min, self.any(0, 1)?),
+            "min" => self.extreme(Function::Min)?,
+            "max" => self.extreme(Function::Max)?,
+            "bool_and" => same_type(Function::Min, self.condition()?),
+            "bool_or" => same_type(Function::Max, self.condition()?),
             "variance" | "var_samp" | "var_pop" | "stddev" | "stddev_samp" | "stddev_pop" => {
                 let is_root = self.name.starts_with("stddev");
                 let finish =
                     if self.name.ends_with("_pop") { Finish::PopulationVariance { is_root } } else { Finish::Plain };
-                Call { finish, ..plain(Function::Variance { is_root }, vec![self.float(0, 1)?], ValueType::F64) }
+                Call { finish, ..plain(Function::Variance { is_root }, vec![self.float(0, 1)?], F64) }
             }
             "median" => self.quantile(Finish::Continuous, 1)?,
             "quantile_cont" | "percentile_cont" => self.quantile(Finish::Continuous, 2)?,
             "quantile" | "quantile_disc" | "percentile_disc" => self.quantile(Finish::Discrete, 2)?,
-            "approx_median" => plain(Function::Quantile(0.5), vec![self.number(0, 1)?], ValueType::F64),
-            "approx_quantile" => plain(Function::Quantile(self.rank()?), vec![self.number(0, 2)?], ValueType::F64),
-            "mode" => Call { finish: Finish::Mode, ..same_kind(VALUE_COUNTS, self.any(0, 1)?) },
-            "arg_max" | "argmax" | "max_by" => self.argument_at(Function::Max)?,
-            "arg_min" | "argmin" | "min_by" => self.argument_at(Function::Min)?,
+            "approx_median" => plain(Function::Quantile(0.5), vec![self.number(self.any(0, 1)?, 0)?.expr], F64),
+            "approx_quantile" => {
+                plain(Function::Quantile(self.rank()?), vec![self.number(self.any(0, 2)?, 0)?.expr], F64)
+            }
+            "mode" => Call { finish: Finish::Mode, ..same_type(VALUE_COUNTS, self.any(0, 1)?) },
+            "arg_max" | "argmax" | "max_by" => self.carried(Function::Max, self.any(0, 2)?, self.any(1, 2)?)?,
+            "arg_min" | "argmin" | "min_by" => self.carried(Function::Min, self.any(0, 2)?, self.any(1, 2)?)?,
             "top_k" => {
                 let count = self.count(1, 2, "top_values_max", self.limits.top_values_max)?;
-                plain(Function::Top(count), vec![self.any(0, 2)?], ValueType::Text)
+                let Typed { expr, logical, .. } = self.any(0, 2)?;
+                let finish = if logical.is_physical() { Finish::Plain } else { Finish::Ranked(logical) };
+                Call { finish, ..plain(Function::Top(count), vec![expr], Text) }
             }
             "histogram" => self.histogram()?,
-            "corr" => plain(
-                Function::Correlation { is_matrix: false },
-                vec![self.float(0, 2)?, self.float(1, 2)?],
-                ValueType::F64,
-            ),
+            "corr" => {
+                plain(Function::Correlation { is_matrix: false }, vec![self.float(0, 2)?, self.float(1, 2)?], F64)
+            }
             "correlation" => self.correlation()?,
             other => {
                 let known = names().collect::<Vec<_>>().join(", ");
@@ -195,28 +218,73 @@ impl Reader<'_> {
                 } else {
                     (Function::CountDistinct, Finish::Plain)
                 };
-                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?], ValueType::I64) }
+                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?.expr], LogicalType::I64) }
             }
             "sum" | "avg" | "mean" => {
-                let finish = Finish::DistinctSum { is_average: self.name != "sum" };
-                Call { function: VALUE_COUNTS, finish, ..self.read()? }
+                let is_average = self.name != "sum";
+                let mut summand = self.summand()?;
+                if summand.is_decimal() && (is_average || summand.is_loose) {
+                    summand = self.number(summand, 0)?;
+                }
+                let call = self.sum(if is_average { Function::Average } else { Function::Sum }, summand)?;
+                Call { function: VALUE_COUNTS, finish: Finish::DistinctSum { is_average }, ..call }
             }
             "min" | "max" => self.read()?,
-            _ => return Err(self.refuse("only count, sum, avg, min and max take `distinct`")),
+            _ => return Err(self.refuse("only count, sum, avg, min, max, string_agg and list take `distinct`")),
         })
+    }
+
+    fn sum(&self, function: Function, summand: Typed) -> Result<Call, QueryError> {
+        let is_average = function == Function::Average;
+        Ok(match summand.logical {
+            _ if summand.is_null() && self.it.is_current() => same_type(function, summand),
+            LogicalType::Interval => same_type(function, summand),
+            logical if summand.is_temporal() && is_average && self.it.is_current() => {
+                let result = if summand.is_instant() { LogicalType::Timestamp } else { logical };
+                plain(function, vec![temporal::micros(summand)], result)
+            }
+            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) && (is_average || summand.is_loose) => {
+                Call { finish: Finish::Unscaled(scale), ..plain(function, vec![summand.expr], LogicalType::F64) }
+            }
+            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) => {
+                same_type(function, Typed::new(summand.expr, LogicalType::Decimal { precision: PRECISION_MAX, scale }))
+            }
+            _ => {
+                let Typed { expr, logical, .. } = self.number(summand, 0)?;
+                plain(function, vec![expr], if is_average { LogicalType::F64 } else { logical })
+            }
+        })
+    }
+
+    fn extreme(&self, function: Function) -> Result<Call, QueryError> {
+        let argument = self.it.as_ordered(self.any(0, 1)?, true, self.syntax)?;
+        if argument.logical == LogicalType::Json {
+            return self.carried(function, argument, self.any(0, 1)?);
+        }
+        Ok(same_type(function, argument))
     }
 
     fn quantile(&self, finish: fn(f64) -> Finish, wanted: usize) -> Result<Call, QueryError> {
         let rank = if wanted == 1 { 0.5 } else { self.rank()? };
-        let argument = self.any(0, wanted)?;
-        if argument.kind() == ValueType::Timestamp {
-            return Ok(Call { finish: finish(rank), ..same_kind(VALUE_COUNTS, argument) });
+        let mut argument = self.it.as_quantity(self.any(0, wanted)?, self.syntax)?;
+        let is_discrete = matches!(finish(rank), Finish::Discrete(_));
+        let is_exact_decimal = argument.is_decimal() && !argument.is_loose && is_discrete && self.is_exact;
+        if argument.is_instant() || is_exact_decimal || (argument.is_null() && self.it.is_current()) {
+            if argument.is_instant() && !is_discrete {
+                argument.logical = LogicalType::Timestamp;
+            }
+            return Ok(Call {
+                finish: finish(rank),
+                has_sketch: is_exact_decimal,
+                ..same_type(VALUE_COUNTS, argument)
+            });
         }
-        let argument = self.checked_number(argument, 0)?;
-        let kind = if self.is_exact && self.name.ends_with("_disc") { argument.kind() } else { ValueType::F64 };
+        let Typed { expr, logical, .. } = if argument.is_temporal() { argument } else { self.number(argument, 0)? };
+        let keeps_type = !logical.is_physical() || (self.is_exact && self.name.ends_with("_disc"));
         let (function, finish) =
             if self.is_exact { (VALUE_COUNTS, finish(rank)) } else { (Function::Quantile(rank), Finish::Plain) };
-        Ok(Call { function, arguments: vec![argument], finish, kind, has_sketch: true })
+        let call = plain(function, vec![expr], if keeps_type { logical } else { LogicalType::F64 });
+        Ok(Call { finish, has_sketch: true, ..call })
     }
 
     fn rank(&self) -> Result<f64, QueryError> {
@@ -224,11 +292,11 @@ impl Reader<'_> {
         rank.ok_or_else(|| self.refuse("a quantile is a number from 0 to 1"))
     }
 
-    fn argument_at(&self, extreme: Function) -> Result<Call, QueryError> {
-        let arguments = vec![self.any(0, 2)?, self.any(1, 2)?];
-        let kind = arguments[0].kind();
+    /// The value in the row with the extreme order.
+    fn carried(&self, extreme: Function, value: Typed, order: Typed) -> Result<Call, QueryError> {
+        let arguments = vec![value.clone(), self.it.sort_key(order, true, self.syntax)?];
         let key = self.it.computed(Operation::SortKey, arguments, ValueType::Text, self.syntax)?;
-        Ok(Call { finish: Finish::Carried, ..plain(extreme, vec![key], kind) })
+        Ok(Call { finish: Finish::Carried, ..Call::new(extreme, vec![key], value) })
     }
 
     fn histogram(&self) -> Result<Call, QueryError> {
@@ -238,7 +306,7 @@ impl Reader<'_> {
         if !(low.is_finite() && high.is_finite() && low < high) {
             return Err(self.refuse("a histogram reaches from a number up to a larger one"));
         }
-        Ok(plain(Function::Histogram { low, high, bins }, vec![self.float(0, 4)?], ValueType::Text))
+        Ok(plain(Function::Histogram { low, high, bins }, vec![self.float(0, 4)?], LogicalType::Text))
     }
 
     fn correlation(&self) -> Result<Call, QueryError> {
@@ -252,7 +320,7 @@ impl Reader<'_> {
             return Err(QueryError::Limit { what: "the columns of a correlation", limit, limit_value });
         }
         let arguments = (0..columns).map(|place| self.float(place, columns)).collect::<Result<_, _>>()?;
-        Ok(plain(Function::Correlation { is_matrix: true }, arguments, ValueType::Text))
+        Ok(plain(Function::Correlation { is_matrix: true }, arguments, LogicalType::Text))
     }
 
     fn syntax_of(&self, place: usize, wanted: usize) -> Result<&Syntax, QueryError> {
@@ -264,38 +332,41 @@ impl Reader<'_> {
         Ok(self.arguments[place])
     }
 
-    fn any(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
+    fn any(&self, place: usize, wanted: usize) -> Translated {
         self.it.expr(self.syntax_of(place, wanted)?)
     }
 
+    fn condition(&self) -> Translated {
+        self.it.condition(self.syntax_of(0, 1)?).map(Typed::from)
+    }
+
     /// The argument of `sum` or `avg`, where true counts as 1.
-    fn summand(&self) -> Result<Expr, QueryError> {
-        match self.any(0, 1)? {
-            flag if flag.kind() == ValueType::Bool => self.it.as_integer(flag, self.syntax),
-            other => self.checked_number(other, 0),
-        }
+    fn summand(&self) -> Translated {
+        let mut summand = self.it.as_quantity(self.any(0, 1)?, self.syntax)?;
+        summand = self.it.as_bool(summand, self.syntax)?;
+        if summand.logical == LogicalType::Bool { self.it.as_integer(summand, self.syntax) } else { Ok(summand) }
     }
 
-    fn number(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
-        self.checked_number(self.any(place, wanted)?, place)
-    }
-
-    fn checked_number(&self, expr: Expr, place: usize) -> Result<Expr, QueryError> {
+    /// The argument at `place` as an i64 or an f64.
+    fn number(&self, argument: Typed, place: usize) -> Translated {
         let syntax = self.arguments[place];
-        let kind = expr.kind();
-        match kind {
-            ValueType::I64 | ValueType::F64 => Ok(expr),
-            _ => Err(self.it.mismatch(format!("`{}` takes numbers, `{syntax}` is {kind}", self.name), syntax)),
+        match self.it.as_number(argument, syntax)? {
+            exact if exact.is_decimal() => self.it.float(exact, syntax).map(Typed::from),
+            number if number.is_number() => Ok(number),
+            other => {
+                Err(self.it.mismatch(format!("`{}` takes numbers, `{syntax}` is {}", self.name, other.logical), syntax))
+            }
         }
     }
 
     fn float(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
-        self.number(place, wanted).map(as_float)
+        self.it.float(self.number(self.any(place, wanted)?, place)?, self.syntax)
     }
 
     fn constant(&self, place: usize, wanted: usize) -> Result<f64, QueryError> {
         let syntax = self.syntax_of(place, wanted)?;
-        let number = self.it.expr(syntax)?.constant().and_then(float_of);
+        let number = self.it.settled(self.it.expr(syntax)?, syntax)?;
+        let number = number.expr.constant().filter(|_| number.logical.is_physical()).and_then(float_of);
         number.ok_or_else(|| self.it.mismatch(format!("`{syntax}` is not a constant number"), syntax))
     }
 
@@ -320,31 +391,65 @@ fn float_of(value: &Value) -> Option<f64> {
 }
 
 impl Call {
+    pub fn new(function: Function, arguments: Vec<Expr>, result: Typed) -> Call {
+        Call { function, arguments, finish: Finish::Plain, result, has_sketch: false }
+    }
+
     /// Its value for one group.
-    pub fn value(&self, state: &State) -> Value {
-        let value = match (self.finish, state) {
-            (Finish::PopulationVariance { is_root }, State::Moments(moments)) => {
+    pub fn value(&self, state: &State) -> Result<Value, QueryError> {
+        let kind = self.result.expr.kind();
+        let value = match (&self.finish, state) {
+            (Finish::Joined(join), State::Top(entries)) => return join.of(entries),
+            (Finish::Entry, State::Extreme { best: Value::Text(entry), .. }) => ordered::value_of(entry, kind),
+            (&Finish::Unscaled(scale), State::Whole { count: count @ 1.., sum }) => {
+                let divisor = if self.function == Function::Average { *count as f64 } else { 1.0 };
+                Some(Value::F64(*sum as f64 / (divisor * 10_f64.powi(scale.into()))))
+            }
+            (&Finish::Ranked(logical), _) => Some(written_pairs(state.finish(&self.function), logical)),
+            (&Finish::PopulationVariance { is_root }, State::Moments(moments)) => {
                 moments.population_variance().map(|it| Value::F64(if is_root { it.sqrt() } else { it }))
             }
-            (Finish::Carried, State::Extreme { best: Value::Text(key), .. }) => carried_by(key, self.kind),
+            (Finish::Carried, State::Extreme { best: Value::Text(key), .. }) => carried_by(key, kind),
             (Finish::DistinctCount, State::Top(counts)) => Some(Value::I64(counts.len() as i64)),
-            (Finish::DistinctSum { is_average }, State::Top(counts)) => Some(distinct_sum(counts, is_average)),
+            (&Finish::DistinctSum { is_average }, State::Top(counts)) => Some(distinct_sum(counts, is_average)),
             // Of equally frequent values the smallest.
             (Finish::Mode, State::Top(counts)) => counts.iter().rev().max_by_key(|it| it.1).map(|it| it.0.clone()),
-            (Finish::Continuous(rank), State::Top(counts)) => interpolated(counts, rank),
-            (Finish::Discrete(rank), State::Top(counts)) => {
+            (&Finish::Continuous(rank), State::Top(counts)) => interpolated(counts, rank),
+            (&Finish::Discrete(rank), State::Top(counts)) => {
                 // As `ceil(rank × n)`, but 0.07 × 100 must not round up to 8.
                 let total = counts.values().sum::<u64>() as f64;
                 let position = (total - (total - rank * total).floor()).max(1.0) as u64 - 1;
-                nth(counts, position).map(|value| match self.kind {
+                nth(counts, position).map(|value| match kind {
                     ValueType::F64 => float_of(value).map_or(Value::Missing, Value::F64),
                     _ => value.clone(),
                 })
             }
             _ => Some(state.finish(&self.function)),
         };
-        value.unwrap_or(Value::Missing)
+        Ok(match value.unwrap_or(Value::Missing) {
+            // An average or a quantile of times is a whole number of microseconds.
+            Value::F64(micros) if self.result.is_temporal() => {
+                Value::of_pattern(kind, (micros.round() as i64).cast_unsigned())
+            }
+            value => value,
+        })
     }
+}
+
+/// A list has no logical type, so its values are written out.
+fn written_pairs(mut ranked: Value, logical: LogicalType) -> Value {
+    let Value::List(pairs) = &mut ranked else { return ranked };
+    for pair in pairs {
+        let Value::List(pair) = pair else { continue };
+        pair[0] = match logical.json(&pair[0]) {
+            serde_json::Value::String(text) => Value::Text(text.into()),
+            serde_json::Value::Number(number) => {
+                number.as_i64().map(Value::I64).or(number.as_f64().map(Value::F64)).unwrap_or(Value::Missing)
+            }
+            other => Value::Text(other.to_string().into()),
+        };
+    }
+    ranked
 }
 
 /// The value at a position in ascending order, counted from 0.

@@ -38,6 +38,23 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     BUILTINS.iter().flat_map(|builtin| builtin.names.split(' '))
 }
 
+/// As [`named`], for the functions that the released rules lack.
+pub fn current_named(name: &str) -> impl Iterator<Item = &'static Builtin> {
+    CURRENT_BUILTINS.iter().filter(move |builtin| builtin.names.split(' ').any(|known| known == name))
+}
+
+pub fn current_names() -> impl Iterator<Item = &'static str> {
+    CURRENT_BUILTINS.iter().flat_map(|builtin| builtin.names.split(' '))
+}
+
+/// Refuses to make a text longer by `growth` bytes if the result would be too long.
+pub fn check_growth(text: &str, growth: usize) -> Result<(), String> {
+    if growth > 0 && text.len() + growth > GROWN_BYTES_MAX {
+        return Err(format!("a text would grow beyond {GROWN_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
 const fn of(names: &'static str, parameters: &'static [ValueType], result: ValueType, apply: Apply) -> Builtin {
     Builtin { names, parameters, result, apply }
 }
@@ -115,6 +132,37 @@ static BUILTINS: &[Builtin] = &[
         midnight(NaiveDate::from_ymd_opt(integer(&it[0]).try_into().ok()?, part(1)?, part(2)?)?)
     }),
     of("add_interval", &[Timestamp, I64, Text], Timestamp, |it| add(&it[0], integer(&it[1]), text(&it[2]))),
+];
+
+static CURRENT_BUILTINS: &[Builtin] = &[
+    of("pi", &[], F64, |_| float(std::f64::consts::PI)),
+    of("cbrt", &[F64], F64, |it| float(number(&it[0]).cbrt())),
+    of("sin", &[F64], F64, |it| float(number(&it[0]).sin())),
+    of("cos", &[F64], F64, |it| float(number(&it[0]).cos())),
+    of("tan", &[F64], F64, |it| float(number(&it[0]).tan())),
+    of("asin", &[F64], F64, |it| float(Some(number(&it[0])).filter(|x| x.abs() <= 1.0 || x.is_nan())?.asin())),
+    of("acos", &[F64], F64, |it| float(Some(number(&it[0])).filter(|x| x.abs() <= 1.0 || x.is_nan())?.acos())),
+    of("atan", &[F64], F64, |it| float(number(&it[0]).atan())),
+    of("atan2", &[F64, F64], F64, |it| float(number(&it[0]).atan2(number(&it[1])))),
+    of("radians", &[F64], F64, |it| float(number(&it[0]).to_radians())),
+    of("degrees", &[F64], F64, |it| float(number(&it[0]).to_degrees())),
+    of("isinf", &[F64], Bool, |it| Some(Value::Bool(number(&it[0]).is_infinite()))),
+    of("strlen", &[Text], I64, |it| whole(text(&it[0]).len() as i64)),
+    of("repeat", &[Text, I64], Text, |it| {
+        let times = integer(&it[1]).max(0) as usize;
+        check_growth("", text(&it[0]).len().checked_mul(times)?).ok()?;
+        string(&text(&it[0]).repeat(times))
+    }),
+    of("yearweek", &[Timestamp], I64, |it| {
+        let week = time(&it[0])?.iso_week();
+        whole(i64::from(week.year()) * 100 + i64::from(week.week()))
+    }),
+    of("decade", &[Timestamp], I64, |it| whole(time(&it[0])?.year() / 10)),
+    of("millisecond", &[Timestamp], I64, |it| whole(integer(&it[0]).rem_euclid(60_000_000) / 1_000)),
+    of("microsecond", &[Timestamp], I64, |it| whole(integer(&it[0]).rem_euclid(60_000_000))),
+    of("try_strptime", &[Text, Text], Timestamp, |it| {
+        Some(timestamp::parse_as(text(&it[0]), text(&it[1])).map_or(Value::Missing, Value::Timestamp))
+    }),
 ];
 
 fn integer(value: &Value) -> i64 {

@@ -1,23 +1,25 @@
 //! Compilation of a [`Statement`] against a schema into a [`Program`].
 
 use super::{
-    Aggregate, Expr, Function, Program, Query, QueryError, Statement,
+    Aggregate, Expr, Function, Program, Query, QueryError, Rules, Statement,
     aggregates::{self, Call, is_aggregate},
     computed::{Operation, ROW_NUMBER},
-    program::SortKey,
+    program::{Output, SortKey},
     statement::{Item, Term},
-    syntax::{bare, column_name, normalized},
-    translate::{Scope, Translator},
+    syntax::{bare, column_name, normalized, operands},
+    translate::{Context, Scope, Translator},
+    typed::{Translated, Typed},
 };
 use crate::{
     chunk::{Builder, Cell},
     kernel::{Kernel as _, Scalar, ScanError},
     limits::Limits,
+    logical::{LogicalType, Readings},
     result::ResultSet,
     schema::Schema,
     value::{Value, ValueType},
 };
-use sqlparser::ast::Expr as Syntax;
+use sqlparser::ast::{Expr as Syntax, Ident};
 use std::{cell::RefCell, sync::Arc};
 
 /// In expressions over groups, the inputs are the group's key and then its aggregates. Their number is known only at
@@ -36,6 +38,7 @@ pub struct CompileOptions {
 
 struct Compiler<'a> {
     statement: &'a Statement,
+    context: &'a Context<'a>,
     schema: &'a Schema,
     options: CompileOptions,
     rows: Scope,
@@ -43,7 +46,7 @@ struct Compiler<'a> {
     /// The columns that make a group.
     keys: RefCell<Vec<usize>>,
     /// Each group expression with its normalized text and its place in the key.
-    groups: Vec<(&'a Syntax, String, Expr)>,
+    groups: Vec<(&'a Term, String, Typed)>,
     calls: RefCell<Vec<(String, Call)>>,
 }
 
@@ -53,10 +56,7 @@ impl Statement {
     /// # Errors
     /// An unknown column or function, or operands that do not fit.
     pub fn compile(&self, schema: &Schema, options: CompileOptions) -> Result<Program, QueryError> {
-        let rows = Scope::new(schema.len());
-        let outputs = Scope::new(OUTPUT_COMPUTED_FIRST);
-        let (keys, groups, calls) = Default::default();
-        Compiler { statement: self, schema, options, rows, outputs, keys, groups, calls }.compile()
+        self.compile_with(schema, &[], options)
     }
 
     /// As [`Statement::compile`], with the other types that a use may read each column as.
@@ -66,10 +66,21 @@ impl Statement {
     pub fn compile_with(
         &self,
         schema: &Schema,
-        _readings: &[crate::logical::Readings],
+        readings: &[Readings],
         options: CompileOptions,
     ) -> Result<Program, QueryError> {
-        self.compile(schema, options)
+        let compiler = Compiler {
+            statement: self,
+            context: &Context::new(self, readings),
+            schema,
+            options,
+            rows: Scope::new(schema.len()),
+            outputs: Scope::new(OUTPUT_COMPUTED_FIRST),
+            keys: RefCell::default(),
+            groups: Vec::new(),
+            calls: RefCell::default(),
+        };
+        compiler.compile()
     }
 
     /// The result of a statement that [reads no table](Statement::reads_no_table).
@@ -93,7 +104,7 @@ impl Statement {
 
 impl<'a> Compiler<'a> {
     fn over_rows(&self, part: &'static str) -> Translator<'_> {
-        Translator { schema: self.schema, part, scope: &self.rows, resolve: None }
+        Translator { context: self.context, schema: self.schema, part, scope: &self.rows, resolve: None }
     }
 
     fn compile(mut self) -> Result<Program, QueryError> {
@@ -103,27 +114,32 @@ impl<'a> Compiler<'a> {
         if statement.selects_rows {
             let (index, kind) =
                 self.options.key_column.map_or((ROW_NUMBER, ValueType::I64), |index| (index, ValueType::Text));
-            self.key(Expr::Column { index, kind }, &statement.items[0].term)?;
+            self.key(Expr::Column { index, kind }.into(), &statement.items[0].term)?;
         }
         for term in &statement.groups {
             let key = self.key(self.over_rows(term.part).expr(&term.syntax)?, term)?;
-            self.groups.push((bare(&term.syntax), normalized(&term.syntax), key));
+            self.groups.push((term, self.normalized(&term.syntax), key));
         }
-        let outputs = statement
-            .items
-            .iter()
-            .map(|item| self.output(&item.term, !statement.selects_rows, |it, syntax| it.expr(syntax)));
-        let outputs = outputs.collect::<Result<_, _>>()?;
+        let mut outputs = Vec::new();
+        for item in &statement.items {
+            let output =
+                self.output(&item.term, !statement.selects_rows, |it, syntax| it.settled(it.expr(syntax)?, syntax))?;
+            let logical = (statement.rules() == Rules::Current && !output.is_null()).then_some(output.logical);
+            let is_element = output.logical == LogicalType::Json && output.is_loose;
+            outputs.push(Output { expr: output.expr, logical, is_element });
+        }
         let having = statement
             .having
             .as_ref()
-            .map(|term| self.output(term, true, |it, syntax| it.filter(syntax)))
-            .transpose()?;
-        let order = statement.order.iter().map(|key| {
-            let expr = self.output(&key.term, !key.is_item || !statement.selects_rows, |it, syntax| it.expr(syntax))?;
-            Ok(SortKey { expr, is_descending: key.is_descending, nulls_first: key.nulls_first })
-        });
-        let order = order.collect::<Result<_, QueryError>>()?;
+            .map(|term| self.output(term, true, |it, syntax| it.filter(syntax).map(Typed::from)));
+        let having = having.transpose()?.map(|having| having.expr);
+        let mut order = Vec::new();
+        for key in &statement.order {
+            let sees_aliases = !key.is_item || !statement.selects_rows;
+            let expr =
+                self.output(&key.term, sees_aliases, |it, syntax| it.sort_key(it.expr(syntax)?, false, syntax))?.expr;
+            order.push(SortKey { expr, is_descending: key.is_descending, nulls_first: key.nulls_first });
+        }
         let names = statement.items.iter().map(|item| self.name_of(item)).collect();
         let (aggregates, calls) = share_states(self.calls.into_inner());
         Ok(Program {
@@ -139,11 +155,44 @@ impl<'a> Compiler<'a> {
             limit: statement.limit.map_or(usize::MAX, |limit| limit as usize),
             is_distinct: statement.is_distinct,
             selects_rows: statement.selects_rows,
+            conversions: self.context.conversions.take().into_iter().collect(),
+            warnings: self.context.warnings.take().into_iter().map(str::to_owned).collect(),
+        })
+    }
+
+    /// The column that a name stands for, also if the table's name qualifies it.
+    fn column_named(&self, part: &'static str, name: &Ident) -> Option<usize> {
+        let existing = self.over_rows(part).existing(&name.value);
+        match self.statement.fallback(part, name).filter(|_| existing.is_none()) {
+            Some(term) if name.value.contains('.') => self.column_named(part, &column_name(&term.syntax)?),
+            Some(_) => None,
+            None => self.schema.find(&name.value),
+        }
+    }
+
+    /// A text that is equal for two spellings of a group expression.
+    fn normalized(&self, syntax: &Syntax) -> String {
+        let text = normalized(syntax);
+        let Some(table) = self.statement.table_name().filter(|_| self.statement.rules() == Rules::Current) else {
+            return text;
+        };
+        let mut qualified = Vec::new();
+        let mut pending = vec![syntax];
+        while let Some(node) = pending.pop() {
+            qualified.extend(column_name(node).filter(|name| self.over_rows("").existing(&name.value).is_none()));
+            pending.extend(operands(node));
+        }
+        let prefix = format!("{}.", table.to_lowercase());
+        qualified.iter().map(|name| name.value.to_lowercase()).fold(text, |text, name| {
+            match name.strip_prefix(&prefix) {
+                Some(column) => text.replace(&name, column),
+                None => text,
+            }
         })
     }
 
     fn name_of(&self, item: &Item) -> String {
-        let column = column_name(bare(&item.term.syntax)).and_then(|name| self.schema.find(&name.value));
+        let column = column_name(bare(&item.term.syntax)).and_then(|name| self.column_named(item.term.part, &name));
         let column = column.map(|index| self.schema.fields()[index].name.clone());
         item.alias.as_ref().map(|alias| alias.value.clone()).or(column).unwrap_or_else(|| item.term.syntax.to_string())
     }
@@ -160,20 +209,24 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Makes `expr` part of the group key, and returns its place there.
-    fn key(&self, expr: Expr, term: &Term) -> Result<Expr, QueryError> {
-        let kind = expr.kind();
-        let column = self.column_of(expr, term)?;
+    /// Makes an expression part of the group key, and returns its place there.
+    fn key(&self, key: Typed, term: &Term) -> Translated {
+        let column = self.column_of(key.expr.clone(), term)?;
         let mut keys = self.keys.borrow_mut();
         let index = keys.iter().position(|key| *key == column).unwrap_or(keys.len());
         if index == keys.len() {
             keys.push(column);
         }
-        Ok(Expr::Column { index, kind })
+        Ok(self.input(&key, index))
+    }
+
+    /// An input of the expressions over groups. Under the current rules, a null stays one that fits any type.
+    fn input(&self, value: &Typed, index: usize) -> Typed {
+        if value.is_null() && self.statement.rules() == Rules::Current { Typed::null() } else { value.at(index) }
     }
 
     /// An expression over the key and the aggregates of a group. Without aggregates every row is a group.
-    fn output(&self, term: &Term, sees_aliases: bool, translate: Translate) -> Result<Expr, QueryError> {
+    fn output(&self, term: &Term, sees_aliases: bool, translate: Translate) -> Translated {
         if self.statement.selects_rows {
             let resolve = |_: &Translator<'_>, syntax: &Syntax| {
                 let aliased = self.statement.aliased(syntax).filter(|_| sees_aliases);
@@ -188,17 +241,17 @@ impl<'a> Compiler<'a> {
     }
 
     /// The meaning of a group expression, an aggregate or a name in an expression over groups.
-    fn resolve(&self, it: &Translator<'_>, syntax: &Syntax, sees_aliases: bool) -> Result<Option<Expr>, QueryError> {
+    fn resolve(&self, it: &Translator<'_>, syntax: &Syntax, sees_aliases: bool) -> Result<Option<Typed>, QueryError> {
         if let Some(key) = self.group_of(it, syntax)? {
             return Ok(Some(key));
         }
         if is_aggregate(syntax) {
             return self.aggregate(it, syntax).map(Some);
         }
-        if column_name(syntax).is_none() {
-            return Ok(None);
-        }
-        if let Some(item) = self.statement.aliased(syntax).filter(|_| sees_aliases) {
+        let Some(name) = column_name(syntax) else { return Ok(None) };
+        // What an alias stands for sees only the aliases before it.
+        let item = self.statement.aliased(syntax);
+        if let Some(item) = if sees_aliases { item } else { item.and(self.statement.earlier_item(it.part, &name)) } {
             return self.output(item, false, |it, syntax| it.expr(syntax)).map(Some);
         }
         self.over_rows(it.part).expr(syntax)?;
@@ -206,22 +259,24 @@ impl<'a> Compiler<'a> {
         Err(it.mismatch(message, syntax))
     }
 
-    fn group_of(&self, it: &Translator<'_>, syntax: &Syntax) -> Result<Option<Expr>, QueryError> {
-        let column = |syntax| column_name(syntax).map(|name| self.schema.find(&name.value));
-        if let Some(index) = column(syntax) {
-            return Ok(self.groups.iter().find(|group| column(group.0) == Some(index)).map(|group| group.2.clone()));
+    fn group_of(&self, it: &Translator<'_>, syntax: &Syntax) -> Result<Option<Typed>, QueryError> {
+        let column = |part, syntax| self.column_named(part, &column_name(syntax)?);
+        if let Some(index) = column(it.part, syntax) {
+            let same = self.groups.iter().find(|(term, ..)| column(term.part, bare(&term.syntax)) == Some(index));
+            return Ok(same.map(|group| group.2.clone()));
         }
-        let is_alike = |group: &&(&Syntax, _, _)| std::mem::discriminant(group.0) == std::mem::discriminant(syntax);
+        let is_alike =
+            |group: &&(&Term, _, _)| std::mem::discriminant(bare(&group.0.syntax)) == std::mem::discriminant(syntax);
         let mut alike = self.groups.iter().filter(is_alike).peekable();
         if alike.peek().is_none() {
             return Ok(None);
         }
-        let text = normalized(syntax);
+        let text = self.normalized(syntax);
         it.scope.spend(text.len() / 32)?;
         Ok(alike.find(|group| group.1 == text).map(|group| group.2.clone()))
     }
 
-    fn aggregate(&self, it: &Translator<'_>, syntax: &Syntax) -> Result<Expr, QueryError> {
+    fn aggregate(&self, it: &Translator<'_>, syntax: &Syntax) -> Translated {
         let text = syntax.to_string();
         it.scope.spend(text.len() / 32)?;
         let known = self.calls.borrow().iter().position(|(known, _)| *known == text);
@@ -230,20 +285,25 @@ impl<'a> Compiler<'a> {
             None => {
                 let rows = self.over_rows(it.part);
                 let mut call = aggregates::translate(&rows, syntax, &Limits::default(), !self.options.is_approximate)?;
-                // The kernels read text only from columns.
-                for argument in call.arguments.iter_mut().filter(|it| matches!(it, Expr::Constant(Value::Text(_)))) {
-                    let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], ValueType::Text, syntax);
-                    *argument = Expr::Column { index, kind: ValueType::Text };
+                // The kernels read text and null only from columns.
+                let is_constant = |argument: &&mut Expr| match argument.constant() {
+                    Some(Value::Missing) => it.is_current(),
+                    constant => matches!(constant, Some(Value::Text(_))),
+                };
+                for argument in call.arguments.iter_mut().filter(is_constant) {
+                    let kind = argument.kind();
+                    let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], kind, syntax);
+                    *argument = Expr::Column { index, kind };
                 }
                 self.calls.borrow_mut().push((text, call));
                 self.calls.borrow().len() - 1
             }
         };
-        Ok(Expr::Column { index: self.keys.borrow().len() + index, kind: self.calls.borrow()[index].1.kind })
+        Ok(self.input(&self.calls.borrow()[index].1.result, self.keys.borrow().len() + index))
     }
 }
 
-type Translate = for<'t> fn(&Translator<'t>, &Syntax) -> Result<Expr, QueryError>;
+type Translate = for<'t> fn(&Translator<'t>, &Syntax) -> Translated;
 
 /// The kernel aggregates of the calls, and for each call its text and the index of its aggregate.
 fn share_states(calls: Vec<(String, Call)>) -> (Vec<Aggregate>, Vec<(String, Call, usize)>) {

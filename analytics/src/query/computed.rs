@@ -14,6 +14,7 @@ use crate::{
     text::quoted,
     value::{Value, ValueType},
 };
+use std::{collections::BTreeSet, fmt, panic::RefUnwindSafe, sync::Arc};
 
 /// The input column that holds the position of a row in its file.
 pub const ROW_NUMBER: usize = usize::MAX;
@@ -41,6 +42,36 @@ pub enum Operation {
     /// A text that sorts as the second argument and carries the first: `arg_max` is the maximum of these.
     SortKey,
     Builtin(String, &'static Builtin),
+    /// A function that the translation made. Unless it takes nulls, one makes its result null.
+    Closure {
+        function: Closure,
+        takes_nulls: bool,
+    },
+}
+
+type Function = dyn Fn(&[Value]) -> Result<Value, String> + Send + Sync + RefUnwindSafe;
+
+#[derive(Clone)]
+pub struct Closure(Arc<Function>);
+
+impl fmt::Debug for Closure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Closure")
+    }
+}
+
+impl Operation {
+    pub fn of(
+        function: impl Fn(&[Value]) -> Result<Value, String> + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Operation {
+        Operation::Closure { function: Closure(Arc::new(function)), takes_nulls: false }
+    }
+
+    pub fn with_nulls(
+        function: impl Fn(&[Value]) -> Result<Value, String> + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Operation {
+        Operation::Closure { function: Closure(Arc::new(function)), takes_nulls: true }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -59,6 +90,19 @@ pub struct ComputedColumns {
 }
 
 impl ComputedColumns {
+    /// The input column that a computed column depends on, if there is exactly one.
+    pub fn sole_input(&self, index: usize) -> Option<usize> {
+        let mut pending = vec![index];
+        let mut inputs = BTreeSet::new();
+        while let Some(index) = pending.pop() {
+            match index.checked_sub(self.first).and_then(|index| self.list.get(index)) {
+                Some(computed) => computed.arguments.iter().for_each(|argument| argument.collect_columns(&mut pending)),
+                None => drop(inputs.insert(index)),
+            }
+        }
+        inputs.pop_first().filter(|input| inputs.is_empty() && *input != ROW_NUMBER)
+    }
+
     /// The value of any column in the row that `input` reads.
     pub fn value(&self, index: usize, input: Input<'_>) -> Result<Value, QueryError> {
         match index.checked_sub(self.first).and_then(|index| self.list.get(index)) {
@@ -114,6 +158,9 @@ impl Computed {
                 let shown: Vec<String> = values.iter().map(|value| quoted(&text_of(value))).collect();
                 fail(format!("`{name}` is not defined for {}", shown.join(", ")))
             })?,
+            Operation::Closure { function, takes_nulls } if *takes_nulls || !has_null => {
+                function.0(&values).map_err(fail)?
+            }
             _ => Value::Missing,
         })
     }
@@ -146,11 +193,9 @@ pub fn cast(value: &Value, kind: ValueType) -> Option<Value> {
 const KEY_END: &str = "\0\0";
 
 fn sort_key(order: &Value, carried: &Value) -> String {
-    const SIGN: u64 = 1 << 63;
-    let sorted = match (order, order.pattern()) {
-        (Value::F64(_), Some(bits)) if bits & SIGN != 0 => format!("{:016x}", !bits),
-        (_, Some(bits)) => format!("{:016x}", bits ^ SIGN),
-        (_, None) => text_of(order).replace('\0', "\0\u{1}"),
+    let sorted = match super::json::ordered_bits(order) {
+        Some(bits) => format!("{bits:016x}"),
+        None => text_of(order).replace('\0', "\0\u{1}"),
     };
     sorted + KEY_END + &carried.pattern().map_or_else(|| text_of(carried), |bits| bits.to_string())
 }

@@ -250,10 +250,12 @@ impl Expr {
             Expr::Absolute(inner, place) => match inner.evaluate(input)? {
                 Value::I64(number) => Value::I64(number.checked_abs().ok_or_else(|| overflow(place))?),
                 Value::F64(number) => Value::F64(number.abs()),
+                Value::Wide(number) => Value::Wide(number.saturating_abs()),
                 other => other,
             },
             Expr::ToFloat(inner) => match inner.evaluate(input)? {
                 Value::I64(number) | Value::Timestamp(number) => Value::F64(number as f64),
+                Value::Wide(number) => Value::F64(number as f64),
                 other => other,
             },
             Expr::ToWhole(inner, place) => match inner.evaluate(input)? {
@@ -312,6 +314,7 @@ fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &SourceL
             };
             Value::I64(exact.ok_or_else(|| overflow(place))?)
         }
+        (Value::Wide(_), _) | (_, Value::Wide(_)) => return Err(overflow(place)),
         (Value::F64(left), Value::F64(right)) => Value::F64(match operator {
             Arithmetic::Add => left + right,
             Arithmetic::Subtract => left - right,

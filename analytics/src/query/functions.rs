@@ -1,24 +1,61 @@
-//! Translation of function calls, `CASE`, casts and date arithmetic.
+//! Translation of function calls and of `CASE`.
 
 use super::{
-    Arithmetic, Comparison, DatePart, Expr, QueryError, aggregates, builtins,
+    Arithmetic, Comparison, DatePart, Expr, QueryError, aggregates,
+    builtins::{self, Builtin},
+    casts,
+    compare::compare,
     computed::Operation,
-    syntax::{is_date, string_of},
-    translate::{Translator, as_float, is_null, is_number, nearest},
+    decimal::{self, Rounding},
+    documents, ordered, patterns,
+    syntax::{call_of, string_of},
+    temporal,
+    translate::{Translator, nearest},
+    typed::{Translated, Typed, text_in},
 };
 use crate::{
-    timestamp::{DAY_MICROS, Unit},
+    logical::LogicalType,
+    result::text_of,
+    timestamp::DAY_MICROS,
     value::{Value, ValueType},
 };
-use sqlparser::ast::{
-    CaseWhen, CastKind, DataType, ExactNumberInfo, Expr as Syntax, FunctionArguments, Interval, Spanned as _,
-};
+use sqlparser::ast::{BinaryOperator, CaseWhen, Expr as Syntax, FunctionArguments, Spanned as _};
 
 /// Functions that are translated here and are not in the table of built-in functions.
 const SPECIAL: &str = "abs year month day hour date_part coalesce ifnull nullif if greatest least concat mod";
 
+/// The functions that the released rules lack.
+fn current_names() -> impl Iterator<Item = &'static str> {
+    let lists = ["concat_ws", documents::NAMES, patterns::NAMES, temporal::NAMES, ordered::NAMES];
+    lists.into_iter().flat_map(|list| list.split(' ')).chain(builtins::current_names())
+}
+
+/// Whether the released rules refuse this node, whatever the types of its operands.
+pub fn is_current_only(syntax: &Syntax) -> bool {
+    use BinaryOperator::{Arrow, LongArrow, PGRegexIMatch, PGRegexMatch, PGRegexNotIMatch, PGRegexNotMatch};
+    let is_new_type = |data_type| {
+        matches!(casts::target_of(data_type), Some(LogicalType::Time | LogicalType::Interval | LogicalType::Json))
+    };
+    match syntax {
+        Syntax::CompoundFieldAccess { .. }
+        | Syntax::Array(_)
+        | Syntax::SimilarTo { .. }
+        | Syntax::AnyOp { .. }
+        | Syntax::AllOp { .. }
+        | Syntax::Like { escape_char: Some(_), .. }
+        | Syntax::ILike { escape_char: Some(_), .. }
+        | Syntax::BinaryOp {
+            op: Arrow | LongArrow | PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch,
+            ..
+        } => true,
+        Syntax::Cast { data_type, .. } => is_new_type(data_type),
+        Syntax::TypedString(typed) => is_new_type(&typed.data_type),
+        _ => call_of(syntax).is_some_and(|(name, _)| current_names().any(|known| known == name)),
+    }
+}
+
 /// Translates a call of a scalar function.
-pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syntax) -> Result<Expr, QueryError> {
+pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syntax) -> Translated {
     if aggregates::is_aggregate(syntax) {
         let message = format!("the aggregate `{name}` cannot be used here; a condition on groups belongs in having");
         return Err(it.mismatch(message, syntax));
@@ -32,83 +69,202 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
             return Err(it.unknown(syntax));
         }
     }
-    let all = || arguments.iter().map(|argument| it.expr(argument)).collect::<Result<Vec<Expr>, QueryError>>();
-    let unified = |operation| {
-        let (operands, kind) = unify(it, all()?, syntax)?;
-        it.computed(operation, operands, kind, syntax)
-    };
-    let part = |part, argument| match coerce(it, it.expr(argument)?, ValueType::Timestamp, argument)? {
-        inner if inner.kind() == ValueType::Timestamp => Ok(Expr::Part(part, Box::new(inner))),
-        inner => Err(it.mismatch(format!("`{argument}` is {}, not a timestamp", inner.kind()), argument)),
-    };
     match (name, arguments) {
-        ("abs", [argument]) => match it.expr(argument)? {
-            inner if is_number(inner.kind()) => Ok(Expr::Absolute(Box::new(inner), it.place(syntax.span().start))),
-            inner => Err(it.mismatch(format!("`{argument}` is {}, not a number", inner.kind()), argument)),
-        },
-        ("year", [argument]) => part(DatePart::Year, argument),
-        ("month", [argument]) => part(DatePart::Month, argument),
-        ("day", [argument]) => part(DatePart::Day, argument),
-        ("hour", [argument]) => part(DatePart::Hour, argument),
         ("date_part" | "datepart", [unit, argument]) => match string_of(unit) {
-            Some(unit) => date_part(it, &unit.to_lowercase(), argument, syntax),
+            Some(unit) => of_operands(it, &unit.to_lowercase(), vec![time_operand(it, argument)?], &[argument], syntax),
             None => Err(it.mismatch(format!("`{name}` takes a constant part such as 'month'"), unit)),
         },
-        ("now" | "today" | "current_date" | "current_timestamp", []) => {
-            Err(it.mismatch(format!("a query has no clock for `{name}`: write the time, like '2024-01-31'"), syntax))
+        ("date_add", [time, step]) => match temporal::shift(it, Arithmetic::Add, [time, step], syntax)? {
+            Some(moved) => Ok(moved),
+            None if it.is_current() => {
+                it.arithmetic(Arithmetic::Add, [time_operand(it, time)?, it.expr(step)?], [time, step], syntax)
+            }
+            None => Err(it.unknown(syntax)),
+        },
+        ("time_bucket", [width, time]) if it.is_current() => temporal::bucket(it, width, time, syntax),
+        ("mod", [left, right]) => {
+            it.arithmetic(Arithmetic::Remainder, [it.expr(left)?, it.expr(right)?], [left, right], syntax)
         }
-        ("date_add", [time, step]) => {
-            date_arithmetic(it, true, (time, step), syntax)?.ok_or_else(|| it.unknown(syntax))
-        }
-        ("mod", [left, right]) => it.arithmetic(Arithmetic::Remainder, left, right, syntax),
-        ("coalesce" | "ifnull", [_, ..]) => unified(Operation::Coalesce),
-        ("greatest" | "least", [_, ..]) => unified(Operation::Extreme { is_max: name == "greatest" }),
-        ("concat", [_, ..]) => it.computed(Operation::Concat { skips_nulls: true }, all()?, ValueType::Text, syntax),
         ("nullif", [value, other]) => {
-            let is_equal = it.compare(Comparison::Equal, value, other, syntax)?;
-            choice(it, vec![is_equal], vec![Expr::Constant(Value::Missing), it.expr(value)?], syntax)
+            let is_equal = compare(it, Comparison::Equal, [value, other], syntax)?;
+            choice(it, vec![is_equal], vec![Typed::null(), it.expr(value)?], syntax)
         }
-        ("if", [condition, one, other]) => {
-            choice(it, vec![it.condition(condition)?], vec![it.expr(one)?, it.expr(other)?], syntax)
-        }
-        _ => builtin(it, name, all()?, syntax),
+        ("if", [condition, one, other]) => choice(it, vec![it.condition(condition)?], it.all([*one, *other])?, syntax),
+        _ => of_operands(it, name, it.all(arguments.iter().copied())?, arguments, syntax),
     }
 }
 
-fn date_part(it: &Translator<'_>, part: &str, argument: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
-    let inner = coerce(it, it.expr(argument)?, ValueType::Timestamp, argument)?;
-    let parts =
-        [("year", DatePart::Year), ("month", DatePart::Month), ("day", DatePart::Day), ("hour", DatePart::Hour)];
-    match parts.into_iter().find(|(name, _)| *name == part) {
-        _ if inner.kind() != ValueType::Timestamp => {
-            Err(it.mismatch(format!("`{argument}` is {}, not a timestamp", inner.kind()), argument))
+fn time_operand(it: &Translator<'_>, syntax: &Syntax) -> Translated {
+    checked_time(it, it.expr(syntax)?, syntax)
+}
+
+fn checked_time(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
+    match it.as_temporal(operand, LogicalType::Timestamp, syntax)? {
+        time if time.is_temporal() || (time.is_null() && it.is_current()) => Ok(time),
+        other => Err(it.mismatch(format!("`{syntax}` is {}, not a timestamp", other.logical), syntax)),
+    }
+}
+
+/// A call whose arguments are ordinary expressions.
+#[inline(never)]
+fn of_operands(
+    it: &Translator<'_>,
+    name: &str,
+    operands: Vec<Typed>,
+    arguments: &[&Syntax],
+    syntax: &Syntax,
+) -> Translated {
+    if it.is_current() {
+        let special = documents::call(it, name, &operands, syntax)
+            .or_else(|| temporal::call(it, name, &operands, syntax))
+            .or_else(|| patterns::call(it, name, &operands, syntax).transpose())
+            .or_else(|| rounded(it, name, &operands, syntax));
+        if let Some(special) = special {
+            return special;
         }
-        Some((_, part)) => Ok(Expr::Part(part, Box::new(inner))),
-        None => builtin(it, part, vec![inner], syntax),
+    }
+    let part = |part| match checked_time(it, operands[0].clone(), arguments[0])? {
+        null if null.is_null() => Ok(null),
+        time if time.is_instant() => Ok(Expr::Part(part, Box::new(time.expr)).into()),
+        other => Err(it.mismatch(format!("`{}` is {}, not a timestamp", arguments[0], other.logical), syntax)),
+    };
+    match (name, arguments) {
+        ("abs", [argument]) => match it.as_quantity(operands[0].clone(), argument)? {
+            null if null.is_null() && it.is_current() => Ok(null),
+            wide if decimal::is_wide(&wide) => decimal::wide_absolute(it, wide, syntax),
+            inner if inner.is_number() || inner.logical == LogicalType::Interval => {
+                let expr = Expr::Absolute(Box::new(inner.expr), it.place(syntax.span().start));
+                Ok(Typed { expr, source: None, ..inner })
+            }
+            inner => Err(it.mismatch(format!("`{argument}` is {}, not a number", inner.logical), argument)),
+        },
+        ("year", [_]) => part(DatePart::Year),
+        ("month", [_]) => part(DatePart::Month),
+        ("day", [_]) => part(DatePart::Day),
+        ("hour", [_]) => part(DatePart::Hour),
+        ("now" | "today" | "current_date" | "current_timestamp", []) => {
+            Err(it.mismatch(format!("a query has no clock for `{name}`: write the time, like '2024-01-31'"), syntax))
+        }
+        ("coalesce" | "ifnull", [_, ..]) => one_of(it, Operation::Coalesce, Vec::new(), operands, syntax),
+        ("greatest" | "least", [_, ..]) => {
+            let mut candidates = Vec::new();
+            for operand in operands {
+                // The text of JSON has no useful order.
+                let is_json = operand.logical == LogicalType::Json;
+                candidates.push(if is_json {
+                    it.as_number(operand, syntax)?
+                } else {
+                    it.as_ordered(operand, true, syntax)?
+                });
+            }
+            one_of(it, Operation::Extreme { is_max: name == "greatest" }, Vec::new(), candidates, syntax)
+        }
+        ("concat", [_, ..]) => concat(it, operands, true, syntax),
+        ("concat_ws", [_, _, ..]) if it.is_current() => {
+            let texts = operands.into_iter().map(|operand| it.written(operand, syntax)).collect::<Result<_, _>>()?;
+            let join = Operation::with_nulls(|values| {
+                let texts: Vec<String> = values[1..].iter().filter(|value| !value.is_missing()).map(text_of).collect();
+                builtins::check_growth("", texts.len() * text_in(&values[0]).len())?;
+                Ok(if values[0].is_missing() {
+                    Value::Missing
+                } else {
+                    Value::Text(texts.join(&text_of(&values[0])).into())
+                })
+            });
+            it.computed(join, texts, ValueType::Text, syntax).map(Typed::from)
+        }
+        _ => builtin(it, name, operands, syntax),
+    }
+}
+
+/// Exact rounding of a decimal; `None` for any other call.
+fn rounded(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax) -> Option<Translated> {
+    let (number, rest) = operands.split_first().filter(|(number, _)| number.is_decimal())?;
+    let (scale, rounding) = match (name, rest) {
+        ("round", []) => (0, Rounding::HalfAway),
+        ("round", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }]) => {
+            (u8::try_from(*scale).ok()?, Rounding::HalfAway)
+        }
+        ("floor", []) => (0, Rounding::Down),
+        ("ceil" | "ceiling", []) => (0, Rounding::Up),
+        ("trunc", []) => (0, Rounding::TowardsZero),
+        _ => return None,
+    };
+    Some(decimal::round(it, number.clone(), scale, rounding, syntax))
+}
+
+/// The texts of the operands joined; nulls are left out, or make the result null.
+pub fn concat(it: &Translator<'_>, operands: Vec<Typed>, skips_nulls: bool, syntax: &Syntax) -> Translated {
+    if operands.len() > 1 && operands.iter().all(|operand| operand.logical == LogicalType::Json && !operand.is_loose) {
+        return Err(
+            it.mismatch("arrays cannot be joined; to join their texts, cast them to varchar".to_owned(), syntax)
+        );
+    }
+    let texts = operands.into_iter().map(|operand| it.written(operand, syntax)).collect::<Result<_, _>>()?;
+    it.computed(Operation::Concat { skips_nulls }, texts, ValueType::Text, syntax).map(Typed::from)
+}
+
+/// Whether a parameter of `kind` takes the operand. With `is_last_resort`, an element may be an integer.
+fn fits(it: &Translator<'_>, operand: &Typed, kind: ValueType, is_last_resort: bool) -> bool {
+    let readings = it.readings(operand);
+    let is_integer = matches!(operand.logical, LogicalType::I64 | LogicalType::Interval);
+    operand.is_null()
+        || match kind {
+            ValueType::I64 => is_integer || readings.number == Some(kind) || (is_last_resort && operand.is_dynamic()),
+            ValueType::F64 => is_integer || operand.is_number() || readings.number.is_some() || operand.is_dynamic(),
+            ValueType::Bool => operand.logical == LogicalType::Bool,
+            ValueType::Text => matches!(operand.logical, LogicalType::Text | LogicalType::Json | LogicalType::Date),
+            ValueType::Timestamp => {
+                let is_read = matches!(readings.time, Some(LogicalType::Date | LogicalType::Timestamp));
+                operand.is_instant() || is_read || operand.constant_text().is_some() || operand.is_dynamic()
+            }
+        }
+}
+
+fn coerce(it: &Translator<'_>, operand: Typed, kind: ValueType, syntax: &Syntax) -> Translated {
+    match kind {
+        ValueType::I64 if operand.is_dynamic() => it.read_dynamic(operand, LogicalType::I64, syntax),
+        ValueType::I64 => it.as_number(operand, syntax),
+        ValueType::F64 => it.float(it.as_number(operand, syntax)?, syntax).map(Typed::from),
+        ValueType::Bool => Ok(operand),
+        ValueType::Text => it.as_text(operand, syntax),
+        ValueType::Timestamp => it.as_temporal(operand, LogicalType::Timestamp, syntax),
     }
 }
 
 /// The first signature of a built-in function that takes these operands.
-pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Expr>, syntax: &Syntax) -> Result<Expr, QueryError> {
-    let fits = |(operand, kind): (&Expr, &ValueType)| match (operand.kind(), *kind) {
-        (ValueType::I64, ValueType::F64) => true,
-        (ValueType::Text, ValueType::Timestamp) => operand.constant().is_some(),
-        (given, wanted) => given == wanted || is_null(operand),
+pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Typed>, syntax: &Syntax) -> Translated {
+    let current = builtins::current_named(name).filter(|_| it.is_current());
+    let signatures: Vec<&'static Builtin> = builtins::named(name).chain(current).collect();
+    let taking = |is_last_resort| {
+        signatures.iter().copied().find(|builtin| {
+            let mut pairs = operands.iter().zip(builtin.parameters);
+            builtin.parameters.len() == operands.len()
+                && pairs.all(|(operand, kind)| fits(it, operand, *kind, is_last_resort))
+        })
     };
-    let takes = |kinds: &[ValueType]| kinds.len() == operands.len() && operands.iter().zip(kinds).all(fits);
-    if let Some(builtin) = builtins::named(name).find(|builtin| takes(builtin.parameters)) {
-        let operands = operands.into_iter().zip(builtin.parameters).map(|(expr, kind)| coerce(it, expr, *kind, syntax));
-        let operands = operands.collect::<Result<_, _>>()?;
-        return it.computed(Operation::Builtin(name.to_owned(), builtin), operands, builtin.result, syntax);
+    if let Some(builtin) = taking(false).or_else(|| taking(true)) {
+        if it.is_current() && operands.iter().any(Typed::is_null) {
+            return Ok(Typed::null());
+        }
+        let operands =
+            operands.into_iter().zip(builtin.parameters).map(|(operand, kind)| coerce(it, operand, *kind, syntax));
+        let operation = Operation::Builtin(name.to_owned(), builtin);
+        let expr = it.computed(operation, operands.collect::<Result<_, _>>()?, builtin.result, syntax)?;
+        let is_date = it.is_current() && matches!(name, "date" | "make_date" | "last_day");
+        return Ok(if is_date { Typed::new(expr, LogicalType::Date) } else { expr.into() });
     }
-    let list =
-        |kinds: &[ValueType]| format!("({})", kinds.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", "));
-    let signatures: Vec<String> = builtins::named(name).map(|builtin| list(builtin.parameters)).collect();
-    let known: Vec<&str> = builtins::names().chain(SPECIAL.split(' ')).chain(aggregates::names()).collect();
+    let list = |words: Vec<String>| format!("({})", words.join(", "));
+    let mut known: Vec<&str> = builtins::names().chain(SPECIAL.split(' ')).chain(aggregates::names()).collect();
+    known.extend(current_names().filter(|_| it.is_current()));
     let message = match nearest(name, &known) {
         _ if !signatures.is_empty() => {
-            let given = list(&operands.iter().map(Expr::kind).collect::<Vec<_>>());
-            format!("`{name}` takes {}, not {given}", signatures.join(" or "))
+            let taken = signatures.iter().map(|it| list(it.parameters.iter().map(ToString::to_string).collect()));
+            let given = list(operands.iter().map(|operand| operand.logical.word()).collect());
+            format!("`{name}` takes {}, not {given}", taken.collect::<Vec<_>>().join(" or "))
+        }
+        Some(same) if same == name && it.is_current() => {
+            format!("`{name}` does not take {}", list(operands.iter().map(|operand| operand.logical.word()).collect()))
         }
         Some(same) if same == name => format!("`{name}` does not take {} arguments", operands.len()),
         Some(nearest) => format!("there is no function or aggregate `{name}`; did you mean `{nearest}`?"),
@@ -117,155 +273,88 @@ pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Expr>, syntax: &Sy
     Err(it.mismatch(message, syntax))
 }
 
-/// Applies the implicit conversions: integers to floats, and constant text to a timestamp.
-fn coerce(it: &Translator<'_>, expr: Expr, kind: ValueType, syntax: &Syntax) -> Result<Expr, QueryError> {
-    match (&expr, kind) {
-        (Expr::Constant(Value::Text(text)), ValueType::Timestamp) => it.timestamp_literal(text, syntax),
-        (_, ValueType::F64) if expr.kind() == ValueType::I64 => Ok(as_float(expr)),
-        _ => Ok(expr),
+/// Converts alternatives to one type.
+fn unify(it: &Translator<'_>, operands: Vec<Typed>, syntax: &Syntax) -> Result<Vec<Typed>, QueryError> {
+    let each = |operands: Vec<Typed>, convert: &dyn Fn(Typed) -> Translated| {
+        operands.into_iter().map(|it| if it.is_null() { Ok(it) } else { convert(it) }).collect::<Result<Vec<_>, _>>()
+    };
+    if let Some(document) = operands.iter().find(|operand| operand.logical == LogicalType::Json).cloned() {
+        return each(operands, &|operand| match documents::beside(&document, operand) {
+            json if json.logical == LogicalType::Json => Ok(json),
+            other => Ok(documents::to_element(it, other, syntax)?.loose(document.is_loose)),
+        });
     }
+    let typed = operands.iter().find(|operand| !operand.is_null() && operand.logical != LogicalType::Text).cloned();
+    let Some(typed) = typed else { return Ok(operands) };
+    let mut operands = each(operands, &|operand| {
+        let is_text = operand.constant_text().is_some();
+        let operand = it.as_type_of(operand, &typed, syntax)?;
+        let is_midnight = matches!(operand.expr, Expr::Constant(Value::Timestamp(micros)) if micros % DAY_MICROS == 0);
+        Ok(if is_text && is_midnight { Typed::new(operand.expr, typed.logical) } else { operand })
+    })?;
+    let has = |operands: &[Typed], test: fn(&Typed) -> bool| operands.iter().any(|it| !it.is_null() && test(it));
+    if has(&operands, Typed::is_number) {
+        operands = each(operands, &|operand| it.as_number(operand, syntax))?;
+    }
+    if has(&operands, Typed::is_decimal)
+        && let Some(exact) = decimal::unify(it, &operands, syntax)?
+    {
+        return Ok(exact);
+    }
+    let has_fraction = has(&operands, |it| it.is_decimal() || it.logical == LogicalType::F64);
+    let has_timestamp = has(&operands, |it| it.logical == LogicalType::Timestamp);
+    each(operands, &|operand| match operand.logical {
+        LogicalType::Date if has_timestamp => Ok(operand.expr.into()),
+        _ if has_fraction && operand.is_number() => it.float(operand, syntax).map(Typed::from),
+        _ => Ok(operand),
+    })
 }
 
-/// Converts alternatives to one type.
-fn unify(it: &Translator<'_>, operands: Vec<Expr>, syntax: &Syntax) -> Result<(Vec<Expr>, ValueType), QueryError> {
-    let kinds = || operands.iter().filter(|expr| !is_null(expr)).map(Expr::kind);
-    let wider = kinds().find(|kind| matches!(kind, ValueType::F64 | ValueType::Timestamp));
-    let kind = wider.or(kinds().next()).unwrap_or(ValueType::I64);
-    let convert = |expr: Expr| match if is_null(&expr) { expr } else { coerce(it, expr, kind, syntax)? } {
-        expr if is_null(&expr) || expr.kind() == kind => Ok(expr),
-        expr => Err(it.mismatch(format!("`{syntax}` mixes {kind} and {}: cast one of them", expr.kind()), syntax)),
-    };
-    Ok((operands.into_iter().map(convert).collect::<Result<_, _>>()?, kind))
+/// A column whose value is one of `results`. Each of `conditions` goes before its result.
+fn one_of(
+    it: &Translator<'_>,
+    operation: Operation,
+    conditions: Vec<Expr>,
+    results: Vec<Typed>,
+    syntax: &Syntax,
+) -> Translated {
+    let results = unify(it, results, syntax)?;
+    let mut present = results.iter().filter(|result| !result.is_null());
+    let first = present.next().cloned().unwrap_or_else(Typed::null);
+    if let Some(other) = present.find(|other| other.logical != first.logical) {
+        let message = format!("`{syntax}` mixes {} and {}: cast one of them", first.logical, other.logical);
+        return Err(it.mismatch(message, syntax));
+    }
+    if first.is_null() && it.is_current() {
+        return Ok(first);
+    }
+    // With no other value than those of one column, it can be read as that column can.
+    let source = first.source.filter(|_| results.iter().all(|it| it.is_null() || it.source == first.source));
+    let is_loose = results.iter().any(|result| result.is_loose);
+    let mut conditions = conditions.into_iter().map(Typed::from);
+    let arms = results.into_iter().flat_map(|result| conditions.next().into_iter().chain([result])).collect();
+    Ok(Typed {
+        expr: it.computed(operation, arms, first.expr.kind(), syntax)?,
+        logical: first.logical,
+        is_loose,
+        source,
+    })
 }
 
 /// The result of the first condition that holds; one more result is the default.
-pub fn choice(
-    it: &Translator<'_>,
-    conditions: Vec<Expr>,
-    results: Vec<Expr>,
-    syntax: &Syntax,
-) -> Result<Expr, QueryError> {
-    let (results, kind) = unify(it, results, syntax)?;
-    let mut conditions = conditions.into_iter();
-    let arms = results.into_iter().flat_map(|result| conditions.next().into_iter().chain([result])).collect();
-    it.computed(Operation::Case, arms, kind, syntax)
+pub fn choice(it: &Translator<'_>, conditions: Vec<Expr>, results: Vec<Typed>, syntax: &Syntax) -> Translated {
+    one_of(it, Operation::Case, conditions, results, syntax)
 }
 
 pub fn case(
     it: &Translator<'_>,
     (operand, arms, default): (Option<&Syntax>, &[CaseWhen], Option<&Syntax>),
     syntax: &Syntax,
-) -> Result<Expr, QueryError> {
+) -> Translated {
     let conditions = arms.iter().map(|arm| match operand {
-        Some(operand) => it.compare(Comparison::Equal, operand, &arm.condition, &arm.condition),
+        Some(operand) => compare(it, Comparison::Equal, [operand, &arm.condition], &arm.condition),
         None => it.condition(&arm.condition),
     });
-    let results = arms.iter().map(|arm| &arm.result).chain(default).map(|result| it.expr(result));
-    choice(it, conditions.collect::<Result<_, _>>()?, results.collect::<Result<_, _>>()?, syntax)
-}
-
-pub fn cast(
-    it: &Translator<'_>,
-    (expr, data_type, cast_kind): (&Syntax, &DataType, &CastKind),
-    syntax: &Syntax,
-) -> Result<Expr, QueryError> {
-    let inner = it.expr(expr)?;
-    let name = data_type.to_string().to_lowercase();
-    let refuse = || it.mismatch(format!("there is no cast from {} to {data_type}", inner.kind()), syntax);
-    let kind = match name.split(['(', ' ']).next().unwrap_or_default() {
-        "bigint" | "int" | "integer" | "smallint" | "tinyint" | "int8" | "int4" | "int64" | "i64" => ValueType::I64,
-        "double" | "float" | "real" | "float8" | "float4" | "decimal" | "numeric" | "f64" => ValueType::F64,
-        "varchar" | "text" | "string" | "char" => ValueType::Text,
-        "boolean" | "bool" => ValueType::Bool,
-        "timestamp" | "timestamptz" | "datetime" | "date" => ValueType::Timestamp,
-        _ => return Err(refuse()),
-    };
-    let is_try = matches!(cast_kind, CastKind::TryCast | CastKind::SafeCast);
-    let converted = match (inner.kind(), kind) {
-        _ if is_null(&inner) => it.computed(Operation::Coalesce, vec![inner], kind, syntax)?,
-        (from, to) if from == to => inner,
-        (ValueType::I64, ValueType::F64) => as_float(inner),
-        (ValueType::F64, ValueType::I64) if !is_try => Expr::ToWhole(Box::new(inner), it.place(syntax.span().start)),
-        (ValueType::Timestamp, ValueType::Text) if is_date(expr) => {
-            builtin(it, "strftime", vec![inner, text("%F")], syntax)?
-        }
-        (ValueType::Timestamp, to) if to != ValueType::Text => return Err(refuse()),
-        (from, ValueType::Timestamp) if from != ValueType::Text => return Err(refuse()),
-        _ => it.computed(Operation::Cast { is_try }, vec![inner], kind, syntax)?,
-    };
-    match data_type {
-        DataType::Date => builtin(it, "date", vec![converted], syntax),
-        DataType::Decimal(digits) | DataType::Numeric(digits) => {
-            let scale = match digits {
-                ExactNumberInfo::None => 3,
-                ExactNumberInfo::Precision(_) => 0,
-                ExactNumberInfo::PrecisionAndScale(_, scale) => *scale,
-            };
-            builtin(it, "round", vec![converted, Expr::Constant(Value::I64(scale))], syntax)
-        }
-        _ => Ok(converted),
-    }
-}
-
-fn text(text: &str) -> Expr {
-    Expr::Constant(Value::Text(text.into()))
-}
-
-/// `left + right` or `left - right` where an interval or a date takes part; `None` for other operands.
-pub fn date_arithmetic(
-    it: &Translator<'_>,
-    is_sum: bool,
-    (left, right): (&Syntax, &Syntax),
-    syntax: &Syntax,
-) -> Result<Option<Expr>, QueryError> {
-    let combine = |operator, left, right| {
-        let place = it.place(syntax.span().start);
-        Expr::Arithmetic { operator, left: Box::new(left), right: Box::new(right), place }
-    };
-    let (time, steps) = match (left, right) {
-        (time, Syntax::Interval(interval)) => (time, steps_of(it, interval, right)?),
-        (Syntax::Interval(interval), time) if is_sum => (time, steps_of(it, interval, left)?),
-        _ if !is_sum && is_date(left) && is_date(right) => {
-            let [one, other] = [it.expr(left)?, it.expr(right)?].map(|date| Expr::Micros(Box::new(date)));
-            let micros = combine(Arithmetic::Subtract, one, other);
-            return Ok(Some(combine(Arithmetic::DivideWhole, micros, Expr::Constant(Value::I64(DAY_MICROS)))));
-        }
-        _ if is_date(left) => match it.expr(right)? {
-            days if days.kind() == ValueType::I64 => (left, vec![(days, "day".to_owned())]),
-            _ => return Ok(None),
-        },
-        _ => return Ok(None),
-    };
-    let mut moved = coerce(it, it.expr(time)?, ValueType::Timestamp, time)?;
-    if moved.kind() != ValueType::Timestamp {
-        return Err(it.mismatch(format!("`{time}` is {}, not a timestamp", moved.kind()), time));
-    }
-    for (count, unit) in steps {
-        let count = if is_sum { count } else { combine(Arithmetic::Subtract, Expr::Constant(Value::I64(0)), count) };
-        moved = builtin(it, "add_interval", vec![moved, count, text(&unit)], syntax)?;
-    }
-    Ok(Some(moved))
-}
-
-/// The counts and units of `interval 7 day` or `interval '1 day 2 hours'`.
-fn steps_of(it: &Translator<'_>, interval: &Interval, syntax: &Syntax) -> Result<Vec<(Expr, String)>, QueryError> {
-    let unit = interval.leading_field.as_ref().map(ToString::to_string).unwrap_or_default();
-    let steps: Option<Vec<(Expr, String)>> = match string_of(&interval.value) {
-        Some(text) => {
-            let words: Vec<&str> = text.split_whitespace().chain(unit.split_whitespace()).collect();
-            let step =
-                |pair: &[&str]| Some((Expr::Constant(Value::I64(pair[0].parse().ok()?)), (*pair.get(1)?).into()));
-            words.chunks(2).map(step).collect()
-        }
-        None => Some(vec![(it.expr(&interval.value)?, unit)]),
-    };
-    let is_step = |(count, unit): &(Expr, String)| count.kind() == ValueType::I64 && Unit::named(unit).is_some();
-    let is_valid = |steps: &Vec<_>| (1..=10).contains(&steps.len()) && steps.iter().all(is_step);
-    let steps = steps.filter(|steps| interval.last_field.is_none() && is_valid(steps));
-    steps.ok_or_else(|| it.mismatch(format!("`{syntax}` is no whole number of units, like interval 7 day"), syntax))
-}
-
-/// Whether the released rules refuse this node, whatever the types of its operands.
-pub fn is_current_only(syntax: &Syntax) -> bool {
-    matches!(syntax, Syntax::CompoundFieldAccess { .. } | Syntax::SimilarTo { .. } | Syntax::AnyOp { .. })
+    let conditions = conditions.collect::<Result<_, _>>()?;
+    choice(it, conditions, it.all(arms.iter().map(|arm| &arm.result).chain(default))?, syntax)
 }

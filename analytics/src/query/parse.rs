@@ -3,10 +3,10 @@
 //! **Invariant.** No input causes a panic: its length and nesting depth are bounded.
 
 use super::{
-    Aggregate, Expr, Query, QueryError, Rules, SourceLocation,
+    Aggregate, Expr, Query, QueryError, Rules, SourceLocation, Statement,
     aggregates::{self, Finish},
     dialect::CurrentDialect,
-    translate::{Scope, Translator},
+    translate::{Context, Scope, Translator},
 };
 use crate::{limits::Limits, schema::Schema};
 use sqlparser::{
@@ -38,7 +38,9 @@ impl Query {
     /// If the query is invalid. The error names the clause, line and column.
     pub fn parse(text: Text<'_>, schema: &Schema, limits: &Limits) -> Result<Query, QueryError> {
         let scope = Scope::new(schema.len());
-        let translator = |part| Translator { schema, part, scope: &scope, resolve: None };
+        let statement = Statement::default();
+        let context = Context::new(&statement, &[]);
+        let translator = |part| Translator { context: &context, schema, part, scope: &scope, resolve: None };
         let filter = text.filter.map(|filter| parse_filter(filter, &translator("where"), limits)).transpose()?;
         let groups = match text.groups {
             Some(groups) => parse_groups(groups, &translator("group by"), limits)?,
@@ -66,7 +68,7 @@ fn parse_groups(text: &str, translator: &Translator<'_>, limits: &Limits) -> Res
     let items = parsed("group by", text, limits, |parser| parser.parse_comma_separated(Parser::parse_expr))?;
     let mut groups = Vec::new();
     for item in &items {
-        match translator.expr(item)? {
+        match translator.expr(item)?.expr {
             Expr::Column { index, .. } if groups.contains(&index) => {
                 return Err(translator.mismatch("this column is named twice".to_owned(), item));
             }

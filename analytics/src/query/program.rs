@@ -9,14 +9,16 @@
 
 use super::{
     Expr, Query, QueryError, SourceLocation,
-    aggregates::Call,
+    aggregates::{Call, Finish},
     computed::{ComputedColumns, ROW_NUMBER},
+    json,
 };
 use crate::{
     aggregate::Partial,
     chunk::{Builder, Chunk, Column, Selection},
     kernel::Cpu,
     limits::CHUNK_ROWS,
+    logical::LogicalType,
     result::ResultSet,
     store::cell_of,
     value::{Value, ValueType},
@@ -25,6 +27,19 @@ use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
 /// Bytes of text that the computed columns of one chunk may hold.
 const COMPUTED_BYTES_MAX: usize = 128 << 20;
+
+/// Bytes that `string_agg` and `list` may make in all groups together.
+const JOINED_TOTAL_BYTES_MAX: usize = 256 << 20;
+
+/// A column of the result.
+#[derive(Debug)]
+pub(super) struct Output {
+    pub expr: Expr,
+    /// `None` if only its values tell.
+    pub logical: Option<LogicalType>,
+    /// Whether it holds elements of documents, which are shown as the type that they have in common.
+    pub is_element: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct SortKey {
@@ -42,13 +57,15 @@ pub struct Program {
     pub(super) calls: Vec<(String, Call, usize)>,
     pub(super) output_columns: ComputedColumns,
     pub(super) names: Vec<String>,
-    pub(super) outputs: Vec<Expr>,
+    pub(super) outputs: Vec<Output>,
     pub(super) having: Option<Expr>,
     pub(super) order: Vec<SortKey>,
     pub(super) offset: usize,
     pub(super) limit: usize,
     pub(super) is_distinct: bool,
     pub(super) selects_rows: bool,
+    pub(super) conversions: Vec<(usize, LogicalType)>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl Program {
@@ -60,8 +77,14 @@ impl Program {
 
     /// Each column of the schema that a use reads as another type, with that type.
     #[must_use]
-    pub fn conversions(&self) -> &[(usize, crate::LogicalType)] {
-        &[]
+    pub fn conversions(&self) -> &[(usize, LogicalType)] {
+        &self.conversions
+    }
+
+    /// What the statement does that its author may not expect, whatever the rows.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// The aggregates that are estimates if the statement is compiled as approximate, and exact otherwise.
@@ -136,8 +159,22 @@ impl Program {
                 continue;
             }
             let mut builder = Builder::new([computed.kind]);
+            // A function of one text column is computed once for each entry of its dictionary.
+            let input = self.row_columns.sole_input(index).map(|input| &chunk.columns()[input]);
+            let entries = input.and_then(Column::dictionary).map_or(0, |(dictionary, _)| dictionary.len());
+            let input = input.filter(|_| (1..rows.len()).contains(&entries));
+            let mut known: Vec<Option<Value>> = vec![None; input.map_or(0, |_| entries)];
             for row in 0..chunk.rows() {
-                let value = if deleted.contains(row) { Value::Missing } else { self.value(chunk, row, index)? };
+                let value = match input {
+                    _ if deleted.contains(row) => Value::Missing,
+                    Some(input) if input.present().is_none_or(|present| present.contains(row)) => {
+                        match &mut known[input.pattern(row) as usize] {
+                            Some(value) => value.clone(),
+                            empty => empty.insert(self.value(chunk, row, index)?).clone(),
+                        }
+                    }
+                    _ => self.value(chunk, row, index)?,
+                };
                 bytes += if let Value::Text(text) = &value { text.len() } else { 8 };
                 if bytes > COMPUTED_BYTES_MAX {
                     let what = "the bytes computed for 65,536 rows";
@@ -168,24 +205,48 @@ impl Program {
     pub fn finish(&self, partial: &Partial) -> Result<ResultSet, QueryError> {
         let mut rows = Vec::new();
         let mut seen = BTreeSet::new();
+        let mut joined_bytes = 0;
         for group in partial.groups() {
-            let aggregates = self.calls.iter().map(|(_, call, state)| call.value(&group.states[*state]));
-            let inputs: Vec<Value> = group.key.iter().cloned().chain(aggregates).collect();
+            let mut inputs = group.key.clone();
+            for (_, call, state) in &self.calls {
+                let value = call.value(&group.states[*state])?;
+                if let (Finish::Joined(_), Value::Text(text)) = (&call.finish, &value) {
+                    joined_bytes += text.len();
+                }
+                if joined_bytes > JOINED_TOTAL_BYTES_MAX {
+                    let what = "the bytes of string_agg and list in all groups";
+                    return Err(QueryError::Limit {
+                        what,
+                        limit: "joined_total_bytes_max",
+                        limit_value: JOINED_TOTAL_BYTES_MAX,
+                    });
+                }
+                inputs.push(value);
+            }
             let value = |expr: &Expr| self.output(expr, &inputs);
             if self.having.as_ref().map(value).transpose()?.is_some_and(|passes| passes != Value::Bool(true)) {
                 continue;
             }
-            let row: Vec<Value> = self.outputs.iter().map(value).collect::<Result<_, _>>()?;
+            let row: Vec<Value> = self.outputs.iter().map(|output| value(&output.expr)).collect::<Result<_, _>>()?;
             if !self.is_distinct || seen.insert(row.clone()) {
                 rows.push((self.order.iter().map(|key| value(&key.expr)).collect::<Result<Vec<_>, _>>()?, row));
             }
         }
         rows.sort_by(|one, other| self.compare(&one.0, &other.0));
-        let rows = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
-        Ok(ResultSet::of_rows(self.names.clone(), rows))
+        let mut rows: Vec<_> = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
+        let mut types = Vec::new();
+        for (column, output) in self.outputs.iter().enumerate() {
+            let is_untyped = |row: &Vec<Value>| matches!(row[column], Value::List(_) | Value::Wide(_));
+            types.push(match output.logical {
+                _ if output.is_element => json::narrow(&mut rows, column),
+                Some(logical) if logical.is_physical() && rows.iter().any(is_untyped) => None,
+                logical => logical,
+            });
+        }
+        Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types))
     }
 
-    /// Lists and sums beyond 64 bits can be shown and sorted, but not computed with.
+    /// Lists and integer sums beyond 64 bits can be shown and sorted, but not computed with.
     fn output(&self, expr: &Expr, inputs: &[Value]) -> Result<Value, QueryError> {
         if let Expr::Column { index, .. } = expr
             && let Some(value) = inputs.get(*index)
@@ -193,12 +254,14 @@ impl Program {
             return Ok(value.clone());
         }
         let input = |index: usize| {
+            let call = || &self.calls[index - self.query.groups.len()];
             let problem = match &inputs[index] {
+                wide @ Value::Wide(_) if call().1.result.is_decimal() => return Ok(wide.clone()),
                 Value::Wide(_) => "exceeds 64 bits; cast its argument to double",
                 Value::List(_) => "is a list, which cannot be part of an expression",
                 value => return Ok(value.clone()),
             };
-            let message = format!("`{}` {problem}", self.calls[index - self.query.groups.len()].0);
+            let message = format!("`{}` {problem}", call().0);
             Err(QueryError::Mismatch { message, place: SourceLocation { part: "aggregates", line: 1, column: 1 } })
         };
         expr.evaluate(&|index| self.output_columns.value(index, &input))

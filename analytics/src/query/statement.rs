@@ -105,7 +105,7 @@ pub struct Statement {
     table: Option<Table>,
     pub(crate) rules: Rules,
     /// The instant of `now()`.
-    pub(crate) now: i64,
+    pub(crate) now: Option<i64>,
     has_parameters: bool,
     pub(crate) items: Vec<Item>,
     pub(crate) filter: Option<Term>,
@@ -480,7 +480,7 @@ impl Statement {
             }
         }
         if let Some((bindings, binder)) = reader.current {
-            self.now = bindings.now;
+            self.now = Some(bindings.now);
             self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
             self.bytes += binder.finish()?;
             self.check_aliases()?;

@@ -111,6 +111,7 @@ pub fn unsupported(syntax: &Syntax, rules: Rules) -> Option<&'static str> {
         Syntax::AnyOp { .. } | Syntax::AllOp { .. } if rules == Rules::Released => Some("ANY, ALL and subqueries"),
         Syntax::Function(call) if matches!(call.args, FunctionArguments::Subquery(_)) => Some("subqueries"),
         Syntax::Function(call) if call.over.is_some() => Some("window functions"),
+        Syntax::Function(call) if call.name.to_string().eq_ignore_ascii_case("unnest") => Some("calls of unnest"),
         Syntax::Rollup(_) | Syntax::Cube(_) | Syntax::GroupingSets(_) => Some("ROLLUP, CUBE and grouping sets"),
         Syntax::AtTimeZone { .. } => Some("time zones other than UTC"),
         _ => None,

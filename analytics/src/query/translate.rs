@@ -8,29 +8,57 @@
 //! **Invariant.** Unsupported syntax is rejected with an error that names it and its location.
 
 use super::{
-    Arithmetic, Comparison, Expr, QueryError, SourceLocation, StringPredicate,
-    computed::{Computed, ComputedColumns, Operation, cast},
-    functions,
+    Arithmetic, Comparison, Expr, QueryError, Rules, SourceLocation, Statement, casts,
+    compare::{self, compare, unknown_truth},
+    computed::{Computed, ComputedColumns, Operation},
+    decimal, documents, functions,
     parse::source_location,
+    patterns,
     references::unknown_column,
-    syntax::{call_of, column_name, digits_of, string_of},
+    syntax::{call_of, column_name, comparison_of, digits_of},
+    temporal,
+    typed::{Translated, Typed},
 };
 use crate::{
+    logical::{LogicalType, Readings},
     schema::Schema,
+    text::escaped,
     timestamp,
     value::{Value, ValueType},
 };
+use regex::Regex;
 use sqlparser::{
-    ast::{BinaryOperator, DataType, Expr as Syntax, Ident, Spanned as _, UnaryOperator, Value as Literal},
+    ast::{BinaryOperator, Expr as Syntax, Ident, Spanned as _, TypedString, UnaryOperator, Value as Literal},
     tokenizer::Location,
 };
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    panic::RefUnwindSafe,
+};
 
 /// Limit on translation steps. `between`, `in` and aliases duplicate an operand and can nest, so the work can grow
 /// exponentially.
 const STEPS_MAX: usize = 200_000;
 
-/// What the translations of one query share.
+/// What all translations of one statement share.
+pub struct Context<'a> {
+    pub statement: &'a Statement,
+    /// For each column of the schema; may be empty.
+    pub readings: &'a [Readings],
+    pub conversions: RefCell<BTreeSet<(usize, LogicalType)>>,
+    pub warnings: RefCell<BTreeSet<&'static str>>,
+    pub patterns: RefCell<Vec<Regex>>,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(statement: &'a Statement, readings: &'a [Readings]) -> Context<'a> {
+        let conversions = RefCell::default();
+        Context { statement, readings, conversions, warnings: RefCell::default(), patterns: RefCell::default() }
+    }
+}
+
+/// The computed columns over rows, or those over groups.
 pub struct Scope {
     columns: RefCell<ComputedColumns>,
     steps: Cell<usize>,
@@ -62,10 +90,11 @@ impl Scope {
 }
 
 /// A hook that may translate a node first; `None` leaves it to the translator.
-pub type Resolve<'a> = &'a dyn Fn(&Translator<'_>, &Syntax) -> Result<Option<Expr>, QueryError>;
+pub type Resolve<'a> = &'a dyn Fn(&Translator<'_>, &Syntax) -> Result<Option<Typed>, QueryError>;
 
 /// Translates one part of a query.
 pub struct Translator<'a> {
+    pub context: &'a Context<'a>,
     pub schema: &'a Schema,
     pub part: &'static str,
     pub scope: &'a Scope,
@@ -81,75 +110,133 @@ impl Translator<'_> {
         QueryError::Mismatch { message, place: self.place(syntax.span().start) }
     }
 
-    pub fn expr(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+    pub fn unknown(&self, syntax: &Syntax) -> QueryError {
+        self.mismatch(format!("`{syntax}` is not supported here"), syntax)
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.context.statement.rules() == Rules::Current
+    }
+
+    pub fn warn(&self, warning: &'static str) {
+        self.context.warnings.borrow_mut().insert(warning);
+    }
+
+    pub fn expr(&self, syntax: &Syntax) -> Translated {
         self.scope.spend(1)?;
-        if let Some(resolved) = self.resolve.map(|resolve| resolve(self, syntax)).transpose()?.flatten() {
-            return Ok(resolved);
+        if let Some(resolved) = self.resolve.and_then(|resolve| resolve(self, syntax).transpose()) {
+            return resolved;
         }
         // Chains of operators recurse deeply, so the other nodes are kept out of this stack frame.
         match syntax {
-            Syntax::BinaryOp { left, op, right } => self.binary(op, left, right, syntax),
+            Syntax::BinaryOp { left, op, right } => self.binary(op, [left, right], syntax),
             _ => self.node(syntax),
         }
     }
 
     #[inline(never)]
-    fn node(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+    fn node(&self, syntax: &Syntax) -> Translated {
         match syntax {
             Syntax::Nested(inner) => self.expr(inner),
             Syntax::Value(value) => self.literal(&value.value, syntax),
-            Syntax::TypedString(typed) => match &typed.value.value {
-                Literal::SingleQuotedString(text) if typed.data_type == DataType::Date => {
-                    functions::builtin(self, "date", vec![self.timestamp_literal(text, syntax)?], syntax)
-                }
-                Literal::SingleQuotedString(text) => self.timestamp_literal(text, syntax),
-                _ => Err(self.unknown(syntax)),
-            },
+            Syntax::TypedString(typed) => self.typed_literal(typed, syntax),
             Syntax::UnaryOp { op, expr } => self.unary(*op, expr, syntax),
-            Syntax::IsNull(inner) => Ok(Expr::IsMissing(Box::new(self.expr(inner)?))),
-            Syntax::IsNotNull(inner) => Ok(not(Expr::IsMissing(Box::new(self.expr(inner)?)))),
-            Syntax::Between { expr, negated, low, high } => {
-                let above = self.compare(Comparison::GreaterOrEqual, expr, low, syntax)?;
-                let below = self.compare(Comparison::LessOrEqual, expr, high, syntax)?;
-                Ok(negated_if(*negated, Expr::And(Box::new(above), Box::new(below))))
-            }
-            Syntax::InList { expr, list, negated } => Ok(negated_if(*negated, self.in_list(expr, list, syntax)?)),
-            Syntax::Like { negated, any: false, expr, pattern, escape_char: None } => {
-                Ok(negated_if(*negated, self.like(expr, pattern, false)?))
-            }
-            Syntax::ILike { negated, any: false, expr, pattern, escape_char: None } => {
-                Ok(negated_if(*negated, self.like(expr, pattern, true)?))
-            }
-            Syntax::IsTrue(inner) => self.is(inner, true, syntax),
-            Syntax::IsFalse(inner) => self.is(inner, false, syntax),
-            Syntax::IsNotTrue(inner) => self.is(inner, true, syntax).map(not),
-            Syntax::IsNotFalse(inner) => self.is(inner, false, syntax).map(not),
-            Syntax::IsDistinctFrom(left, right) => self.is_same(left, right, syntax).map(not),
-            Syntax::IsNotDistinctFrom(left, right) => self.is_same(left, right, syntax),
-            Syntax::Cast { expr, data_type, kind, format: None } => {
-                functions::cast(self, (expr, data_type, kind), syntax)
-            }
+            Syntax::Cast { expr, data_type, kind, format: None } => casts::cast(self, (expr, data_type, kind), syntax),
             Syntax::Case { operand, conditions, else_result, .. } => {
                 functions::case(self, (operand.as_deref(), conditions, else_result.as_deref()), syntax)
+            }
+            Syntax::Interval(interval) if self.is_current() => temporal::interval(self, interval, syntax),
+            Syntax::Array(array) if self.is_current() => documents::array(self, self.all(&array.elem)?, syntax),
+            Syntax::CompoundFieldAccess { root, access_chain } if self.is_current() => {
+                documents::access(self, root, access_chain, syntax)
             }
             _ => match (column_name(syntax), call_of(syntax)) {
                 (Some(name), _) => self.column(&name),
                 (_, Some((name, arguments))) => functions::call(self, &name, &arguments, syntax),
-                _ => Err(self.unknown(syntax)),
+                _ => self.test(syntax).map(Typed::from),
             },
         }
     }
 
+    /// The conditions that have a syntax of their own.
+    #[inline(never)]
+    fn test(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+        let (is_negated, test) = match syntax {
+            Syntax::IsNull(inner) => (false, self.is_missing(inner)),
+            Syntax::IsNotNull(inner) => (true, self.is_missing(inner)),
+            Syntax::IsTrue(inner) => (false, self.is(inner, true, syntax)),
+            Syntax::IsFalse(inner) => (false, self.is(inner, false, syntax)),
+            Syntax::IsNotTrue(inner) => (true, self.is(inner, true, syntax)),
+            Syntax::IsNotFalse(inner) => (true, self.is(inner, false, syntax)),
+            Syntax::IsDistinctFrom(left, right) => (true, self.is_same(left, right, syntax)),
+            Syntax::IsNotDistinctFrom(left, right) => (false, self.is_same(left, right, syntax)),
+            Syntax::InList { expr, list, negated } => (*negated, compare::in_list(self, expr, list, syntax)),
+            Syntax::Between { expr, negated, low, high } => {
+                let above = compare(self, Comparison::GreaterOrEqual, [expr, low], syntax)?;
+                let below = compare(self, Comparison::LessOrEqual, [expr, high], syntax)?;
+                (*negated, Ok(Expr::And(Box::new(above), Box::new(below))))
+            }
+            Syntax::Like { negated, any: false, expr, pattern, escape_char }
+            | Syntax::ILike { negated, any: false, expr, pattern, escape_char } => {
+                let ignores_case = matches!(syntax, Syntax::ILike { .. });
+                (
+                    *negated,
+                    compare::like(self, [expr, pattern], escape_char.as_deref(), ignores_case, syntax).map(truth),
+                )
+            }
+            Syntax::SimilarTo { negated, expr, pattern, escape_char: None } if self.is_current() => (
+                *negated,
+                patterns::matches(self, [self.expr(expr)?, self.expr(pattern)?], "", true, syntax).map(truth),
+            ),
+            Syntax::AnyOp { left, compare_op, right, .. } | Syntax::AllOp { left, compare_op, right }
+                if self.is_current() =>
+            {
+                let operator = comparison_of(compare_op).ok_or_else(|| self.unknown(syntax))?;
+                let quantifier = (operator, matches!(syntax, Syntax::AllOp { .. }));
+                (
+                    false,
+                    documents::quantified(self, quantifier, [self.expr(left)?, self.expr(right)?], syntax).map(truth),
+                )
+            }
+            _ => return Err(self.unknown(syntax)),
+        };
+        Ok(negated_if(is_negated, test?))
+    }
+
+    pub fn all<'s>(&self, list: impl IntoIterator<Item = &'s Syntax>) -> Result<Vec<Typed>, QueryError> {
+        list.into_iter().map(|syntax| self.expr(syntax)).collect()
+    }
+
     /// An expression that must be true or false.
     pub fn condition(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let expr = self.expr(syntax)?;
-        self.must_be_bool(&expr, syntax).map(|()| expr)
+        self.expr(syntax).and_then(|operand| self.checked_condition(operand, syntax))
+    }
+
+    fn checked_condition(&self, operand: Typed, syntax: &Syntax) -> Result<Expr, QueryError> {
+        match self.as_bool(operand, syntax)? {
+            null if null.is_null() => Ok(if self.is_current() { unknown_truth() } else { null.expr }),
+            condition if condition.logical == LogicalType::Bool => Ok(condition.expr),
+            other => {
+                Err(self.mismatch(format!("`{syntax}` is {}, where true or false is needed", other.logical), syntax))
+            }
+        }
     }
 
     pub fn filter(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
-        match self.expr(syntax)? {
-            filter if filter.kind() == ValueType::Bool => Ok(filter),
-            other => Err(self.mismatch(format!("a filter is true or false, this is {}", other.kind()), syntax)),
+        match self.as_bool(self.expr(syntax)?, syntax)? {
+            filter if filter.logical == LogicalType::Bool => Ok(filter.expr),
+            null if null.is_null() && self.is_current() => Ok(Expr::Constant(Value::Bool(false))),
+            other => Err(self.mismatch(format!("a filter is true or false, this is {}", other.logical), syntax)),
+        }
+    }
+
+    /// An operand that must be text.
+    pub fn text_operand(&self, operand: Typed, syntax: &Syntax) -> Translated {
+        match self.as_text(operand, syntax)? {
+            text if text.logical == LogicalType::Text || text.is_null() => Ok(text),
+            other => {
+                Err(self.mismatch(format!("`{syntax}` takes text, not {}: cast it to varchar", other.logical), syntax))
+            }
         }
     }
 
@@ -164,12 +251,13 @@ impl Translator<'_> {
     pub fn computed(
         &self,
         operation: Operation,
-        arguments: Vec<Expr>,
+        arguments: Vec<Typed>,
         kind: ValueType,
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
         // Each takes a bitmap in every chunk, and is far slower than a kernel operator.
         self.scope.spend(50)?;
+        let arguments: Vec<Expr> = arguments.into_iter().map(|argument| argument.expr).collect();
         let mut columns = Vec::new();
         arguments.iter().for_each(|argument| argument.collect_columns(&mut columns));
         let index = self.push_column(operation, arguments, kind, syntax);
@@ -184,301 +272,278 @@ impl Translator<'_> {
         }
     }
 
+    /// A column that `function` computes from arguments that are not null. Its error is a message.
+    pub fn apply(
+        &self,
+        arguments: Vec<Typed>,
+        kind: ValueType,
+        syntax: &Syntax,
+        function: impl Fn(&[Value]) -> Result<Value, String> + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Result<Expr, QueryError> {
+        self.computed(Operation::of(function), arguments, kind, syntax)
+    }
+
+    /// As [`Translator::apply`], with a logical type. It is the constant null if an argument is.
+    pub fn map(
+        &self,
+        arguments: Vec<Typed>,
+        logical: LogicalType,
+        syntax: &Syntax,
+        function: impl Fn(&[Value]) -> Result<Value, String> + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Translated {
+        if arguments.iter().any(Typed::is_null) {
+            return Ok(Typed::null());
+        }
+        Ok(Typed::new(self.apply(arguments, logical.physical(), syntax, function)?, logical))
+    }
+
+    /// An operator of the kernels. The current rules fold constants.
+    pub fn operate(&self, operator: Arithmetic, left: Expr, right: Expr, syntax: &Syntax) -> Expr {
+        let is_constant = self.is_current() && left.constant().is_some() && right.constant().is_some();
+        let place = self.place(syntax.span().start);
+        let expr = Expr::Arithmetic { operator, left: Box::new(left), right: Box::new(right), place };
+        match is_constant.then(|| expr.evaluate(&|_| Ok(Value::Missing))) {
+            Some(Ok(Value::F64(number))) => Expr::Constant(Value::F64(Value::canonical(number))),
+            Some(Ok(integer @ Value::I64(_))) => Expr::Constant(integer),
+            _ => expr,
+        }
+    }
+
     /// True as 1, false as 0.
-    pub fn as_integer(&self, flag: Expr, syntax: &Syntax) -> Result<Expr, QueryError> {
-        self.computed(Operation::Cast { is_try: false }, vec![flag], ValueType::I64, syntax)
+    pub fn as_integer(&self, flag: Typed, syntax: &Syntax) -> Translated {
+        self.computed(Operation::Cast { is_try: false }, vec![flag], ValueType::I64, syntax).map(Typed::from)
+    }
+
+    fn is_missing(&self, inner: &Syntax) -> Result<Expr, QueryError> {
+        Ok(match self.expr(inner)?.expr {
+            Expr::Constant(value) if self.is_current() => Expr::Constant(Value::Bool(value.is_missing())),
+            expr => Expr::IsMissing(Box::new(expr)),
+        })
     }
 
     /// `inner is true` or `inner is false`, which are never null.
     fn is(&self, inner: &Syntax, wanted: bool, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let arguments = vec![negated_if(!wanted, self.condition(inner)?), Expr::Constant(Value::Bool(false))];
+        let arguments = vec![negated_if(!wanted, self.condition(inner)?).into(), Value::Bool(false).into()];
         self.computed(Operation::Coalesce, arguments, ValueType::Bool, syntax)
     }
 
     /// Equality in which null equals null.
     fn is_same(&self, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let [one, other] = [self.expr(left)?, self.expr(right)?].map(|side| Box::new(Expr::IsMissing(Box::new(side))));
-        let arguments = vec![self.compare(Comparison::Equal, left, right, syntax)?, Expr::And(one, other)];
+        let are_null = Expr::And(Box::new(self.is_missing(left)?), Box::new(self.is_missing(right)?));
+        let arguments = vec![compare(self, Comparison::Equal, [left, right], syntax)?.into(), are_null.into()];
         self.computed(Operation::Coalesce, arguments, ValueType::Bool, syntax)
     }
 
-    pub fn unknown(&self, syntax: &Syntax) -> QueryError {
-        self.mismatch(format!("`{syntax}` is not supported here"), syntax)
+    /// The column of this name, if some row has it.
+    pub fn existing(&self, name: &str) -> Option<usize> {
+        self.schema.find(name).filter(|index| !self.context.readings.get(*index).is_some_and(|it| it.is_absent))
     }
 
-    fn column(&self, name: &Ident) -> Result<Expr, QueryError> {
-        if let Some(index) = self.schema.find(&name.value) {
-            return Ok(Expr::Column { index, kind: self.schema.fields()[index].kind });
+    fn column(&self, name: &Ident) -> Translated {
+        if self.existing(&name.value).is_none()
+            && let Some(term) = self.context.statement.fallback(self.part, name)
+        {
+            return Translator { part: term.part, ..*self }.expr(&term.syntax);
         }
-        let names: Vec<&str> = self.schema.fields().iter().map(|field| field.name.as_str()).collect();
-        Err(unknown_column(&name.value, &names, &self.place(name.span.start)))
-    }
-
-    fn literal(&self, literal: &Literal, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let value = match literal {
-            Literal::Number(text, _) => {
-                number(text).ok_or_else(|| self.mismatch(format!("`{text}` does not fit in 64 bits"), syntax))?
-            }
-            Literal::SingleQuotedString(text) => Value::Text(text.as_str().into()),
-            Literal::Boolean(flag) => Value::Bool(*flag),
-            Literal::Null => Value::Missing,
-            _ => return Err(self.unknown(syntax)),
+        let Some(index) = self.schema.find(&name.value) else {
+            let names: Vec<&str> = self.schema.fields().iter().map(|field| field.name.as_str()).collect();
+            return Err(unknown_column(&name.value, &names, &self.place(name.span.start)));
         };
-        Ok(Expr::Constant(value))
+        let column = Expr::Column { index, kind: self.schema.fields()[index].kind };
+        Ok(match self.context.readings.get(index) {
+            _ if !self.is_current() => column.into(),
+            Some(readings) if readings.is_untyped => Typed::null(),
+            _ => Typed { source: Some(index), ..Typed::new(column, self.schema.logical(index)) },
+        })
     }
 
-    pub fn timestamp_literal(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let micros = timestamp::parse(text)
-            .ok_or_else(|| self.mismatch(format!("`{text}` is not a timestamp like 2013-07-04T10:00:00Z"), syntax))?;
-        Ok(Expr::Constant(Value::Timestamp(micros)))
-    }
-
-    fn unary(&self, operator: UnaryOperator, inner: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
-        // The smallest i64 has no positive counterpart, so the sign is read together with the digits.
-        if let (UnaryOperator::Minus, Some(text)) = (operator, digits_of(inner)) {
-            let negative = number(&format!("-{text}"));
-            let out_of_range = || self.mismatch(format!("`-{text}` does not fit in 64 bits"), syntax);
-            return negative.map(Expr::Constant).ok_or_else(out_of_range);
+    /// The constant that digits are. Under the current rules it is exact unless it has an exponent.
+    pub fn number(&self, digits: &str) -> Option<Typed> {
+        let digits = if self.is_current() { digits.replace('_', "") } else { digits.to_owned() };
+        if let Ok(integer) = digits.parse() {
+            return Some(Value::I64(integer).into());
         }
-        let operand = self.expr(inner)?;
-        match operator {
-            UnaryOperator::Not => {
-                self.must_be_bool(&operand, inner)?;
-                Ok(not(operand))
-            }
-            UnaryOperator::Plus if is_number(operand.kind()) => Ok(operand),
-            UnaryOperator::Minus if is_number(operand.kind()) => {
-                let zero = if operand.kind() == ValueType::F64 { Value::F64(0.0) } else { Value::I64(0) };
-                let place = self.place(syntax.span().start);
-                let left = Box::new(Expr::Constant(zero));
-                let right = Box::new(operand);
-                Ok(Expr::Arithmetic { operator: Arithmetic::Subtract, left, right, place })
-            }
+        let exact = (self.is_current() && !digits.contains(['e', 'E'])).then(|| decimal::literal(&digits));
+        let float = digits.parse().ok().filter(|_| digits.contains(['.', 'e', 'E']));
+        exact.flatten().or(float.map(|float| Value::F64(Value::canonical(float)).into()))
+    }
+
+    fn number_literal(&self, digits: &str, syntax: &Syntax) -> Translated {
+        self.number(digits).ok_or_else(|| self.mismatch(format!("`{digits}` does not fit in 64 bits"), syntax))
+    }
+
+    fn literal(&self, literal: &Literal, syntax: &Syntax) -> Translated {
+        match literal {
+            Literal::Number(digits, _) => self.number_literal(digits, syntax),
+            Literal::SingleQuotedString(text) => Ok(Typed::of_text(text)),
+            Literal::Boolean(flag) => Ok(Value::Bool(*flag).into()),
+            Literal::Null => Ok(Typed::null()),
             _ => Err(self.unknown(syntax)),
         }
     }
 
-    fn must_be_bool(&self, expr: &Expr, syntax: &Syntax) -> Result<(), QueryError> {
-        if expr.kind() == ValueType::Bool || is_null(expr) {
-            return Ok(());
+    fn typed_literal(&self, typed: &TypedString, syntax: &Syntax) -> Translated {
+        let Literal::SingleQuotedString(text) = &typed.value.value else { return Err(self.unknown(syntax)) };
+        match casts::target_of(&typed.data_type) {
+            Some(LogicalType::Date) => {
+                let time = self.temporal_literal(text, LogicalType::Timestamp, syntax)?;
+                functions::builtin(self, "date", vec![time], syntax)
+            }
+            Some(LogicalType::Time) if self.is_current() => self.temporal_literal(text, LogicalType::Time, syntax),
+            _ => self.temporal_literal(text, LogicalType::Timestamp, syntax),
         }
-        Err(self.mismatch(format!("`{syntax}` is {}, where true or false is needed", expr.kind()), syntax))
     }
 
-    fn binary(
+    /// The timestamp, time or interval that a text stands for.
+    pub fn temporal_literal(&self, text: &str, logical: LogicalType, syntax: &Syntax) -> Translated {
+        let (value, example) = match logical {
+            LogicalType::Time => (logical.parse(text), "a time like 09:30:00"),
+            LogicalType::Interval => {
+                (timestamp::parse_interval(text).map(Value::I64), "an interval like 2 days 3 hours")
+            }
+            _ => (timestamp::parse(text).map(Value::Timestamp), "a timestamp like 2013-07-04T10:00:00Z"),
+        };
+        let value = value.ok_or_else(|| self.mismatch(format!("`{}` is not {example}", escaped(text, 200)), syntax))?;
+        Ok(Typed::new(Expr::Constant(value), logical))
+    }
+
+    fn unary(&self, operator: UnaryOperator, inner: &Syntax, syntax: &Syntax) -> Translated {
+        // The smallest i64 has no positive counterpart, so the sign is read together with the digits.
+        if let (UnaryOperator::Minus, Some(digits)) = (operator, digits_of(inner).filter(|it| !it.starts_with('-'))) {
+            return self.number_literal(&format!("-{digits}"), syntax);
+        }
+        if operator == UnaryOperator::Not {
+            return Ok(negated_if(true, self.condition(inner)?).into());
+        }
+        let operand = self.as_quantity(self.expr(inner)?, inner)?;
+        let zero = match operand.logical {
+            LogicalType::F64 => Value::F64(0.0).into(),
+            LogicalType::Interval => Typed::new(Expr::Constant(Value::I64(0)), LogicalType::Interval),
+            _ if operand.is_number() => Value::I64(0).into(),
+            _ => return Err(self.unknown(syntax)),
+        };
+        match operator {
+            UnaryOperator::Plus => Ok(operand),
+            UnaryOperator::Minus => self.arithmetic(Arithmetic::Subtract, [zero, operand], [inner, inner], syntax),
+            _ => Err(self.unknown(syntax)),
+        }
+    }
+
+    fn binary(&self, operator: &BinaryOperator, [left, right]: [&Syntax; 2], syntax: &Syntax) -> Translated {
+        if let Some(comparison) = comparison_of(operator) {
+            return compare(self, comparison, [left, right], syntax).map(Typed::from);
+        }
+        if let Some(sign @ (Arithmetic::Add | Arithmetic::Subtract)) = arithmetic_of(operator)
+            && let Some(moved) = temporal::shift(self, sign, [left, right], syntax).transpose()
+        {
+            return moved;
+        }
+        let operands = [self.expr(left)?, self.expr(right)?];
+        self.combine(operator, operands, [left, right], syntax)
+    }
+
+    #[inline(never)]
+    fn combine(
         &self,
         operator: &BinaryOperator,
-        left: &Syntax,
-        right: &Syntax,
+        operands: [Typed; 2],
+        sides: [&Syntax; 2],
         syntax: &Syntax,
-    ) -> Result<Expr, QueryError> {
-        let comparison = match operator {
-            BinaryOperator::Eq => Some(Comparison::Equal),
-            BinaryOperator::NotEq => Some(Comparison::NotEqual),
-            BinaryOperator::Lt => Some(Comparison::Less),
-            BinaryOperator::LtEq => Some(Comparison::LessOrEqual),
-            BinaryOperator::Gt => Some(Comparison::Greater),
-            BinaryOperator::GtEq => Some(Comparison::GreaterOrEqual),
-            _ => None,
-        };
-        if let Some(comparison) = comparison {
-            return self.compare(comparison, left, right, syntax);
+    ) -> Translated {
+        use BinaryOperator::{PGRegexIMatch, PGRegexMatch, PGRegexNotIMatch, PGRegexNotMatch};
+        if let Some(arithmetic) = arithmetic_of(operator) {
+            return self.arithmetic(arithmetic, operands, sides, syntax);
         }
-        let arithmetic = match operator {
-            BinaryOperator::Plus => Arithmetic::Add,
-            BinaryOperator::Minus => Arithmetic::Subtract,
-            BinaryOperator::Multiply => Arithmetic::Multiply,
-            BinaryOperator::Divide => Arithmetic::Divide,
-            BinaryOperator::DuckIntegerDivide => Arithmetic::DivideWhole,
-            BinaryOperator::Modulo => Arithmetic::Remainder,
-            BinaryOperator::BitwiseXor | BinaryOperator::PGExp => {
-                return Err(self.mismatch("there is no operator `^`: write pow(x, y)".to_owned(), syntax));
-            }
-            BinaryOperator::StringConcat => {
-                let texts = vec![self.expr(left)?, self.expr(right)?];
-                return self.computed(Operation::Concat { skips_nulls: false }, texts, ValueType::Text, syntax);
-            }
+        let [one, other] = operands;
+        match operator {
             BinaryOperator::And | BinaryOperator::Or => {
-                let one = Box::new(self.condition(left)?);
-                let other = Box::new(self.condition(right)?);
-                let is_and = *operator == BinaryOperator::And;
-                return Ok(if is_and { Expr::And(one, other) } else { Expr::Or(one, other) });
+                let one = Box::new(self.checked_condition(one, sides[0])?);
+                let other = Box::new(self.checked_condition(other, sides[1])?);
+                Ok(if *operator == BinaryOperator::And { Expr::And(one, other) } else { Expr::Or(one, other) }.into())
             }
-            _ => return Err(self.mismatch(format!("the operator `{operator}` is not supported here"), syntax)),
-        };
-        if matches!(arithmetic, Arithmetic::Add | Arithmetic::Subtract)
-            && let Some(moved) = functions::date_arithmetic(self, arithmetic == Arithmetic::Add, (left, right), syntax)?
-        {
-            return Ok(moved);
+            BinaryOperator::StringConcat => functions::concat(self, vec![one, other], false, syntax),
+            BinaryOperator::BitwiseXor | BinaryOperator::PGExp => {
+                Err(self.mismatch("there is no operator `^`: write pow(x, y)".to_owned(), syntax))
+            }
+            BinaryOperator::Arrow | BinaryOperator::LongArrow if self.is_current() => {
+                documents::extract(self, one, other, *operator == BinaryOperator::LongArrow, syntax)
+            }
+            PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch if self.is_current() => {
+                let options = if matches!(operator, PGRegexIMatch | PGRegexNotIMatch) { "i" } else { "" };
+                let test = truth(patterns::matches(self, [one, other], options, false, syntax)?);
+                Ok(negated_if(matches!(operator, PGRegexNotMatch | PGRegexNotIMatch), test).into())
+            }
+            _ => Err(self.mismatch(format!("the operator `{operator}` is not supported here"), syntax)),
         }
-        self.arithmetic(arithmetic, left, right, syntax)
     }
 
     pub fn arithmetic(
         &self,
         operator: Arithmetic,
-        left: &Syntax,
-        right: &Syntax,
+        [one, other]: [Typed; 2],
+        [left, right]: [&Syntax; 2],
         syntax: &Syntax,
-    ) -> Result<Expr, QueryError> {
-        let mut one = self.expr(left)?;
-        let mut other = self.expr(right)?;
-        if (one.kind(), other.kind(), operator) == (ValueType::Timestamp, ValueType::Timestamp, Arithmetic::Subtract) {
-            one = Expr::Micros(Box::new(one));
-            other = Expr::Micros(Box::new(other));
+    ) -> Translated {
+        if self.is_current() && (one.is_null() || other.is_null()) {
+            return Ok(Typed::null());
         }
-        if (one.kind(), other.kind()) == (ValueType::Timestamp, ValueType::I64) {
+        // Text that is subtracted from an instant, or an instant from it, is one too.
+        let quantity = |operand: Typed, beside: &Typed, side| {
+            let is_open = operand.is_dynamic() || operand.constant_text().is_some();
+            if self.is_current() && is_open && beside.is_instant() && operator == Arithmetic::Subtract {
+                let is_date = operand.constant_text().is_some_and(|text| text.len() == 10);
+                let instant = self.as_temporal(operand, LogicalType::Timestamp, side)?;
+                return Ok(if is_date { Typed::new(instant.expr, LogicalType::Date) } else { instant });
+            }
+            self.as_quantity(operand, side)
+        };
+        let one = quantity(one, &other, left)?;
+        let other = quantity(other, &one, right)?;
+        if let Some(temporal) = temporal::arithmetic(self, operator, [&one, &other], syntax)? {
+            return Ok(temporal);
+        }
+        if (one.logical, other.logical) == (LogicalType::Timestamp, LogicalType::I64) {
             let message = format!("`{left}` is timestamp, not a number: write `interval {right} day` to move it");
             return Err(self.mismatch(message, left));
         }
+        let mut one = self.as_number(one, left)?;
+        let mut other = self.as_number(other, right)?;
         for (operand, syntax) in [(&one, left), (&other, right)] {
-            if !is_number(operand.kind()) {
-                return Err(self.mismatch(format!("`{syntax}` is {}, not a number", operand.kind()), syntax));
+            if !operand.is_number() {
+                return Err(self.mismatch(format!("`{syntax}` is {}, not a number", operand.logical), syntax));
             }
         }
-        if operator == Arithmetic::Divide || one.kind() != other.kind() {
-            one = as_float(one);
-            other = as_float(other);
+        let has_decimal = one.is_decimal() || other.is_decimal();
+        if has_decimal && let Some(exact) = decimal::arithmetic(self, operator, [&one, &other], syntax) {
+            return Ok(exact);
         }
-        let place = self.place(syntax.span().start);
-        Ok(Expr::Arithmetic { operator, left: Box::new(one), right: Box::new(other), place })
-    }
-
-    pub fn compare<'s>(
-        &self,
-        mut operator: Comparison,
-        mut left: &'s Syntax,
-        mut right: &'s Syntax,
-        syntax: &Syntax,
-    ) -> Result<Expr, QueryError> {
-        let mut one = self.expr(left)?;
-        let mut other = self.expr(right)?;
-        if one.constant().is_some() && (other.constant().is_none() || one.kind() == ValueType::Text) {
-            operator = operator.mirrored();
-            std::mem::swap(&mut one, &mut other);
-            std::mem::swap(&mut left, &mut right);
+        if has_decimal || operator == Arithmetic::Divide || one.logical != other.logical {
+            one = self.float(one, left)?.into();
+            other = self.float(other, right)?.into();
         }
-        if is_null(&one) || is_null(&other) {
-            return Ok(Expr::And(Box::new(Expr::Constant(Value::Missing)), Box::new(Expr::Constant(Value::Missing))));
-        }
-        if let (Some(text @ Value::Text(digits)), ValueType::I64 | ValueType::F64 | ValueType::Bool) =
-            (other.constant(), one.kind())
-        {
-            let value = if one.kind() == ValueType::Bool { cast(text, ValueType::Bool) } else { number(digits.trim()) };
-            other = value.map_or(other, Expr::Constant);
-        }
-        match (one.kind(), other.kind()) {
-            (ValueType::Text, ValueType::Text) => return self.compare_texts(operator, &one, &other, syntax),
-            (ValueType::Timestamp, ValueType::Text) => {
-                if let Some(Value::Text(text)) = other.constant() {
-                    other = self.timestamp_literal(text, right)?;
-                }
-            }
-            (ValueType::Bool, ValueType::Bool) => match (operator, other.constant()) {
-                (Comparison::Equal, Some(Value::Bool(flag))) => return Ok(negated_if(!flag, one)),
-                (Comparison::NotEqual, Some(Value::Bool(flag))) => return Ok(negated_if(*flag, one)),
-                _ => (one, other) = (self.as_integer(one, left)?, self.as_integer(other, right)?),
-            },
-            (left, right) if left != right && is_number(left) && is_number(right) => {
-                one = as_float(one);
-                other = as_float(other);
-            }
-            _ => {}
-        }
-        if one.kind() != other.kind() {
-            let message = format!("`{left}` is {} and `{right}` is {}: they do not compare", one.kind(), other.kind());
-            return Err(self.mismatch(message, syntax));
-        }
-        Ok(Expr::Compare { operator, left: Box::new(one), right: Box::new(other) })
-    }
-
-    fn compare_texts(
-        &self,
-        operator: Comparison,
-        left: &Expr,
-        right: &Expr,
-        syntax: &Syntax,
-    ) -> Result<Expr, QueryError> {
-        match (left, right) {
-            (Expr::Column { index, .. }, Expr::Constant(Value::Text(text))) => {
-                Ok(Expr::Text { column: *index, test: StringPredicate::Compare(operator, text.to_string()) })
-            }
-            (Expr::Column { index: left, .. }, Expr::Column { index: right, .. }) => {
-                Ok(Expr::TextCompare { operator, left: *left, right: *right })
-            }
-            (Expr::Constant(left), Expr::Constant(right)) => {
-                Ok(Expr::Constant(Value::Bool(operator.holds(left.cmp(right)))))
-            }
-            _ => Err(self.unknown(syntax)),
-        }
-    }
-
-    fn in_list(&self, expr: &Syntax, list: &[Syntax], syntax: &Syntax) -> Result<Expr, QueryError> {
-        let texts: Option<Vec<String>> = list.iter().map(|item| string_of(item).map(str::to_owned)).collect();
-        if let (Some(texts), Expr::Column { index, kind: ValueType::Text }) = (texts, self.expr(expr)?) {
-            return Ok(Expr::Text { column: index, test: StringPredicate::In(texts) });
-        }
-        let mut tests = Vec::new();
-        for item in list {
-            tests.push(self.compare(Comparison::Equal, expr, item, syntax)?);
-        }
-        let either = |one, other| Expr::Or(Box::new(one), Box::new(other));
-        balanced(tests, &either).ok_or_else(|| self.mismatch("an empty list".to_owned(), syntax))
-    }
-
-    fn like(&self, expr: &Syntax, pattern: &Syntax, ignores_case: bool) -> Result<Expr, QueryError> {
-        match (self.expr(expr)?, self.expr(pattern)?) {
-            (Expr::Column { index, kind: ValueType::Text }, Expr::Constant(Value::Text(pattern))) => Ok(Expr::Text {
-                column: index,
-                test: StringPredicate::Like { pattern: pattern.to_string(), ignores_case },
-            }),
-            (other, Expr::Constant(Value::Text(_))) => {
-                Err(self.mismatch(format!("`like` takes a text column, `{expr}` is {}", other.kind()), expr))
-            }
-            _ => Err(self.mismatch(format!("`like` takes a constant pattern, not `{pattern}`"), pattern)),
-        }
+        Ok(self.operate(operator, one.expr, other.expr, syntax).into())
     }
 }
 
-/// Joins tests in a tree of logarithmic depth, so that a long list is not a deep expression.
-fn balanced(mut tests: Vec<Expr>, join: &dyn Fn(Expr, Expr) -> Expr) -> Option<Expr> {
-    if tests.len() > 1 {
-        let right = tests.split_off(tests.len() / 2);
-        return Some(join(balanced(tests, join)?, balanced(right, join)?));
-    }
-    tests.pop()
-}
-
-/// Whether it is the constant null, which fits any type.
-pub fn is_null(expr: &Expr) -> bool {
-    expr.constant().is_some_and(Value::is_missing)
-}
-
-pub fn is_number(kind: ValueType) -> bool {
-    matches!(kind, ValueType::I64 | ValueType::F64)
-}
-
-pub fn as_float(expr: Expr) -> Expr {
-    match expr {
-        Expr::Constant(Value::I64(number)) => Expr::Constant(Value::F64(number as f64)),
-        expr if expr.kind() == ValueType::F64 => expr,
-        expr => Expr::ToFloat(Box::new(expr)),
+fn arithmetic_of(operator: &BinaryOperator) -> Option<Arithmetic> {
+    match operator {
+        BinaryOperator::Plus => Some(Arithmetic::Add),
+        BinaryOperator::Minus => Some(Arithmetic::Subtract),
+        BinaryOperator::Multiply => Some(Arithmetic::Multiply),
+        BinaryOperator::Divide => Some(Arithmetic::Divide),
+        BinaryOperator::DuckIntegerDivide => Some(Arithmetic::DivideWhole),
+        BinaryOperator::Modulo => Some(Arithmetic::Remainder),
+        _ => None,
     }
 }
 
-fn not(expr: Expr) -> Expr {
-    Expr::Not(Box::new(expr))
+/// A condition, also if it is the constant null.
+fn truth(condition: Typed) -> Expr {
+    if condition.is_null() { unknown_truth() } else { condition.expr }
 }
 
-fn negated_if(is_negated: bool, expr: Expr) -> Expr {
-    if is_negated { not(expr) } else { expr }
-}
-
-fn number(text: &str) -> Option<Value> {
-    if text.contains(['.', 'e', 'E']) {
-        return text.parse().ok().map(|number: f64| Value::F64(Value::canonical(number)));
-    }
-    text.parse().ok().map(Value::I64)
+pub fn negated_if(is_negated: bool, expr: Expr) -> Expr {
+    if is_negated { Expr::Not(Box::new(expr)) } else { expr }
 }
 
 /// The known name with the smallest edit distance to `name`, if it is close enough to suggest.

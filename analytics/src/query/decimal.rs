@@ -1,0 +1,346 @@
+//! Exact decimals: constants, comparison, arithmetic, rounding and casts.
+//!
+//! A decimal is a scaled i64, which the kernels compute with, or else *wide*: text that sorts as the number does.
+//!
+//! **Invariant.** A result is exact, fails with an overflow, or is a double. If a decimal column becomes a double for
+//! lack of digits, there is a warning.
+
+use super::{
+    Arithmetic, Comparison, Expr, QueryError,
+    translate::Translator,
+    typed::{Translated, Typed, text_in},
+};
+use crate::{
+    logical::{LogicalType, NARROW_PRECISION_MAX, PRECISION_MAX, format_decimal, parse_decimal, unscaled},
+    text::quoted,
+    value::{Value, ValueType},
+};
+use sqlparser::ast::Expr as Syntax;
+use std::cmp::Ordering;
+
+/// With at most this many digits after the point, an i64 holds 92 billion: enough to compute exactly even where the
+/// precision does not rule out an overflow.
+const ROOMY_SCALE_MAX: u8 = 8;
+
+/// The digits of an i64.
+const INTEGER_DIGITS: u8 = 19;
+
+/// How digits are dropped.
+#[derive(Clone, Copy)]
+pub enum Rounding {
+    HalfAway,
+    Down,
+    Up,
+    TowardsZero,
+}
+
+/// The digits of an exact number before and after the point.
+#[derive(Clone, Copy)]
+struct Digits {
+    whole: u8,
+    scale: u8,
+}
+
+impl Digits {
+    fn of(number: &Typed) -> Option<Digits> {
+        match (number.logical, number.expr.constant()) {
+            (LogicalType::Decimal { precision, scale }, _) => Some(Digits { whole: precision - scale, scale }),
+            (LogicalType::I64, Some(Value::I64(number))) => Some(Digits { whole: count((*number).into()), scale: 0 }),
+            (LogicalType::I64, _) => Some(Digits { whole: INTEGER_DIGITS, scale: 0 }),
+            _ => None,
+        }
+    }
+
+    fn covering(self, other: Digits) -> Digits {
+        Digits { whole: self.whole.max(other.whole), scale: self.scale.max(other.scale) }
+    }
+
+    fn is_narrow(self) -> bool {
+        self.whole + self.scale <= NARROW_PRECISION_MAX
+    }
+
+    fn logical(self) -> LogicalType {
+        LogicalType::Decimal { precision: (self.whole + self.scale).clamp(1, PRECISION_MAX), scale: self.scale }
+    }
+}
+
+fn count(number: i128) -> u8 {
+    number.unsigned_abs().checked_ilog10().map_or(0, |log| log as u8 + 1)
+}
+
+fn power(exponent: u8) -> Option<i128> {
+    10_i128.checked_pow(exponent.into())
+}
+
+pub fn scale_of(number: &Typed) -> u8 {
+    if let LogicalType::Decimal { scale, .. } = number.logical { scale } else { 0 }
+}
+
+pub fn is_wide(number: &Typed) -> bool {
+    number.is_decimal() && number.expr.kind() == ValueType::Text
+}
+
+/// Whether it comes from a decimal column.
+fn is_strict(number: &Typed) -> bool {
+    number.is_decimal() && !number.is_loose
+}
+
+/// A scaled number as a value of `kind`, if that holds it.
+fn stored(number: i128, kind: ValueType) -> Option<Value> {
+    match kind {
+        ValueType::Text => LogicalType::decimal(PRECISION_MAX, 0)?.parse(&number.to_string()),
+        _ => i64::try_from(number).ok().map(Value::I64),
+    }
+}
+
+fn constant(number: i128, scale: u8) -> Option<Typed> {
+    let logical = LogicalType::decimal(count(number).max(scale).max(1), scale)?;
+    Some(Typed::new(Expr::Constant(stored(number, logical.physical())?), logical).loose(true))
+}
+
+/// The constant that digits such as `-0.05` are; `None` beyond 38 digits.
+pub fn literal(digits: &str) -> Option<Typed> {
+    let scale = u8::try_from(digits.split_once('.').map_or(0, |(_, fraction)| fraction.len())).ok()?;
+    Some(constant(parse_decimal(digits, scale)?, scale)?.loose(digits.contains('.')))
+}
+
+fn nearest_float(value: &Value, scale: u8) -> Value {
+    let number = unscaled(value).and_then(|number| format_decimal(number, scale).parse().ok());
+    number.map_or(Value::Missing, |number| Value::F64(Value::canonical(number)))
+}
+
+pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<Expr, QueryError> {
+    let scale = scale_of(&number);
+    if let Some(value) = number.expr.constant() {
+        return Ok(Expr::Constant(nearest_float(value, scale)));
+    }
+    if !is_wide(&number) {
+        let unit = Expr::Constant(Value::F64(10_f64.powi(scale.into())));
+        return Ok(it.operate(Arithmetic::Divide, Expr::ToFloat(Box::new(number.expr)), unit, syntax));
+    }
+    match number.source {
+        Some(_) => it.record(&number, LogicalType::F64),
+        None if is_strict(&number) => warn_of_doubles(it),
+        None => {}
+    }
+    it.apply(vec![number], ValueType::F64, syntax, move |values| Ok(nearest_float(&values[0], scale)))
+}
+
+fn warn_of_doubles(it: &Translator<'_>) {
+    it.warn("decimals of more than 18 digits are computed as doubles, which keep 15: cast them to decimal(18, …)");
+}
+
+/// A narrow number with more digits after the point.
+fn scaled_up(it: &Translator<'_>, number: Typed, scale: u8, syntax: &Syntax) -> Expr {
+    match scale - scale_of(&number) {
+        0 => number.expr,
+        more => {
+            it.operate(Arithmetic::Multiply, number.expr, Expr::Constant(Value::I64(10_i64.pow(more.into()))), syntax)
+        }
+    }
+}
+
+fn rescaled(number: i128, from: u8, to: u8, rounding: Rounding) -> Option<i128> {
+    if to >= from {
+        return number.checked_mul(power(to - from)?);
+    }
+    let unit = power(from - to)?;
+    let rest = number % unit;
+    let is_moved = match rounding {
+        Rounding::HalfAway => rest.abs() >= unit / 2,
+        Rounding::Down => rest < 0,
+        Rounding::Up => rest > 0,
+        Rounding::TowardsZero => false,
+    };
+    Some(number / unit + if is_moved { rest.signum() } else { 0 })
+}
+
+/// The comparison of two numbers of which one is a decimal; `None` if they compare as doubles.
+pub fn compare(
+    it: &Translator<'_>,
+    operator: Comparison,
+    [left, right]: [&Typed; 2],
+    syntax: &Syntax,
+) -> Result<Option<Expr>, QueryError> {
+    let (Some(one), Some(other)) = (Digits::of(left), Digits::of(right)) else { return Ok(None) };
+    let digits = one.covering(other);
+    let is_stored_alike = one.scale == other.scale && left.expr.kind() == right.expr.kind();
+    let is_constant = right.expr.constant().is_some();
+    // A constant can be scaled now, whatever the precision of the other side.
+    let fits = digits.is_narrow() || (is_constant && one.scale >= other.scale && other.whole + one.scale <= 18);
+    if !is_wide(left) && !is_wide(right) && (fits || is_stored_alike) {
+        let [left, right] = [left, right].map(|side| Box::new(scaled_up(it, side.clone(), digits.scale, syntax)));
+        return Ok(Some(Expr::Compare { operator, left, right }));
+    }
+    if left.logical == LogicalType::I64 && is_constant && right.is_loose {
+        return Ok(None);
+    }
+    let exact = it.apply(vec![left.clone(), right.clone()], ValueType::Bool, syntax, move |values| {
+        let [left, right] = [0, 1].map(|side| unscaled(&values[side]).unwrap_or_default());
+        let widened = |number, scale| rescaled(number, scale, digits.scale, Rounding::HalfAway);
+        // Only the side with the smaller scale can overflow, and then its sign decides.
+        let order: Ordering = match (widened(left, one.scale), widened(right, other.scale)) {
+            (Some(left), Some(right)) => left.cmp(&right),
+            (None, _) => left.cmp(&0),
+            (_, None) => 0.cmp(&right),
+        };
+        Ok(Value::Bool(operator.holds(order)))
+    });
+    exact.map(Some)
+}
+
+/// Arithmetic on two numbers of which one is a decimal; `None` if it is that of doubles.
+pub fn arithmetic(
+    it: &Translator<'_>,
+    operator: Arithmetic,
+    [left, right]: [&Typed; 2],
+    syntax: &Syntax,
+) -> Option<Typed> {
+    let one = Digits::of(left)?;
+    let other = Digits::of(right)?;
+    let digits = match operator {
+        Arithmetic::Multiply => Digits { whole: one.whole + other.whole, scale: one.scale + other.scale },
+        Arithmetic::Add | Arithmetic::Subtract => {
+            Digits { whole: one.whole.max(other.whole) + 1, ..one.covering(other) }
+        }
+        Arithmetic::Remainder => one.covering(other),
+        Arithmetic::Divide | Arithmetic::DivideWhole => return None,
+    };
+    let scales = if operator == Arithmetic::Multiply { [one.scale, other.scale] } else { [digits.scale; 2] };
+    let is_strict = is_strict(left) || is_strict(right);
+    if let (Some(first), Some(second)) = (left.expr.constant(), right.expr.constant()) {
+        let first = rescaled(unscaled(first)?, one.scale, scales[0], Rounding::HalfAway)?;
+        let second = rescaled(unscaled(second)?, other.scale, scales[1], Rounding::HalfAway)?;
+        let folded = match operator {
+            Arithmetic::Add => first.checked_add(second),
+            Arithmetic::Subtract => first.checked_sub(second),
+            Arithmetic::Multiply => first.checked_mul(second),
+            _ => first.checked_rem(second),
+        };
+        return Some(constant(folded?, digits.scale)?.loose(!is_strict));
+    }
+    let has_room = !is_wide(left) && !is_wide(right) && digits.scale <= ROOMY_SCALE_MAX;
+    let [first, second] = [(left, scales[0]), (right, scales[1])];
+    if digits.is_narrow() || (is_strict && has_room) {
+        let [first, second] = [first, second].map(|(side, scale)| scaled_up(it, side.clone(), scale, syntax));
+        return Some(Typed::new(it.operate(operator, first, second, syntax), digits.logical()).loose(!is_strict));
+    }
+    if is_strict && !is_wide(left) && !is_wide(right) {
+        warn_of_doubles(it);
+    }
+    if !has_room {
+        return None;
+    }
+    // Doubles hold the scaled integers exactly up to 2^53 and never overflow, so `3 * 0.1` is the double of 0.3.
+    let unit = |digits: u8| Expr::Constant(Value::F64(10_f64.powi(digits.into())));
+    let [first, second] = [first, second].map(|(side, scale)| {
+        let float = match &side.expr {
+            Expr::Constant(Value::I64(number)) => Expr::Constant(Value::F64(*number as f64)),
+            expr => Expr::ToFloat(Box::new(expr.clone())),
+        };
+        match scale - scale_of(side) {
+            0 => float,
+            more => it.operate(Arithmetic::Multiply, float, unit(more), syntax),
+        }
+    });
+    let scaled = it.operate(operator, first, second, syntax);
+    Some(it.operate(Arithmetic::Divide, scaled, unit(digits.scale), syntax).into())
+}
+
+/// Alternatives as one decimal type; `None` if they are doubles.
+pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result<Option<Vec<Typed>>, QueryError> {
+    let mut digits = Digits { whole: 0, scale: 0 };
+    for operand in operands.iter().filter(|operand| !operand.is_null()) {
+        let Some(more) = Digits::of(operand) else { return Ok(None) };
+        digits = digits.covering(more);
+    }
+    let is_strict = operands.iter().any(is_strict);
+    if !is_strict && !digits.is_narrow() {
+        return Ok(None);
+    }
+    let has_room = !operands.iter().any(is_wide) && (digits.is_narrow() || digits.scale <= ROOMY_SCALE_MAX);
+    let convert = |operand: &Typed| {
+        let expr = match operand.clone() {
+            null if null.is_null() => return Ok(null),
+            narrow if has_room => scaled_up(it, narrow, digits.scale, syntax),
+            wide => rescale(it, wide, (digits.scale, Rounding::HalfAway), ValueType::Text, syntax)?,
+        };
+        Ok(Typed::new(expr, digits.logical()).loose(!is_strict))
+    };
+    operands.iter().map(convert).collect::<Result<_, _>>().map(Some)
+}
+
+fn rescale(
+    it: &Translator<'_>,
+    number: Typed,
+    (scale, rounding): (u8, Rounding),
+    kind: ValueType,
+    syntax: &Syntax,
+) -> Result<Expr, QueryError> {
+    let from = scale_of(&number);
+    it.apply(vec![number], kind, syntax, move |values| {
+        let number = unscaled(&values[0]).and_then(|number| rescaled(number, from, scale, rounding));
+        number
+            .and_then(|number| stored(number, kind))
+            .ok_or_else(|| "a decimal has too many digits: cast it to double".into())
+    })
+}
+
+/// A decimal with at most `scale` digits after the point.
+pub fn round(it: &Translator<'_>, number: Typed, scale: u8, rounding: Rounding, syntax: &Syntax) -> Translated {
+    let LogicalType::Decimal { precision, scale: from } = number.logical else { return Ok(number) };
+    if scale >= from {
+        return Ok(number);
+    }
+    let is_loose = number.is_loose;
+    let kind = number.expr.kind();
+    let rounded = rescale(it, number, (scale, rounding), kind, syntax)?;
+    Ok(Typed::new(rounded, LogicalType::Decimal { precision, scale }).loose(is_loose))
+}
+
+/// The absolute value of a wide decimal.
+pub fn wide_absolute(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Translated {
+    let Typed { logical, is_loose, .. } = number;
+    let absolute = it.apply(vec![number], ValueType::Text, syntax, |values| {
+        Ok(unscaled(&values[0]).and_then(|number| stored(number.abs(), ValueType::Text)).unwrap_or(Value::Missing))
+    });
+    Ok(Typed::new(absolute?, logical).loose(is_loose))
+}
+
+/// A number or a text as a decimal, or a decimal as an integer. Halves are rounded away from zero.
+pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bool, syntax: &Syntax) -> Translated {
+    let (precision, scale) = match target {
+        LogicalType::Decimal { precision, scale } => (precision, scale),
+        _ => (INTEGER_DIGITS, 0),
+    };
+    let source = operand.logical;
+    let from = scale_of(&operand);
+    let is_strict = is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
+    // More digits before the point do not make an i64 wide.
+    let stays_narrow =
+        operand.is_decimal() && !is_wide(&operand) && scale <= ROOMY_SCALE_MAX && operand.source.is_some();
+    let kind = if stays_narrow && scale <= from { ValueType::I64 } else { target.physical() };
+    let converted = it.apply(vec![operand], kind, syntax, move |values| {
+        let of_float = |number: f64| number.is_finite().then(|| (number * 10_f64.powi(scale.into())).round() as i128);
+        let number = match (source, &values[0]) {
+            (_, Value::F64(number)) => of_float(*number),
+            (LogicalType::Text, value) => {
+                let text = text_in(value).trim();
+                let exact = (scale..=PRECISION_MAX).find_map(|from| Some((parse_decimal(text, from)?, from)));
+                match exact {
+                    Some((number, from)) => rescaled(number, from, scale, Rounding::HalfAway),
+                    None => text.parse().ok().and_then(of_float),
+                }
+            }
+            (_, value) => unscaled(value).and_then(|number| rescaled(number, from, scale, Rounding::HalfAway)),
+        };
+        match number.filter(|number| count(*number) <= precision).and_then(|number| stored(number, kind)) {
+            Some(value) => Ok(value),
+            None if is_try => Ok(Value::Missing),
+            None => {
+                Err(format!("{} cannot be cast to {target}; try_cast makes it null", quoted(&source.text(&values[0]))))
+            }
+        }
+    });
+    Ok(Typed::new(converted?, target).loose(!is_strict && target != LogicalType::I64))
+}
