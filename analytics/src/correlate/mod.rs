@@ -1,23 +1,22 @@
 //! Pearson correlation matrices of time series, over one window or rolling windows.
 //!
 //! The input has one column per series and one row per point in time, taken as levels or as returns. For each window
-//! the columns are mean-centred and their pairwise dot products computed, by `blocks` on the CPU or `kernel::cuda` on a
-//! GPU.
+//! the columns are mean-centred and their pairwise dot products computed, by `products` on the CPU or `kernel::cuda`
+//! on a GPU.
 //!
 //! **Invariant.** A coefficient uses the rows where both series have a value. It is between -1 and 1, and missing if a
 //! series is constant. The order of additions is fixed, so results are bit-identical on any number of threads.
 
 mod backend;
-mod blocks;
+mod products;
+mod window;
 
 pub use backend::{Backend, Computer};
 
-use crate::{
-    chunk::Chunk,
-    value::{Value, ValueType},
-};
-use std::{convert::Infallible, sync::Arc};
+use crate::{chunk::Chunk, kernel::cpu::dispatch::Level, value::ValueType};
+use std::sync::Arc;
 use thiserror::Error;
+use window::Window;
 
 /// The most series in one matrix.
 pub const SERIES_MAX: usize = 4_096;
@@ -118,18 +117,25 @@ impl Series {
     /// As [`Series::new`], and if a column is not numeric.
     pub fn of_chunks(chunks: &[Arc<Chunk>], columns: &[(usize, &str)]) -> Result<Series, CorrelateError> {
         let mut series = vec![Vec::new(); columns.len()];
+        let mut patterns = Vec::new();
         for chunk in chunks {
+            patterns.resize(chunk.rows(), 0);
             for ((index, name), series) in columns.iter().zip(&mut series) {
                 let column = &chunk.columns()[*index];
                 if !matches!(column.kind(), ValueType::I64 | ValueType::F64) {
                     return Err(CorrelateError::NotNumbers((*name).to_owned(), column.kind()));
                 }
-                let is_alive = |row: &usize| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row));
-                series.extend((0..chunk.rows()).filter(is_alive).map(|row| match column.get(row) {
-                    Value::I64(number) => number as f64,
-                    Value::F64(number) => number,
-                    _ => f64::NAN,
-                }));
+                column.patterns(0, &mut patterns);
+                let is_float = column.kind() == ValueType::F64;
+                series.reserve(chunk.rows_alive());
+                for (row, pattern) in patterns.iter().enumerate() {
+                    if chunk.deleted().is_some_and(|deleted| deleted.contains(row)) {
+                        continue;
+                    }
+                    let is_present = column.present().is_none_or(|present| present.contains(row));
+                    let number = if is_float { f64::from_bits(*pattern) } else { pattern.cast_signed() as f64 };
+                    series.push(if is_present { number } else { f64::NAN });
+                }
             }
         }
         Series::new(series)
@@ -179,9 +185,8 @@ impl Series {
     /// If the range is out of bounds.
     #[must_use]
     pub fn matrix(&self, first: usize, rows: usize, threads: usize) -> Matrix {
-        let products = |centred: &blocks::Centred| Ok::<_, Infallible>(centred.products(threads));
-        let Ok(matrix) = blocks::matrix(self, (first, rows), products);
-        matrix
+        let window = Window::new(self, first, rows, Level::detect());
+        window.matrix(window.products(threads))
     }
 
     /// Like `matrix`, on a GPU.
@@ -193,7 +198,8 @@ impl Series {
     /// If the range is out of bounds.
     #[cfg(feature = "gpu")]
     pub fn matrix_on(&self, device: &crate::kernel::cuda::Cuda, first: usize, rows: usize) -> Result<Matrix, String> {
-        blocks::matrix(self, (first, rows), |centred| device.products(centred.columns()))
+        let window = Window::new(self, first, rows, Level::detect());
+        Ok(window.matrix(device.products(window.centred())?))
     }
 
     /// The first rows of windows of `window` rows, `step` apart, aligned so that the last window ends with the data.
@@ -286,6 +292,21 @@ mod tests {
             let on_three = series.matrix(0, rows, 3);
             let bits = |matrix: &Matrix| matrix.coefficients().iter().map(|c| c.to_bits()).collect::<Vec<_>>();
             assert_eq!(bits(&got), bits(&on_three));
+        }
+    }
+
+    #[test]
+    fn products_have_the_same_bits_on_any_threads_and_vector_width() {
+        // Large enough for two threads, with a partial strip, band and panel.
+        let series = series(83, 2_500, false);
+        let products = |level, threads| Window::new(&series, 3, 2_490, level).products(threads);
+        let best = products(Level::detect(), 2);
+        for level in Level::all() {
+            let found = products(level, 1);
+            if level.has_fma() == Level::detect().has_fma() {
+                assert!(found == best, "{level:?}");
+            }
+            assert!(found.iter().zip(&best).all(|(found, best)| (found - best).abs() < 1e-6), "{level:?}");
         }
     }
 

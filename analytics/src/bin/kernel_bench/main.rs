@@ -7,6 +7,8 @@
 //!                                                time; driven by `analytics/bench/compare.py`
 //!   kernel-bench load FILE                       load time of a file and the size of its chunks
 //!   kernel-bench correlate FILE                  the matrix of FILE's columns, against a plain loop
+//!   kernel-bench matrix FILE [--rounds N]        the median time to correlate 200 series of f64, stored one after the
+//!                                                other; driven by `analytics/bench/correlate.py`
 //!   kernel-bench ptx                             compiles the embedded kernels: analytics/src/kernel/cuda/embedded.ptx
 //! ```
 //!
@@ -74,9 +76,10 @@ fn run(arguments: &[String]) -> Result<(), Failure> {
         ["cases"] => on_cpu(&Cpu::new(threads), mib << 20, rounds),
         ["serve", directory] => serve(Path::new(directory), threads),
         ["correlate", file] => correlate(Path::new(file), threads),
+        ["matrix", file] => measure_matrix(Path::new(file), threads, rounds),
         ["load", file] => measure_load(Path::new(file)),
         ["ptx"] => print_ptx(),
-        _ => Err("kernel-bench device | cases | serve DIR | correlate FILE | load FILE | ptx".into()),
+        _ => Err("kernel-bench device | cases | serve DIR | correlate FILE | matrix FILE | load FILE | ptx".into()),
     }
 }
 
@@ -186,6 +189,20 @@ fn measure_load(path: &Path) -> Result<(), Failure> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.lines().find(|line| line.starts_with("VmHWM")).unwrap_or("VmHWM: not known");
     Ok(writeln!(stdout(), "{peak}")?)
+}
+
+fn measure_matrix(path: &Path, threads: usize, rounds: usize) -> Result<(), Failure> {
+    const SERIES: usize = 200;
+    let numbers: Vec<f64> = std::fs::read(path)?.as_chunks().0.iter().copied().map(f64::from_le_bytes).collect();
+    if numbers.is_empty() || !numbers.len().is_multiple_of(SERIES) {
+        return Err(format!("{} does not hold {SERIES} series of the same length", path.display()).into());
+    }
+    let series = Series::new(numbers.chunks(numbers.len() / SERIES).map(<[f64]>::to_vec).collect())?;
+    let matrix = || series.matrix(0, series.rows(), threads);
+    let total: f64 = matrix().coefficients().iter().sum();
+    let mut times: Vec<Duration> = (0..rounds).map(|_| timed(matrix).1).collect();
+    times.sort();
+    Ok(writeln!(stdout(), "{{\"seconds\":{},\"total\":{total}}}", times[rounds / 2].as_secs_f64())?)
 }
 
 fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
