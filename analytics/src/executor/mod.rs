@@ -11,8 +11,9 @@
 //! that fails during a scan is replaced.
 
 mod cost;
+mod device;
 
-pub use crate::kernel::offload::DeviceStats;
+pub use crate::kernel::offload::{CheckError, DeviceStats};
 pub use cost::{Estimate, Rates};
 
 use crate::{
@@ -29,8 +30,9 @@ use crate::{
     schema::Schema,
 };
 use cost::CostModel;
+use device::LazyDevice;
 use std::{
-    sync::{Arc, LazyLock, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use thiserror::Error;
@@ -100,13 +102,10 @@ pub struct ExecutorStats {
     pub device: Option<DeviceStats>,
 }
 
-/// A GPU, or why there is none.
-type Device = Result<Arc<dyn Kernel>, String>;
-
 /// Chooses a kernel for each scan and runs it.
 pub struct Executor {
     cpu: Cpu,
-    device: LazyLock<Device, Box<dyn FnOnce() -> Device + Send>>,
+    device: LazyDevice,
     state: Mutex<State>,
 }
 
@@ -131,7 +130,8 @@ impl Executor {
     #[must_use]
     pub fn new(cpu: Cpu, device: Result<Arc<dyn Kernel>, String>) -> Executor {
         let executor = Executor::on_demand(cpu, || device);
-        LazyLock::force(&executor.device);
+        // Scans report a failure.
+        let _ = executor.device.get_or_open();
         executor
     }
 
@@ -147,7 +147,20 @@ impl Executor {
     /// ```
     #[must_use]
     pub fn on_demand(cpu: Cpu, open: impl FnOnce() -> Result<Arc<dyn Kernel>, String> + Send + 'static) -> Executor {
-        Executor { cpu, device: LazyLock::new(Box::new(open)), state: Mutex::default() }
+        let mut open = Some(open);
+        let once = move || open.take().map_or_else(|| Err("opening the GPU panicked".to_owned()), |open| open());
+        Executor { cpu, device: LazyDevice::new(Box::new(once), None), state: Mutex::default() }
+    }
+
+    /// Like [`Executor::on_demand`], for a process that runs for long. If `open` fails, the reason is logged. Unless
+    /// the machine has no driver, a scan that wants the device a minute or more later by `clock` calls `open` again.
+    #[must_use]
+    pub fn with_retries(
+        cpu: Cpu,
+        open: impl FnMut() -> Result<Arc<dyn Kernel>, String> + Send + 'static,
+        clock: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> Executor {
+        Executor { cpu, device: LazyDevice::new(Box::new(open), Some(Box::new(clock))), state: Mutex::default() }
     }
 
     /// With all cores, and a GPU on demand.
@@ -169,7 +182,7 @@ impl Executor {
     }
 
     fn device_stats(&self) -> Option<DeviceStats> {
-        Some(LazyLock::get(&self.device)?.as_ref().ok()?.offload()?.stats())
+        Some(self.device.get()?.ok()?.offload()?.stats())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -232,18 +245,17 @@ impl Executor {
             KernelChoice::Auto => return Ok(self.choose_by_cost(query, chunks)),
             KernelChoice::Scalar => &Scalar,
             KernelChoice::Cpu => &self.cpu,
-            KernelChoice::Cuda => self
-                .device
-                .as_deref()
-                .map_err(|reason| ExecuteError::NotThere { name: "cuda", reason: reason.clone() })?,
+            KernelChoice::Cuda => {
+                self.device.get_or_open().map_err(|reason| ExecuteError::NotThere { name: "cuda", reason })?
+            }
         };
         Ok(Decision { kernel, reason: "it was asked for".to_owned(), forecast: None })
     }
 
     fn choose_by_cost(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Decision<'_> {
         let on_cpu = |reason| Decision { kernel: &self.cpu, reason, forecast: None };
-        let opened = LazyLock::get(&self.device);
-        if let Some(Err(reason)) = opened {
+        let opened = self.device.get();
+        if let Some(Err(reason)) = &opened {
             return on_cpu(format!("no GPU: {reason}"));
         }
         if let Some(reason) = self.device_stats().and_then(|stats| stats.lost) {
@@ -268,7 +280,7 @@ impl Executor {
         if !warm.is_device_faster() {
             return on_cpu(warm.to_string());
         }
-        let device = match self.device.as_deref() {
+        let device = match self.device.get_or_open() {
             Ok(device) => device,
             Err(reason) => return on_cpu(format!("no GPU: {reason}")),
         };
@@ -349,6 +361,25 @@ pub fn open_device_with_budget(_bytes: u64) -> Result<Arc<dyn Kernel>, String> {
     Err("built without the feature `gpu`".to_owned())
 }
 
+/// Opens the first GPU, compares the results of every kernel with the CPU's, and writes a line for each, with the
+/// bandwidth it reached.
+///
+/// # Errors
+/// If there is no usable GPU, a check fails, or `out` does.
+#[cfg(feature = "gpu")]
+pub fn check_device(out: &mut dyn std::io::Write) -> Result<(), CheckError> {
+    crate::kernel::cuda::check(&crate::kernel::cuda::open().map_err(CheckError::NoDevice)?, out)
+}
+
+/// For builds without GPU support.
+///
+/// # Errors
+/// Always.
+#[cfg(not(feature = "gpu"))]
+pub fn check_device(_out: &mut dyn std::io::Write) -> Result<(), CheckError> {
+    Err(CheckError::NoDevice("built without the feature `gpu`".to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -389,7 +420,7 @@ mod tests {
         let executor = Executor::on_demand(Cpu::new(1), || Err("opened".to_owned()));
         let (_, explain) = run_query(&executor, KernelChoice::Auto).unwrap();
         assert!(explain.reason.starts_with("GPU not opened"), "{explain:?}");
-        assert!(LazyLock::get(&executor.device).is_none());
+        assert!(executor.device.get().is_none());
         assert_eq!(run_query(&executor, KernelChoice::Cuda).unwrap_err().to_string(), "--executor cuda: opened");
     }
 

@@ -12,6 +12,8 @@ pub mod cpu;
 #[cfg(feature = "gpu")]
 pub mod cuda;
 pub mod offload;
+#[cfg(any(test, feature = "gpu", feature = "suite"))]
+mod sample;
 pub mod scalar;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;

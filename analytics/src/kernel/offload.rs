@@ -3,6 +3,29 @@
 use crate::{chunk::Chunk, query::Query};
 use std::sync::Arc;
 
+/// Why no device opens on a machine without a driver. Unlike other failures it is expected, and final.
+pub(crate) const NO_DRIVER: &str = "no NVIDIA driver on this machine (libcuda.so.1 is not there)";
+
+/// Why the check of a GPU did not pass.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CheckError {
+    /// No device could be opened.
+    #[error("no usable GPU: {0}")]
+    NoDevice(String),
+    /// Kernels failed, or their results differ from the CPU's.
+    #[error("{failures} of {checks} GPU checks failed: do not run queries on this device")]
+    Failed {
+        /// The checks that failed.
+        failures: usize,
+        /// All checks.
+        checks: usize,
+    },
+    /// The report could not be written.
+    #[error("cannot write the report: {0}")]
+    Output(#[from] std::io::Error),
+}
+
 /// Why a device cannot run a query.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsupported {

@@ -8,12 +8,16 @@
 //! `cudarc` panics on a missing symbol. So the driver's version is checked first, and only functions of CUDA 12.0 are
 //! called. The bindings are those of CUDA 13, which know the newer error codes and the name `libnvrtc.so.13`.
 //!
-//! **Invariant.** A `Driver` is created and used by one thread. A launch waits for all earlier uploads.
+//! **Invariant.** A `Driver` is created and used by one thread. A launch waits for all earlier uploads, and a free
+//! for all earlier launches. Both wait on the device; the host waits once for a scan, when it reads the output.
 
 use super::{
     Call, Code, Device, DeviceError, Measured, Measurement,
+    layout::shared_bytes_max,
     nvrtc::{Nvrtc, OLDEST_ARCH},
+    plan::{Kernels, Target},
 };
+use crate::kernel::offload::NO_DRIVER;
 use cudarc::{
     driver::{
         CudaContext, CudaEvent, CudaFunction, CudaModule, CudaSlice, CudaStream, DevicePtr as _, DeviceRepr,
@@ -39,10 +43,7 @@ const STAGING_WORDS: usize = 512 << 10;
 const COLUMN_WORDS: usize = crate::limits::CHUNK_ROWS;
 
 /// Threads per block. The kernel sources assume this value.
-const THREADS: u32 = 256;
-
-/// Blocks per multiprocessor.
-const BLOCKS_PER_MULTIPROCESSOR: u32 = 4;
+pub const THREADS: u32 = 256;
 
 /// Launches whose times are kept for [`Measured::Launches`].
 const TIMES_MAX: usize = 1_024;
@@ -65,8 +66,46 @@ pub struct Driver {
     compiler: Result<(Nvrtc, String), String>,
     /// Begin and end of each launch.
     times: Vec<(CudaEvent, CudaEvent)>,
-    last_launched: Option<CudaFunction>,
-    blocks: u32,
+    /// Blocks of the last kernel that fit a multiprocessor.
+    last_blocks: u32,
+    multiprocessors: u32,
+    shared_bytes_max: usize,
+    /// Whether a launch was queued since the copy stream last waited for the compute stream.
+    has_launched: bool,
+    /// `None` on a device without stream-ordered allocation.
+    pool: Option<Pool>,
+}
+
+/// The device's default memory pool, which `cudarc` allocates from.
+struct Pool {
+    handle: sys::CUmemoryPool,
+    /// Every synchronization returns unused memory to the system while the pool holds more than this, used or not.
+    release_threshold: u64,
+}
+
+#[expect(unsafe_code, reason = "sound: the default pool lives as long as its device, and these attributes are u64")]
+impl Pool {
+    fn of(context: &CudaContext) -> Result<Pool, DriverError> {
+        let mut handle = std::ptr::null_mut();
+        unsafe { sys::cuDeviceGetDefaultMemPool(&raw mut handle, context.cu_device()) }.result()?;
+        Ok(Pool { handle, release_threshold: 0 })
+    }
+
+    fn set_release_threshold(&mut self, bytes: u64) -> Result<(), DriverError> {
+        self.release_threshold = bytes;
+        let attribute = sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
+        unsafe { sys::cuMemPoolSetAttribute(self.handle, attribute, (&raw mut self.release_threshold).cast()) }.result()
+    }
+
+    fn unused_bytes(&self) -> Result<u64, DriverError> {
+        let get = |attribute| {
+            let mut bytes = 0_u64;
+            unsafe { sys::cuMemPoolGetAttribute(self.handle, attribute, (&raw mut bytes).cast()) }.result()?;
+            Ok::<_, DriverError>(bytes)
+        };
+        let reserved = get(sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_RESERVED_MEM_CURRENT)?;
+        Ok(reserved.saturating_sub(get(sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_USED_MEM_CURRENT)?))
+    }
 }
 
 /// The copy stream and the pinned buffers through which every upload passes.
@@ -138,7 +177,7 @@ fn check_driver_version() -> Result<(), String> {
     #[expect(unsafe_code, reason = "sound: it opens a library, and every driver writes one integer here")]
     unsafe {
         if !sys::is_culib_present() {
-            return Err("no NVIDIA driver on this machine (libcuda.so.1 is not there)".to_owned());
+            return Err(NO_DRIVER.to_owned());
         }
         sys::cuDriverGetVersion(&raw mut version).result().map_err(open_failed)?;
     }
@@ -197,6 +236,7 @@ impl Driver {
             sys::cuDevicePrimaryCtxSetFlags_v2(context.cu_device(), flags).result()?;
         }
         let processors = context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)?;
+        let shared_bytes = context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_MULTIPROCESSOR)?;
         Ok(Driver {
             compute: context.new_stream()?,
             staging: Staging::new(&context)?,
@@ -205,8 +245,11 @@ impl Driver {
             embedded: None,
             compiler: probe_compiler(&context, capability),
             times: Vec::new(),
-            last_launched: None,
-            blocks: u32::try_from(processors).unwrap_or(1) * BLOCKS_PER_MULTIPROCESSOR,
+            last_blocks: 0,
+            multiprocessors: u32::try_from(processors).unwrap_or(1),
+            shared_bytes_max: shared_bytes_max(usize::try_from(shared_bytes).unwrap_or(0)),
+            has_launched: false,
+            pool: if context.has_async_alloc() { Some(Pool::of(&context)?) } else { None },
             context,
         })
     }
@@ -227,10 +270,8 @@ impl Driver {
     }
 
     fn occupancy(&self) -> Result<f64, DriverError> {
-        let Some(kernel) = &self.last_launched else { return Ok(0.0) };
-        let blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, 0, None)?;
         let threads_max = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MAX_THREADS_PER_MULTIPROCESSOR)?;
-        Ok(f64::from(blocks * THREADS) / f64::from(threads_max))
+        Ok(f64::from(self.last_blocks * THREADS) / f64::from(threads_max))
     }
 
     fn time_copy(&self, words: usize) -> Result<Duration, DriverError> {
@@ -273,6 +314,18 @@ fn elapsed(begin: &CudaEvent, end: &CudaEvent) -> Result<Duration, DriverError> 
     Ok(Duration::from_secs_f64(f64::from(milliseconds.max(0.0)) / 1e3))
 }
 
+impl Drop for Driver {
+    fn drop(&mut self) {
+        // After a failed request a launch may still be queued. If this fails, the device is lost and runs nothing.
+        let _ = self.compute.synchronize();
+        // The pool outlives the context. It shrinks when `Staging` synchronizes.
+        self.memory.clear();
+        if let Some(pool) = &mut self.pool {
+            let _ = pool.set_release_threshold(0);
+        }
+    }
+}
+
 impl Device for Driver {
     fn name(&self) -> String {
         self.context.name().unwrap_or_else(|_| "unnamed device".to_owned())
@@ -283,10 +336,31 @@ impl Device for Driver {
         Ok(format!("NVRTC {major}.{minor} for {arch}"))
     }
 
+    fn target(&self) -> Target {
+        let kernels = if self.compiler.is_ok() { Kernels::Generated } else { Kernels::Embedded };
+        Target { kernels, shared_bytes_max: self.shared_bytes_max }
+    }
+
+    fn keep_pooled(&mut self, bytes: u64) -> Result<(), DeviceError> {
+        let Some(pool) = self.pool.as_mut().filter(|pool| pool.release_threshold != bytes) else { return Ok(()) };
+        let is_lower = bytes < pool.release_threshold;
+        pool.set_release_threshold(bytes)?;
+        if is_lower {
+            // The pool shrinks only at a synchronization, and an idle device has none.
+            self.staging.stream.synchronize()?;
+        }
+        Ok(())
+    }
+
+    fn abandon(self: Box<Self>) {
+        std::mem::forget(self);
+    }
+
     fn free_bytes(&mut self) -> Result<u64, DeviceError> {
         // Frees are ordered on the copy stream and count only once it has reached them.
         self.staging.stream.synchronize()?;
-        Ok(self.context.mem_get_info()?.0 as u64)
+        let pooled = self.pool.as_ref().map_or(Ok(0), Pool::unused_bytes)?;
+        Ok(self.context.mem_get_info()?.0 as u64 + pooled)
     }
 
     fn allocate(&mut self, words: usize) -> Result<u64, DeviceError> {
@@ -328,21 +402,25 @@ impl Device for Driver {
     fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError> {
         let kernel = &self.kernels[code];
         self.compute.join(&self.staging.stream)?;
-        let config = LaunchConfig { grid_dim: (self.blocks, 1, 1), block_dim: (THREADS, 1, 1), shared_mem_bytes: 0 };
+        let shared_bytes = call.kept_words as usize * 8;
+        // Blocks loop over the tiles, so more than are resident at once would only run as a second, partial wave.
+        self.last_blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, shared_bytes, None)?.max(1);
+        let grid_dim = (self.multiprocessors * self.last_blocks, 1, 1);
+        let config = LaunchConfig { grid_dim, block_dim: (THREADS, 1, 1), shared_mem_bytes: shared_bytes as u32 };
+        self.has_launched = true;
         let begin = timestamp(&self.compute)?;
         let mut arguments = self.compute.launch_builder(kernel);
         arguments.arg(call);
         #[expect(
             unsafe_code,
             reason = "sound: every kernel takes one `kv_call`; its addresses are allocations that are freed only \
-                      after the stream is idle, and the table says how many rows each one holds"
+                      after the launch, and the table says how many rows each one holds"
         )]
         unsafe { arguments.launch(config) }?;
         if self.times.len() >= TIMES_MAX {
             self.times.clear();
         }
         self.times.push((begin, timestamp(&self.compute)?));
-        self.last_launched = Some(kernel.clone());
         Ok(())
     }
 
@@ -359,15 +437,19 @@ impl Device for Driver {
     }
 
     fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError> {
-        self.compute.synchronize()?;
         let out = self.compute.clone_dtoh(&self.memory[&address].slice(..words))?;
         self.compute.synchronize()?;
+        self.has_launched = false;
         Ok(out)
     }
 
     fn free(&mut self, address: u64) {
-        // A launch may still read it. If this fails, the next call reports the lost device.
-        let _ = self.compute.synchronize();
+        // A launch may still read it, and the free is ordered on the copy stream.
+        if self.has_launched && self.staging.stream.join(&self.compute).is_err() {
+            // The next call reports the lost device.
+            return;
+        }
+        self.has_launched = false;
         self.memory.remove(&address);
     }
 }

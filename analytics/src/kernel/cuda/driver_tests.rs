@@ -1,6 +1,6 @@
-//! The driver code against a mock libcuda and libnvrtc (`mock_driver.cpp`), for each combination of versions.
+//! The shipped PTX and the driver code, through `cudarc` and the mock libcuda.
 //!
-//! A process loads its libraries once, so the test runs itself again for each case, with the mock on the library path.
+//! A process loads its libraries once, so a test runs itself again for each case, with the mock on the library path.
 
 use super::*;
 use crate::{
@@ -11,6 +11,13 @@ use std::process::Command;
 
 /// Versions of driver, device and NVRTC as 10 × major + minor, and what must hold with them.
 type Case = ([u32; 3], fn());
+
+/// As a version of NVRTC: the one that is installed instead of the mock.
+const INSTALLED: u32 = 0;
+
+/// Versions with which the embedded kernel runs, and with which generated ones do.
+const EMBEDDED_KERNEL: [u32; 3] = [120, 75, 118];
+const GENERATED_KERNELS: [u32; 3] = [139, 75, INSTALLED];
 
 const CASES: [Case; 9] = [
     ([118, 86, 120], || refused("the NVIDIA driver supports CUDA 11.8; 12.0 is needed (driver 525 or later)")),
@@ -26,26 +33,21 @@ const CASES: [Case; 9] = [
     ([120, 75, 120], uploads_survive_the_reuse_of_pinned_buffers),
 ];
 
-#[test]
-fn driver_device_and_nvrtc_versions_are_handled() {
+/// Runs each case in a child process, which finds it again by the name of the calling test.
+fn run_on_mock(cases: &[Case]) {
     if let Ok(case) = std::env::var("MOCK_CASE") {
-        return CASES[case.parse::<usize>().unwrap()].1();
+        return cases[case.parse::<usize>().unwrap()].1();
     }
-    let directory = tempfile::tempdir().unwrap();
-    let source = directory.path().join("mock.cpp");
-    let library = directory.path().join("libcuda.so");
-    std::fs::write(&source, [include_str!("emulate.h"), EMBEDDED, include_str!("mock_driver.cpp")].concat()).unwrap();
-    let flags = ["-std=c++17", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-o"];
-    let Ok(compiled) = Command::new("c++").args(flags).arg(&library).arg(&source).output() else {
-        return println!("SKIPPED: the mock driver needs `c++`");
-    };
-    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
-    // These are the first names that cudarc tries, so the mock hides an installed driver.
-    std::os::unix::fs::symlink(&library, directory.path().join("libnvrtc.so")).unwrap();
-    for (case, (versions, _)) in CASES.iter().enumerate() {
+    for (case, (versions, _)) in cases.iter().enumerate() {
+        let Ok(driver) = MockDriver::new().inspect_err(|reason| println!("SKIPPED: {reason}")) else { return };
+        if versions[2] != INSTALLED {
+            driver.mock_nvrtc().unwrap();
+        } else if let Err(reason) = nvrtc::Nvrtc::open() {
+            return println!("SKIPPED: {reason}; .ci/run installs one");
+        }
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["driver_device_and_nvrtc_versions_are_handled", "--nocapture"])
-            .env("LD_LIBRARY_PATH", directory.path())
+            .args([std::thread::current().name().unwrap(), "--exact", "--nocapture"])
+            .env("LD_LIBRARY_PATH", driver.library_path())
             .env("MOCK_CASE", case.to_string())
             .envs(["MOCK_DRIVER", "MOCK_CAPABILITY", "MOCK_NVRTC"].into_iter().zip(versions.map(|it| it.to_string())))
             .output()
@@ -57,9 +59,106 @@ fn driver_device_and_nvrtc_versions_are_handled() {
     }
 }
 
+/// Mirrors `counters` in `driver.cpp`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+struct Counters {
+    shared_contention_max: u64,
+    shared_wide_additions: u64,
+    contexts: u64,
+    synchronizations: u64,
+    pool_growths: u64,
+    pool_bytes: u64,
+    last_blocks: u64,
+    last_shared_bytes: u64,
+}
+
+#[expect(unsafe_code, reason = "sound: the mock's function has this signature, and the device thread is idle")]
+fn counters() -> Counters {
+    unsafe { *cudarc::driver::sys::culib().get::<extern "C" fn() -> *const Counters>(b"kv_counters\0").unwrap()() }
+}
+
+#[test]
+fn driver_device_and_nvrtc_versions_are_handled() {
+    run_on_mock(&CASES);
+}
+
+#[test]
+fn embedded_ptx_passes_the_suite() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || passes_the_suite("embedded kernel"))]);
+}
+
+#[test]
+fn generated_ptx_passes_the_suite() {
+    run_on_mock(&[(GENERATED_KERNELS, || passes_the_suite("NVRTC"))]);
+}
+
+fn passes_the_suite(compiler: &str) {
+    let cuda = open().unwrap();
+    assert!(cuda.stats().compiler.starts_with(compiler), "{:?}", cuda.stats());
+    suite::check_shapes(&cuda);
+    suite::check_repeats(&cuda, &cuda);
+    assert_eq!(cuda.stats().lost, None);
+}
+
+#[test]
+fn shared_atomics_are_not_contended_and_launches_fit_the_device() {
+    fn case() {
+        let cuda = open().unwrap();
+        // Six groups of six words. Then 252 groups, which fit the 15 KiB of this device; then 756, which do not.
+        for (groups, shared_bytes) in [("name", 6 * 48), ("byte", 252 * 48), ("byte, flag", 0)] {
+            let text = Text { aggregates: "sum(wide), max(id)", filter: None, groups: Some(groups) };
+            assert_eq!(scan_with(&cuda, text).unwrap(), scan_with(&Scalar, text).unwrap());
+            let seen = counters();
+            assert_eq!(seen.last_shared_bytes, shared_bytes, "{groups}");
+            assert_eq!(seen.last_blocks, 2 * 3, "two multiprocessors hold three blocks each");
+            assert_eq!((seen.shared_contention_max, seen.shared_wide_additions), (1, 0), "{groups}");
+        }
+    }
+    run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
+}
+
+#[test]
+fn scratch_space_stays_pooled_and_a_scan_synchronizes_once() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || {
+        let cuda = open_with_budget(200_000).unwrap();
+        // More than stays resident, so batches are freed and allocated while launches are queued.
+        let (schema, chunks) = suite::chunks(1, &[1_000; 32]);
+        let text = Text { aggregates: "sum(wide)", filter: None, groups: None };
+        let query = Query::parse(text, &schema, &Limits::default()).unwrap();
+        let scan = |kernel: &dyn Kernel| format!("{:?}", kernel.scan(&query, &chunks, &Limits::default()).unwrap());
+        // The second scan finds the pool sized for the resident columns.
+        scan(&cuda);
+        scan(&cuda);
+        let before = counters();
+        let uploads = cuda.stats().uploads;
+        assert_eq!(scan(&cuda), scan(&Scalar));
+        assert!(cuda.stats().uploads - uploads > 10, "{:?}", cuda.stats());
+        assert_eq!(counters().synchronizations - before.synchronizations, 1);
+        assert_eq!(counters().pool_growths, before.pool_growths);
+        drop(cuda);
+        assert_eq!(counters().pool_bytes, 0);
+    })]);
+}
+
+#[test]
+fn dropping_the_last_handle_closes_the_device() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || {
+        let cuda = open().unwrap();
+        drop(cuda.clone());
+        scan(&cuda).unwrap();
+        assert_eq!(counters().contexts, 1);
+        drop(cuda);
+        assert_eq!(counters().contexts, 0);
+    })]);
+}
+
 fn scan(kernel: &dyn Kernel) -> Result<String, ScanError> {
-    let (schema, chunks) = suite::chunks(1, &[700, 200]);
-    let text = Text { aggregates: "count(), sum(wide)", filter: Some("byte < 99"), groups: Some("name") };
+    scan_with(kernel, Text { aggregates: "count(), sum(wide)", filter: Some("byte < 99"), groups: Some("name") })
+}
+
+fn scan_with(kernel: &dyn Kernel, text: Text<'_>) -> Result<String, ScanError> {
+    let (schema, chunks) = suite::chunks(1, &[2_000, 200]);
     let query = Query::parse(text, &schema, &Limits::default()).unwrap();
     kernel.scan(&query, &chunks, &Limits::default()).map(|(partial, _)| format!("{partial:?}"))
 }
@@ -80,13 +179,17 @@ fn embedded_kernel_answers(reason: &str) {
     assert_eq!(scan(&cuda).unwrap(), scan(&Scalar).unwrap());
     let measured = cuda.measure(Measured::Launches).unwrap();
     assert!(!measured.took.is_zero());
-    assert_eq!(measured.occupancy, 0.5, "two blocks of 256 threads, of the device's 1,024");
+    assert_eq!(measured.occupancy, 0.75, "three blocks of 256 threads, of the device's 1,024");
 }
 
 fn kernel_fault_loses_the_device() {
     let cuda = open().unwrap();
     assert_eq!(scan(&cuda).unwrap_err().to_string(), "the GPU was lost: MOCK_ERROR_719");
     assert_eq!(cuda.stats().lost.as_deref(), Some("MOCK_ERROR_719"));
+    let shared = Arc::downgrade(&cuda.shared);
+    drop(cuda);
+    executor_tests::wait_until(|| shared.strong_count() == 0);
+    assert_eq!(counters().contexts, 1, "a lost device is not closed");
 }
 
 fn uploads_survive_the_reuse_of_pinned_buffers() {

@@ -1,7 +1,7 @@
-//! Emulator: a device that runs the CUDA sources on the CPU, for tests.
+//! Emulator: a device that runs the kernels' PTX in an interpreter, for tests.
 //!
-//! The sources go through the C++ compiler `c++`, and a block is 256 fibers that synchronize as threads do
-//! (`emulate.h`). Everything above the driver is the real code: planning, residency, eviction and fallback.
+//! Everything above the driver is the real code: planning, residency, eviction and fallback. It loads no driver, so a
+//! process may have any number of emulators beside a real device. [`super::MockDriver`] tests the driver code too.
 //!
 //! ```
 //! use kvorum_analytics::{executor::Executor, kernel::{Cpu, cuda::Emulator}};
@@ -11,31 +11,26 @@
 //! emulator.lose_device(); // The next scan on it falls back to the CPU.
 //! ```
 
-use super::{Call, Code, Cuda, Device, DeviceError, EMBEDDED, Measured, Measurement, Settings, start};
+use super::{
+    Call, Code, Cuda, Device, DeviceError, Measured, Measurement, Settings,
+    device::PTX,
+    layout::shared_bytes_max,
+    mock::{Interpreter, Memory},
+    nvrtc::{Nvrtc, OLDEST_ARCH},
+    plan::{Kernels, Target},
+    start,
+};
 use crate::kernel::Kernel;
 use std::{
     collections::BTreeMap,
-    process::Command,
     sync::{Arc, Condvar, Mutex, MutexGuard},
 };
 
-/// What memory holds before it is written and after it is freed.
-const POISON: u64 = 0xDEAD_BEEF_DEAD_BEEF;
-
 /// Blocks of a launch.
-const BLOCKS: u32 = 3;
+const BLOCKS: u64 = 3;
 
-/// Words around every allocation that no kernel may write.
-const FENCE: usize = 8;
-
-/// Runs a kernel's blocks.
-const HOST: &str = r#"
-static const kv_call* kv_host_call;
-extern "C" void kv_host(unsigned blocks, const kv_call* call) {
-    kv_host_call = call;
-    emu::launch(blocks, KV_THREADS, [] { KERNEL(*kv_host_call); });
-}
-"#;
+/// Shared memory of a multiprocessor, as in an A100.
+const SHARED_BYTES: usize = 164 << 10;
 
 /// Opens an emulated device and injects faults into it. Clones control the same device.
 #[derive(Clone, Debug)]
@@ -56,8 +51,7 @@ struct Control {
 impl Emulator {
     /// A device with this much memory, of which the budget is four fifths.
     ///
-    /// It runs the embedded kernel, as a machine without NVRTC does: one compilation of a second or two serves every
-    /// query.
+    /// It runs the embedded kernel, as a machine without NVRTC does.
     #[must_use]
     pub fn new(memory_bytes: u64) -> Emulator {
         let control = Mutex::new(Control { memory_bytes, ..Control::default() });
@@ -65,6 +59,8 @@ impl Emulator {
     }
 
     /// Compiles a kernel for each query shape, as a machine with NVRTC does.
+    ///
+    /// Where NVRTC is not installed, kernels are still generated, cached and counted, but the embedded one runs.
     #[must_use]
     pub fn with_compiler(self) -> Emulator {
         Emulator { has_compiler: true, ..self }
@@ -87,9 +83,15 @@ impl Emulator {
     }
 
     pub(super) fn open_with(&self, settings: Settings) -> Result<Cuda, String> {
-        Command::new("c++").arg("--version").output().map_err(|error| format!("the emulator needs `c++`: {error}"))?;
+        let nvrtc = if self.has_compiler { Nvrtc::open().ok() } else { None };
+        self.open_with_nvrtc(settings, nvrtc)
+    }
+
+    pub(super) fn open_with_nvrtc(&self, settings: Settings, nvrtc: Option<Nvrtc>) -> Result<Cuda, String> {
+        let interpreter = Interpreter::get()?;
         let emulator = self.clone();
-        start(settings, || Ok(Box::new(Emulated { emulator, memory: BTreeMap::new(), kernels: BTreeMap::new() })))
+        let device = Emulated { emulator, interpreter, nvrtc, memory: Memory::default(), kernels: BTreeMap::new() };
+        start(settings, || Ok(Box::new(device)))
     }
 
     /// Makes every further call to the device fail.
@@ -136,30 +138,11 @@ impl Emulator {
 
 struct Emulated {
     emulator: Emulator,
-    /// Allocations with their fences, in units of 16 bytes for the alignment, and their size in words.
-    memory: BTreeMap<u64, (Vec<u128>, usize)>,
-    /// The directory outlives the library, so that no later library gets the same path.
-    kernels: BTreeMap<Code, (libloading::Library, tempfile::TempDir)>,
-}
-
-impl Emulated {
-    fn words(&mut self, address: u64) -> &mut [u64] {
-        let (memory, words) = self.memory.get_mut(&address).expect("the address is allocated");
-        &mut bytemuck::cast_slice_mut(memory)[FENCE..FENCE + *words]
-    }
-}
-
-fn compile(source: &str) -> Result<(libloading::Library, tempfile::TempDir), Box<dyn std::error::Error>> {
-    let directory = tempfile::tempdir()?;
-    let input = directory.path().join("kernel.cpp");
-    let output = directory.path().join("kernel.so");
-    std::fs::write(&input, format!("{}\n{source}\n{HOST}", include_str!("emulate.h")))?;
-    let flags = ["-std=c++17", "-O1", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-o"];
-    let compiled = Command::new("c++").args(flags).arg(&output).arg(&input).output()?;
-    assert!(compiled.status.success(), "{}\n{source}", String::from_utf8_lossy(&compiled.stderr));
-    #[expect(unsafe_code, reason = "sound: a library we just wrote, without anything that runs when it is opened")]
-    let library = unsafe { libloading::Library::new(output) }?;
-    Ok((library, directory))
+    interpreter: &'static Interpreter,
+    nvrtc: Option<Nvrtc>,
+    memory: Memory,
+    /// The PTX and the name of each loaded kernel.
+    kernels: BTreeMap<Code, (String, &'static str)>,
 }
 
 impl Device for Emulated {
@@ -168,7 +151,20 @@ impl Device for Emulated {
     }
 
     fn compiler(&self) -> Result<String, String> {
-        if self.emulator.has_compiler { Ok("c++".to_owned()) } else { Err("no compiler is emulated".to_owned()) }
+        match self.nvrtc {
+            Some(Nvrtc { version: (major, minor) }) => Ok(format!("NVRTC {major}.{minor} for {OLDEST_ARCH}")),
+            None if self.emulator.has_compiler => Ok("emulated, without NVRTC".to_owned()),
+            None => Err("no compiler is emulated".to_owned()),
+        }
+    }
+
+    fn target(&self) -> Target {
+        let kernels = match self.nvrtc {
+            Some(_) => Kernels::Generated,
+            None if self.emulator.has_compiler => Kernels::Substituted,
+            None => Kernels::Embedded,
+        };
+        Target { kernels, shared_bytes_max: shared_bytes_max(SHARED_BYTES) }
     }
 
     fn free_bytes(&mut self) -> Result<u64, DeviceError> {
@@ -182,25 +178,25 @@ impl Device for Emulated {
             return Err(DeviceError::OutOfMemory);
         }
         control.allocated_bytes += words as u64 * 8;
-        let mut memory = vec![u128::from(POISON) << 64 | u128::from(POISON); words.div_ceil(2) + FENCE];
-        let address = memory.as_mut_ptr() as u64 + FENCE as u64 * 8;
-        self.memory.insert(address, (memory, words));
-        Ok(address)
+        Ok(self.memory.allocate(words))
     }
 
     fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError> {
         drop(self.emulator.call()?);
-        self.words(address)[..words.len()].copy_from_slice(words);
+        self.memory.words(address)[..words.len()].copy_from_slice(words);
         Ok(())
     }
 
     fn load(&mut self, code: &Code) -> Result<(), DeviceError> {
         drop(self.emulator.call()?);
-        let source = match code {
-            Code::Generated(source) => format!("{source}\n#define KERNEL scan"),
-            Code::Embedded(name) => format!("{EMBEDDED}\n#define KERNEL {name}"),
+        let kernel = match (code, self.nvrtc) {
+            (Code::Generated(source), Some(nvrtc)) => {
+                let (ptx, _) = nvrtc.compile(source, OLDEST_ARCH, &[]).map_err(DeviceError::Kernel)?;
+                (String::from_utf8_lossy(&ptx).trim_end_matches('\0').to_owned(), "scan")
+            }
+            (Code::Generated(_), None) => (PTX.to_owned(), "interpret"),
+            (Code::Embedded(name), _) => (PTX.to_owned(), *name),
         };
-        let kernel = compile(&source).map_err(|error| DeviceError::Kernel(error.to_string()))?;
         self.kernels.insert(code.clone(), kernel);
         Ok(())
     }
@@ -211,23 +207,20 @@ impl Device for Emulated {
 
     fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError> {
         drop(self.emulator.call()?);
-        #[expect(unsafe_code, reason = "sound: the function has this signature, and the addresses are our allocations")]
-        let host = unsafe { self.kernels[code].0.get::<extern "C" fn(u32, *const Call)>(b"kv_host\0") };
-        host.expect("every library defines it")(BLOCKS, call);
+        let (ptx, name) = &self.kernels[code];
+        if let Err(fault) = self.interpreter.run((ptx, name), BLOCKS, call, &mut self.memory) {
+            panic!("the kernel `{name}` faulted: {fault}");
+        }
         Ok(())
     }
 
     fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError> {
         drop(self.emulator.call()?);
-        Ok(self.words(address)[..words].to_vec())
+        Ok(self.memory.words(address)[..words].to_vec())
     }
 
     fn free(&mut self, address: u64) {
-        self.words(address).fill(POISON);
-        let (memory, words) = self.memory.remove(&address).expect("the address is allocated");
-        self.emulator.control().allocated_bytes -= words as u64 * 8;
-        let is_intact = bytemuck::cast_slice::<_, u64>(&memory).iter().all(|word| *word == POISON);
-        assert!(is_intact, "a kernel wrote outside its allocation");
+        self.emulator.control().allocated_bytes -= self.memory.free(address);
     }
 
     fn measure(&mut self, _: Measured) -> Result<Measurement, DeviceError> {
@@ -237,7 +230,6 @@ impl Device for Emulated {
 
 impl Drop for Emulated {
     fn drop(&mut self) {
-        self.emulator.control().allocated_bytes -=
-            self.memory.values().map(|(_, words)| *words as u64 * 8).sum::<u64>();
+        self.emulator.control().allocated_bytes -= self.memory.bytes();
     }
 }

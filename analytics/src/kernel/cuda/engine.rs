@@ -6,6 +6,7 @@
 //!
 //! **Invariant.** Resident columns and scratch space together stay within the budget. Scratch space is freed after
 //! every request, whatever its outcome. The shared lock is never held during a call to the device, which may hang.
+//! A device that is marked as lost is not called again, not even to free it.
 
 use super::{
     Call, Code, Device, DeviceError, Request, Shared,
@@ -52,6 +53,10 @@ fn usable(bytes: u64) -> u64 {
     bytes / 5 * 4
 }
 
+fn scratch_reserve(budget: u64) -> u64 {
+    (budget / 4).min(SCRATCH_RESERVE_BYTES_MAX)
+}
+
 impl Engine {
     pub fn new(mut device: Box<dyn Device>, shared: Arc<Shared>, budget: u64) -> Result<Engine, DeviceError> {
         let budget = budget.min(usable(device.free_bytes()?));
@@ -66,7 +71,7 @@ impl Engine {
             match requests.recv_timeout(sweep_interval) {
                 Ok(Request::Scan { plan, reply }) => self.serve(&reply, move |engine| engine.scan(&plan)),
                 Ok(Request::Products { columns, reply }) => self.serve(&reply, |engine| products(engine, &columns)),
-                Ok(Request::Measure { what, reply }) => self.serve(&reply, |engine| engine.device.measure(what)),
+                Ok(Request::Measure { what, reply }) => self.serve(&reply, |engine| engine.device()?.measure(what)),
                 Err(RecvTimeoutError::Timeout) => {
                     if let Err(error) = self.sweep() {
                         self.recover(&error);
@@ -76,6 +81,23 @@ impl Engine {
             }
         }
         self.shared.lock().residency = Residency::default();
+        if self.shared.check().is_err() {
+            self.device.abandon();
+        }
+    }
+
+    /// The device, unless it is lost. A caller may have given it up while a call was hanging.
+    fn device(&mut self) -> Result<&mut dyn Device, DeviceError> {
+        match &self.shared.lock().stats.lost {
+            Some(reason) => Err(DeviceError::Lost(reason.clone())),
+            None => Ok(self.device.as_mut()),
+        }
+    }
+
+    fn free(&mut self, address: u64) {
+        if let Ok(device) = self.device() {
+            device.free(address);
+        }
     }
 
     fn serve<T>(
@@ -84,6 +106,9 @@ impl Engine {
         work: impl FnOnce(&mut Engine) -> Result<T, DeviceError>,
     ) {
         let outcome = self.sweep().and_then(|()| work(self));
+        if let Err(DeviceError::Lost(reason)) = &outcome {
+            self.shared.mark_lost(reason);
+        }
         self.free_scratch(0);
         if let Err(error) = &outcome {
             self.recover(error);
@@ -107,18 +132,20 @@ impl Engine {
     /// Frees the columns of dropped chunks, and restores a lowered budget as far as memory allows.
     fn sweep(&mut self) -> Result<(), DeviceError> {
         let dropped = self.shared.lock().residency.remove_dropped();
-        dropped.into_iter().for_each(|address| self.device.free(address));
+        dropped.into_iter().for_each(|address| self.free(address));
         if self.budget < self.budget_max {
             self.fit_budget()?;
         }
-        self.scratch_free = self.budget - self.shared.lock().residency.bytes();
-        Ok(())
+        let resident = self.shared.lock().residency.bytes();
+        self.scratch_free = self.budget - resident;
+        let pooled = resident + scratch_reserve(self.budget);
+        self.device()?.keep_pooled(pooled)
     }
 
     /// Sets the budget from the memory that other processes have left.
     fn fit_budget(&mut self) -> Result<(), DeviceError> {
         let resident = self.shared.lock().residency.bytes();
-        let budget = self.budget_max.min(usable(resident + self.device.free_bytes()?));
+        let budget = self.budget_max.min(usable(resident + self.device()?.free_bytes()?));
         self.set_budget(budget);
         Ok(())
     }
@@ -126,28 +153,33 @@ impl Engine {
     fn set_budget(&mut self, budget: u64) {
         self.budget = budget;
         let mut state = self.shared.lock();
-        let evicted = state.residency.set_limit(budget - (budget / 4).min(SCRATCH_RESERVE_BYTES_MAX));
+        let evicted = state.residency.set_limit(budget - scratch_reserve(budget));
         state.stats.budget_bytes = budget;
         state.stats.evictions += evicted.len() as u64;
         drop(state);
-        evicted.into_iter().for_each(|address| self.device.free(address));
+        evicted.into_iter().for_each(|address| self.free(address));
     }
 
     fn scan(&mut self, plan: &Plan) -> Result<Output, DeviceError> {
         let admitted = self.admit(plan);
         let words = plan.shape.words() * plan.groups;
-        let out = self.allocate_scratch(words)?;
-        self.write(out, &plan.shape.empty().repeat(plan.groups))?;
-        let error = self.upload_scratch(&[i64::MAX.cast_unsigned()])?;
+        // The overflow word follows the groups, so that one read fetches both.
+        let mut empty = plan.shape.empty().repeat(plan.groups);
+        empty.push(i64::MAX.cast_unsigned());
+        let out = self.upload_scratch(&empty)?;
+        let error = out + words as u64 * 8;
         for pass in &plan.passes {
             self.load(&pass.code)?;
             let mut call = Call::new([0, 0, out, error], &pass.constants);
+            call.kept_words = plan.kept_words as u64;
             if let Some(program) = &pass.program {
                 call.constants[0] = self.upload_scratch(program)?;
             }
             self.run_pass(plan, pass, &admitted, call)?;
         }
-        Ok(Output { overflow: self.read(error, 1)?[0], words: self.read(out, words)? })
+        let mut words = self.read(out, words + 1)?;
+        let overflow = words.pop().expect("the overflow word was read");
+        Ok(Output { overflow, words })
     }
 
     /// Evicts to make room for the columns that this scan makes resident, and returns those columns.
@@ -160,7 +192,7 @@ impl Engine {
         state.stats.evictions += evicted.len() as u64;
         self.scratch_free = self.budget - state.residency.bytes() - admission.admitted_bytes;
         drop(state);
-        evicted.into_iter().for_each(|address| self.device.free(address));
+        evicted.into_iter().for_each(|address| self.free(address));
         admission.admitted
     }
 
@@ -173,7 +205,7 @@ impl Engine {
         call: Call,
     ) -> Result<(), DeviceError> {
         let kept = self.scratch.len();
-        let batch_bytes_max = self.scratch_free.min(BATCH_BYTES_MAX);
+        let batch_bytes_max = self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
         let mut batch = Batch::default();
         for chunk in &pass.chunks {
             let buffers = plan.columns.iter().map(|index| self.resident(chunk, *index, admitted));
@@ -189,10 +221,15 @@ impl Engine {
         Ok(())
     }
 
-    /// Uploads and launches a batch. If scratch space is short, first waits for the earlier batches and frees all
-    /// allocations but the first `kept`.
+    /// Scratch space that is left within the reserve, which stays in the driver's pool between requests.
+    fn pooled_free(&self) -> u64 {
+        let used: u64 = self.scratch.iter().map(|(_, bytes)| bytes).sum();
+        scratch_reserve(self.budget).saturating_sub(used).min(self.scratch_free)
+    }
+
+    /// Uploads and launches a batch. If scratch space is short, first frees all allocations but the first `kept`.
     fn launch_batch(&mut self, batch: Batch, code: &Code, call: Call, kept: usize) -> Result<(), DeviceError> {
-        if batch.bytes() > self.scratch_free {
+        if batch.bytes() > self.pooled_free() {
             self.free_scratch(kept);
         }
         let address = self.allocate_scratch(batch.bytes() as usize / 8)?;
@@ -223,8 +260,8 @@ impl Engine {
         }
         let mut image = Image::default();
         let offsets = image.push_column(&chunk.columns()[index]);
-        let address = self.device.allocate(image.words.len())?;
-        self.write(address, &image.words).inspect_err(|_| self.device.free(address))?;
+        let address = self.device()?.allocate(image.words.len())?;
+        self.write(address, &image.words).inspect_err(|_| self.free(address))?;
         let buffer = Buffer { address, bytes: image.words.len() as u64 * 8, offsets };
         self.shared.lock().residency.insert(id, buffer);
         Ok(Some(buffer))
@@ -239,7 +276,7 @@ impl Engine {
         state.stats.compilations += 1;
         state.is_compiling = true;
         drop(state);
-        let loaded = self.device.load(code);
+        let loaded = self.device().and_then(|device| device.load(code));
         self.shared.progress.fetch_add(1, Ordering::Relaxed);
         self.shared.lock().is_compiling = false;
         let outcome = match &loaded {
@@ -248,14 +285,16 @@ impl Engine {
             Err(_) => return loaded,
         };
         let evicted = self.shared.lock().kernels.insert(code, outcome);
-        evicted.inspect(|code| self.device.unload(code));
+        if let Some(code) = evicted {
+            self.device()?.unload(&code);
+        }
         loaded
     }
 
     /// Launches a kernel that [`Engine::load`] has just loaded.
     pub fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError> {
         self.shared.progress.fetch_add(1, Ordering::Relaxed);
-        self.device.launch(code, call)
+        self.device()?.launch(code, call)
     }
 
     /// Allocates memory that lasts until the end of the request.
@@ -264,7 +303,7 @@ impl Engine {
         if bytes > self.scratch_free {
             return Err(DeviceError::OverBudget { bytes, budget: self.budget });
         }
-        let address = self.device.allocate(words.max(1))?;
+        let address = self.device()?.allocate(words.max(1))?;
         self.scratch.push((address, bytes));
         self.scratch_free -= bytes;
         Ok(address)
@@ -278,20 +317,20 @@ impl Engine {
 
     /// Frees all scratch allocations but the first `kept`.
     fn free_scratch(&mut self, kept: usize) {
-        for (address, bytes) in self.scratch.drain(kept..) {
-            self.device.free(address);
+        for (address, bytes) in self.scratch.split_off(kept) {
+            self.free(address);
             self.scratch_free += bytes;
         }
     }
 
     pub fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError> {
-        self.device.write(address, words)?;
+        self.device()?.write(address, words)?;
         self.shared.lock().stats.uploaded_bytes += words.len() as u64 * 8;
         Ok(())
     }
 
     pub fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError> {
         self.shared.progress.fetch_add(1, Ordering::Relaxed);
-        self.device.read(address, words)
+        self.device()?.read(address, words)
     }
 }

@@ -83,7 +83,7 @@ impl Fixture {
     }
 }
 
-fn wait_until(condition: impl Fn() -> bool) {
+pub(super) fn wait_until(condition: impl Fn() -> bool) {
     let is_met = (0..12_000).any(|_| {
         std::thread::park_timeout(Duration::from_millis(5));
         condition()
@@ -181,7 +181,7 @@ fn lost_device_falls_back_is_reported_and_is_not_used_again() {
     let warm = store(2);
     let cold = store(2);
     // Lost before the scan, while a column is uploaded, and when the output is read.
-    for calls in [0, 7, 14] {
+    for calls in [0, 3, 9] {
         let Some(gpu) = Fixture::new(u64::MAX) else { return };
         gpu.traffic(&warm);
         gpu.emulator.lose_device_after(calls);
@@ -230,8 +230,18 @@ fn concurrent_scans_share_the_device_and_overflow_to_the_cpu() {
 
 #[test]
 fn kernel_cache_is_bounded_and_serves_a_growing_number_of_groups() {
+    check_kernel_cache(None);
+    if let Ok(nvrtc) = nvrtc::Nvrtc::open() {
+        check_kernel_cache(Some(nvrtc));
+    }
+}
+
+fn check_kernel_cache(nvrtc: Option<nvrtc::Nvrtc>) {
     let settings = Settings { kernels_max: 2, ..Settings::default() };
-    let Some(gpu) = Fixture::with(Emulator::new(1 << 20).with_compiler(), settings) else { return };
+    let emulator = Emulator::new(1 << 20).with_compiler();
+    let opened = emulator.open_with_nvrtc(settings, nvrtc);
+    let Ok(cuda) = opened.inspect_err(|reason| println!("SKIPPED: {reason}")) else { return };
+    let gpu = Fixture { emulator, executor: Executor::new(Cpu::new(1), Ok(Arc::new(cuda.clone()))), cuda };
     let mut store = store(1);
     let compilations = |store: &Store, aggregates| {
         assert_eq!(gpu.run(store, &parse(store, aggregates, Some("g")), KernelChoice::Cuda).executor, "cuda");

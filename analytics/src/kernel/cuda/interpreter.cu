@@ -2,7 +2,7 @@
 // columns in any layout. All threads take the same steps, so nothing diverges; what it costs is the stack and the loop
 // around it.
 //
-//   constants   program, its steps, words of a chunk in the table, columns, words of a group, groups
+//   constants   program, its steps, words of a chunk in the table, columns, words of a group
 //   a step      two words: operator, two small operands; one large operand
 //   program     steps, then how each word of a group takes the next value in
 
@@ -29,9 +29,8 @@
 #define KV_END 19
 #define KV_BINS 20
 
-// Values that may wait on the stack, and words of groups that fit beside each other into shared memory.
+// Values that may wait on the stack.
 #define KV_DEPTH 8
-#define KV_KEPT 4096u
 
 // The number of a row in a column: `layout` is its bits, then whether they are places in a list.
 static __device__ __forceinline__ u64 kv_number(const u64* column, u64 row, u32 layout) {
@@ -78,16 +77,13 @@ static __device__ __forceinline__ bool kv_compare(u32 sign, i64 a, i64 b) {
     return sign == 4 ? a > b : a >= b;
 }
 
-extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call call) {
-    __shared__ u64 kept[KV_KEPT];
+extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call call) {
+    extern __shared__ u64 kept[];
     const u64* program = (const u64*)call.constants[0];
     const u32 steps = (u32)call.constants[1], stride = (u32)call.constants[2], columns = (u32)call.constants[3];
-    const u32 words = (u32)call.constants[4], groups = (u32)call.constants[5];
+    const u32 words = (u32)call.constants[4], kept_words = (u32)call.kept_words;
     const u64* ops = program + 2 * steps;
-    const bool is_kept = (u64)words * groups <= KV_KEPT, is_one = groups == 1;
-    u64* home = is_kept ? kept : call.out;
-    for (u32 w = threadIdx.x; is_kept && w < words * groups; w += KV_THREADS)
-        kept[w] = kv_nothing((int)__ldg(ops + w % words));
+    for (u32 w = threadIdx.x; w < kept_words; w += KV_THREADS) kept[w] = kv_nothing((int)__ldg(ops + w % words));
     __syncthreads();
     for (u64 tile = blockIdx.x; tile < call.chunks * 8; tile += gridDim.x) {
         const u64* chunk = call.table + tile / 8 * stride;
@@ -101,13 +97,15 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
             u64 stack[KV_DEPTH], group = 0;
             bool known[KV_DEPTH];
             u32 top = 0;
-            // Takes a word in, if the row counts: alone, where the groups are many.
+            kv_peers peers = {};
+            auto count = [&](u32 at, bool counts) {
+                if (kept_words) kv_count_shared(peers, kept + group * words + at, counts);
+                else if (counts) atomicAdd(call.out + group * words + at, 1ull);
+            };
             auto take = [&](u32 at, bool counts, u64 value) {
                 int op = (int)__ldg(ops + at);
-                if (is_one) {
-                    value = kv_join_warp(op, counts ? value : kv_nothing(op));
-                    if (threadIdx.x % KV_LANES == 0) kv_into(op, home + at, value);
-                } else if (counts) kv_into(op, home + group * words + at, value);
+                if (kept_words) kv_into_shared(peers, op, kept + group * words + at, counts ? value : kv_nothing(op));
+                else if (counts) kv_into(op, call.out + group * words + at, value);
             };
             for (u32 step = 0; step < steps; step++) {
                 u64 code = __ldg(program + 2 * step), large = __ldg(program + 2 * step + 1);
@@ -189,15 +187,19 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
                         group += number * times;
                         break;
                     }
-                    case KV_ROWS_OF: take(0, in, 1); break;
+                    case KV_ROWS_OF:
+                        // This step follows the filter and the keys, and precedes every aggregate.
+                        if (kept_words) peers = kv_find_peers(in, (u32)group);
+                        count(0, in);
+                        break;
                     case KV_COUNT:
                         top--;
-                        take(a, in && known[top], 1);
+                        count(a, in && known[top]);
                         break;
                     case KV_SUM_WHOLE: {
                         top--;
                         bool counts = in && known[top];
-                        take(a, counts, 1);
+                        count(a, counts);
                         take(a + 1, counts, stack[top] & 0xFFFFFFFFull);
                         take(a + 2, counts, (u64)((i64)stack[top] >> 32));
                         break;
@@ -207,7 +209,7 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
                         bool counts = in && known[top];
                         u64 high, low;
                         kv_limbs(counts ? kv_f64(stack[top]) : 0.0, large, kv_bits(1.0 / kv_f64(large)), &high, &low);
-                        take(a, counts, 1);
+                        count(a, counts);
                         take(a + 1, counts, high);
                         take(a + 2, counts, low);
                         break;
@@ -215,7 +217,7 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
                     case KV_END: {
                         top--;
                         bool counts = in && known[top];
-                        take(a, counts, 1);
+                        count(a, counts);
                         take(a + 1, counts, b ? (u64)kv_ordered(stack[top]) : stack[top]);
                         break;
                     }
@@ -229,7 +231,8 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
                         u32 bin = is_inside ? (u32)((value - low) / (high - low) * b) : 0;
                         // Rounding may carry a number just below the end to it.
                         u32 at = is_inside ? (bin < b ? bin : b - 1) + 1 : value < low ? 0 : b + 1;
-                        if (counts) atomicAdd(home + group * words + a + at, 1ull);
+                        if (counts && kept_words) atomicAdd((u32*)(kept + group * words + a + at), 1u);
+                        else if (counts) atomicAdd(call.out + group * words + a + at, 1ull);
                         break;
                     }
                 }
@@ -237,7 +240,7 @@ extern "C" __global__ void __launch_bounds__(256, 5) interpret(const kv_call cal
         }
     }
     __syncthreads();
-    for (u32 w = threadIdx.x; is_kept && w < words * groups; w += KV_THREADS) {
+    for (u32 w = threadIdx.x; w < kept_words; w += KV_THREADS) {
         int op = (int)__ldg(ops + w % words);
         kv_into(op, call.out + w, kept[w]);
     }

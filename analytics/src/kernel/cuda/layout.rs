@@ -3,6 +3,7 @@
 //! **Invariant.** Chunks with the same signature share a kernel; everything that differs between them is in the chunk
 //! table.
 
+use super::shape::{AggregateLayout, GroupLayout};
 use crate::chunk::{Chunk, Encoding};
 
 /// The layout of a column on the device.
@@ -45,63 +46,54 @@ impl Signature {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupMemory {
     Registers,
-    WarpCopies,
     Shared,
     Global,
 }
 
-/// Shared memory per block, chosen so that five blocks fit in a multiprocessor's 227 KiB.
-const SHARED_BYTES: usize = 43 << 10;
+/// The most words that a thread keeps in registers; each takes two.
+const REGISTER_WORDS_MAX: usize = 32;
 
-/// Warps per block.
-const WARPS: usize = 8;
+/// Blocks that a multiprocessor should hold. Four are all the threads of compute capability 7.5.
+pub const BLOCKS_MAX: usize = 4;
+
+/// The shared memory that a block may use, so that [`BLOCKS_MAX`] fit a multiprocessor with this much.
+pub fn shared_bytes_max(multiprocessor_bytes: usize) -> usize {
+    // The driver reserves 1 KiB for each block, and a launch gets at most 48 KiB without opting in.
+    (multiprocessor_bytes / BLOCKS_MAX).saturating_sub(1 << 10).min(48 << 10)
+}
 
 impl GroupMemory {
-    /// The fastest memory that holds `groups` groups of `words` words each.
-    pub fn new(groups: Option<usize>, words: usize) -> GroupMemory {
-        let Some(groups) = groups else { return GroupMemory::Registers };
-        let bytes = groups.saturating_mul(words * 8);
-        if bytes * WARPS <= SHARED_BYTES {
-            GroupMemory::WarpCopies
-        } else if bytes <= SHARED_BYTES {
+    /// The fastest memory that holds `groups` groups. A query without keys has `None`.
+    pub fn new(groups: Option<usize>, shape: &GroupLayout, shared_bytes_max: usize) -> GroupMemory {
+        // Histogram bins are indexed at run time, which registers do not support.
+        let has_bins = shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
+        if groups.is_none() && !has_bins && shape.words() <= REGISTER_WORDS_MAX {
+            GroupMemory::Registers
+        } else if groups.unwrap_or(1).saturating_mul(shape.words() * 8) <= shared_bytes_max {
             GroupMemory::Shared
         } else {
             GroupMemory::Global
         }
     }
 
-    /// The number of groups to allocate. Rounded up within the same kind of memory, so that a few more groups need no
-    /// new kernel.
-    pub fn capacity(groups: usize, words: usize) -> usize {
-        match GroupMemory::new(Some(groups), words) {
-            GroupMemory::WarpCopies => groups.next_power_of_two().min(SHARED_BYTES / WARPS / 8 / words),
-            GroupMemory::Shared => groups.next_power_of_two().min(SHARED_BYTES / 8 / words),
-            GroupMemory::Registers | GroupMemory::Global => groups,
-        }
-    }
-}
-
-impl GroupMemory {
-    /// The bodies of `KV_INTO` (combine a value into a word) and `KV_AT` (increment a word at a computed index), and
-    /// the number of copies in shared memory.
-    pub fn macros(self) -> (&'static str, &'static str, usize) {
+    /// Defines `KV_INTO` (combine a value into a word), `KV_COUNT` (count a row in a word) and `KV_AT` (increment a
+    /// word at a computed index).
+    pub fn macros(self) -> &'static str {
         match self {
-            GroupMemory::Registers => ("acc[at] = kv_join(op, acc[at], value)", "(void)(at)", 0),
-            GroupMemory::WarpCopies => (
-                "if (in) kv_into(op, mine + group * KV_WORDS + (at), value)",
-                "atomicAdd(mine + group * KV_WORDS + (at), 1ull)",
-                WARPS,
-            ),
-            GroupMemory::Shared => (
-                "if (in) kv_into(op, kept + group * KV_WORDS + (at), value)",
-                "atomicAdd(kept + group * KV_WORDS + (at), 1ull)",
-                1,
-            ),
-            GroupMemory::Global => (
-                "if (in) kv_into(op, call.out + group * KV_WORDS + (at), value)",
-                "atomicAdd(call.out + group * KV_WORDS + (at), 1ull)",
-                0,
-            ),
+            GroupMemory::Registers => {
+                "#define KV_INTO(op, at, value) acc[at] = kv_join(op, acc[at], value)\n\
+                #define KV_COUNT(at, counts) acc[at] = (u32)acc[at] + (u32)(counts)\n"
+            }
+            GroupMemory::Shared => {
+                "#define KV_INTO(op, at, value) kv_into_shared(peers, op, kept + group * KV_WORDS + (at), value)\n\
+                #define KV_COUNT(at, counts) kv_count_shared(peers, kept + group * KV_WORDS + (at), counts)\n\
+                #define KV_AT(at) atomicAdd((u32*)(kept + group * KV_WORDS + (at)), 1u)\n"
+            }
+            GroupMemory::Global => {
+                "#define KV_INTO(op, at, value) if (in) kv_into(op, call.out + group * KV_WORDS + (at), value)\n\
+                #define KV_COUNT(at, counts) if (counts) KV_AT(at)\n\
+                #define KV_AT(at) atomicAdd(call.out + group * KV_WORDS + (at), 1ull)\n"
+            }
         }
     }
 
@@ -113,13 +105,29 @@ impl GroupMemory {
                 #pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) acc[w] = kv_nothing(kv_op(w));\n"
             }
-            GroupMemory::WarpCopies | GroupMemory::Shared => {
-                "    __shared__ u64 kept[KV_COPIES * KV_GROUPS * KV_WORDS];\n\
-                for (u32 w = threadIdx.x; w < KV_COPIES * KV_GROUPS * KV_WORDS; w += KV_THREADS)\n\
+            GroupMemory::Shared => {
+                "    extern __shared__ u64 kept[];\n\
+                #pragma unroll 1\n\
+                for (u32 w = threadIdx.x; w < (u32)call.kept_words; w += KV_THREADS)\n\
                 kept[w] = kv_nothing(kv_op(w % KV_WORDS));\n\
                 __syncthreads();\n"
             }
             GroupMemory::Global => "",
+        }
+    }
+
+    /// The head of the row loop. `next` is the thread's first row, and `row` the one it loads.
+    pub fn row_loop(self) -> &'static str {
+        match self {
+            // Lanes exchange values, so a warp stays whole: lanes past the end load the first row and ignore it.
+            GroupMemory::Shared => {
+                "for (u64 next = first + threadIdx.x; next - threadIdx.x % KV_LANES < end; next += KV_THREADS) {\n\
+                u64 row = next < end ? next : first;\n"
+            }
+            GroupMemory::Registers | GroupMemory::Global => {
+                "for (u64 next = first + threadIdx.x * KV_ROWS; next < end; next += KV_THREADS * KV_ROWS) {\n\
+                u64 row = next;\n"
+            }
         }
     }
 
@@ -133,14 +141,11 @@ impl GroupMemory {
                 if (threadIdx.x % KV_LANES == 0) kv_into(kv_op(w), call.out + w, value);\n\
                 }\n"
             }
-            GroupMemory::WarpCopies | GroupMemory::Shared => {
+            GroupMemory::Shared => {
                 "    __syncthreads();\n\
-                for (u32 w = threadIdx.x; w < KV_GROUPS * KV_WORDS; w += KV_THREADS) {\n\
-                u64 value = kept[w];\n\
-                for (u32 copy = 1; copy < KV_COPIES; copy++)\n\
-                value = kv_join(kv_op(w % KV_WORDS), value, kept[copy * KV_GROUPS * KV_WORDS + w]);\n\
-                kv_into(kv_op(w % KV_WORDS), call.out + w, value);\n\
-                }\n"
+                #pragma unroll 1\n\
+                for (u32 w = threadIdx.x; w < (u32)call.kept_words; w += KV_THREADS)\n\
+                kv_into(kv_op(w % KV_WORDS), call.out + w, kept[w]);\n"
             }
             GroupMemory::Global => "",
         }

@@ -1,12 +1,5 @@
 // How written kernels read columns: KV_ROWS neighbouring rows a thread (1, 2 or 4), in loads as wide as they allow.
 
-// Blocks that must fit a multiprocessor, which holds only 1,024 threads at compute capability 7.5.
-#if __CUDA_ARCH__ == 750
-#define KV_BLOCKS 4
-#else
-#define KV_BLOCKS 5
-#endif
-
 // KV_ROWS numbers of BITS bits, from a row that is a multiple of KV_ROWS.
 template <int BITS>
 static __device__ __forceinline__ void kv_unpack(const u64* words, u64 row, u64* out) {

@@ -14,6 +14,7 @@
 //!
 //! Sketches, variances, sums of f64 expressions and f64 group keys are left to the CPU.
 
+mod check;
 mod device;
 #[cfg(any(test, feature = "suite"))]
 mod emulator;
@@ -21,6 +22,8 @@ mod engine;
 mod image;
 mod kernel_cache;
 mod layout;
+#[cfg(any(test, feature = "suite"))]
+mod mock;
 mod nvrtc;
 mod plan;
 mod products;
@@ -31,7 +34,11 @@ mod source;
 
 #[cfg(any(test, feature = "suite"))]
 pub use emulator::Emulator;
+#[cfg(any(test, feature = "suite"))]
+pub use mock::MockDriver;
 pub use nvrtc::compile_embedded;
+
+pub(crate) use check::check;
 
 use super::{
     Cost, Kernel, ScanError,
@@ -41,7 +48,7 @@ use super::{
 use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
 use engine::Engine;
 use kernel_cache::KernelCache;
-use plan::{Output, Plan};
+use plan::{Output, Plan, Target};
 use residency::{Residency, column_id};
 use source::CONSTANTS_MAX;
 use std::{
@@ -50,7 +57,7 @@ use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering},
-        mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel},
     },
     time::Duration,
 };
@@ -58,6 +65,9 @@ use thiserror::Error;
 
 /// How long the driver may take to open a device.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long dropping the last handle waits for the device to be closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits and timeouts of one device.
 #[derive(Clone, Copy, Debug)]
@@ -85,13 +95,37 @@ impl Default for Settings {
 }
 
 /// The GPU kernel: a handle to the thread that owns the device. Any number of threads may use it at once.
+///
+/// Dropping the last handle waits until the device is closed, for at most five seconds.
 #[derive(Clone)]
 pub struct Cuda {
     requests: SyncSender<Request>,
     shared: Arc<Shared>,
     settings: Settings,
     name: String,
-    has_compiler: bool,
+    target: Target,
+    /// Declared after `requests`: the thread stops once the last sender is dropped.
+    _thread: Arc<DeviceThread>,
+}
+
+/// Waits for the device thread when dropped, because a driver must not be called while the process exits.
+struct DeviceThread {
+    /// Disconnects when the thread has closed the device.
+    closed: Mutex<Receiver<()>>,
+    shared: Arc<Shared>,
+}
+
+impl Drop for DeviceThread {
+    fn drop(&mut self) {
+        // The thread of a lost device may hang, and makes no further call.
+        if self.shared.check().is_err() {
+            return;
+        }
+        let closed = self.closed.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if closed.recv_timeout(CLOSE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            self.shared.mark_lost(&format!("it was not closed within {CLOSE_TIMEOUT:?}"));
+        }
+    }
 }
 
 /// What callers and the device thread share.
@@ -169,12 +203,13 @@ pub(crate) struct Call {
     chunks: u64,
     out: u64,
     error: u64,
+    kept_words: u64,
     constants: [u64; CONSTANTS_MAX],
 }
 
 impl Call {
     fn new([table, chunks, out, error]: [u64; 4], constants: &[u64]) -> Call {
-        let mut call = Call { table, chunks, out, error, constants: [0; CONSTANTS_MAX] };
+        let mut call = Call { table, chunks, out, error, kept_words: 0, constants: [0; CONSTANTS_MAX] };
         call.constants[..constants.len()].copy_from_slice(constants);
         call
     }
@@ -212,6 +247,13 @@ trait Device {
     fn name(&self) -> String;
     /// Describes the compiler for `Code::Generated`, or why there is none.
     fn compiler(&self) -> Result<String, String>;
+    fn target(&self) -> Target;
+    /// Keeps freed memory for reuse while it and the allocations together take at most `bytes`.
+    fn keep_pooled(&mut self, _bytes: u64) -> Result<(), DeviceError> {
+        Ok(())
+    }
+    /// Gives up a lost device without calling it.
+    fn abandon(self: Box<Self>) {}
     /// Memory that no process has allocated.
     fn free_bytes(&mut self) -> Result<u64, DeviceError>;
     /// Returns the address of new memory.
@@ -225,7 +267,7 @@ trait Device {
     fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError>;
     /// Waits for all launches, and reads an allocation from its beginning.
     fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError>;
-    /// Waits for all launches, and frees an allocation.
+    /// Frees an allocation once all earlier launches have run. May return before that.
     fn free(&mut self, address: u64);
     fn measure(&mut self, what: Measured) -> Result<Measurement, DeviceError>;
 }
@@ -257,9 +299,10 @@ fn start(
     let state = State { residency: Residency::default(), kernels, is_compiling: false, stats: DeviceStats::default() };
     let shared = Arc::new(Shared { state: Mutex::new(state), pending: AtomicU32::new(0), progress: AtomicU64::new(0) });
     let for_engine = shared.clone();
+    let (closing, closed) = sync_channel(0);
     let work = move || {
         let engine = create().and_then(|device| {
-            let description = (device.name(), device.compiler());
+            let description = (device.name(), device.compiler(), device.target());
             let engine = Engine::new(device, for_engine, settings.budget_bytes).map_err(|error| error.to_string())?;
             Ok((engine, description))
         });
@@ -270,20 +313,21 @@ fn start(
             }
             Err(reason) => drop(report.send(Err(reason))),
         }
+        drop(closing);
     };
     std::thread::Builder::new().name("cuda".to_owned()).spawn(work).map_err(|error| error.to_string())?;
-    let (name, compiler) = opened.recv_timeout(OPEN_TIMEOUT).map_err(|error| match error {
+    let (name, compiler, target) = opened.recv_timeout(OPEN_TIMEOUT).map_err(|error| match error {
         RecvTimeoutError::Timeout => format!("the NVIDIA driver did not open a device within {OPEN_TIMEOUT:?}"),
         RecvTimeoutError::Disconnected => "the NVIDIA driver lacks a function of CUDA 12.0".to_owned(),
     })??;
-    let has_compiler = compiler.is_ok();
     let compiler = compiler.unwrap_or_else(|reason| format!("embedded kernel: {reason}"));
     let mut state = shared.lock();
     tracing::info!(device = name, compiler, budget_bytes = state.stats.budget_bytes, "GPU opened");
     state.stats.name = name.clone();
     state.stats.compiler = compiler;
     drop(state);
-    Ok(Cuda { requests, shared, settings, name, has_compiler })
+    let thread = Arc::new(DeviceThread { closed: Mutex::new(closed), shared: shared.clone() });
+    Ok(Cuda { requests, shared, settings, name, target, _thread: thread })
 }
 
 impl fmt::Debug for Cuda {
@@ -343,7 +387,7 @@ impl Cuda {
 
     fn plan(&self, query: &Query, chunks: &[&Arc<Chunk>]) -> Result<Plan, Unsupported> {
         self.shared.check().map_err(Unsupported::Device)?;
-        Plan::new(query, chunks, self.has_compiler)
+        Plan::new(query, chunks, self.target)
     }
 }
 
@@ -433,5 +477,7 @@ impl Offload for Cuda {
 mod driver_tests;
 #[cfg(test)]
 mod executor_tests;
+#[cfg(test)]
+mod resource_tests;
 #[cfg(test)]
 mod tests;

@@ -19,6 +19,24 @@ use crate::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
+/// What planning needs to know about a device.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    pub kernels: Kernels,
+    /// Shared memory that a block may use.
+    pub shared_bytes_max: usize,
+}
+
+/// Where a device's scan kernels come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kernels {
+    Embedded,
+    Generated,
+    /// An emulator without NVRTC: each generated source is loaded and cached, but the embedded kernel does its work.
+    #[cfg(any(test, feature = "suite"))]
+    Substituted,
+}
+
 /// One scan, ready for the device.
 pub struct Plan {
     /// The columns that the query reads.
@@ -29,6 +47,8 @@ pub struct Plan {
     pub shape: GroupLayout,
     /// Groups that the output has room for.
     pub groups: usize,
+    /// Words that each block keeps in shared memory.
+    pub kept_words: usize,
 }
 
 /// The chunks whose columns have the same layouts, and the kernel that reads them.
@@ -53,14 +73,19 @@ pub struct Output {
 
 impl Plan {
     /// Plans a scan, or reports what the device has no kernel for.
-    pub fn new(query: &Query, chunks: &[&Arc<Chunk>], has_compiler: bool) -> Result<Plan, Unsupported> {
+    pub fn new(query: &Query, chunks: &[&Arc<Chunk>], target: Target) -> Result<Plan, Unsupported> {
         let shape = GroupLayout::new(query, chunks)?;
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
             return Err(Unsupported::TooManyRows(ROWS_MAX));
         }
         let keys = GroupKeys::new(query, chunks.iter().copied());
         let dense = keys.dense().ok_or_else(|| Unsupported::Feature("groups that are not dense".to_owned()))?;
-        let groups = (!keys.is_ungrouped()).then(|| GroupMemory::capacity(dense, shape.words()));
+        let groups = (!keys.is_ungrouped()).then_some(dense);
+        let mut memory = GroupMemory::new(groups, &shape, target.shared_bytes_max);
+        if memory == GroupMemory::Registers && target.kernels != Kernels::Generated {
+            // The embedded kernel indexes words at run time.
+            memory = GroupMemory::Shared;
+        }
         let columns = query.columns();
         let key_columns = keys.dense_columns();
         let mut by_layout: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
@@ -70,19 +95,24 @@ impl Plan {
         let mut passes = Vec::new();
         for (signature, chunks) in by_layout {
             let layout = (&columns[..], &signature);
-            passes.push(if has_compiler {
-                let mut writer = KernelGenerator::new(query, &shape, layout, (&key_columns, groups));
-                let code = Code::Generated(writer.write()?);
+            let mut writer = KernelGenerator::new(query, &shape, layout, (&key_columns, memory));
+            let code = match target.kernels {
+                Kernels::Embedded => Code::Embedded("interpret"),
+                _ => Code::Generated(writer.write()?),
+            };
+            passes.push(if target.kernels == Kernels::Generated {
                 let KernelGenerator { constants, locations: places, tests, .. } = writer;
                 Pass { chunks, code, constants, program: None, tests, places }
             } else {
                 let program = Program::new(query, &shape, layout, &key_columns)?;
-                let constants = program.constants(0, &shape, dense, key_columns.len());
+                let constants = program.constants(0, &shape, key_columns.len());
                 let Program { words, locations: places, tests, .. } = program;
-                Pass { chunks, code: Code::Embedded("interpret"), constants, program: Some(words), tests, places }
+                Pass { chunks, code, constants, program: Some(words), tests, places }
             });
         }
-        Ok(Plan { columns, passes, keys, key_columns, shape, groups: groups.unwrap_or(1) })
+        let groups = groups.unwrap_or(1);
+        let kept_words = if memory == GroupMemory::Shared { groups * shape.words() } else { 0 };
+        Ok(Plan { columns, passes, keys, key_columns, shape, groups, kept_words })
     }
 
     /// Every chunk, in the order of the passes.

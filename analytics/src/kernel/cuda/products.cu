@@ -10,7 +10,7 @@
 // Two more than a tile, so that a column's rows do not all lie in the same bank.
 #define KV_PITCH 34u
 
-extern "C" __global__ void __launch_bounds__(256, 5) multiply(const kv_call call) {
+extern "C" __global__ void __launch_bounds__(256, 3) multiply(const kv_call call) {
     __shared__ double left[KV_TILE * KV_PITCH], right[KV_TILE * KV_PITCH];
     const double* columns = (const double*)call.table;
     const u64 rows = call.constants[0], tiles = call.constants[1];
@@ -58,7 +58,7 @@ extern "C" __global__ void __launch_bounds__(256, 5) multiply(const kv_call call
 }
 
 // Adds up the slices of every pair of tiles, always in the same order.
-extern "C" __global__ void __launch_bounds__(256, 5) gather(const kv_call call) {
+extern "C" __global__ void __launch_bounds__(256, 4) gather(const kv_call call) {
     const u64 tiles = call.constants[1], slices = call.constants[2], each = KV_TILE * KV_TILE;
     const double* parts = (const double*)call.table;
     const u64 sums = tiles * (tiles + 1) / 2 * each;

@@ -104,11 +104,11 @@ impl<'a> Program<'a> {
     }
 
     /// The kernel's constants, given that the bytecode is at `address`.
-    pub fn constants(&self, address: u64, shape: &GroupLayout, groups: usize, keys: usize) -> Vec<u64> {
+    pub fn constants(&self, address: u64, shape: &GroupLayout, keys: usize) -> Vec<u64> {
         let steps = (self.words.len() - shape.words()) / 2;
         let stride = table_words(self.columns.len(), self.tests.len(), keys);
         let columns = self.columns.len();
-        vec![address, steps as u64, stride as u64, columns as u64, shape.words() as u64, groups as u64]
+        vec![address, steps as u64, stride as u64, columns as u64, shape.words() as u64]
     }
 
     fn step(&mut self, step: Step, small: u64, other: u64, large: u64) {

@@ -2,13 +2,13 @@
 //!
 //! Blocks take tiles of 8,192 rows round-robin. Each thread handles one, two or four rows at a time, as registers
 //! allow: load, decode, filter (branch-free), compute the group, update its words. Group state is kept in registers
-//! (one group), a shared-memory copy per warp (few), shared memory (more) or global memory (many).
+//! (one small group), shared memory (as many as fit) or global memory.
 //!
 //! **Invariant.** The arithmetic matches [`Expr::value`]: three-valued logic, with overflows reported instead of
 //! wrapped. Fused multiply-add is disabled.
 
 use super::{
-    layout::{GroupMemory, Layout, Signature, table_words},
+    layout::{BLOCKS_MAX, GroupMemory, Layout, Signature, table_words},
     shape::{AggregateLayout, GroupLayout, Op},
 };
 use crate::{
@@ -29,7 +29,6 @@ pub struct KernelGenerator<'a> {
     pub columns: &'a [usize],
     pub signature: &'a Signature,
     pub keys: &'a [KeyColumn],
-    pub groups: usize,
     pub group_memory: GroupMemory,
     /// Source locations of operators that may overflow. The kernel reports an overflow by its index here.
     pub locations: Vec<SourceLocation>,
@@ -46,21 +45,18 @@ impl<'a> KernelGenerator<'a> {
         query: &'a Query,
         shape: &'a GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
-        (keys, groups): (&'a [KeyColumn], Option<usize>),
+        (keys, group_memory): (&'a [KeyColumn], GroupMemory),
     ) -> KernelGenerator<'a> {
-        let group_memory = GroupMemory::new(groups, shape.words());
         let locations = Vec::new();
         let tests = Vec::new();
         let constants = Vec::new();
         let body = String::new();
-        let groups = groups.unwrap_or(1);
         KernelGenerator {
             query,
             shape,
             columns,
             signature,
             keys,
-            groups,
             group_memory,
             locations,
             tests,
@@ -83,6 +79,9 @@ impl<'a> KernelGenerator<'a> {
         self.line("u64 group = 0;");
         for (place, key) in self.keys.iter().enumerate() {
             self.key(place, *key);
+        }
+        if self.group_memory == GroupMemory::Shared {
+            self.line("kv_peers peers = kv_find_peers(in, (u32)group);");
         }
         self.words()?;
         Ok(self.assemble())
@@ -288,7 +287,7 @@ impl<'a> KernelGenerator<'a> {
 
     fn words(&mut self) -> Result<(), Unsupported> {
         let into = |at: String, value: String, op: Op| format!("KV_INTO({}, {at}, {value});", op_word(op));
-        self.line(&into("0".to_owned(), "in ? 1ull : 0ull".to_owned(), Op::Add));
+        self.line("KV_COUNT(0, in);");
         let query = self.query;
         for (aggregate, (part, at)) in query.aggregates.iter().zip(self.shape.parts.clone()) {
             if part == AggregateLayout::Rows {
@@ -299,7 +298,7 @@ impl<'a> KernelGenerator<'a> {
             let is_float = argument.kind() == ValueType::F64;
             let id = self.name();
             self.line(&format!("bool w{id} = in && {known};"));
-            let count = into(at.to_string(), format!("w{id} ? 1ull : 0ull"), Op::Add);
+            let count = format!("KV_COUNT({at}, w{id});");
             match part {
                 AggregateLayout::Rows => {}
                 AggregateLayout::Count => self.line(&count),
@@ -345,12 +344,22 @@ impl<'a> KernelGenerator<'a> {
         Ok(())
     }
 
+    /// The launch bound: how many blocks share a multiprocessor's 65,536 registers. It is as high as an estimate of
+    /// the registers allows, because a bound that is too high makes the compiler spill. `./dev gpu` checks it.
+    fn blocks(&self, rows: usize) -> usize {
+        let state = if self.group_memory == GroupMemory::Registers { 2 * self.shape.words() } else { 8 };
+        let lookups = 2 * (self.tests.len() + self.keys.len());
+        let registers = 32 + state + lookups + self.columns.len() * (6 + 2 * rows);
+        // Registers are allocated in multiples of eight for each of 256 threads.
+        (256 / registers.next_multiple_of(8)).clamp(1, BLOCKS_MAX)
+    }
+
     fn assemble(&self) -> String {
         let words = self.shape.words();
-        let groups = self.groups;
+        let group_memory = self.group_memory;
         let columns = self.columns.len();
         let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
-        // As many rows at once as fit in registers without spilling, at five blocks per multiprocessor.
+        // As many rows at once as fit in registers without spilling.
         let is_few = columns <= 2 && self.group_memory == GroupMemory::Registers;
         let rows = match words {
             ..=4 if is_few && self.signature.columns.iter().all(is_narrow) => 4,
@@ -358,31 +367,17 @@ impl<'a> KernelGenerator<'a> {
             _ => 1,
         };
         let mut out = format!("#define KV_ROWS {rows}u\n{}{}", include_str!("prelude.cu"), include_str!("loads.cu"));
-        let has_bins = self.shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
-        // Histogram bins are indexed at run time, which registers do not support.
-        let group_memory = if self.group_memory == GroupMemory::Registers && has_bins {
-            GroupMemory::Shared
-        } else {
-            self.group_memory
-        };
         let _ = writeln!(out, "#define KV_WORDS {words}u");
-        if group_memory != GroupMemory::Global {
-            let _ = writeln!(out, "#define KV_GROUPS {groups}u");
-        }
+        let _ = writeln!(out, "#define KV_BLOCKS {}", self.blocks(rows));
         out.push_str("static __device__ __forceinline__ int kv_op(u32 word) { return ");
         // A lookup table of operations would live in memory. Most words add, so emit only the exceptions.
         for (word, op) in self.shape.ops.iter().enumerate().filter(|(_, op)| **op != Op::Add) {
             let _ = write!(out, "word == {word}u ? {} : ", op_word(*op));
         }
         out.push_str("KV_ADD; }\n");
-        let (into, at, copies) = group_memory.macros();
-        let _ =
-            write!(out, "#define KV_INTO(op, at, value) {into}\n#define KV_AT(at) {at}\n#define KV_COPIES {copies}u\n");
+        out.push_str(group_memory.macros());
         out.push_str("extern \"C\" __global__ void __launch_bounds__(256, KV_BLOCKS) scan(const kv_call call) {\n");
         out.push_str(group_memory.prologue());
-        if group_memory == GroupMemory::WarpCopies {
-            out.push_str("    u64* mine = kept + (threadIdx.x / KV_LANES) % KV_COPIES * KV_GROUPS * KV_WORDS;\n");
-        }
         let stride = table_words(columns, self.tests.len(), self.keys.len());
         let _ = writeln!(
             out,
@@ -391,10 +386,8 @@ impl<'a> KernelGenerator<'a> {
                 u64 first = tile % 8 * KV_SLICE, rows = __ldg(chunk);"
         );
         self.pointers(&mut out);
-        out.push_str(
-            "        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;\n\
-            for (u64 row = first + threadIdx.x * KV_ROWS; row < end; row += KV_THREADS * KV_ROWS) {\n",
-        );
+        out.push_str("        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;\n");
+        out.push_str(group_memory.row_loop());
         self.loads(&mut out);
         let deleted =
             if self.signature.has_deleted { "!((kv_marks(__ldg(chunk + 1), row) >> r) & 1u)" } else { "true" };
@@ -402,7 +395,7 @@ impl<'a> KernelGenerator<'a> {
             out,
             "#pragma unroll\n\
                 for (u32 r = 0; r < KV_ROWS; r++) {{\n\
-                bool alive = row + r < rows && {deleted};"
+                bool alive = next + r < rows && {deleted};"
         );
         out.push_str(&self.body);
         out.push_str("          }\n        }\n    }\n");

@@ -1,0 +1,152 @@
+//! Self-check of a GPU: runs every kernel, compares its results with the CPU's, and reports bandwidth.
+//!
+//! Scans run twice: over a small table with every encoding, missing values and deleted rows, and over columns that are
+//! large enough to occupy the whole device, where a race between threads would show.
+
+use super::{
+    Cuda, Measured,
+    plan::{Kernels, Target},
+};
+use crate::{
+    chunk::{Chunk, Column, Selection},
+    correlate::Series,
+    intern::mix,
+    kernel::{
+        Cpu, Kernel,
+        offload::{CheckError, Offload as _},
+        sample,
+    },
+    limits::{CHUNK_ROWS, Limits},
+    query::{Query, Text},
+    schema::Schema,
+};
+use std::{io::Write, sync::Arc, time::Duration};
+
+/// Rows of the large table: its f64 column exceeds any device's cache.
+const ROWS_MAX: u64 = 1 << 24;
+
+/// Bytes of the budget for each row of the large table, so that a small device gets a small one.
+const BUDGET_BYTES_PER_ROW: u64 = 512;
+
+const SERIES: usize = 40;
+
+/// A name, and a query's aggregates, filter and groups.
+type Case = (&'static str, &'static str, Option<&'static str>, Option<&'static str>);
+
+/// Over [`sample::chunks`].
+const SMALL: [Case; 4] = [
+    ("encodings", "count(byte), sum(wide), sum(sorted), sum(far), avg(few), min(x), max(at)", None, None),
+    ("arithmetic", "sum(byte * half + 1), min(half // 3), max(abs(x) * 2 + y)", Some("x / byte > 1 or flag"), None),
+    ("text", "count(), sum(y), max(wide)", Some("place like '%1%' and not name = 'JFK'"), Some("name, flag")),
+    ("histogram", "histogram(y, 0, 1000, 7)", Some("half % 3 = 1"), None),
+];
+
+/// Over [`large_table`]: one for each kind of group memory.
+const LARGE: [Case; 4] = [
+    ("sum", "sum(v)", None, None),
+    ("filter, min and max", "min(v), max(v)", Some("few < 5"), None),
+    ("10 groups", "sum(v), min(v)", None, Some("few")),
+    ("10,000 groups", "sum(v), max(v)", None, Some("many")),
+];
+
+/// Checks a device, and writes one line for each kernel and case.
+pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> {
+    let stats = cuda.stats();
+    writeln!(out, "device    {}\ncompiler  {}\nbudget    {} MiB", stats.name, stats.compiler, stats.budget_bytes >> 20)?;
+    let rows = (stats.budget_bytes / BUDGET_BYTES_PER_ROW).clamp(1_024, ROWS_MAX) as usize;
+    let mut report = Report { out, checks: 0, failures: 0 };
+    report.line("memory", "copy", transfer(cuda, Measured::Copy(rows * 8), rows * 16))?;
+    report.line("memory", "upload", transfer(cuda, Measured::Upload(rows * 8), rows * 8))?;
+    let embedded = Cuda { target: Target { kernels: Kernels::Embedded, ..cuda.target }, ..cuda.clone() };
+    let mut kernels = vec![("embedded", &embedded)];
+    if cuda.target.kernels == Kernels::Generated {
+        kernels.push(("generated", cuda));
+    }
+    let small = sample::chunks(1, &[2_100]);
+    let large = large_table(rows);
+    for (kind, cuda) in kernels {
+        for case in SMALL {
+            report.line(kind, case.0, scan(cuda, &small, case).map(|_| "ok".to_owned()))?;
+        }
+        for case in LARGE {
+            report.line(kind, case.0, scan(cuda, &large, case).map(|rate| format!("ok  {rate}")))?;
+        }
+    }
+    report.line("embedded", "correlation", correlate(cuda, rows / SERIES))?;
+    if report.failures > 0 {
+        return Err(CheckError::Failed { failures: report.failures, checks: report.checks });
+    }
+    Ok(writeln!(report.out, "every kernel agrees with the CPU")?)
+}
+
+struct Report<'a> {
+    out: &'a mut dyn Write,
+    checks: usize,
+    failures: usize,
+}
+
+impl Report<'_> {
+    fn line(&mut self, kind: &str, case: &str, outcome: Result<String, String>) -> std::io::Result<()> {
+        self.checks += 1;
+        self.failures += usize::from(outcome.is_err());
+        let text = outcome.unwrap_or_else(|reason| format!("FAILED: {reason}"));
+        writeln!(self.out, "{kind:<10}{case:<21}{text}")?;
+        self.out.flush()
+    }
+}
+
+fn bandwidth(bytes: u64, took: Duration) -> String {
+    format!("{:.1} GB/s", bytes as f64 / took.as_secs_f64().max(1e-9) / 1e9)
+}
+
+fn transfer(cuda: &Cuda, what: Measured, bytes: usize) -> Result<String, String> {
+    let measured = cuda.measure(what)?;
+    let rate = bandwidth(bytes as u64, measured.took);
+    match what {
+        Measured::Copy(_) => Ok(format!("ok  {rate}, of a peak of {:.0} GB/s", measured.peak / 1e9)),
+        _ => Ok(format!("ok  {rate}")),
+    }
+}
+
+fn large_table(rows: usize) -> (Schema, Vec<Arc<Chunk>>) {
+    let schema = Schema::parse("v:f64,few:i64,many:i64").expect("the schema is valid");
+    let patterns: [fn(u64) -> u64; 3] =
+        [|random| ((random >> 11) as f64 / 1e12).to_bits(), |random| random % 10, |random| (random >> 8) % 10_000];
+    let mut chunks = Vec::new();
+    for first in (0..rows).step_by(CHUNK_ROWS) {
+        let random: Vec<u64> = (first..rows.min(first + CHUNK_ROWS)).map(|row| mix(row as u64 + 1)).collect();
+        let columns = schema.fields().iter().zip(patterns).map(|(field, pattern)| {
+            Column::of_patterns(field.kind, random.iter().copied().map(pattern).collect(), Selection::all(random.len()))
+        });
+        chunks.push(Arc::new(Chunk::new(chunks.len() as u64, random.len(), columns.collect())));
+    }
+    (schema, chunks)
+}
+
+/// Compares a scan with the CPU's, and returns its bandwidth by the device's clock.
+fn scan(cuda: &Cuda, (schema, chunks): &(Schema, Vec<Arc<Chunk>>), case: Case) -> Result<String, String> {
+    let (_, aggregates, filter, groups) = case;
+    let limits = Limits::default();
+    let query = Query::parse(Text { aggregates, filter, groups }, schema, &limits).map_err(|error| error.to_string())?;
+    let (expected, _) = Cpu::default().scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
+    // Discards the times of earlier launches.
+    cuda.measure(Measured::Launches)?;
+    let (found, cost) = cuda.scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
+    match sample::difference(&query, &found, &expected) {
+        Some(difference) => Err(difference),
+        None => Ok(bandwidth(cost.bytes, cuda.measure(Measured::Launches)?.took)),
+    }
+}
+
+fn correlate(cuda: &Cuda, rows: usize) -> Result<String, String> {
+    let column = |series: usize| (0..rows).map(|row| (mix((series * rows + row) as u64) >> 40) as f64).collect();
+    let series = Series::new((0..SERIES).map(column).collect()).map_err(|error| error.to_string())?;
+    let found = series.matrix_on(cuda, 0, rows)?;
+    let took = cuda.measure(Measured::Launches)?.took;
+    for (found, expected) in found.coefficients().iter().zip(series.matrix(0, rows, 1).coefficients()) {
+        if found.is_nan() || (found - expected).abs() > 1e-9 {
+            return Err(format!("a coefficient is {found}, not {expected}"));
+        }
+    }
+    Ok(format!("ok  {}", bandwidth((SERIES * rows * 8) as u64, took)))
+}
