@@ -4,6 +4,7 @@
 //! failure is reported as one line on stderr.
 
 use clap::{CommandFactory as _, Parser};
+use kvorum_analytics::executor::check_device;
 use kvorum_server::{
     access::token::admin_token,
     cluster_key::{self, ClusterKey, KeyError},
@@ -63,6 +64,11 @@ struct Arguments {
     #[arg(long)]
     print_config: bool,
 
+    /// Run every GPU kernel, compare its results with the CPU's, print the bandwidth, and exit. Fails if there is no
+    /// usable GPU or a result differs.
+    #[arg(long, exclusive = true)]
+    check_gpu: bool,
+
     /// Write the manual page into a directory, and exit.
     #[arg(long, value_name = "DIRECTORY", exclusive = true)]
     manual: Option<PathBuf>,
@@ -78,6 +84,12 @@ fn main() -> ExitCode {
         return match startup::new_key().map(|key| key.write_new(&file)) {
             Ok(Ok(())) => ExitCode::SUCCESS,
             Ok(Err(error)) => fail(1, &error),
+            Err(error) => fail(1, &error),
+        };
+    }
+    if arguments.check_gpu {
+        return match check_device(&mut io::stdout()) {
+            Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(1, &error),
         };
     }

@@ -22,6 +22,7 @@ mod flight;
 mod forwarding;
 mod full_disk;
 mod gossip;
+mod gpu;
 mod grpc_api;
 mod hibernation;
 mod http;

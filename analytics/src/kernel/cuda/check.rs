@@ -52,7 +52,13 @@ const LARGE: [Case; 4] = [
 /// Checks a device, and writes one line for each kernel and case.
 pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> {
     let stats = cuda.stats();
-    writeln!(out, "device    {}\ncompiler  {}\nbudget    {} MiB", stats.name, stats.compiler, stats.budget_bytes >> 20)?;
+    writeln!(
+        out,
+        "device    {}\ncompiler  {}\nbudget    {} MiB",
+        stats.name,
+        stats.compiler,
+        stats.budget_bytes >> 20
+    )?;
     let rows = (stats.budget_bytes / BUDGET_BYTES_PER_ROW).clamp(1_024, ROWS_MAX) as usize;
     let mut report = Report { out, checks: 0, failures: 0 };
     report.line("memory", "copy", transfer(cuda, Measured::Copy(rows * 8), rows * 16))?;
@@ -127,7 +133,8 @@ fn large_table(rows: usize) -> (Schema, Vec<Arc<Chunk>>) {
 fn scan(cuda: &Cuda, (schema, chunks): &(Schema, Vec<Arc<Chunk>>), case: Case) -> Result<String, String> {
     let (_, aggregates, filter, groups) = case;
     let limits = Limits::default();
-    let query = Query::parse(Text { aggregates, filter, groups }, schema, &limits).map_err(|error| error.to_string())?;
+    let query =
+        Query::parse(Text { aggregates, filter, groups }, schema, &limits).map_err(|error| error.to_string())?;
     let (expected, _) = Cpu::default().scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
     // Discards the times of earlier launches.
     cuda.measure(Measured::Launches)?;

@@ -205,7 +205,8 @@ impl Engine {
         call: Call,
     ) -> Result<(), DeviceError> {
         let kept = self.scratch.len();
-        let batch_bytes_max = self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
+        let batch_bytes_max =
+            self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
         let mut batch = Batch::default();
         for chunk in &pass.chunks {
             let buffers = plan.columns.iter().map(|index| self.resident(chunk, *index, admitted));

@@ -115,7 +115,8 @@ impl Kernel for Recorder {
 fn analyst_queries() -> Vec<Case> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let statements = std::fs::read_to_string(root.join("tests/flights/statements.sql")).unwrap();
-    let mut flights = Dataset::read(&root.join("../data/flights-sample.csv.gz"), &ReadOptions::default(), None).unwrap();
+    let mut flights =
+        Dataset::read(&root.join("../data/flights-sample.csv.gz"), &ReadOptions::default(), None).unwrap();
     let recorder = Arc::new(Recorder::default());
     let executor = Executor::new(Cpu::new(1), Ok(recorder.clone()));
     let mut cases = Vec::new();

@@ -56,7 +56,8 @@ impl MockDriver {
     /// # Errors
     /// If there is no C++ compiler, or no temporary directory.
     pub fn new() -> io::Result<MockDriver> {
-        let library = LIBRARY.as_ref().map_err(|error| io::Error::other(format!("the mock GPU needs `c++`: {error}")))?;
+        let library =
+            LIBRARY.as_ref().map_err(|error| io::Error::other(format!("the mock GPU needs `c++`: {error}")))?;
         let directory = tempfile::tempdir()?;
         std::fs::write(directory.path().join(LIBRARY_NAME), library)?;
         Ok(MockDriver { directory })
