@@ -9,6 +9,7 @@
 
 mod backend;
 mod products;
+mod tiles;
 mod window;
 
 pub use backend::{Backend, Computer};

@@ -7,30 +7,14 @@
 //! **Invariant.** Each sum adds a panel's rows in order, and then the panels in order. So results are bit-identical on
 //! any number of threads and with any vector width. Only an x86 CPU without fused multiply-add rounds differently.
 
+use super::tiles::{self, BAND_STRIPS, Line, PANEL_ROWS, STRIP, Sums};
 use crate::kernel::cpu::dispatch::{Level, Work, run};
 
-/// Columns of a strip: one cache line a row.
-const STRIP: usize = 8;
-
-/// Strips of a band, which is the unit of work of a thread.
-const BAND_STRIPS: usize = 3;
+/// Columns of a band, which is the unit of work of a thread.
 const BAND: usize = STRIP * BAND_STRIPS;
-
-/// Rows of a panel. A band of it fits in the L1 cache.
-const PANEL_ROWS: usize = 128;
 
 /// Products that are worth a thread of their own.
 const THREAD_PRODUCTS_MIN: usize = 1 << 22;
-
-/// One row of a strip.
-#[derive(Clone, Copy, Default)]
-#[repr(align(64))]
-struct Line([f64; STRIP]);
-
-type Strip = [Line; PANEL_ROWS];
-
-/// The sums of one column with each column of a band.
-type Sums = [[f64; STRIP]; BAND_STRIPS];
 
 /// The mean of a column; not finite if a value is missing or infinite.
 pub fn mean(level: Level, column: &[f64]) -> f64 {
@@ -58,7 +42,7 @@ pub fn products(level: Level, columns: &[&[f64]], means: &[f64], threads: usize)
     let mut products = vec![0.0; count * count];
     for one in 0..count {
         for (other, sums) in sums[one / BAND][..=one].iter().enumerate() {
-            let sum = sums.as_flattened()[one % BAND];
+            let sum = sums[one % BAND / STRIP].0[one % STRIP];
             products[one * count + other] = sum;
             products[other * count + one] = sum;
         }
@@ -77,24 +61,8 @@ fn multiply(level: Level, columns: &[&[f64]], means: &[f64], mut bands: Vec<(usi
         for (band, sums) in &mut bands {
             let begin = *band * BAND_STRIPS;
             let end = panel.len().min(begin + BAND_STRIPS);
-            for (left, sums) in panel[..end].iter().zip(sums.chunks_mut(STRIP)) {
-                multiply_strip(level, &left[..rows], &panel[begin..end], sums);
-            }
-        }
-    }
-}
-
-/// Multiplies a strip with a band, in the largest tiles that the registers hold.
-fn multiply_strip(level: Level, left: &[Line], band: &[Strip], sums: &mut [Sums]) {
-    if level.has_512_bits() && band.len() == BAND_STRIPS {
-        return run(level, Tile::<STRIP, BAND_STRIPS, true> { left, band, sums, column: 0, strip: 0 });
-    }
-    for strip in 0..band.len() {
-        for column in [0, 4] {
-            if level.has_fma() {
-                run(level, Tile::<4, 1, true> { left, band, sums, column, strip });
-            } else {
-                run(level, Tile::<4, 1, false> { left, band, sums, column, strip });
+            for (left, sums) in panel[..end].iter().zip(sums.as_chunks_mut().0) {
+                tiles::multiply(level, &left[..rows], &panel[begin..end], sums);
             }
         }
     }
@@ -139,40 +107,6 @@ impl Work for Pack<'_> {
         for (row, line) in self.lines.iter_mut().enumerate() {
             for at in 0..STRIP {
                 line.0[at] = columns[at][row] - means[at];
-            }
-        }
-    }
-}
-
-/// Adds the products of `COLUMNS` columns of `left`, from `column`, with `STRIPS` strips of `band`, from `strip`.
-struct Tile<'a, const COLUMNS: usize, const STRIPS: usize, const IS_FUSED: bool> {
-    left: &'a [Line],
-    band: &'a [Strip],
-    sums: &'a mut [Sums],
-    column: usize,
-    strip: usize,
-}
-
-impl<const COLUMNS: usize, const STRIPS: usize, const IS_FUSED: bool> Work for Tile<'_, COLUMNS, STRIPS, IS_FUSED> {
-    type Output = ();
-
-    #[inline(always)]
-    fn work(self) {
-        let right = &self.band[self.strip..][..STRIPS];
-        let mut tile = [[[0.0_f64; STRIP]; STRIPS]; COLUMNS];
-        for (row, left) in self.left.iter().enumerate().take(PANEL_ROWS) {
-            let left = &left.0[self.column..][..COLUMNS];
-            for (strip, right) in right.iter().enumerate() {
-                for (sums, left) in tile.iter_mut().zip(left) {
-                    for (sum, right) in sums[strip].iter_mut().zip(right[row].0) {
-                        *sum = if IS_FUSED { left.mul_add(right, *sum) } else { left * right + *sum };
-                    }
-                }
-            }
-        }
-        for (sums, more) in self.sums[self.column..][..COLUMNS].iter_mut().zip(tile) {
-            for (sum, more) in sums[self.strip..][..STRIPS].as_flattened_mut().iter_mut().zip(more.as_flattened()) {
-                *sum += more;
             }
         }
     }

@@ -60,18 +60,15 @@ impl Level {
         levels
     }
 
-    /// Whether `f64::mul_add` is one instruction.
+    /// Whether the CPU has fused multiply-add. On x86 that includes AVX2.
     pub(crate) fn has_fma(self) -> bool {
         self != Level::baseline() || cfg!(target_arch = "aarch64")
     }
 
     /// Whether there are 32 vector registers of 512 bits.
+    #[cfg(target_arch = "x86_64")]
     pub(crate) fn has_512_bits(self) -> bool {
-        match self.0 {
-            #[cfg(target_arch = "x86_64")]
-            InstructionSet::Avx512 => true,
-            _ => false,
-        }
+        self.0 == InstructionSet::Avx512
     }
 
     /// The level's name.
@@ -111,13 +108,13 @@ pub fn run<W: Work>(level: Level, work: W) -> W::Output {
 }
 
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2,fma,bmi1,bmi2,lzcnt,popcnt")]
+#[target_feature(enable = "avx2,bmi1,bmi2,lzcnt,popcnt")]
 fn with_avx2<W: Work>(work: W) -> W::Output {
     work.work()
 }
 
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2,fma,bmi1,bmi2,lzcnt,popcnt,avx512f,avx512bw,avx512dq,avx512vl")]
+#[target_feature(enable = "avx2,bmi1,bmi2,lzcnt,popcnt,avx512f,avx512bw,avx512dq,avx512vl")]
 fn with_avx512<W: Work>(work: W) -> W::Output {
     work.work()
 }
