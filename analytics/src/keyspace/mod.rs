@@ -26,6 +26,8 @@ mod table;
 mod tests;
 mod types;
 pub(crate) mod typing;
+#[cfg(test)]
+mod typing_tests;
 mod view;
 
 pub use decode::Projection;

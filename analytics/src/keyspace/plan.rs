@@ -127,7 +127,7 @@ impl Plan {
         let column = |reference: Reference, is_operand| {
             let spec = match declarations.iter().find(|spec| spec.name() == reference.name) {
                 Some(spec) => spec.clone(),
-                None if reference.name == STAR_COLUMN && is_operand && !is_released => ColumnSpec::Row,
+                None if reference.name == STAR_COLUMN && statement.selects_rows && !is_released => ColumnSpec::Row,
                 None => ColumnSpec::Inferred(reference.name.clone()),
             };
             PlanColumn { spec, reference, is_operand }
@@ -478,8 +478,8 @@ fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {
 
 fn check_column(column: &PlanColumn, statement: &Statement) -> Result<(), QueryError> {
     let message = match &column.spec {
-        ColumnSpec::Row if !statement.selects_rows || column.reference.is_sort_key => {
-            "the fields of `*` are known only from the result, so they cannot group or order it: name the columns"
+        ColumnSpec::Row if column.reference.is_sort_key => {
+            "the fields of `*` are known only from the result, so they cannot order it: name the columns"
                 .into()
         }
         ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::Released => {

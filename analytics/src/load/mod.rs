@@ -167,6 +167,8 @@ pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError
 }
 
 #[cfg(test)]
+mod query_tests;
+#[cfg(test)]
 mod tests;
 
 /// Alias of [`key_value`], kept for compatibility.

@@ -96,7 +96,6 @@ fn invalid_input_errors_name_the_location() {
             "the schema declares `c`, which the file does not have: it has a, b",
         ),
         ("f.csv", b"a\nx\ny\n1\n", declared("a:i64"), "`a` is i64, but 2 of 3 values are not: `x` in line 2"),
-        ("f.csv", b"a,a\n1,2\n", Options::default(), "the column `a` is declared twice"),
         (
             "f.csv.gz",
             &compressed[..compressed.len() / 2],

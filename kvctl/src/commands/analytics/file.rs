@@ -55,8 +55,6 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     let (statement, mut dataset) =
         load(path, reading, request, &parameters::bindings(&arguments)?, flags.keep.is_some())?;
     let loaded = start.elapsed();
-    // As read: the types that one query adapts are not those of the file.
-    let kept = Store::of_chunks((**dataset.store().schema()).clone(), dataset.store().chunks());
     let checked = dataset.check(&statement);
     let columns = statement.columns().map_err(usage)?;
     let is_used = |name: &str| flags.keep.is_some() || columns.iter().any(|column| column.eq_ignore_ascii_case(name));
@@ -65,9 +63,8 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     }
     checked.map_err(usage)?;
     if let Some(path) = &flags.keep {
-        keep(&kept, path).with_context(|| format!("cannot write {}", path.display()))?;
+        keep(&dataset.typed_store(), path).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    drop(kept);
     let cpu = flags.threads.map_or_else(Cpu::default, |threads| Cpu::new(usize::from(threads)));
     let executor = Executor::on_demand(cpu, open_device);
     let memory_max = flags.memory_max.unwrap_or(MEMORY_DEFAULT);
@@ -82,7 +79,7 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
         }
     }
     if flags.explain {
-        print_stderr(&explanation(&outcome.explain, dataset.store().chunks().len(), loaded));
+        print_stderr(&explanation(&outcome.explain, dataset.chunk_count(), loaded));
     }
     Ok(())
 }
