@@ -141,6 +141,7 @@ fn rows_that_may_not_be_data_are_named() {
 fn codes_keep_their_digits_and_still_compute() {
     let zips = "zip,month,n\n04109,07,1\n4109,11,2\n80331,07,4\n";
     aggregate("a.csv", zips, "sum(n)|--group-by|zip").gives("04109,1 4109,2 80331,4", &[]);
+    aggregate("a.csv", zips, "sum(month)").gives("25", &[]);
     aggregate("a.csv", zips, "sum(month), min(zip)|--where|month < 10")
         .gives("14,04109", &["`zip` is compared as text"]);
     aggregate("a.csv", zips, "sum(n)|--group-by|zip|--schema|zip:i64").gives("4109,3 80331,4", &[]);
@@ -168,7 +169,8 @@ fn cells_that_are_no_numbers_are_named() {
     aggregate("a.csv", "x\n8 kg\n30 kg\n", "sum(x)").refused(&["`x` is text because of `8 kg` in line 2"]);
     aggregate("a.csv", "x\n8 kg\n30 kg\n", "max(x)").gives("8 kg", &["compared as text"]);
     aggregate("a.csv", "seat\n12\n14\n12A\n", "seat|--group-by|seat").gives("12 12A 14", &[]);
-    aggregate("a.jsonl", "{\"x\":8}\n{\"x\":\"30\"}\n{\"x\":100}\n", "min(x), max(x)").gives("8,100", &[]);
+    aggregate("a.jsonl", "{\"x\":8}\n{\"x\":\"30\"}\n{\"x\":100}\n", "min(x), max(x)")
+        .gives("8,100", &["in quotes read as i64, such as `30`"]);
     aggregate("a.csv", "land,n\nNA,1\n,2\n", "sum(n)|--group-by|land").gives("NA,1 ,2", &["--null 'NA'"]);
     aggregate("a.csv", "tail,n\nNA,1\nN1,NA\n", "count(tail)").gives("1", &["1 × `NA`", "read as null"]);
     aggregate("a.csv", "tail,n\nNA,1\nN1,?\n", "count(tail), count(n)|--null|?").gives("2,1", &[]);
@@ -192,7 +194,7 @@ fn dates_are_read_or_reported() {
         |cells: &str, flags: &str| aggregate("a.csv", format!("at;n\n{cells}"), &format!("min(at), max(at){flags}"));
     range("2025-05-01 22:00:00-04;1\n2025-05-02 01:00:00+0000;2\n", "")
         .gives("2025-05-02T01:00:00Z,2025-05-02T02:00:00Z", &[]);
-    let days = "2024-12-01T00:00:00Z,2025-02-13T00:00:00Z";
+    let days = "2024-12-01,2025-02-13";
     for cells in ["2/13/2025;1\n12/1/2024;2\n", "13.02.2025;1\n01.12.2024;2\n", "13 Feb 2025;1\n1 December 2024;2\n"] {
         range(cells, "").gives(days, &["in line 2 is read as a date"]);
     }
@@ -206,11 +208,20 @@ fn dates_are_read_or_reported() {
 fn parquet_keeps_its_types() {
     let file = include_bytes!("data/orders.parquet");
     let question = "count(), min(zip), sum(price), min(ratio), max(at), min(day), avg(user.age), min(tags)";
-    let expected =
-        "3,01067,19.939999999999998,0.1,2024-03-02T04:30:00.000005Z,1969-12-31T00:00:00Z,35.0,\"[\"\"a\"\"]\"";
-    aggregate("a.parquet", file, question).gives(expected, &["`zip` is compared as text"]);
+    let expected = "3,01067,19.94,0.1,2024-03-02T04:30:00.000005Z,1969-12-31,35.0,\"[\"\"a\"\"]\"";
+    aggregate("a.parquet", file, question).gives(expected, &[]);
     aggregate("a", file, "count()").gives("3", &[]);
     aggregate("a.parquet", file, "sum(prize)").refused(&["did you mean `price`?"]);
+}
+
+#[test]
+fn globs_are_one_table_and_kept_columns_keep_their_types() {
+    let files: [(&str, &[u8]); 2] = [("1.csv", b"day,p\n2024-01-01,0.1\n"), ("2.csv", b"day,p\n2024-01-02,0.2\n")];
+    let question = "aggregate|-q|--as|csv|max(day), sum(p)|--from";
+    let (run, directory) = kvctl_among(&files, &format!("{question}|*.csv|--schema|p:decimal(5,2)|--keep|kept"));
+    run.gives("2024-01-02,0.30", &[]);
+    let kept = fs::read(directory.path().join("kept")).unwrap();
+    aggregate("kept", kept, "max(day), sum(p)").gives("2024-01-02,0.30", &[]);
 }
 
 #[test]
@@ -341,8 +352,7 @@ fn detection_leaves_doubtful_files_alone_or_says_what_it_did() {
     let dirty = "n;v;w\n1;k.A.;0,5\n2;1.200;1\n3;7,5;1\n";
     aggregate("a.csv", dirty, "sum(v)|--decimal-comma").gives("1207.5", &["`k.A.` in line 2"]);
     aggregate("a.csv", dirty, "sum(v)").gives("1207.5", &["`1.200` in line 3 is read as 1200"]);
-    aggregate("a.csv", "at\n2024-01-05\n2024-1-6\n\u{1a}", "max(at)")
-        .gives("2024-01-06T00:00:00Z", &["read as a date"]);
+    aggregate("a.csv", "at\n2024-01-05\n2024-1-6\n\u{1a}", "max(at)").gives("2024-01-06", &["read as a date"]);
     query("x,x.1\n1,2\n", "SELECT * FROM t").gives("1,2", &[]);
 }
 
@@ -350,8 +360,8 @@ fn detection_leaves_doubtful_files_alone_or_says_what_it_did() {
 fn numbers_that_are_sorted_as_text_or_merged_are_reported() {
     aggregate("a.csv", "t\n0517\n1230\n900\n", "max(t)")
         .gives("900", &["compared as text because of `0517` in line 2"]);
-    query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").gives("10 9 x", &["`x` in line 4"]);
+    query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").gives("9 10 x", &["`x` in line 4"]);
     aggregate("a.csv", "z\n01067\n1067\n", "count()|--where|z > 5|--group-by|z")
-        .gives("1067,2", &["codes like `01067`"]);
+        .gives("01067,1 1067,1", &["as a code read as i64, such as `01067`"]);
     query("x\n1\n2\n", "SELECT count(*) AS n, n / 4 FROM t").gives("2,0.5", &[]);
 }

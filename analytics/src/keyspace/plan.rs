@@ -479,8 +479,7 @@ fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {
 fn check_column(column: &PlanColumn, statement: &Statement) -> Result<(), QueryError> {
     let message = match &column.spec {
         ColumnSpec::Row if column.reference.is_sort_key => {
-            "the fields of `*` are known only from the result, so they cannot order it: name the columns"
-                .into()
+            "the fields of `*` are known only from the result, so they cannot order it: name the columns".into()
         }
         ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::Released => {
             format!("{} is declared as {logical}, which needs the rules of feature version 5", quoted(&field.name))

@@ -54,7 +54,8 @@ fn mirror(values: &[impl AsRef<str>], indexes: &[(String, LogicalType)]) -> Tabl
 
 fn outcome(result: &ResultSet, warnings: Vec<String>) -> Outcome {
     let types: Vec<String> = result.types().iter().map(|it| it.map_or("?".to_owned(), LogicalType::word)).collect();
-    let line = |row: &Vec<_>| row.iter().enumerate().map(|(index, it)| result.text(index, it)).collect::<Vec<_>>().join(",");
+    let line =
+        |row: &Vec<_>| row.iter().enumerate().map(|(index, it)| result.text(index, it)).collect::<Vec<_>>().join(",");
     (types.join(","), result.rows().iter().map(line).collect::<Vec<_>>().join("; "), warnings)
 }
 

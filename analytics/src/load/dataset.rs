@@ -319,7 +319,15 @@ impl Dataset {
         let evidence = Evidence { name: &column.name, declaration: column.declaration, shapes: &shapes };
         let profile = column.profile.as_ref();
         let mut messages = Vec::new();
-        for warning in evidence.warnings(column_type, conversions) {
+        let mut warnings = evidence.warnings(column_type, conversions);
+        // Cells like `01` to `12` that are only computed with lose nothing: no two of them are the same number.
+        if column.declaration == Declaration::Cells
+            && column_type.logical == LogicalType::I64
+            && self.has_one_width(index)
+        {
+            warnings.retain(|warning| warning.dropped_as.is_some());
+        }
+        for warning in warnings {
             let cell = match warning.dropped_as {
                 Some(LogicalType::I64 | LogicalType::F64) => profile.and_then(|profile| profile.first_text.as_ref()),
                 Some(_) => profile.and_then(|profile| profile.misfit.as_ref()),

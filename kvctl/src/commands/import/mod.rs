@@ -57,7 +57,10 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let is_one_file = rows.reader.files() == std::slice::from_ref(&import.file);
     let file_bytes = rows.reader.bytes_total().filter(|_| is_one_file);
     if import.resume && file_bytes.is_none() {
-        return Err(Usage("--resume needs a file, which can be read from its beginning, not a pipe, folder or glob".to_owned()).into());
+        return Err(Usage(
+            "--resume needs a file, which can be read from its beginning, not a pipe, folder or glob".to_owned(),
+        )
+        .into());
     }
     let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
     let client = client(globals, TIMEOUT_LONG)?;
