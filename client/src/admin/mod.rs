@@ -12,6 +12,7 @@ mod backup;
 mod drops;
 pub mod events;
 pub mod gossip;
+mod indexes;
 pub(crate) mod keyspace_options;
 pub mod monitor;
 pub mod operators;
@@ -38,6 +39,7 @@ use tonic::Status;
 
 pub use backup::{BackupPages, Backups};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
+pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{

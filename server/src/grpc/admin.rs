@@ -8,7 +8,7 @@ use crate::{
     services::{
         ServerContext,
         admin::{
-            AdminCall, cluster, diagnostics, drops, gossip, history, keyspaces, monitor, recovery, repair, snapshots,
+            AdminCall, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery, repair, snapshots,
             upgrade,
         },
         auth, backup,
@@ -115,6 +115,14 @@ serve! {
         let (metadata, extensions, request) = request.into_parts();
         let request = parsed(frontend, Op::Get, versions_request(request, &metadata))?;
         Ok(Response::new(point_read::versions(frontend, &rpc::caller(&frontend.access, &extensions), request).await?))
+    }
+}
+
+serve! {
+    proto::indexes_server::Indexes {
+        create_index(CreateIndexRequest) -> IndexDescription = indexes::create;
+        drop_index(DropIndexRequest) -> DropIndexReply = indexes::drop;
+        list_indexes(ListIndexesRequest) -> ListIndexesReply = indexes::list;
     }
 }
 

@@ -23,7 +23,7 @@ use futures::stream::BoxStream;
 use kvorum_api::proto::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer,
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
-    history_server::HistoryServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
+    history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
     locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
     recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
@@ -59,6 +59,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotsServer::new(admin.clone()))
         .add_service(HistoryServer::new(admin.clone()))
+        .add_service(IndexesServer::new(admin.clone()))
         .add_service(AuthServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(DropsServer::new(admin.clone()))

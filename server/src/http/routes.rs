@@ -116,6 +116,7 @@ const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
 pub const KEY_IN_QUERY: &str = "/v1/keyspaces/{keyspace}/key";
 const VERSIONS: &str = "/v1/keyspaces/{keyspace}/versions";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
+const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
 const READ: &str = "level at timeout If-Match If-None-Match Kvorum-Session";
@@ -203,6 +204,9 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/drops", "Drops/ListDrops", "", "List the dropped and the protected keyspaces"),
     admin("POST", "/v1/drops/purge", "Drops/Purge", "", "Free the space of a dropped keyspace"),
     admin("GET", "/v1/keyspaces/{keyspace}/history", "History/DescribeHistory", "keyspace", "How much history is kept"),
+    admin("GET", INDEXES, "Indexes/ListIndexes", "keyspace", "List a keyspace's indexes and their progress"),
+    admin("POST", INDEXES, "Indexes/CreateIndex", "keyspace", "Create an index on a JSON field"),
+    admin("POST", "/v1/keyspaces/{keyspace}/indexes/drop", "Indexes/DropIndex", "keyspace", "Drop an index"),
     admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),

@@ -29,7 +29,7 @@ use crate::{
     services::{
         ServerContext,
         events::{self, NodeObserver},
-        hints,
+        hints, index,
         query::Queries,
         readiness::{Readiness, Reasons},
         watch::Watches,
@@ -106,7 +106,10 @@ impl Server {
             idle_probe: crate::os::cpu_idle::idle_probe(),
             seed: random_number()? as u64,
         };
-        let node = Node::start(env.clone(), node_config(&config, &startup)?).await.map_err(Fatal::of)?;
+        let node_config = node_config(&config, &startup)?;
+        let indexing = index::indexing(random_number()?);
+        let node = Node::start_with_indexing(env.clone(), node_config, indexing).await.map_err(Fatal::of)?;
+        index::serve_progress(&node);
         let env = Env { clock: node.clock(), ..env };
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));

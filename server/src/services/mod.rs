@@ -10,6 +10,7 @@ pub mod events;
 pub mod handshake;
 pub(crate) mod hints;
 pub mod increment;
+pub mod index;
 pub mod query;
 pub mod readiness;
 pub(crate) mod row_cache;

@@ -3,7 +3,7 @@
 use super::{
     context::ServerContext,
     describe::{self, role_name},
-    query, row_cache,
+    index, query, row_cache,
 };
 use crate::{
     access::Resource,
@@ -62,6 +62,7 @@ fn collect(context: &ServerContext) {
     gauge!("kv_storage_engine_stalled_state").set(f64::from(engine.is_stalled));
 
     query::metrics::take_readings(&context.queries);
+    index::record_metrics(&context.frontend.node);
     collect_operator_metrics(context);
     collect_replica_metrics(context);
 }

@@ -1,13 +1,13 @@
 //! The admin API for keyspaces: listing, creating and altering them, and their row cache statistics.
 
-use super::{AdminCall, keyspace_spec};
+use super::{AdminCall, indexes, keyspace_spec};
 use crate::{
     error::Error,
     services::{describe, query::shard::check_merge_rule, row_cache},
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{AdminError, MergeRule, Refused, RowCachePolicy, proto};
-use kvorum_consensus::metadata::{KeyspaceRow, KeyspaceSpec, MetadataCommand};
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
     let frontend = call.frontend();
@@ -76,6 +76,11 @@ async fn change_with_options(
     call.authorize(&request, &request.name).await?;
     let existing = call.frontend().router.table().keyspace(&request.name).map(|it| it.row.merge).ok();
     let spec = parsed(request.spec, request.options, existing)?;
+    if let Some(schema) = &spec.options.schema
+        && let Some(row) = call.frontend().node.map().keyspace(&request.name)
+    {
+        indexes::check_schema(schema, &row.options.indexes)?;
+    }
     Ok(call.change_keyspace(command(request.name, spec)).await?)
 }
 
@@ -103,6 +108,24 @@ pub fn parsed(
     spec.options.schema = options.schema;
     spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
     Ok(spec)
+}
+
+/// Refuses a schema with a type that a node of an older build cannot parse, until the upgrade is finalized.
+///
+/// # Errors
+/// The schema has such a type.
+pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(), AdminError> {
+    const LOGICAL_TYPES_VERSION: u32 = 5;
+    let schema = parse_schema(spec.options.schema.as_deref().unwrap_or_default()).ok().flatten();
+    if map.feature_version.0 >= LOGICAL_TYPES_VERSION || !schema.is_some_and(|schema| schema.has_logical_types()) {
+        return Ok(());
+    }
+    let problem = format!(
+        "date, time, interval, decimal and json need feature version {LOGICAL_TYPES_VERSION}, and the cluster is at {}: \
+         upgrade every node, then run `kvctl cluster upgrade finalize`",
+        map.feature_version.0
+    );
+    Err(AdminError::Invalid { field: "schema", problem })
 }
 
 /// The options of a keyspace, all set.

@@ -17,6 +17,7 @@ pub mod diagnostics;
 pub mod drops;
 pub mod gossip;
 pub mod history;
+pub mod indexes;
 mod keyspace_spec;
 pub mod keyspaces;
 pub mod monitor;
@@ -100,6 +101,7 @@ impl AdminCall {
         {
             let check = |map: &ClusterMap| {
                 let mode = map.keyspace(name).map(|row| row.mode).or(spec.mode).unwrap_or(Mode::Cp);
+                keyspaces::check_schema_version(map, spec)?;
                 check_feature_version(map, spec, mode)
             };
             let node = &self.frontend().node;

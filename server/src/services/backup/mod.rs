@@ -185,6 +185,7 @@ pub async fn begin_restore(
     let settings = request.settings.unwrap_or_default();
     check_name(&request.name)?;
     let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
+    keyspaces::check_schema_version(&table.map, &spec)?;
     spec.options.is_restoring = true;
     if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {
         call.change(MetadataCommand::DropKeyspace { name: name.clone() }).await?;

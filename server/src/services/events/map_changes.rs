@@ -151,6 +151,14 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
                 if old.options.is_restoring && !new.options.is_restoring {
                     add("restored", "restore_done", "was restored");
                 }
+                for index in old.options.indexes.iter().filter(|index| !new.options.indexes.contains(index)) {
+                    let what = format!("lost the index {}:{}", index.field.escape_debug(), index.kind);
+                    add(&format!("index dropped {}", index.id), "index_dropped", &what);
+                }
+                for index in new.options.indexes.iter().filter(|index| !old.options.indexes.contains(index)) {
+                    let what = format!("got the index {}:{}", index.field.escape_debug(), index.kind);
+                    add(&format!("index created {}", index.id), "index_created", &what);
+                }
                 for (was, is) in settings(old).into_iter().zip(settings(new)) {
                     if was != is {
                         add(&is, "keyspace_altered", &format!("was altered: {is}"));

@@ -37,7 +37,8 @@ const FOR_ANY_WRITER: [&str; 6] = [
 ];
 
 /// What a user may call that can read some key of the keyspace.
-const FOR_ANY_READER: [&str; 5] = [
+const FOR_ANY_READER: [&str; 6] = [
+    "Indexes/ListIndexes",
     "Snapshots/CreateSnapshot",
     "Snapshots/RenewSnapshot",
     "Snapshots/ReleaseSnapshot",
@@ -81,6 +82,9 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Drops/Protect",
     "Snapshots/CreateSnapshot",
     "Snapshots/ListSnapshots",
+    "Indexes/CreateIndex",
+    "Indexes/DropIndex",
+    "Indexes/ListIndexes",
     "History/ConfigureHistory",
     "History/DescribeHistory",
     "Admin/CreateKeyspace",

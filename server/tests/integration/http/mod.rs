@@ -5,6 +5,7 @@ mod clients;
 mod console;
 mod data;
 mod drops;
+mod indexes;
 mod openapi;
 mod security;
 mod snapshots;
