@@ -89,6 +89,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Query(query) => commands::analytics::query(globals, &output, &query, is_keyspace_given).await,
         Command::Correlate(correlate) => commands::analytics::correlate(&globals, &output, &correlate).await,
         Command::Keyspace(keyspace) => Box::pin(commands::keyspace::run(&globals, &output, keyspace)).await,
+        Command::Index(command) => Box::pin(commands::index::run(&globals, &output, command)).await,
         Command::ClusterFile(command) => Box::pin(commands::cluster_file::run(&globals, &output, command)).await,
         Command::Node(node) => commands::node::run(&globals, &output, node).await,
         Command::Shard(shard) => commands::shard::run(&globals, &output, shard, is_keyspace_given).await,

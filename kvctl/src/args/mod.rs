@@ -184,6 +184,9 @@ pub enum Command {
     /// Create, describe, alter, drop keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    /// Create, list and drop indexes on JSON fields, which queries use for `=` and `IN`
+    #[command(subcommand)]
+    Index(crate::commands::index::IndexCommand),
     #[command(flatten)]
     ClusterFile(ClusterFileCommand),
     /// List, add, drain and remove nodes
@@ -285,6 +288,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Top(_)
         | Command::Doctor(_)
         | Command::Keyspace(_)
+        | Command::Index(_)
         | Command::ClusterFile(_)
         | Command::Node(_)
         | Command::Operator(_)
@@ -362,6 +366,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Top(_)
                 | Command::Doctor(_)
                 | Command::Keyspace(_)
+                | Command::Index(_)
                 | Command::ClusterFile(_)
                 | Command::Node(_)
                 | Command::Shard(_)
@@ -483,6 +488,8 @@ mod tests {
             "kvctl keyspace create orders --split-at g --split-at p --read-level bounded:200ms",
             "kvctl keyspace alter orders --leases=false --value-bytes-max 2MiB",
             "kvctl keyspace drop orders --yes",
+            "kvctl index create users email:text --no-wait",
+            "kvctl index list -o json",
             "kvctl node status",
             "kvctl node status 2",
             "kvctl shard list -k orders",

@@ -16,6 +16,7 @@ pub(crate) mod doctor;
 pub(crate) mod export;
 pub(crate) mod history;
 pub(crate) mod import;
+pub(crate) mod index;
 pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;

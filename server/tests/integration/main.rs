@@ -28,6 +28,7 @@ mod hibernation;
 mod http;
 mod image;
 mod in_doubt;
+mod indexes;
 mod joining;
 mod kvctl;
 mod leaderless;

@@ -67,11 +67,21 @@ pub struct KeyspaceBackup {
     pub history_keep_ms: u64,
     #[serde(default)]
     pub history_bytes_max: u64,
+    /// The definitions of its indexes. A restore builds them again.
+    #[serde(default)]
+    pub indexes: Vec<IndexBackup>,
     /// Up to this time it did not exist under its name.
     pub absent_ms: u64,
     /// When it was found to be dropped.
     pub dropped_ms: Option<u64>,
     pub shards: Vec<ShardBackup>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct IndexBackup {
+    pub field: String,
+    #[serde(rename = "type")]
+    pub kind: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

@@ -5,7 +5,7 @@
 use super::{
     copy::{CopyContext, Outage, ShardCopy},
     inventory::{new_id, successor},
-    manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
+    manifest::{Base64, IndexBackup, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
 use crate::{
     commands::keyspace::history,
@@ -270,10 +270,18 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection and history. After a failure the last answer stays.
+    /// Notes the settings that the catalog lacks: protection, indexes, history. After a failure the last answer stays.
     async fn follow_settings(&mut self) {
         let admin = self.shared.connections.cluster().client.admin();
         let Ok(drops) = admin.drops().await else { return };
+        if drops.is_enabled
+            && let Ok(indexes) = admin.index_definitions().await
+        {
+            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+                let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
+                keyspace.indexes = own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
+            }
+        }
         let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             keyspace.is_protected = drops.protected.contains(&keyspace.name);

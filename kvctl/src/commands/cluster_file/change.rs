@@ -6,7 +6,7 @@ use super::{
     yaml::{flow, quoted},
 };
 use crate::{
-    commands::{auth::print::grants_text, keyspace::drops},
+    commands::{auth::print::grants_text, index::Definition, keyspace::drops},
     output::non_zero,
 };
 use kvorum_client::{
@@ -31,6 +31,8 @@ pub enum Action {
     CreateKeyspace(Box<Settings>, Vec<(&'static str, Value)>),
     AlterKeyspace(Box<Settings>, Vec<Difference>),
     ConfigureHistory(HistoryOptions, Vec<Difference>),
+    CreateIndex(Definition),
+    DropIndex(Definition),
     Protect(bool),
     DropKeyspace,
     /// In bytes; 0 is none.
@@ -89,6 +91,8 @@ impl Change {
                 let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
                 format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
             }
+            Action::CreateIndex(index) => format!("+ create index {} on keyspace {name}", flow(&json!(index.to_string()))),
+            Action::DropIndex(index) => format!("- drop index {} of keyspace {name}", flow(&json!(index.to_string()))),
             Action::Protect(true) => format!("+ protect keyspace {name}"),
             Action::Protect(false) => format!("- unprotect keyspace {name}"),
             Action::DropKeyspace => format!("- drop keyspace {name}"),
@@ -117,6 +121,8 @@ impl Change {
                 let settings = differences.iter().map(|it| (it.setting, json!({ "from": it.from, "to": it.to })));
                 ("alter_keyspace", json!({ "settings": Value::from_iter(settings) }))
             }
+            Action::CreateIndex(index) => ("create_index", json!({ "field": index.field, "type": index.kind })),
+            Action::DropIndex(index) => ("drop_index", json!({ "field": index.field, "type": index.kind })),
             Action::Protect(true) => ("protect_keyspace", json!({})),
             Action::Protect(false) => ("unprotect_keyspace", json!({})),
             Action::DropKeyspace => ("drop_keyspace", json!({})),
@@ -152,6 +158,8 @@ impl Change {
             Action::CreateKeyspace(..)
                 | Action::AlterKeyspace(..)
                 | Action::ConfigureHistory(..)
+                | Action::CreateIndex(_)
+                | Action::DropIndex(_)
                 | Action::Protect(_)
                 | Action::DropKeyspace
         )
@@ -175,6 +183,15 @@ impl Change {
                 admin.configure_history(name, *options).await?;
                 return Ok(());
             }
+            Action::CreateIndex(index) => {
+                admin.create_index(name, &index.field, &index.kind).await?;
+                let note = format!("the indexes of {name} are being built: `kvctl index list {name}` shows the progress");
+                if !aftermath.notes.contains(&note) {
+                    aftermath.notes.push(note);
+                }
+                return Ok(());
+            }
+            Action::DropIndex(index) => return admin.drop_index(name, &index.field).await,
             Action::Protect(protect) => return admin.protect_keyspace(name, *protect).await,
             Action::DropKeyspace => {
                 let outcome = admin.drop_keyspace_with(name, DropOptions::default()).await?;

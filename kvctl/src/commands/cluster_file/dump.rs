@@ -29,6 +29,9 @@ impl Dump {
         for (name, keyspace) in state.keyspaces.iter().filter(|(name, _)| !is_being_restored(name)) {
             let mut fields = keyspace.settings.values();
             fields.retain(|(setting, _)| keyspace.settings.is_dumped(setting));
+            if !keyspace.indexes.is_empty() {
+                fields.push(("indexes", keyspace.indexes.iter().map(ToString::to_string).collect()));
+            }
             if let Some(bytes) = access.quotas.get(name) {
                 fields.push(("quota", json!(size_text(*bytes))));
             }

@@ -7,10 +7,13 @@ use super::{
     settings::{self, Kind, Setting},
     yaml::{self, Content, Node},
 };
-use crate::args::security::{rate_or_none, size_or_none};
+use crate::{
+    args::security::{rate_or_none, size_or_none},
+    commands::index::Definition,
+};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use kvorum_api::limits::{
-    ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, CLUSTER_SHARDS_MAX, KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX,
+    ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, CLUSTER_SHARDS_MAX, INDEXES_MAX, KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX,
 };
 use kvorum_client::auth::{Grant, Permission};
 use std::collections::BTreeMap;
@@ -49,6 +52,13 @@ pub struct KeyspaceEntry {
     pub settings: Vec<Setting>,
     /// Bytes; 0 is `none`.
     pub quota: Option<u64>,
+    pub indexes: Option<IndexList>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub struct IndexList {
+    pub line: usize,
+    pub definitions: Vec<Definition>,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -171,9 +181,11 @@ impl Reader {
     fn keyspace(&mut self, name: &str, node: &Node) -> KeyspaceEntry {
         self.check_keyspace_name(name, node);
         let mut entry = KeyspaceEntry { line: node.line, ..KeyspaceEntry::default() };
-        for (key, value) in self.fields(node, &[settings::names(), vec!["quota"]].concat()) {
+        for (key, value) in self.fields(node, &[settings::names(), vec!["quota", "indexes"]].concat()) {
             if key == "quota" {
                 entry.quota = self.parsed(key, value, size_or_none);
+            } else if key == "indexes" {
+                entry.indexes = Some(self.indexes(value));
             } else if let Some(values) = self.setting(key, value) {
                 entry.settings.push(Setting { name: key, line: value.line, values });
             }
@@ -187,6 +199,26 @@ impl Reader {
             }
         }
         entry
+    }
+
+    fn indexes(&mut self, node: &Node) -> IndexList {
+        let mut definitions: Vec<Definition> = Vec::new();
+        if items(node).len() > INDEXES_MAX {
+            self.add(node, &format!("indexes: the limit is {INDEXES_MAX}: list fewer"));
+            return IndexList { line: node.line, definitions };
+        }
+        for item in items(node) {
+            if matches!(item.content, Content::Map(_)) {
+                self.add(item, "indexes: write each as email:text, without a space after the colon");
+                continue;
+            }
+            let Some(index) = self.parsed("indexes", item, Definition::parse) else { continue };
+            if definitions.iter().any(|other| other.field == index.field) {
+                self.add(item, &format!("indexes: {} is listed twice: keep one", shown(&index.field)));
+            }
+            definitions.push(index);
+        }
+        IndexList { line: node.line, definitions }
     }
 
     /// The values of a setting, as its flag takes them.
@@ -443,6 +475,9 @@ mod tests {
             ("keyspaces:\n  a:\n    read-level: fresh\n", 3, "levels are linearizable"),
             ("keyspaces:\n  a:\n    protect: maybe\n", 3, "write true or false"),
             ("keyspaces:\n  a:\n    quota: 10G\n", 3, "unknown unit"),
+            ("keyspaces:\n  a:\n    indexes: [email]\n", 3, "such as email:text"),
+            ("keyspaces:\n  a:\n    indexes: [email: text]\n", 3, "without a space"),
+            ("keyspaces:\n  a:\n    indexes: [a:text, a:i64]\n", 3, "listed twice"),
             ("keyspaces:\n  a: {}\n---\nroles: {}\n", 4, "a second document"),
             ("users:\n  a:\n    password: x\n", 3, "holds no secrets"),
             ("roles:\n  admin: {}\n", 2, "built in"),

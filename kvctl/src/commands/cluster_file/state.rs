@@ -9,6 +9,7 @@ use crate::{
     client, client_of,
     commands::{
         auth::stored_token::StoredToken,
+        index::Definition,
         keyspace::{history, is_leaderless},
     },
 };
@@ -41,6 +42,7 @@ pub struct State {
 pub struct Keyspace {
     pub settings: Settings,
     pub description: KeyspaceDescription,
+    pub indexes: Vec<Definition>,
 }
 
 #[derive(Debug, Default)]
@@ -136,7 +138,12 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
             protect: Some(drops.protected.contains(&description.name)),
             history: history::options_of(histories.remove(&description.name).unwrap_or_default()),
         };
-        state.keyspaces.insert(description.name.clone(), Keyspace { settings, description });
+        state.keyspaces.insert(description.name.clone(), Keyspace { settings, description, indexes: Vec::new() });
+    }
+    for index in admin.index_definitions().await? {
+        if let Some(keyspace) = state.keyspaces.get_mut(&index.keyspace) {
+            keyspace.indexes.push(Definition::of(&index));
+        }
     }
     if is_administrator(&caller) {
         state.feature_version = admin.upgrade_status().await?.behaviour;

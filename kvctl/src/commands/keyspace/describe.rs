@@ -9,6 +9,7 @@ use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, OutputFormat, parse},
     client,
+    commands::index,
     output::{
         Output, bytes_json, escaped,
         node_status::{position_text, replica_json},
@@ -33,9 +34,11 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let mirrors = super::mirrors::of(&admin, name, &options).await;
     let is_protected = admin.drops().await?.protected.contains(&keyspace.name);
     let history = Box::pin(HistoryReport::of(&admin, &keyspace)).await?;
+    let indexes = admin.indexes(Some(name)).await?;
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
+        document["indexes"] = index::list_json(&indexes);
         document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
@@ -52,6 +55,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     output.line(&shards_table([&keyspace], &statuses))?;
     if let Some(mirrors) = &mirrors {
         output.line(&format!("\n{}", super::mirrors::text(mirrors)))?;
+    }
+    if !indexes.is_empty() {
+        output.line(&format!("\n{}", index::list_text(&indexes)))?;
     }
     if let Some(line) = history.as_ref().and_then(HistoryReport::state_text) {
         output.line(&format!("\n{line}"))?;

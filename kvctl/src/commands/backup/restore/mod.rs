@@ -254,6 +254,7 @@ impl<'a> Restore<'a> {
             {
                 print_stderr(&format!("warning: keyspace {name} kept a history, and does not now: {error}"));
             }
+            self.create_indexes(backup, name).await;
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
                 continue;
@@ -263,6 +264,23 @@ impl<'a> Restore<'a> {
             }
         }
         Ok(restored)
+    }
+
+    /// Does not wait for their builds: until then queries scan.
+    async fn create_indexes(&self, backup: &KeyspaceBackup, name: &str) {
+        let admin = self.cluster.client.admin();
+        for index in &backup.indexes {
+            let definition = escaped(format!("{}:{}", index.field, index.kind).as_bytes());
+            match admin.create_index(name, &index.field, &index.kind).await {
+                Ok(_) => note(self.output, &format!("the index {definition} of {name} is being built")),
+                // An interrupted run of this restore created it.
+                Err(error) if error.failure().is_some_and(|failure| failure.kind == FailureKind::Conflict) => {}
+                Err(error) => print_stderr(&format!(
+                    "warning: keyspace {name} had an index, and may not now: run `kvctl index create {name} \
+                     {definition}` ({error})"
+                )),
+            }
+        }
     }
 
     fn report(&self, inventory: &Inventory, access: &access::AccessReport) -> anyhow::Result<ExitCode> {

@@ -4,6 +4,7 @@
 //! rest. What is added comes before what is removed, so a right that is held before and after is held throughout.
 
 mod access;
+mod indexes;
 mod keyspaces;
 mod rules;
 #[cfg(test)]
@@ -38,7 +39,9 @@ pub struct Input<'a> {
 impl Plan {
     pub fn of(input: Input<'_>) -> Self {
         let mut plan = Plan::default();
+        indexes::drop_changed(input, &mut plan);
         keyspaces::create_and_alter(input, &mut plan);
+        indexes::create_and_prune(input, &mut plan);
         access::plan(input, &mut plan);
         // Last, because a drop fails while one of its shards is down, which must not hold up a revocation.
         keyspaces::drop_unlisted(input, &mut plan);

@@ -5,6 +5,7 @@ use crate::commands::cluster_file::{
     settings::Settings,
     state::{Access, Keyspace},
 };
+use crate::commands::index::Definition;
 use kvorum_client::auth::{Permission, UserDescription, WhoAmIReply};
 
 /// Three nodes with access control, the keyspaces `default` and `orders`, and the caller `ops`.
@@ -98,6 +99,31 @@ fn history_is_a_change_of_its_own() {
     assert!(pruning(&unfinalized, "keyspaces:\n  orders: {}\n  new: {history: off}\n").is_ok());
     let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, history: 1h}\n";
     assert!(pruning(&state(), leaderless).unwrap_err()[0].contains("mode cp"));
+}
+
+#[test]
+fn indexes_are_created_replaced_and_pruned() {
+    let mut state = state();
+    let indexes = ["email:text", "age:text", "zip:i64"].map(|text| Definition::parse(text).unwrap());
+    state.keyspaces.get_mut("orders").unwrap().indexes = indexes.into();
+    assert!(pruning(&state, "keyspaces:\n  orders: {}\n").unwrap().is_empty());
+    let text = "keyspaces:\n  new: {indexes: a:bool}\n  orders: {indexes: [email:text, age:i64]}\n";
+    let expected = [
+        "- drop index age:text of keyspace orders",
+        "+ create keyspace new",
+        "+ create index a:bool on keyspace new",
+        "+ create index age:i64 on keyspace orders",
+        "- drop index zip:i64 of keyspace orders",
+    ];
+    let changes = pruning(&state, text).unwrap();
+    assert_eq!(changes.iter().map(|line| line.replace('"', "")).collect::<Vec<_>>(), expected);
+
+    let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, indexes: [a:text]}\n";
+    assert!(pruning(&state, leaderless).unwrap_err()[0].contains("mode cp"));
+    let schema = "keyspaces:\n  orders: {columnar: true, schema: zip:text}\n";
+    assert!(pruning(&state, schema).unwrap_err()[0].contains("is text in the schema"));
+    let unfinalized = State { feature_version: 4, ..state };
+    assert!(pruning(&unfinalized, text).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
 }
 
 #[test]
