@@ -34,6 +34,8 @@ fn seeds_pass_and_are_deterministic() {
         reports.push(report);
     }
     assert_exercises_crashes_hibernation_and_changelogs(&reports[..6]);
+    let lookups: usize = reports.iter().map(|report| report.index_lookups).sum();
+    assert!(lookups > 50, "{lookups} index lookups were compared with scans");
 }
 
 fn assert_exercises_crashes_hibernation_and_changelogs(reports: &[Report]) {

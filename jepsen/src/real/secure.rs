@@ -13,7 +13,7 @@ use super::{
 };
 use crate::workload::{
     expiry::{AP_EXPIRY, EXPIRY},
-    feed::{AP_FEED, FEED},
+    feed::{AP_FEED, FEED, INDEXED},
     progress::{AP_PROGRESS, PROGRESS},
     snapshot::{SNAPSHOT_HASH, SNAPSHOT_RANGE},
     txn::{TXN_HASH, TXN_RANGE},
@@ -184,6 +184,7 @@ impl Secure {
             LIKES,
             FEED,
             AP_FEED,
+            INDEXED,
             TXN_RANGE,
             TXN_HASH,
             SNAPSHOT_RANGE,

@@ -32,6 +32,8 @@ pub struct Report {
     pub wakeups: usize,
     /// Cross-shard batches that waited for the CPU to become idle.
     pub idle_waits: usize,
+    /// Index lookups that found rows and were compared with a scan.
+    pub index_lookups: usize,
     /// Description of the scenario and the fault schedule.
     pub scenario: String,
     /// Client histories, by file name.
@@ -69,6 +71,9 @@ impl fmt::Display for Report {
         if self.idle_waits > 0 {
             write!(f, ", {} cross-shard batches", self.idle_waits)?;
         }
+        if self.index_lookups > 0 {
+            write!(f, ", {} index lookups", self.index_lookups)?;
+        }
         let simulated = self.simulated.as_secs();
         let took = self.took.as_millis();
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
@@ -105,6 +110,7 @@ mod tests {
             hibernations: 0,
             wakeups: 0,
             idle_waits: 0,
+            index_lookups: 0,
             scenario: "3 nodes".to_owned(),
             histories: Vec::new(),
             simulated: Duration::ZERO,

@@ -13,6 +13,7 @@ use super::{
         changelog_reader::ChangelogReader,
         changelog_trimmer::ChangelogTrimmer,
         cp_client::{Client, WorkloadContext},
+        indexer,
         keyspace_admin::KeyspaceAdmin,
         membership::Membership,
     },
@@ -184,6 +185,7 @@ impl World {
             hibernations: self.observer.hibernations,
             wakeups: self.observer.wakeups,
             idle_waits: self.observer.idle_waits.load(Ordering::Relaxed),
+            index_lookups: self.observer.index_lookups.load(Ordering::Relaxed),
             scenario,
             histories,
             simulated: self.started_at.elapsed(),
@@ -232,6 +234,10 @@ impl World {
         clients.spawn(KeyspaceAdmin::new(self.seed, ctx.clone()).run());
         clients.spawn(AdminActor::new(self.seed, ctx.clone()).run());
         ap_client::spawn_clients(&mut clients, self.seed, ctx);
+        if indexer::has_indexes(self.seed) {
+            clients.spawn(indexer::change_indexes(self.seed, ctx.clone()));
+            clients.spawn(indexer::check_lookups(self.seed, ctx.clone(), Arc::clone(&self.observer.index_lookups)));
+        }
         self.feed = feed::start(&mut clients, self.seed, ctx);
         self.expiry = ExpiryWorkload::start(&mut clients, self.seed, ctx);
         let began = Instant::now();
@@ -377,6 +383,7 @@ impl World {
             Ok(node) => node,
             Err(error) => return self.report_violation(format!("honest node {id} does not start: {error}")),
         };
+        node.set_indexing(indexer::indexing(seed));
         let has_exited = Arc::new(AtomicBool::new(false));
         let node_ = Arc::clone(&node);
         let boot_ = boot.clone();

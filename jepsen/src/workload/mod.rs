@@ -33,7 +33,7 @@ pub use recorder::{Recorder, Sample};
 
 use adapter::{Protocol, ViaAdapter};
 use anyhow::Result;
-use feed::{Aggregates, Caches, ClusterStore, Watches};
+use feed::{Aggregates, Caches, ClusterStore, IndexLookups, Watches};
 use futures::future::BoxFuture;
 use kvorum_api::Mode;
 use txn::{Bank, Dependencies, LibraryLocks, Model, Mutexes};
@@ -207,6 +207,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["aggregate"],
         clients: 4,
         make: || Box::new(Aggregates(ClusterStore::new(Mode::Ap))),
+    },
+    WorkloadKind {
+        name: "index",
+        about: "writes of JSON rows, and lookups through an index that is dropped and built again",
+        checks: &["aggregate"],
+        clients: 4,
+        make: || Box::new(IndexLookups::default()),
     },
     WorkloadKind {
         name: "list-append",

@@ -7,6 +7,7 @@ pub mod changelog_reader;
 pub mod changelog_trimmer;
 pub mod cp_client;
 pub mod crdt_client;
+pub mod indexer;
 pub mod keyspace_admin;
 mod leader_transfer;
 pub(crate) mod membership;

@@ -78,6 +78,8 @@ pub struct Observer {
     pub wakeups: usize,
     /// Number of times a cross-shard batch waited for the CPU to become idle.
     pub idle_waits: Arc<AtomicUsize>,
+    /// Lookups that an index answered with rows.
+    pub index_lookups: Arc<AtomicUsize>,
 }
 
 impl Default for Observer {
@@ -99,6 +101,7 @@ impl Default for Observer {
             hibernations: 0,
             wakeups: 0,
             idle_waits: Arc::default(),
+            index_lookups: Arc::default(),
         }
     }
 }

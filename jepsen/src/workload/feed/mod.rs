@@ -5,11 +5,13 @@
 mod aggregate;
 mod cache;
 mod cluster;
+mod index;
 mod watch;
 
 pub use aggregate::{AGGREGATES, Aggregates, FILTER, GROUP_BY};
 pub use cache::Caches;
 pub use cluster::{AP_FEED, ClusterStore, FEED};
+pub use index::{INDEXED, IndexLookups};
 pub use watch::Watches;
 
 use super::{Call, CallError, Caller, value_of};
