@@ -9,7 +9,10 @@ use crate::{
     retry::RetryPolicy,
     transport::connection::REPLY_BYTES_MAX,
 };
-use kvorum_api::{Retry, proto::{self, indexes_client::IndexesClient}};
+use kvorum_api::{
+    Retry,
+    proto::{self, indexes_client::IndexesClient},
+};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -81,8 +84,11 @@ impl Admin {
     /// [`crate::FailureKind::Conflict`] if the field has an index; otherwise as [`Admin::alter_keyspace`]. It is
     /// refused until the cluster's upgrade is finalized.
     pub async fn create_index(&self, keyspace: &str, field: &str, kind: &str) -> Result<IndexInfo, ClientError> {
-        let request =
-            proto::CreateIndexRequest { keyspace: keyspace.to_owned(), field: field.to_owned(), r#type: kind.to_owned() };
+        let request = proto::CreateIndexRequest {
+            keyspace: keyspace.to_owned(),
+            field: field.to_owned(),
+            r#type: kind.to_owned(),
+        };
         let send = async |channel, budget| {
             IndexesClient::new(channel).create_index(with_timeout(request.clone(), budget)).await
         };

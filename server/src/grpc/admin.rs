@@ -8,8 +8,8 @@ use crate::{
     services::{
         ServerContext,
         admin::{
-            AdminCall, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery, repair, snapshots,
-            upgrade,
+            AdminCall, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery, repair,
+            snapshots, upgrade,
         },
         auth, backup,
         snapshot::point_read,

@@ -23,9 +23,9 @@ use futures::stream::BoxStream;
 use kvorum_api::proto::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer,
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
-    history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
-    locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
-    recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
+    history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
+    kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
+    query_server::QueryServer, recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
     snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer,
     txn_server::TxnServer, watch_server::WatchServer,

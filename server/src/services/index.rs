@@ -70,7 +70,8 @@ pub fn indexing(secret: u128) -> Indexing {
 pub fn serve_progress(node: &Arc<Node>) {
     let weak = Arc::downgrade(node);
     node.server_calls().serve(Topic::IndexProgress, move |request| {
-        let keyspaces: BTreeSet<KeyspaceId> = field::decode("index progress request", request, FORMAT).unwrap_or_default();
+        let keyspaces: BTreeSet<KeyspaceId> =
+            field::decode("index progress request", request, FORMAT).unwrap_or_default();
         let progress = weak.upgrade().map(|node| local_progress(&node, &keyspaces)).unwrap_or_default();
         field::encode(FORMAT, &progress)
     });

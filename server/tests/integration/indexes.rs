@@ -94,7 +94,8 @@ async fn index_answers_as_the_rows_say_under_writes_kills_moves_and_restores() {
     // The node misses writes, a drop and a new index with the same definition.
     cluster.node(3).kill();
     churn(&client, &mut model, 13).await;
-    wait_until("the drop", async || [0, 3].contains(&run(&cluster, "index drop users team").await.code).then_some(())).await;
+    wait_until("the drop", async || [0, 3].contains(&run(&cluster, "index drop users team").await.code).then_some(()))
+        .await;
     run(&cluster, "index create users team:i64").await.ok();
     check(&client, "users", &model).await;
     cluster.node(3).start();

@@ -118,7 +118,12 @@ pub async fn check_lookups(seed: u64, ctx: WorkloadContext, answered: Arc<Atomic
 }
 
 /// The number of rows that the index found, or the violation.
-fn compare(node: NodeId, shard: &CpShard, index: &IndexSpec, terms: &[u8]) -> Result<Result<usize, String>, StorageError> {
+fn compare(
+    node: NodeId,
+    shard: &CpShard,
+    index: &IndexSpec,
+    terms: &[u8],
+) -> Result<Result<usize, String>, StorageError> {
     let encoded: Vec<Bytes> = terms.iter().map(|term| Bytes::from(vec![*term])).collect();
     // First, because a scan writes the buffer back.
     let Some(mut lookup) = shard.lookup(index, &encoded, &ScanRange::default())? else { return Ok(Ok(0)) };

@@ -50,8 +50,12 @@ async fn look_up(caller: &mut Caller) -> Option<bool> {
         let answer = lookup.await?;
         is_from_index = answer.shards.iter().all(|shard| shard.source == "index");
         let groups = answer.rows.iter().map(|row| group_of(row));
-        let shards = answer.shards.iter().map(|shard| (format!("s{}", shard.receipt.shard.0), point_of(&shard.receipt)));
-        Ok::<_, CallError>((map([("groups", Value::Map(groups.collect())), ("shards", Value::Map(shards.collect()))]), None))
+        let shards =
+            answer.shards.iter().map(|shard| (format!("s{}", shard.receipt.shard.0), point_of(&shard.receipt)));
+        Ok::<_, CallError>((
+            map([("groups", Value::Map(groups.collect())), ("shards", Value::Map(shards.collect()))]),
+            None,
+        ))
     };
     caller.record_with(Call { operation: "aggregate", ..Call::default() }, made).await?;
     Some(is_from_index)
@@ -79,7 +83,8 @@ async fn write_row(caller: &mut Caller) {
         (None, 1) => row("null", 1),
         (None, _) => None,
     };
-    let call = Call::write(if value.is_some() { "write" } else { "delete" }, &key, value.map_or(Value::Nil, Value::Int));
+    let call =
+        Call::write(if value.is_some() { "write" } else { "delete" }, &key, value.map_or(Value::Nil, Value::Int));
     let keyspace = caller.keyspace(INDEXED);
     let target = key.clone();
     let made = async move {

@@ -279,7 +279,8 @@ impl Run {
         {
             for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
                 let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
-                keyspace.indexes = own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
+                keyspace.indexes =
+                    own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
             }
         }
         let mut names = Vec::new();

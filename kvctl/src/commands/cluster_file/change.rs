@@ -91,7 +91,9 @@ impl Change {
                 let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
                 format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
             }
-            Action::CreateIndex(index) => format!("+ create index {} on keyspace {name}", flow(&json!(index.to_string()))),
+            Action::CreateIndex(index) => {
+                format!("+ create index {} on keyspace {name}", flow(&json!(index.to_string())))
+            }
             Action::DropIndex(index) => format!("- drop index {} of keyspace {name}", flow(&json!(index.to_string()))),
             Action::Protect(true) => format!("+ protect keyspace {name}"),
             Action::Protect(false) => format!("- unprotect keyspace {name}"),
@@ -185,7 +187,8 @@ impl Change {
             }
             Action::CreateIndex(index) => {
                 admin.create_index(name, &index.field, &index.kind).await?;
-                let note = format!("the indexes of {name} are being built: `kvctl index list {name}` shows the progress");
+                let note =
+                    format!("the indexes of {name} are being built: `kvctl index list {name}` shows the progress");
                 if !aftermath.notes.contains(&note) {
                     aftermath.notes.push(note);
                 }

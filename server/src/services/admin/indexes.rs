@@ -91,7 +91,11 @@ fn schema_conflict(schema: &str, field: &str, kind: &str) -> Option<String> {
         return Some(format!("the schema takes {field} from the key or from fixed bytes, and an index from JSON"));
     }
     let declared = schema.logical(at).word();
-    if declared == kind { None } else { Some(format!("the schema declares {field} as {declared}, the index as {kind}")) }
+    if declared == kind {
+        None
+    } else {
+        Some(format!("the schema declares {field} as {declared}, the index as {kind}"))
+    }
 }
 
 /// For a caller that may list the keyspace: it shows no key or value.
@@ -120,7 +124,8 @@ pub async fn list(call: &AdminCall, request: proto::ListIndexesRequest) -> Resul
     if !request.definitions_only && !rows.is_empty() {
         let keyspaces = rows.iter().map(|row| row.id).collect();
         let timeout = NODE_TIMEOUT.min(deadline.time_left() / 2);
-        reports = Some(Reports::of(index::cluster_progress(&frontend.node, frontend.id, &map, &keyspaces, timeout).await));
+        reports =
+            Some(Reports::of(index::cluster_progress(&frontend.node, frontend.id, &map, &keyspaces, timeout).await));
     }
     let mut indexes = Vec::new();
     for row in rows {

@@ -51,7 +51,8 @@ pub fn create_and_prune(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
         }
         if count > INDEXES_MAX {
             let fix = "list fewer, or first drop some with `kvctl index drop`";
-            plan.problems.add(listed.line, format!("{subject}: it would have {count}, the limit is {INDEXES_MAX}: {fix}"));
+            plan.problems
+                .add(listed.line, format!("{subject}: it would have {count}, the limit is {INDEXES_MAX}: {fix}"));
         }
         if let Some(problem) = conflict(entry, keyspace, &listed.definitions) {
             plan.problems.add(listed.line, format!("{subject}: {problem}"));
