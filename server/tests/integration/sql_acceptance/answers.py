@@ -68,7 +68,7 @@ def ask_python(keyspace: kvorum.Keyspace, sql: str, **options: Any) -> Answer:
         except kvorum.InvalidRequest as error:
             return Answer(refusal=str(error))
     messages = [str(warning.message) for warning in caught if warning.category is kvorum.DataWarning]
-    return Answer(rows_of(table), sorted(messages))
+    return Answer(rows_of(table), sorted("\n".join(messages).splitlines()))
 
 
 def connect_duckdb() -> duckdb.DuckDBPyConnection:
