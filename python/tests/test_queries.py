@@ -21,7 +21,9 @@ from kvorum import Keyspace, aio
 
 Create = Callable[..., Keyspace]
 
-SCHEMA = "day:date, at:timestamp, opens:time, took:interval, price:decimal(9,2), big:decimal(38,18), tags:json, who:json"
+SCHEMA = (
+    "day:date, at:timestamp, opens:time, took:interval, price:decimal(9,2), big:decimal(38,18), tags:json, who:json"
+)
 TYPED = pa.table(
     {
         "_key": ["a", "b", "c"],
