@@ -47,7 +47,7 @@ use kvorum_consensus::Env;
 use mirror::MirrorEnv;
 use mirrors::Mirrors;
 use shard::ShardRunner;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// The query state of one node.
 pub struct Queries {
@@ -66,8 +66,12 @@ impl Queries {
     /// The thread pool cannot be created.
     pub fn new(config: QueryConfig, env: &Env, frontend: Arc<Frontend>) -> std::io::Result<Queries> {
         // The pool supplies the parallelism, one shard a thread.
-        let open = move || if config.gpu { open_device() } else { Err("query.gpu is false".to_owned()) };
-        let executor = Executor::on_demand(Cpu::new(1), open);
+        let executor = if config.gpu {
+            let clock = env.clock.clone();
+            Executor::with_retries(Cpu::new(1), open_device, move || Duration::from_millis(clock.now_ms()))
+        } else {
+            Executor::new(Cpu::new(1), Err("query.gpu is false".to_owned()))
+        };
         let budget = Budget::new(config.mirror_bytes_max);
         Ok(Queries {
             runner: ShardRunner::new(config, Pool::low_priority(config.threads)?, executor),
