@@ -22,6 +22,8 @@ const EXAMPLE_CHARS_MAX: usize = 61;
 pub enum Shape {
     /// A string that has none of the other shapes.
     Text,
+    /// A string that begins like an array, as the arrays of a declared `json` column do.
+    ArrayText,
     /// A string like `007`.
     IntegerCode,
     /// A string like `007.5`, or an integer beyond 64 bits.
@@ -83,6 +85,8 @@ impl Shape {
             }
         } else if starts_with_digit && LogicalType::Time.parse(text).is_some() {
             Shape::Time
+        } else if text.starts_with('[') {
+            Shape::ArrayText
         } else if parse_iso_interval(text).is_some() {
             Shape::Interval
         } else if ["true", "false", "t", "f"].iter().any(|word| text.eq_ignore_ascii_case(word)) {

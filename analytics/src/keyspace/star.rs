@@ -51,11 +51,8 @@ pub fn star_needs_names(text: &str) -> bool {
             (_, Keyword::LIMIT, _) => is_in_order = false,
             (_, _, Token::LParen) => depth += 1,
             (_, _, Token::RParen) => depth = depth.saturating_sub(1),
-            (previous, _, Token::Number(..)) if is_in_order && depth == 0 => {
-                if previous == Keyword::BY || *before == Token::Comma {
-                    return true;
-                }
-            }
+            (Keyword::BY, _, Token::Number(..)) => return true,
+            (_, _, Token::Number(..)) if is_in_order && depth == 0 && *before == Token::Comma => return true,
             _ => {}
         }
     }

@@ -225,7 +225,7 @@ impl Evidence<'_> {
         targets.dedup();
         for target in targets {
             match target {
-                LogicalType::Json => warnings.of_documents(),
+                LogicalType::Json => warnings.of_documents(is_text),
                 LogicalType::Text if is_text => warnings.of_text_order(),
                 _ if is_text => warnings.of_conversion(target),
                 _ => {}
@@ -292,6 +292,9 @@ impl Warnings<'_> {
 
     fn of_fixed(&mut self, logical: LogicalType, conversions: &[LogicalType]) {
         self.cut(Shape::Rounded);
+        if logical == LogicalType::Json && conversions.contains(&LogicalType::Json) {
+            self.no_arrays(|shape| shape.is_scalar() && shape != Shape::ArrayText);
+        }
         if logical.is_wide() && conversions.contains(&LogicalType::F64) {
             let name = self.evidence.name;
             let count = self.evidence.shapes.count_if(Shape::is_scalar);
@@ -346,15 +349,19 @@ impl Warnings<'_> {
         }
     }
 
-    fn of_documents(&mut self) {
+    /// Only the functions of arrays convert a `json` column; a text column is also converted to reach into objects.
+    fn of_documents(&mut self, is_text: bool) {
         let shapes = self.evidence.shapes;
         if shapes.count(Shape::DOCUMENTS) == 0 {
             return;
         }
         self.dropped(LogicalType::Json, Shape::is_scalar);
-        if shapes.count(&[Shape::Array]) > 0 {
-            let fix = "an object has no elements: correct the data, or leave such rows out";
-            self.add(|shape| shape == Shape::Object, "among arrays not read as an array", fix);
+        if !is_text || shapes.count(&[Shape::Array]) > 0 {
+            self.no_arrays(|shape| shape == Shape::Object);
         }
+    }
+
+    fn no_arrays(&mut self, test: impl Fn(Shape) -> bool) {
+        self.add(test, "read as null instead of an array", "only an array has elements: name a field, as in `a.b`");
     }
 }

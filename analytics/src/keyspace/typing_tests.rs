@@ -124,7 +124,8 @@ fn each_rule_gives_its_answer_and_its_warning() {
         ("count(*) WHERE x", r#""t"|"f"|true"#, "2", "read as text"),
         ("x WHERE x IS NOT NULL", r#"[1, 2]|{"a": "b c"}|null"#, r#"[1,2]; {"a":"b c"}"#, ""),
         ("count(x)", r#"[1]|"a""#, "2", "such as `[…]`"),
-        ("max(len(x))", r#"[1,2]|{"a":1}"#, "2", "among arrays"),
+        ("max(len(x))", r#"[1,2]|{"a":1}"#, "2", "1 value read as null instead of an array"),
+        ("len(x)", r#"{"a":1}"#, "", "instead of an array"),
         ("sum(x)", r#"4|{"a":1}"#, "4", "such as `{…}`"),
     ] {
         let clauses = query.find(" WHERE").or(query.find(" ORDER")).unwrap_or(query.len());
