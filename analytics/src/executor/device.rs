@@ -88,7 +88,7 @@ mod tests {
     use crate::kernel::Scalar;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// Asks for the device at each of these seconds, and returns the failures. Each attempt takes the next of `reasons`.
+    /// Asks for the device at these seconds, and returns the failures. Each attempt takes the next of `reasons`.
     fn failures<const N: usize>(reasons: &'static [&str], seconds: [u64; N]) -> [Option<String>; N] {
         let mut reasons = reasons.iter();
         let open = move || match reasons.next() {

@@ -98,6 +98,14 @@ fn passes_the_suite(compiler: &str) {
     assert!(cuda.stats().compiler.starts_with(compiler), "{:?}", cuda.stats());
     suite::check_shapes(&cuda);
     suite::check_repeats(&cuda, &cuda);
+    // The operators that the suite leaves out.
+    for (aggregates, filter) in [
+        ("max(y % 3), min(y // 7), max(abs(x) - y), min(wide // far), max(wide % half)", "not (x <= y) or few >= 0.5"),
+        ("sum(id - far), max(byte * 1.5), histogram(x, -10, 10, 5), count(at)", "x = few or x < y and byte <> 3"),
+    ] {
+        let text = Text { aggregates, filter: Some(filter), groups: None };
+        assert_eq!(scan_with(&cuda, text).unwrap(), scan_with(&Scalar, text).unwrap());
+    }
     assert_eq!(cuda.stats().lost, None);
 }
 
@@ -138,6 +146,23 @@ fn scratch_space_stays_pooled_and_a_scan_synchronizes_once() {
         assert_eq!(counters().pool_growths, before.pool_growths);
         drop(cuda);
         assert_eq!(counters().pool_bytes, 0);
+    })]);
+}
+
+#[test]
+fn self_check_finds_wrong_results() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || {
+        let cuda = open_with_budget(1 << 20).unwrap();
+        #[expect(unsafe_code, reason = "sound: the mock's function has this signature, and the device thread is idle")]
+        unsafe {
+            cudarc::driver::sys::culib().get::<extern "C" fn()>(b"kv_corrupt_downloads\0").unwrap()();
+        }
+        let mut report = Vec::new();
+        let error = check(&cuda, &mut report).unwrap_err();
+        let report = String::from_utf8(report).unwrap();
+        assert!(error.to_string().contains("of 11 GPU checks failed"), "{error}\n{report}");
+        assert!(report.contains("embedded  sum                  FAILED: sum(v) of []"), "{report}");
+        assert!(report.contains("embedded  correlation          FAILED: a coefficient is"), "{report}");
     })]);
 }
 

@@ -3,7 +3,7 @@
 use super::{layout::shared_bytes_max, nvrtc::Nvrtc, plan::Kernels, *};
 use crate::{
     executor::{Executor, KernelChoice},
-    kernel::{Cpu, suite},
+    kernel::{Cpu, sample, suite},
     load::Dataset,
     query::{Statement, Text},
     reader::ReadOptions,
@@ -94,20 +94,25 @@ fn kernels_compile_to_machine_code_without_spills() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
-/// A device that keeps the sources it would compile, and leaves the scan to the CPU.
-#[derive(Default)]
-struct Recorder(Mutex<Vec<String>>);
+/// A device that keeps the sources of its kernels, and compares what they compute on the emulator with the CPU.
+struct Recorder {
+    sources: Mutex<Vec<String>>,
+    cuda: Cuda,
+}
 
 impl Kernel for Recorder {
     fn name(&self) -> &'static str {
         "cuda"
     }
 
-    fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], _: &Limits) -> Result<(Partial, Cost), ScanError> {
+    fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
+        let expected = Cpu::new(1).scan(query, chunks, limits)?;
         if let Ok(plan) = Plan::new(query, &chunks.iter().collect::<Vec<_>>(), target()) {
-            self.0.lock().unwrap().extend(generated(plan));
+            self.sources.lock().unwrap().extend(generated(plan));
+            let (found, _) = self.cuda.scan(query, chunks, limits).unwrap();
+            assert_eq!(sample::difference(query, &found, &expected.0), None, "{query:?}");
         }
-        Err(ScanError::Unable("recorded".to_owned()))
+        Ok(expected)
     }
 }
 
@@ -117,14 +122,15 @@ fn analyst_queries() -> Vec<Case> {
     let statements = std::fs::read_to_string(root.join("tests/flights/statements.sql")).unwrap();
     let mut flights =
         Dataset::read(&root.join("../data/flights-sample.csv.gz"), &ReadOptions::default(), None).unwrap();
-    let recorder = Arc::new(Recorder::default());
+    let recorder =
+        Arc::new(Recorder { sources: Mutex::default(), cuda: Emulator::new(1 << 30).with_compiler().open().unwrap() });
     let executor = Executor::new(Cpu::new(1), Ok(recorder.clone()));
     let mut cases = Vec::new();
     for text in statements.lines() {
         let statement = Statement::parse(text, flights.names()).unwrap();
         flights.check(&statement).unwrap();
         flights.run(&statement, (&executor, KernelChoice::Cuda), usize::MAX, &Duration::default).unwrap();
-        cases.extend(recorder.0.lock().unwrap().drain(..).map(|source| (text.to_owned(), source, MEDIUM)));
+        cases.extend(recorder.sources.lock().unwrap().drain(..).map(|source| (text.to_owned(), source, MEDIUM)));
     }
     println!("{} queries have {} kernels; the CPU answers the rest", statements.lines().count(), cases.len());
     assert!(cases.len() >= 30, "only {} kernels", cases.len());

@@ -72,18 +72,6 @@ fn open_without_driver_returns_an_error() {
 }
 
 #[test]
-fn self_check_reports_each_failure() {
-    let emulator = Emulator::new(1 << 20);
-    let Some(cuda) = open_or_skip(&emulator, Settings::default()) else { return };
-    emulator.lose_device();
-    let mut report = Vec::new();
-    let error = check(&cuda, &mut report).unwrap_err();
-    assert_eq!(error.to_string(), "11 of 11 GPU checks failed: do not run queries on this device");
-    let report = String::from_utf8(report).unwrap();
-    assert!(report.contains("correlation          FAILED: the GPU was lost"), "{report}");
-}
-
-#[test]
 fn embedded_ptx_is_what_nvrtc_makes_of_its_sources() {
     let Ok(_) = nvrtc::Nvrtc::open().inspect_err(|reason| println!("SKIPPED: {reason}")) else { return };
     let fresh = compile_embedded().unwrap();

@@ -41,6 +41,7 @@ static std::vector<ptx::Allocation> allocations;
 static std::map<const char*, size_t> pinned;
 static u64 used_bytes, release_threshold;
 static Result sticky;
+static bool is_corrupting;
 static void* context;
 static volatile bool is_exiting;
 static struct ExitWatch { ~ExitWatch() { is_exiting = true; if (counters.contexts) usleep(50000); } } exit_watch;
@@ -87,6 +88,8 @@ static char* at(u64 address, u64 bytes) { return ptx::global(allocations.data(),
 
 extern "C" {
 const void* kv_counters() { return &counters; }
+// From now on, one bit in every second word of a download is wrong.
+void kv_corrupt_downloads() { is_corrupting = true; }
 
 Result cuDriverGetVersion(int* out) { return set(out, DRIVER / 10 * 1000 + DRIVER % 10 * 10); }
 Result cuInit(unsigned) {
@@ -178,7 +181,10 @@ Result cuMemcpyHtoDAsync_v2(u64 to, const char* from, size_t bytes, Stream* stre
     });
 }
 Result cuMemcpyDtoHAsync_v2(void* to, u64 from, size_t bytes, Stream* stream) {
-    return enqueue(stream, [=] { std::memcpy(to, at(from, bytes), bytes); });
+    return enqueue(stream, [=] {
+        std::memcpy(to, at(from, bytes), bytes);
+        for (size_t word = 0; is_corrupting && word < bytes / 8; word += 2) ((u64*)to)[word] ^= 1ull << 50;
+    });
 }
 Result cuMemcpyDtoDAsync_v2(u64 to, u64 from, size_t bytes, Stream* stream) {
     return enqueue(stream, [=] { std::memcpy(at(to, bytes), at(from, bytes), bytes); });
@@ -196,7 +202,8 @@ Result cuModuleLoadData(Module** out, const char* image) {
     if (std::sscanf(image, "cubin %d sm_%d", &version, &arch) == 2)
         return version / 10 > DRIVER / 10 || arch != CAPABILITY ? NO_BINARY : set(out, new Module{image});
     const char* header = std::strstr(image, ".version");
-    if (!header || std::sscanf(header, ".version %d.%d .target sm_%d", &version, &minor, &arch) != 3) return INVALID_PTX;
+    if (!header || std::sscanf(header, ".version %d.%d .target sm_%d", &version, &minor, &arch) != 3)
+        return INVALID_PTX;
     if ((version + 4) * 10 + minor > DRIVER) return PTX_VERSION;
     return arch > CAPABILITY ? INVALID_PTX : set(out, new Module{image});
 }

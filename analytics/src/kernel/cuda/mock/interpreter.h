@@ -35,7 +35,8 @@ static Type parse_type(const string& word) {
 
 class Parser {
     Kernel kernel;
-    std::map<string, int> names = {{"%tid.x", THREAD}, {"%ctaid.x", BLOCK}, {"%ntid.x", THREADS}, {"%nctaid.x", BLOCKS}};
+    std::map<string, int> names = {
+        {"%tid.x", THREAD}, {"%ctaid.x", BLOCK}, {"%ntid.x", THREADS}, {"%nctaid.x", BLOCKS}};
     // Declared registers; a numbered family appears as its prefix.
     std::map<string, int> declared, labels;
     std::vector<string> targets;
@@ -204,7 +205,8 @@ static u32 run_warp(const Kernel& kernel, Warp& w, u32 start) {
         move(lanes, at);
     }
     if (!waiting) return EXITED;
-    fail("divergent barrier: some lanes never reach `" + kernel.instructions[places[__builtin_ctz(waiting)]].text + "`");
+    const Instruction& barrier = kernel.instructions[places[__builtin_ctz(waiting)]];
+    fail("divergent barrier: some lanes never reach `" + barrier.text + "`");
 }
 
 // Mirrors `Launch` in `mod.rs`.
@@ -242,7 +244,7 @@ static void run(const Kernel& kernel, const Launch& launch, Counters& counters) 
                     w.registers[BLOCKS][lane] = launch.blocks;
                 }
                 u32 reached = run_warp(kernel, w, start);
-                if (turn > 0 && reached != stop) fail("divergent barrier: the warps of a block stop at different places");
+                if (turn > 0 && reached != stop) fail("divergent barrier: the warps stop at different places");
                 stop = reached;
             }
             start = stop;
