@@ -390,6 +390,9 @@ impl Plan {
                 warnings.extend(column.evidence(profile, index).warnings(*column_type, &targets));
             }
         }
+        for message in bound.iter().flat_map(|bound| bound.program.warnings()).cloned() {
+            warnings.push(Warning { column: String::new(), count: 0, example: String::new(), message, dropped_as: None });
+        }
         // A profile may be that of a few rows, which need not have a column that other rows gave a type.
         let is_typed =
             |name: &str| self.columns.iter().any(|it| it.is_operand && it.spec.name() == name) && !is_absent(name);

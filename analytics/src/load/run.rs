@@ -54,6 +54,9 @@ impl Dataset {
         }
         let types = self.types(statement)?;
         let program = self.compile(statement, &types, CompileOptions::default());
+        for warning in program.iter().flat_map(Program::warnings) {
+            self.warn(None, warning.clone());
+        }
         let mut causes = Vec::new();
         for (column, reference) in &references {
             if statement.rules() != Rules::Released {

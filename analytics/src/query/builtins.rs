@@ -160,6 +160,12 @@ static CURRENT_BUILTINS: &[Builtin] = &[
     of("decade", &[Timestamp], I64, |it| whole(time(&it[0])?.year() / 10)),
     of("millisecond", &[Timestamp], I64, |it| whole(integer(&it[0]).rem_euclid(60_000_000) / 1_000)),
     of("microsecond", &[Timestamp], I64, |it| whole(integer(&it[0]).rem_euclid(60_000_000))),
+    of("make_timestamp", &[I64, I64, I64, I64, I64, F64], Timestamp, |it| {
+        let part = |index: usize| u32::try_from(integer(&it[index])).ok();
+        let day = NaiveDate::from_ymd_opt(integer(&it[0]).try_into().ok()?, part(1)?, part(2)?)?;
+        let micros = super::whole(number(&it[5]) * 1e6).filter(|micros| (0..60_000_000).contains(micros))?;
+        Some(Value::Timestamp(day.and_hms_opt(part(3)?, part(4)?, 0)?.and_utc().timestamp_micros() + micros))
+    }),
     of("try_strptime", &[Text, Text], Timestamp, |it| {
         Some(timestamp::parse_as(text(&it[0]), text(&it[1])).map_or(Value::Missing, Value::Timestamp))
     }),

@@ -8,7 +8,7 @@ use super::{
     decimal, documents, patterns,
     syntax::string_of,
     translate::{Translator, negated_if},
-    typed::{Translated, Typed, text_in},
+    typed::{Translated, Typed, parse, text_in},
 };
 use crate::{
     logical::LogicalType::{self, Bool, Json, Text},
@@ -104,7 +104,8 @@ fn aligned(
         if let Some(time) = time.filter(|time| time.parse(text).is_some()) {
             one = it.as_temporal(one, time, left)?;
         } else if one.logical == Bool {
-            other = cast(&Value::Text(text.into()), ValueType::Bool).map_or(other, Typed::from);
+            let flag = cast(&Value::Text(text.into()), ValueType::Bool);
+            other = flag.or_else(|| parse(text, Bool).filter(|_| it.is_current())).map_or(other, Typed::from);
         } else if one.is_number() {
             other = it.number(text.trim()).unwrap_or(other);
         }

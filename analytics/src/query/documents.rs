@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     logical::LogicalType,
+    number::Number,
     text::quoted,
     value::{Value, ValueType},
 };
@@ -20,7 +21,7 @@ use sqlparser::ast::{AccessExpr, Expr as Syntax, Subscript};
 /// The functions of this file that the released rules lack.
 pub const NAMES: &str = "json_extract json_extract_string json_array_length json_type json_keys json_valid to_json \
     array_length list_contains array_contains list_has array_has list_extract list_element array_to_string \
-    string_split str_split string_to_array split";
+    string_split str_split string_to_array split list_sum list_avg list_min list_max";
 
 /// Whether functions such as `len` read it as a document and not as text.
 pub fn is_document(it: &Translator<'_>, operand: &Typed) -> bool {
@@ -184,6 +185,9 @@ pub fn compare(
 ) -> Result<Expr, QueryError> {
     let other = comparand(it, beside(&document, other), syntax)?;
     let logical = other.logical;
+    if document.source.is_some() && logical != LogicalType::Json {
+        it.warn("an array or object equals no single value: use list_contains(…), a subscript or `->>`");
+    }
     it.apply(vec![document, other], ValueType::Bool, syntax, move |values| {
         Ok(holds(text_in(&values[0]), operator, &values[1], logical)?.map_or(Value::Missing, Value::Bool))
     })
@@ -214,8 +218,14 @@ pub fn quantified(
     it.computed(test, vec![value, list], ValueType::Bool, syntax).map(Typed::from)
 }
 
-/// The elements of an array, or the characters of a string within a document.
+/// The elements of an array, or the characters of a string that stands within or among documents.
 fn length(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
+    if operand.logical == LogicalType::Text && is_document(it, &operand) {
+        return it.map(vec![operand], LogicalType::I64, syntax, |values| {
+            let text = text_in(&values[0]);
+            Ok(Value::I64(json::elements(text).map_or_else(|| text.chars().count(), |elements| elements.len()) as i64))
+        });
+    }
     let operand = document(it, operand, syntax)?;
     let arrays = Arrays::of(it, &operand);
     let is_element = operand.is_loose;
@@ -284,6 +294,35 @@ fn join(it: &Translator<'_>, list: Typed, separator: &str, syntax: &Syntax) -> T
     })
 }
 
+/// `list_sum`, `list_avg`, `list_min` or `list_max`, over the elements that are not null.
+fn reduce(it: &Translator<'_>, name: &str, list: Typed, syntax: &Syntax) -> Translated {
+    let list = document(it, list, syntax)?;
+    let arrays = Arrays::of(it, &list);
+    let name = name.to_owned();
+    let reduced = it.map(vec![list], LogicalType::Json, syntax, move |values| {
+        let mut elements = arrays.elements(&values[0])?.unwrap_or_default();
+        elements.retain(|element| *element != "null");
+        let key = |element: &&str| json::sort_key(element);
+        match &*name {
+            "list_min" => return Ok(json::element(elements.into_iter().min_by_key(key))),
+            "list_max" => return Ok(json::element(elements.into_iter().max_by_key(key))),
+            _ if elements.is_empty() => return Ok(Value::Missing),
+            _ => {}
+        }
+        let number = |element: &&str| Number::parse(element).ok_or_else(|| format!("{} is not a number", quoted(element)));
+        let numbers = elements.iter().map(number).collect::<Result<Vec<Number>, _>>()?;
+        let exact: Option<i128> = numbers.iter().map(|number| number.integer.map(i128::from)).sum();
+        let sum = exact.map_or_else(|| numbers.iter().map(|number| number.float).sum(), |sum| sum as f64);
+        let text = match exact {
+            _ if name == "list_avg" => json::of_value(&Value::F64(sum / numbers.len() as f64), LogicalType::F64),
+            Some(sum) => sum.to_string(),
+            None => json::of_value(&Value::F64(sum), LogicalType::F64),
+        };
+        Ok(json::element(Some(&text)))
+    });
+    Ok(reduced?.loose(true))
+}
+
 fn split(it: &Translator<'_>, operands: [Typed; 2], syntax: &Syntax) -> Translated {
     let texts = operands.into_iter().map(|operand| it.text_operand(operand, syntax)).collect::<Result<_, _>>()?;
     it.map(texts, LogicalType::Json, syntax, |values| {
@@ -318,6 +357,7 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
                 Ok(Value::Bool(LogicalType::Json.parse(text_in(&values[0])).is_some()))
             })
         }
+        ("list_sum" | "list_avg" | "list_min" | "list_max", []) => reduce(it, name, first, syntax),
         ("to_json", []) => to_element(it, first, syntax),
         ("array_to_string", [separator]) => match separator.constant_text() {
             Some(separator) => join(it, first, separator, syntax),

@@ -173,6 +173,9 @@ fn of_operands(
             });
             it.computed(join, texts, ValueType::Text, syntax).map(Typed::from)
         }
+        ("years" | "months" | "weeks" | "days" | "hours" | "minutes" | "seconds", [_]) if it.is_current() => {
+            of_operands(it, &name[..name.len() - 1], operands, arguments, syntax)
+        }
         _ => builtin(it, name, operands, syntax),
     }
 }

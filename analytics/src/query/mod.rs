@@ -11,6 +11,8 @@
 //! **Invariant.** A `Query` matches its schema: every column exists, every operator supports its operand types, and
 //! every argument is within its limit. At run time only an overflow or too many groups can fail it.
 //!
+//! Translation gives every expression a [logical type](crate::LogicalType), and lowers it to the five physical types.
+//!
 //! Joins, subqueries and window functions are not supported.
 
 mod aggregates;
@@ -38,6 +40,8 @@ mod select;
 mod statement;
 mod syntax;
 mod temporal;
+#[cfg(test)]
+mod tests;
 mod text;
 mod translate;
 mod typed;

@@ -99,7 +99,7 @@ fn constant<'a>(it: &Translator<'_>, operand: &'a Typed, what: &str, syntax: &Sy
             limit_value: PATTERN_BYTES_MAX,
         }),
         Some(text) => Ok(text),
-        None => Err(it.mismatch(format!("{what} must be constant text"), syntax)),
+        None => Err(it.mismatch(format!("{what} must be a constant string"), syntax)),
     }
 }
 

@@ -151,8 +151,9 @@ impl Program {
         rows.iter().for_each(|row| deleted.remove(*row));
         let mut columns = chunk.columns().to_vec();
         let mut bytes = 0;
-        columns.truncate(self.row_columns.first);
         let unused = Column::nulls(ValueType::I64, chunk.rows());
+        // The chunks of a query that names no column have none, but its schema has one.
+        columns.resize(self.row_columns.first, unused.clone());
         for (index, computed) in (self.row_columns.first..).zip(&self.row_columns.list) {
             if !needed.contains(&index) {
                 columns.push(unused.clone());

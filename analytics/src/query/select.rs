@@ -5,11 +5,12 @@ use super::{
     bind::{Binder, is_placeholder},
     parse::{parsed_tokens, source_location, tokens},
     statement::{Item, QUERY, Term},
+    syntax::string_of,
 };
 use crate::{limits::Limits, text::escaped};
 use sqlparser::{
     ast::{
-        self, Distinct, Expr as Syntax, GroupByExpr, Ident, LimitClause, SelectItem, SetExpr, Spanned as _, TableFactor,
+        self, Distinct, Expr as Syntax, FunctionArg, FunctionArgExpr, GroupByExpr, Ident, LimitClause, SelectItem, SetExpr, Spanned as _, TableFactor,
     },
     keywords::Keyword,
     parser::{Parser, ParserError},
@@ -108,14 +109,16 @@ impl<'a> Reader<'a> {
             })
         };
         let mut query = read(tokens.clone())?;
-        let (table, alias) = table_of(select_of(&query)?)?;
+        let first = first_table(&tokens);
+        let first = first.as_ref();
+        let (table, alias) = table_of(select_of(&query, rules, first)?, first)?;
         if let Some(alias) = alias {
             query = read(without_qualifier(tokens, &alias))?;
         }
         if let Some((_, binder)) = &mut self.current {
             binder.table = table.as_ref().map(|table| table.short_name().to_owned());
         }
-        let select = select_of(&query)?.clone();
+        let select = select_of(&query, rules, first)?.clone();
         Ok((query, select, table))
     }
 }
@@ -148,7 +151,7 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
                 return Err(not_supported(
                     "UNION, INTERSECT and EXCEPT",
                     source_location(part, token.span.start),
-                    None,
+                    first_table(tokens).as_ref(),
                 ));
             }
             Token::Word(word) if word.keyword == Keyword::SELECT => (depth, terms) = (depth + terms.min(1), terms + 1),
@@ -185,8 +188,8 @@ pub fn not_supported(what: &str, place: SourceLocation, table: Option<&Table>) -
     QueryError::Syntax { message, place }
 }
 
-fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start), None));
+fn select_of<'q>(query: &'q ast::Query, rules: Rules, first: Option<&Table>) -> Result<&'q ast::Select, QueryError> {
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start), first));
     let select = match &*query.body {
         _ if query.with.is_some() => return refuse("WITH clauses and other subqueries"),
         SetExpr::Select(select) => select,
@@ -204,8 +207,10 @@ fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
         select.into.is_some() || select.exclude.is_some() || select.prewhere.is_some() || !select.connect_by.is_empty(),
         select.projection.is_empty(),
     ];
+    let has_limit = matches!(query.limit_clause, Some(LimitClause::LimitOffset { limit: Some(_), .. }));
+    let is_odd = |fetch: &ast::Fetch| rules == Rules::Released || fetch.with_ties || fetch.percent || has_limit;
     match () {
-        () if select.top.is_some() || query.fetch.is_some() => refuse("TOP and FETCH (write LIMIT)"),
+        () if select.top.is_some() || query.fetch.as_ref().is_some_and(is_odd) => refuse("TOP and FETCH (write LIMIT)"),
         () if select.qualify.is_some() || !select.named_window.is_empty() => refuse("window functions"),
         () if matches!(select.distinct, Some(Distinct::On(_))) => refuse("DISTINCT ON clauses"),
         () if !modifiers.is_empty() => refuse("ROLLUP, CUBE and grouping sets"),
@@ -217,22 +222,52 @@ fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
 }
 
 /// The table and its alias.
-fn table_of(select: &ast::Select) -> Result<(Option<Table>, Option<String>), QueryError> {
+fn table_of(select: &ast::Select, first: Option<&Table>) -> Result<(Option<Table>, Option<String>), QueryError> {
     let Some(from) = select.from.first() else { return Ok((None, None)) };
-    let first = if let TableFactor::Table { name, .. } = &from.relation { Some(table_named(name)) } else { None };
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start), first.as_ref()));
-    let (name, alias) = match &from.relation {
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start), first));
+    let (table, alias) = match &from.relation {
         _ if select.from.len() > 1 || !from.joins.is_empty() => return refuse("joins"),
         TableFactor::NestedJoin { .. } => return refuse("joins"),
         TableFactor::Derived { .. } => return refuse("subqueries"),
-        TableFactor::Table { name, alias, args: None, sample: None, version: None, with_hints, .. }
+        TableFactor::Table { name, alias, args, sample: None, version: None, with_hints, .. }
             if with_hints.is_empty() && alias.as_ref().is_none_or(|alias| alias.columns.is_empty()) =>
         {
-            (name, alias.as_ref().map(|alias| alias.name.value.clone()))
+            let table = args.as_ref().map_or_else(|| Some(table_named(name)), |args| file_read_by(name, &args.args));
+            (table, alias.as_ref().map(|alias| alias.name.value.clone()))
         }
-        _ => return refuse("table functions and samples (write a file as FROM 'rows.csv')"),
+        _ => (None, None),
     };
-    Ok((Some(table_named(name)), alias))
+    if table.is_none() {
+        return refuse("table functions and samples (write a file as FROM 'rows.csv')");
+    }
+    Ok((table, alias))
+}
+
+/// The file of `read_csv('rows.csv')` and its kind, without options.
+fn file_read_by(name: &ast::ObjectName, arguments: &[FunctionArg]) -> Option<Table> {
+    let [FunctionArg::Unnamed(FunctionArgExpr::Expr(path))] = arguments else { return None };
+    let name = name.to_string().to_lowercase();
+    let is_reader = matches!(name.trim_end_matches("_auto"), "read_csv" | "read_json" | "read_ndjson" | "read_parquet");
+    string_of(path).filter(|_| is_reader).map(|path| Table::File(path.to_owned()))
+}
+
+/// The first table that any `SELECT` of the text names, for the example in a refusal.
+fn first_table(tokens: &[TokenWithSpan]) -> Option<Table> {
+    // For each open parenthesis, whether it holds a `SELECT`; `extract(year from at)` does not.
+    let mut levels = vec![false];
+    let mut follows_from = false;
+    for token in tokens.iter().map(|token| &token.token).filter(|token| !matches!(token, Token::Whitespace(_))) {
+        match token {
+            Token::SingleQuotedString(path) if follows_from => return Some(Table::File(path.clone())),
+            Token::Word(word) if follows_from => return Some(Table::Keyspace(word.value.clone())),
+            Token::Word(word) if word.keyword == Keyword::SELECT => *levels.last_mut()? = true,
+            Token::LParen => levels.push(false),
+            Token::RParen => drop(levels.pop()),
+            _ => {}
+        }
+        follows_from = matches!(token, Token::Word(word) if word.keyword == Keyword::FROM) && *levels.last()?;
+    }
+    None
 }
 
 fn table_named(name: &ast::ObjectName) -> Table {

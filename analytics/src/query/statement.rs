@@ -23,9 +23,12 @@ use sqlparser::{
 /// The part of [`SourceLocation`] for errors in SQL text.
 pub(super) const QUERY: &str = "query";
 
-/// Nodes of a statement, and levels of one expression beyond those of its text, once its aliases are expanded.
+/// Nodes that the aliases of a statement may stand for.
 const EXPANDED_NODES_MAX: usize = 200_000;
-const ALIAS_DEPTH_MAX: usize = 128;
+
+/// Levels of an expression once its aliases are expanded. An operator counts as one, and any other node as more.
+const EXPANDED_DEPTH_MAX: usize = 640;
+const NODE_LEVELS: usize = 8;
 
 /// A query in separate clauses. An empty text is an absent clause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -268,6 +271,7 @@ impl Statement {
             }
             None => {}
         }
+        let fetched = query.fetch.map(|fetch| fetch.quantity.unwrap_or(Syntax::value(ast::Value::Number("1".into(), false))));
         let (limit, offset) = match query.limit_clause {
             Some(LimitClause::LimitOffset { limit, offset, .. }) => (limit, offset.map(|offset| offset.value)),
             Some(LimitClause::OffsetCommaLimit { offset, limit }) => (Some(limit), Some(offset)),
@@ -278,7 +282,7 @@ impl Statement {
             let count = digits_of(&term.syntax).and_then(|digits| digits.parse().ok());
             count.ok_or_else(|| term.refuse("LIMIT and OFFSET take a whole number from 0"))
         };
-        statement.limit = limit.map(&mut count).transpose()?;
+        statement.limit = limit.or(fetched).map(&mut count).transpose()?;
         statement.offset = offset.map(&mut count).transpose()?.unwrap_or(0);
         let is_grouped = !statement.groups.is_empty() || statement.having.is_some();
         if !is_grouped && !statement.terms().any(Term::has_aggregate) {
@@ -307,8 +311,14 @@ impl Statement {
         };
         let mut kept: Vec<&String> = columns.iter().collect();
         for name in excluded {
-            let name = &name.0.last()?.as_ident()?.value;
-            kept.remove(kept.iter().position(|column| column.eq_ignore_ascii_case(name))?);
+            let parts: Vec<&str> = name.0.iter().filter_map(|part| Some(&*part.as_ident()?.value)).collect();
+            let prefix = parts.join(".").to_lowercase() + ".";
+            let count = kept.len();
+            // The fields of an object go with it.
+            kept.retain(|column| !format!("{}.", column.to_lowercase()).starts_with(&prefix));
+            if kept.len() == count {
+                return None;
+            }
         }
         let is_plain = WildcardAdditionalOptions { opt_exclude: None, ..options.clone() }.to_string().is_empty();
         (is_plain && !kept.is_empty()).then_some(kept)
@@ -373,26 +383,22 @@ impl Statement {
 
     /// Bounds the work and the depth of whatever follows aliases.
     fn check_aliases(&self) -> Result<(), QueryError> {
-        let mut pending: Vec<(&Syntax, &str, Option<usize>)> =
-            self.terms().map(|it| (&it.syntax, it.part, None)).collect();
+        let limit = |what, limit, limit_value| Err(QueryError::Limit { what, limit, limit_value });
+        let mut pending: Vec<_> = self.terms().map(|term| (&term.syntax, term.part, 0, false)).collect();
         let mut nodes = 0;
-        while let Some((syntax, part, depth)) = pending.pop() {
-            let deeper = depth.map(|depth| depth + 1);
-            nodes += usize::from(depth.is_some());
+        while let Some((syntax, part, depth, is_expanded)) = pending.pop() {
+            nodes += usize::from(is_expanded);
             if nodes > EXPANDED_NODES_MAX {
-                return Err(QueryError::Limit {
-                    what: "the terms of a query",
-                    limit: "steps_max",
-                    limit_value: EXPANDED_NODES_MAX,
-                });
+                return limit("the terms of a query", "steps_max", EXPANDED_NODES_MAX);
             }
-            if depth > Some(ALIAS_DEPTH_MAX) {
-                let what = "the levels of what an alias stands for";
-                return Err(QueryError::Limit { what, limit: "alias_depth_max", limit_value: ALIAS_DEPTH_MAX });
+            if is_expanded && depth > EXPANDED_DEPTH_MAX {
+                return limit("the levels of an expression with its aliases", "alias_depth_max", EXPANDED_DEPTH_MAX);
             }
+            // A chain of operators takes little stack for each level.
+            let depth = depth + if matches!(syntax, Syntax::BinaryOp { .. }) { 1 } else { NODE_LEVELS };
             match column_name(syntax).and_then(|name| self.earlier_item(part, &name)) {
-                Some(item) => pending.push((&item.syntax, item.part, deeper.or(Some(0)))),
-                None => pending.extend(operands(syntax).into_iter().map(|operand| (operand, part, deeper))),
+                Some(item) => pending.push((&item.syntax, item.part, depth, true)),
+                None => pending.extend(operands(syntax).into_iter().map(|operand| (operand, part, depth, is_expanded))),
             }
         }
         Ok(())

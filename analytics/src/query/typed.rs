@@ -108,6 +108,8 @@ pub fn parse(text: &str, logical: LogicalType) -> Option<Value> {
     match logical {
         LogicalType::I64 => Number::parse(text)?.integer.map(Value::I64),
         LogicalType::F64 => Some(Value::F64(Value::canonical(Number::parse(text)?.float))),
+        LogicalType::Bool if text.eq_ignore_ascii_case("t") => Some(Value::Bool(true)),
+        LogicalType::Bool if text.eq_ignore_ascii_case("f") => Some(Value::Bool(false)),
         _ => logical.parse(text),
     }
 }
