@@ -391,7 +391,13 @@ impl Plan {
             }
         }
         for message in bound.iter().flat_map(|bound| bound.program.warnings()).cloned() {
-            warnings.push(Warning { column: String::new(), count: 0, example: String::new(), message, dropped_as: None });
+            warnings.push(Warning {
+                column: String::new(),
+                count: 0,
+                example: String::new(),
+                message,
+                dropped_as: None,
+            });
         }
         // A profile may be that of a few rows, which need not have a column that other rows gave a type.
         let is_typed =

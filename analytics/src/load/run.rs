@@ -128,7 +128,7 @@ impl Dataset {
             let options = CompileOptions { is_approximate, ..CompileOptions::default() };
             let program = self.compile(statement, &types, options)?;
             // Sketches and plain aggregates are bounded by the limit on groups.
-            let is_bounded = is_approximate || !statement.is_approximable();
+            let is_bounded = (is_approximate || !statement.is_approximable()) && !statement.joins_values();
             let memory_max = if is_bounded { usize::MAX } else { memory_max };
             let chunks = if statement.grows_with_rows() { CHUNKS_PER_CALL } else { usize::MAX };
             let (partial, mut explain) =

@@ -17,8 +17,8 @@ use crate::{
 use sqlparser::ast::Expr as Syntax;
 use std::collections::BTreeSet;
 
-/// From this length on, a list is searched as a set.
-const SET_ITEMS_MIN: usize = 64;
+/// From this length on, a search in a set, row by row, beats one kernel comparison for each item.
+const SET_ITEMS_MIN: usize = 512;
 
 /// Null, with the type of a condition.
 pub fn unknown_truth() -> Expr {

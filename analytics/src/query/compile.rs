@@ -47,7 +47,7 @@ struct Compiler<'a> {
     keys: RefCell<Vec<usize>>,
     /// Each group expression with its normalized text and its place in the key.
     groups: Vec<(&'a Term, String, Typed)>,
-    calls: RefCell<Vec<(String, Call)>>,
+    calls: RefCell<Vec<(Syntax, Call)>>,
 }
 
 impl Statement {
@@ -277,9 +277,9 @@ impl<'a> Compiler<'a> {
     }
 
     fn aggregate(&self, it: &Translator<'_>, syntax: &Syntax) -> Translated {
-        let text = syntax.to_string();
-        it.scope.spend(text.len() / 32)?;
-        let known = self.calls.borrow().iter().position(|(known, _)| *known == text);
+        it.scope.spend(syntax.to_string().len() / 32)?;
+        // Two different strings can be printed alike, so the trees are compared.
+        let known = self.calls.borrow().iter().position(|(known, _)| known == syntax);
         let index = match known {
             Some(index) => index,
             None => {
@@ -295,7 +295,7 @@ impl<'a> Compiler<'a> {
                     let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], kind, syntax);
                     *argument = Expr::Column { index, kind };
                 }
-                self.calls.borrow_mut().push((text, call));
+                self.calls.borrow_mut().push((syntax.clone(), call));
                 self.calls.borrow().len() - 1
             }
         };
@@ -306,10 +306,11 @@ impl<'a> Compiler<'a> {
 type Translate = for<'t> fn(&Translator<'t>, &Syntax) -> Translated;
 
 /// The kernel aggregates of the calls, and for each call its text and the index of its aggregate.
-fn share_states(calls: Vec<(String, Call)>) -> (Vec<Aggregate>, Vec<(String, Call, usize)>) {
+fn share_states(calls: Vec<(Syntax, Call)>) -> (Vec<Aggregate>, Vec<(String, Call, usize)>) {
     let mut aggregates: Vec<Aggregate> = Vec::new();
     let mut shared = Vec::new();
-    for (name, call) in calls {
+    for (syntax, call) in calls {
+        let name = syntax.to_string();
         let same = aggregates.iter().position(|it| it.function == call.function && it.arguments == call.arguments);
         let index = same.unwrap_or(aggregates.len());
         if same.is_none() {

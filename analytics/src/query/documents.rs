@@ -309,7 +309,8 @@ fn reduce(it: &Translator<'_>, name: &str, list: Typed, syntax: &Syntax) -> Tran
             _ if elements.is_empty() => return Ok(Value::Missing),
             _ => {}
         }
-        let number = |element: &&str| Number::parse(element).ok_or_else(|| format!("{} is not a number", quoted(element)));
+        let number =
+            |element: &&str| Number::parse(element).ok_or_else(|| format!("{} is not a number", quoted(element)));
         let numbers = elements.iter().map(number).collect::<Result<Vec<Number>, _>>()?;
         let exact: Option<i128> = numbers.iter().map(|number| number.integer.map(i128::from)).sum();
         let sum = exact.map_or_else(|| numbers.iter().map(|number| number.float).sum(), |sum| sum as f64);

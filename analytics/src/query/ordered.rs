@@ -43,6 +43,10 @@ pub struct Join {
     is_distinct: bool,
 }
 
+pub fn joins_values(name: &str) -> bool {
+    matches!(name, "string_agg" | "group_concat" | "listagg" | "list" | "array_agg")
+}
+
 fn push_key(entry: &mut String, key: &Value, direction: Direction) {
     if key.is_missing() {
         return entry.push(if direction.nulls_first { '0' } else { '2' });
@@ -67,7 +71,7 @@ pub fn translate(
     let refuse = |message: &str| Err(it.mismatch(format!("`{name}` {message}"), syntax));
     let order = if call.within_group.is_empty() { order_of(call) } else { &call.within_group };
     let is_text = matches!(name, "string_agg" | "group_concat" | "listagg");
-    let is_single = matches!(name, "first" | "last");
+    let is_single = !joins_values(name);
     let separator = match arguments {
         [_] if is_single && order.is_empty() => {
             return refuse(&format!("needs an order, as in {name}(x ORDER BY at); any_value(x) needs none"));

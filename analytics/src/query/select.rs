@@ -10,7 +10,8 @@ use super::{
 use crate::{limits::Limits, text::escaped};
 use sqlparser::{
     ast::{
-        self, Distinct, Expr as Syntax, FunctionArg, FunctionArgExpr, GroupByExpr, Ident, LimitClause, SelectItem, SetExpr, Spanned as _, TableFactor,
+        self, Distinct, Expr as Syntax, FunctionArg, FunctionArgExpr, GroupByExpr, Ident, LimitClause, SelectItem,
+        SetExpr, Spanned as _, TableFactor,
     },
     keywords::Keyword,
     parser::{Parser, ParserError},

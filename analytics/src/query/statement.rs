@@ -271,7 +271,8 @@ impl Statement {
             }
             None => {}
         }
-        let fetched = query.fetch.map(|fetch| fetch.quantity.unwrap_or(Syntax::value(ast::Value::Number("1".into(), false))));
+        let fetched =
+            query.fetch.map(|fetch| fetch.quantity.unwrap_or(Syntax::value(ast::Value::Number("1".into(), false))));
         let (limit, offset) = match query.limit_clause {
             Some(LimitClause::LimitOffset { limit, offset, .. }) => (limit, offset.map(|offset| offset.value)),
             Some(LimitClause::OffsetCommaLimit { offset, limit }) => (Some(limit), Some(offset)),
@@ -440,6 +441,11 @@ impl Statement {
         self.has_node(aggregates::has_sketch)
     }
 
+    /// Whether it has an aggregate that keeps every value and has no sketch.
+    pub(crate) fn joins_values(&self) -> bool {
+        self.has_node(|node| call_of(node).is_some_and(|(name, _)| super::ordered::joins_values(&name)))
+    }
+
     /// Whether memory or time grow with the rows of one kernel call far more than for sums, so that calls should be
     /// small: anything but operators and the simplest functions.
     pub(crate) fn grows_with_rows(&self) -> bool {
@@ -449,6 +455,7 @@ impl Statement {
                 true
             }
             Syntax::Function(call) if call.filter.is_some() || aggregates::is_distinct(call) => true,
+            _ if self.rules == Rules::Current && super::functions::is_current_only(node) => true,
             _ => call_of(node).is_some_and(|(name, _)| !SIMPLE.contains(&name.as_str())),
         };
         self.selects_rows

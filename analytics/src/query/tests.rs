@@ -50,7 +50,8 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
     let mut merger = Merger::default();
     merger.push(Partial::new(program.query()), &limits)?;
     for view in views {
-        let chunks = view.typed_chunks(&types).iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
+        let chunks =
+            view.typed_chunks(&types).iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
         let partial = match Cpu::new(1).scan(program.query(), &chunks, &limits) {
             Ok((partial, _)) => partial,
             Err(crate::kernel::ScanError::Query(error)) => return Err(error),
@@ -71,7 +72,8 @@ fn shown(outcome: Result<(ResultSet, Vec<String>), QueryError>) -> String {
     let cell = |(index, value): (usize, &crate::Value)| {
         if value.is_missing() { "null".to_owned() } else { result.text(index, value) }
     };
-    let rows: Vec<String> = result.rows().iter().map(|row| row.iter().enumerate().map(cell).collect::<Vec<_>>().join("|")).collect();
+    let rows: Vec<String> =
+        result.rows().iter().map(|row| row.iter().enumerate().map(cell).collect::<Vec<_>>().join("|")).collect();
     [rows.join("; ")].into_iter().chain(warnings).collect::<Vec<_>>().join(" ! ")
 }
 
@@ -85,7 +87,8 @@ fn ask(text: &str) -> String {
 }
 
 fn check(cases: &[(&str, &str)]) {
-    let wrong: Vec<_> = cases.iter().map(|(text, expected)| (text, ask(text), expected)).filter(|it| it.1 != *it.2).collect();
+    let wrong: Vec<_> =
+        cases.iter().map(|(text, expected)| (text, ask(text), expected)).filter(|it| it.1 != *it.2).collect();
     assert!(wrong.is_empty(), "query, result, expected: {wrong:#?}");
 }
 
@@ -102,11 +105,17 @@ fn dates_differ_in_days_and_are_written_as_dates() {
         ("max(shipped) - min(ordered), max(ordered) + 30", "10|2024-02-04"),
         ("shipped - date '2024-01-02'", "1; 9; 6"),
         ("select count(*) from ks where cast(ordered as varchar) = '2024-01-01'", "2"),
-        ("select ordered, ordered || '!', count(*) from ks group by 1", "2024-01-01|2024-01-01!|2; 2024-01-05|2024-01-05!|1"),
+        (
+            "select ordered, ordered || '!', count(*) from ks group by 1",
+            "2024-01-01|2024-01-01!|2; 2024-01-05|2024-01-05!|1",
+        ),
         ("coalesce(at::date, '2020-01-01')", "2024-01-01; 2024-01-31; 2020-01-01"),
         ("max(at + interval 1 month), min(ordered + opens)", "2024-02-29T23:59:59Z|2024-01-01T09:30:00Z"),
         ("mode(ordered), arg_max(shipped, n), quantile_disc(shipped, 0.5)", "2024-01-01|2024-01-11|2024-01-08"),
-        ("max(time_bucket(interval 15 minute, at)), min(time_bucket(interval 5 month, ordered))", "2024-01-31T23:45:00Z|2023-10-01"),
+        (
+            "max(time_bucket(interval 15 minute, at)), min(time_bucket(interval 5 month, ordered))",
+            "2024-01-31T23:45:00Z|2023-10-01",
+        ),
     ]);
 }
 
@@ -116,7 +125,10 @@ fn timestamps_differ_by_intervals() {
         ("done - at, epoch(done - at), hour(done - at)", "1 day 02:30:00|95400.0|2; 00:00:02|2.0|0; null|null|null"),
         ("avg(done - at), median(done - at), count_if(done - at > interval 1 hour)", "13:15:01|13:15:01|1"),
         ("opens + interval 2 hour, opens < '10:00'", "11:30:00|true; 01:00:00|false; null|null"),
-        ("select interval '1.5 days', 3 * interval 20 minute, '2 hours'::interval / 4", "1 day 12:00:00|01:00:00|00:30:00"),
+        (
+            "select interval '1.5 days', 3 * interval 20 minute, '2 hours'::interval / 4",
+            "1 day 12:00:00|01:00:00|00:30:00",
+        ),
     ]);
     // Unlike in DuckDB: a program that counted microseconds keeps its answer.
     check_contains(&[
@@ -150,9 +162,15 @@ fn decimal_constants_are_exact() {
 #[test]
 fn decimal_columns_are_exact() {
     check(&[
-        ("sum(price), avg(discount), sum(price * (1 - discount) * (1 + discount))", "700.75|0.06666666666666667|696.955890"),
+        (
+            "sum(price), avg(discount), sum(price * (1 - discount) * (1 + discount))",
+            "700.75|0.06666666666666667|696.955890",
+        ),
         ("select sum(price * discount) from ks where discount between 0.06 - 0.01 and 0.06 + 0.01", "19.0190"),
-        ("round(price, 1), floor(-price), price::int, price > 200.199", "100.1|-101|100|false; 200.2|-201|200|true; 400.5|-401|400|true"),
+        (
+            "round(price, 1), floor(-price), price::int, price > 200.199",
+            "100.1|-101|100|false; 200.2|-201|200|true; 400.5|-401|400|true",
+        ),
         ("sum(case when n > 0 then price else 0 end), max(coalesce(wide, 0))", "300.30|1.000000000000000002"),
         ("select id from ks where wide = 1.000000000000000001 or wide > price", "1"),
         ("select id from ks order by wide desc", "2; 1; 3"),
@@ -171,7 +189,10 @@ fn arrays_and_objects_are_values() {
         ("tags[1], tags[-1]", "vip|beta; null|null; a|null"),
         ("select id from ks where list_contains(tags, 'vip')", "1"),
         ("select id, tags from ks where coupon is null", r#"2|[]; 3|["a",null]"#),
-        ("'vip' = any(tags), 50 < all(scores), contains(tags, 'vi')", "true|false|false; false|false|false; null|true|false"),
+        (
+            "'vip' = any(tags), 50 < all(scores), contains(tags, 'vi')",
+            "true|false|false; false|false|false; null|true|false",
+        ),
         ("max(coupon->>'code'), max(coupon->'code'), max(json_extract_string(items, '$[0].sku'))", r#"X|"X"|a"#),
         ("max(items[1].count * 2), sum(scores[1]), max(scores[1]), min(upper(tags[1]))", "4.0|119.0|100|A"),
         ("select scores[1] as s, list_sum(scores) from ks where s > 9 order by s desc", "100|100; 10|19"),
@@ -186,6 +207,7 @@ fn arrays_and_objects_are_values() {
         ("name->>'a'", "`Ann Lee` is not JSON"),
         ("tags || tags", "arrays cannot be joined"),
         ("tags->'$[*]'", "without wildcards"),
+        ("len(coupon)", "`coupon`"),
         ("count_if(tags = 'vip')", "0 ! an array or object equals no single value"),
         ("select ([9007199254740993])[1] + 1", "would lose digits as a double"),
     ]);
@@ -194,11 +216,17 @@ fn arrays_and_objects_are_values() {
 #[test]
 fn regular_expressions_follow_re2() {
     check(&[
-        (r"regexp_full_match(name, '\w+'), name ~ 'e$', name !~* '^a'", "false|true|false; true|false|true; false|false|true"),
+        (
+            r"regexp_full_match(name, '\w+'), name ~ 'e$', name !~* '^a'",
+            "false|true|false; true|false|true; false|false|true",
+        ),
         ("name similar to '[A-Z].', regexp_matches(name, '.', 'l')", "false|false; false|false; true|false"),
         (r"regexp_extract(name, '(\w+) (\w+)', 2)", "Lee; ; "),
         (r"select regexp_replace('abab', '(a)', '\1\1$0'), regexp_replace('abab', 'A', '\0-', 'gi')", "aa$0bab|a-ba-b"),
-        (r"select regexp_extract_all('a1 b22', '\d+'), '[' ~ '[a[]', 'a%' like 'a!%' escape '!'", r#"["1","22"]|true|true"#),
+        (
+            r"select regexp_extract_all('a1 b22', '\d+'), '[' ~ '[a[]', 'a%' like 'a!%' escape '!'",
+            r#"["1","22"]|true|true"#,
+        ),
     ]);
     let many: Vec<String> = (0..33).map(|index| format!("name ~ '{index}'")).collect();
     check_contains(&[
@@ -253,7 +281,10 @@ fn a_column_goes_before_an_alias_or_the_name_of_the_table() {
 #[test]
 fn a_column_of_nulls_fits_any_use() {
     check(&[
-        ("max(year(nothing)), max(upper(nothing)), sum(nothing[1]), max(ordered - nothing), count(nothing)", "null|null|null|null|0"),
+        (
+            "max(year(nothing)), max(upper(nothing)), sum(nothing[1]), max(ordered - nothing), count(nothing)",
+            "null|null|null|null|0",
+        ),
         ("select id from ks where nothing or nothing like 'a' or nothing > interval 1 day", ""),
     ]);
     let text = "select count(*), max(b - a) > interval 1 day, string_agg(t[1]) from ks where t ~ 'x' and year(a) > 1";
@@ -288,6 +319,7 @@ fn parameters_are_values() {
     for (text, values, expected) in [
         ("select id from ks where name = ? or n < ? limit ?", json!(["bob", 0, 1]), "2"),
         ("select count(*) from ks where name = ?", json!(["x' or '1' = '1"]), "0"),
+        ("select max(?), max(?) from ks", json!(["a'b", "a''b"]), "a'b|a''b"),
         ("select $2, -$1, 1 - $1, $3", json!([-5, "it's ?", 0.1]), "it's ?|5|6|0.1"),
         ("select id from ks where id in ? and name = any(?)", json!([[1, 2], ["bob", "Cé"]]), "2"),
         ("select count(*) from ks where id not in (?)", json!([[]]), "3"),
@@ -321,7 +353,15 @@ fn parameters_are_values() {
 #[test]
 fn parameters_round_trip_through_json() {
     use Parameter::{Date, Decimal, F64, Interval, List, Time, Timestamp};
-    let list = List(vec![F64(1.0), F64(f64::INFINITY), Decimal("-1.50".into()), Date(-1), Time(1), Interval(-1), Timestamp(1)]);
+    let list = List(vec![
+        F64(1.0),
+        F64(f64::INFINITY),
+        Decimal("-1.50".into()),
+        Date(-1),
+        Time(1),
+        Interval(-1),
+        Timestamp(1),
+    ]);
     assert_eq!(Parameter::from_json(&list.to_json()), Ok(list));
 }
 
@@ -331,14 +371,18 @@ fn key_ranges_and_equalities_see_parameters() {
     let statement = Statement::parse_with(text, &[], &bindings(&json!([7, ["a", null], -1]))).unwrap();
     let range = KeyRange { start: b"user/7".to_vec(), end: Some(b"user/7\0".to_vec()) };
     assert_eq!(key_ranges::of_statement(&statement), Some(vec![range]));
-    let expected = [("email".to_owned(), vec![crate::Value::Text("a".into())]), ("n".to_owned(), vec![crate::Value::I64(-1)])];
+    let expected =
+        [("email".to_owned(), vec![crate::Value::Text("a".into())]), ("n".to_owned(), vec![crate::Value::I64(-1)])];
     assert_eq!(statement.equalities()[1..], expected);
 }
 
 #[test]
 fn refusals_show_the_way_in_duckdb() {
     check_contains(&[
-        ("select * from users join b using (id)", "users = kvorum.connect(\"HOST:PORT\").keyspace(\"users\").dataset()\n"),
+        (
+            "select * from users join b using (id)",
+            "users = kvorum.connect(\"HOST:PORT\").keyspace(\"users\").dataset()\n",
+        ),
         ("select extract(year from at) from (select at from 'a.csv')", "duckdb.sql(\"SELECT … FROM 'a.csv' …\")"),
         ("rank() over ()", "duckdb.sql(\"SELECT … FROM ks …\")"),
         ("n = any(select 1)", "subqueries are not supported"),
@@ -360,7 +404,10 @@ fn released_rules_keep_their_answers_and_refuse_what_is_new() {
     let released = |items: &str| {
         shown(Statement::parse(&format!("select {items} from ks"), &[]).and_then(|statement| run(statement, &ROWS)))
     };
-    assert_eq!(released("max(shipped - ordered), max(ordered), 0.1 + 0.2"), "864000000000|2024-01-05T00:00:00Z|0.30000000000000004");
+    assert_eq!(
+        released("max(shipped - ordered), max(ordered), 0.1 + 0.2"),
+        "864000000000|2024-01-05T00:00:00Z|0.30000000000000004"
+    );
     assert_eq!(released("max(shipped::date - ordered::date), max(cast(at::date as varchar))"), "10|2024-01-31");
     for items in ["now()", "name ~ 'a'", "name->>'a'", "name[1]", "string_agg(name)", "at::time", "pi()"] {
         assert!(released(items).starts_with("error: "), "{items}");
@@ -372,7 +419,8 @@ fn released_rules_keep_their_answers_and_refuse_what_is_new() {
 #[test]
 fn longest_chains_of_operators_fit_the_stack() {
     let chain = |step: &str, count| format!("select count(*) from ks where {} is not null", step.repeat(count) + "1");
-    let run = move || check(&[(&chain("1 + ", 500), "3"), (&chain("price - ", 250), "3"), (&chain("name || ", 250), "3")]);
+    let run =
+        move || check(&[(&chain("1 + ", 500), "3"), (&chain("price - ", 250), "3"), (&chain("name || ", 250), "3")]);
     // A quarter of the stack on which a node binds a long query.
     std::thread::Builder::new().stack_size(8 << 20).spawn(run).unwrap().join().unwrap();
 }
