@@ -11,6 +11,7 @@ use super::{
     typed::{Translated, Typed, parse, text_in},
 };
 use crate::{
+    limits::Limits,
     logical::LogicalType::{self, Bool, Json, Text},
     value::{Value, ValueType},
 };
@@ -204,6 +205,11 @@ pub fn like(
 ) -> Translated {
     let text = it.as_text(it.expr(expr)?, expr)?;
     let wanted = it.expr(pattern)?;
+    // Matching takes text × pattern steps, and a parameter can be longer than a query.
+    let limit_value = Limits::default().query_bytes_max;
+    if wanted.constant_text().is_some_and(|pattern| pattern.len() > limit_value) {
+        return Err(QueryError::Limit { what: "the bytes of a pattern", limit: "query_bytes_max", limit_value });
+    }
     match (&text.expr, wanted.constant_text(), escape) {
         (_, _, Some(_)) if !it.is_current() => Err(it.unknown(syntax)),
         (_, _, Some(escape)) => patterns::like_with_escape(it, [text, wanted, it.expr(escape)?], ignores_case, syntax),
@@ -213,6 +219,10 @@ pub fn like(
         }
         _ if it.is_current() && (text.logical == Text || text.is_null()) => {
             it.map(vec![text, it.text_operand(wanted, pattern)?], Bool, syntax, move |values| {
+                let most = patterns::PATTERN_BYTES_MAX;
+                if text_in(&values[1]).len() > most {
+                    return Err(format!("the bytes of a pattern exceed the limit pattern_bytes_max ({most})"));
+                }
                 let test = StringPredicate::Like { pattern: text_in(&values[1]).to_owned(), ignores_case };
                 Ok(Value::Bool(test.holds(text_in(&values[0]))))
             })

@@ -341,7 +341,8 @@ mod tests {
             text in r"(A|\\|a|x|f|é|\\xff|\\xc3){0,3}",
             operator in prop::sample::select(&["=", "<>", "<", "<=", ">", ">="][..]),
         ) {
-            let shown: String = key.utf8_chunks().map(|it| format!("{}{}", it.valid(), it.invalid().escape_ascii())).collect();
+            let pieces = key.utf8_chunks().map(|it| format!("{}{}", it.valid(), it.invalid().escape_ascii()));
+            let shown: String = pieces.collect();
             let order = shown.cmp(&text);
             let passes = match operator {
                 "<>" => order.is_ne(),

@@ -1,7 +1,7 @@
 //! Regular expressions, in RE2's syntax as in DuckDB: `\d`, `\w`, `\s` and `\b` know only ASCII.
 //!
 //! **Invariant.** A pattern is a constant of bounded size, compiled before any row is read. One search takes time in
-//! proportion to the text.
+//! proportion to the text, and the searches for all matches in one text are bounded together.
 
 use super::{
     QueryError, builtins, json,
@@ -9,15 +9,18 @@ use super::{
     typed::{Translated, Typed, text_in},
 };
 use crate::{logical::LogicalType, text::quoted, value::Value};
-use regex::{Regex, RegexBuilder};
+use regex::{Captures, Regex, RegexBuilder};
 use sqlparser::ast::Expr as Syntax;
 
 pub const NAMES: &str = "regexp_matches regexp_full_match regexp_extract regexp_extract_all regexp_replace";
 
-const PATTERN_BYTES_MAX: usize = 4 << 10;
+pub const PATTERN_BYTES_MAX: usize = 4 << 10;
 const COMPILED_BYTES_MAX: usize = 256 << 10;
 const PATTERNS_MAX: usize = 32;
 const NESTING_MAX: u32 = 32;
+
+/// Bytes that the searches in one text may read. Each search may read all that follows the last match.
+const SEARCHED_BYTES_MAX: usize = 1 << 28;
 
 /// The same pattern in the syntax of the `regex` crate.
 fn from_re2(pattern: &str) -> String {
@@ -178,6 +181,28 @@ pub fn like_with_escape(
     test(it, text, build(it, &(source + r"\z"), pattern, syntax)?, syntax)
 }
 
+/// Calls `found` for the first match, or with `is_all` for every one.
+fn each_match(
+    regex: &Regex,
+    text: &str,
+    is_all: bool,
+    mut found: impl FnMut(&Captures<'_>) -> Result<(), String>,
+) -> Result<(), String> {
+    let mut searched = 0;
+    for groups in regex.captures_iter(text).take(if is_all { usize::MAX } else { 1 }) {
+        searched += text.len() - groups.get_match().end();
+        if searched > SEARCHED_BYTES_MAX {
+            return Err(format!(
+                "the matches in a text of {} bytes exceed the limit searched_bytes_max ({SEARCHED_BYTES_MAX}): shorten \
+                 it with substr",
+                text.len()
+            ));
+        }
+        found(&groups)?;
+    }
+    Ok(())
+}
+
 fn extract(
     it: &Translator<'_>,
     text: Typed,
@@ -187,11 +212,15 @@ fn extract(
 ) -> Translated {
     let logical = if is_all { LogicalType::Json } else { LogicalType::Text };
     it.map(vec![it.text_operand(text, syntax)?], logical, syntax, move |values| {
-        let mut found = regex.captures_iter(text_in(&values[0])).map(|groups| groups.get(group).map(|it| it.as_str()));
-        Ok(match is_all {
-            true => json::array(found.map(|text| text.map_or("null".to_owned(), json::string))),
-            false => Value::Text(found.next().flatten().unwrap_or_default().into()),
-        })
+        let mut texts = Vec::new();
+        each_match(&regex, text_in(&values[0]), is_all, |groups| {
+            texts.push(groups.get(group).map(|text| text.as_str().to_owned()));
+            Ok(())
+        })?;
+        if is_all {
+            return Ok(json::array(texts.iter().map(|text| text.as_deref().map_or("null".to_owned(), json::string))));
+        }
+        Ok(Value::Text(texts.pop().flatten().unwrap_or_default().into()))
     })
 }
 
@@ -227,7 +256,7 @@ fn replace(
             .ok_or_else(|| format!("in {}, a backslash must precede the number of a group", quoted(replacement)))?;
         let mut out = String::new();
         let mut copied = 0;
-        for groups in regex.captures_iter(text).take(if is_global { usize::MAX } else { 1 }) {
+        each_match(&regex, text, is_global, |groups| {
             let whole = groups.get_match();
             out.push_str(&text[copied..whole.start()]);
             copied = whole.end();
@@ -236,7 +265,8 @@ fn replace(
                 out.push_str(group.and_then(|group| groups.get(group)).map_or("", |group| group.as_str()));
                 builtins::check_growth(text, out.len().saturating_sub(text.len()))?;
             }
-        }
+            Ok(())
+        })?;
         Ok(Value::Text((out + &text[copied..]).into()))
     })
 }

@@ -231,6 +231,8 @@ fn regular_expressions_follow_re2() {
     let many: Vec<String> = (0..33).map(|index| format!("name ~ '{index}'")).collect();
     check_contains(&[
         ("regexp_full_match(name, 'a)(b')", "is no regular expression"),
+        ("select regexp_replace(repeat('a', 30000), 'a', '', 'g')", "searched_bytes_max"),
+        ("name like repeat('%', 5000) || name", "pattern_bytes_max"),
         ("name ~ name", "must be a constant string"),
         (&format!("name ~ '{}'", "a".repeat(4_097)), "pattern_bytes_max"),
         ("name ~ '((a{999}){999}){999}'", "pattern_memory_max"),
@@ -426,13 +428,14 @@ fn longest_chains_of_operators_fit_the_stack() {
 }
 
 fn expressions() -> impl Strategy<Value = String> {
-    const LEAVES: &str = "n name ordered at opens tags scores[1] coupon price wide rate nothing null true 0 -1 0.5 1e300 \
-        9223372036854775807 0.000000000000000001 99999999999999999999999999999999999999 '' '2024-01-01' (done-at) now()";
+    const LEAVES: &str = "n name ordered at opens tags scores[1] coupon price wide rate nothing null true 0 -1 0.5 \
+        1e300 9223372036854775807 0.000000000000000001 99999999999999999999999999999999999999 '' '2024-01-01' \
+        (done-at) now()";
     const FORMS: &str = "(A + B);(A - B);(A * B);(A / B);(A % B);(A // B);(-(A));(A < B);(A = B);(A || B);(A -> B);\
-        (A ->> B);(A)[B];[A, B];(A = any(B));(A in (B, B));(A like B);coalesce(A, B);greatest(A, B);if(A is null, A, B);\
-        round(A, B);floor(A);abs(A);len(A);hour(A);epoch(A);upper(A);list_contains(A, B);list_sum(A);to_days(A);\
-        (A + interval (B) month);time_bucket(A, B);(A)::date;(A)::time;(A)::interval;(A)::json;(A)::int;(A)::varchar;\
-        (A)::bool;(A)::decimal(9, 2);(A)::decimal(38, 20);try_cast(A as double)";
+        (A ->> B);(A)[B];[A, B];(A = any(B));(A in (B, B));(A like B);coalesce(A, B);greatest(A, B);floor(A);\
+        if(A is null, A, B);round(A, B);abs(A);len(A);hour(A);epoch(A);upper(A);list_contains(A, B);list_sum(A);\
+        to_days(A);(A + interval (B) month);time_bucket(A, B);(A)::date;(A)::time;(A)::interval;(A)::json;(A)::int;\
+        (A)::varchar;(A)::bool;(A)::decimal(9, 2);(A)::decimal(38, 20);try_cast(A as double)";
     let leaf = prop::sample::select(LEAVES.split_whitespace().collect::<Vec<_>>()).prop_map(str::to_owned);
     leaf.prop_recursive(3, 8, 2, |inner| {
         let form = prop::sample::select(FORMS.split(';').collect::<Vec<_>>());
@@ -451,14 +454,16 @@ proptest! {
             "round(sum(X), 1) from ks", "coalesce(sum(X), 0) from ks", "stddev(X) from ks",
         ][..]),
     ) {
-        let statement = Statement::parse_with(&format!("select {}", query.replace('X', &expression)), &[], &Bindings::at(NOW));
+        let text = format!("select {}", query.replace('X', &expression));
+        let statement = Statement::parse_with(&text, &[], &Bindings::at(NOW));
         if let Ok((result, _)) = statement.and_then(|statement| run(statement, &ROWS)) {
             prop_assert!(result.write_arrow(Vec::new()).is_ok());
             for (index, logical) in result.types().iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?))) {
                 for value in result.rows().iter().map(|row| &row[index]).filter(|value| !value.is_missing()) {
                     let is_decimal = matches!(logical, crate::LogicalType::Decimal { .. });
                     let kind = Expr::Constant(value.clone()).kind();
-                    let fits = if is_decimal { crate::logical::unscaled(value).is_some() } else { kind == logical.physical() };
+                    let is_scaled = crate::logical::unscaled(value).is_some();
+                    let fits = if is_decimal { is_scaled } else { kind == logical.physical() };
                     prop_assert!(fits, "{value:?} is not {logical}");
                 }
             }

@@ -22,8 +22,8 @@ pub type Translated = Result<Typed, QueryError>;
 pub struct Typed {
     pub expr: Expr,
     pub logical: LogicalType,
-    /// Whether the type yields to its use. A loose decimal is a constant or a cast: exact up to 18 digits, and otherwise
-    /// a double. Loose JSON is an element of a document, and loose text the result of `->>`; either may be a number.
+    /// Whether the type yields to its use. A loose decimal is a constant or a cast: exact up to 18 digits, and else a
+    /// double. Loose JSON is an element of a document, and loose text the result of `->>`; either may be a number.
     pub is_loose: bool,
     /// The column of the schema whose values it has.
     pub source: Option<usize>,
