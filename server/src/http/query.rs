@@ -52,7 +52,8 @@ fn parameters(value: Value) -> Result<Vec<proto::QueryParameter>, String> {
 }
 
 fn warning(warning: proto::QueryWarning) -> Value {
-    json!({ "message": warning.message, "column": warning.column, "values": warning.values, "example": warning.example })
+    let proto::QueryWarning { message, column, values, example } = warning;
+    json!({ "message": message, "column": column, "values": values, "example": example })
 }
 
 pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
