@@ -56,6 +56,9 @@ class Trailers(flight.ClientMiddlewareFactory):  # type: ignore[misc, unused-ign
             elif status.reason == "HISTORY_UNAVAILABLE":
                 failure = errors.HistoryUnavailable(message)
                 failure.oldest = None if status.oldest_ms is None else timestamp(status.oldest_ms * 1_000)
+            elif status.reason == "QUERY_LIMIT":
+                # It has the code of a throttled call, but repeating it does not help.
+                failure = errors.InvalidRequest(message)
             failure.reason = status.reason
         return failure
 
