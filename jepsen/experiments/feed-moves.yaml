@@ -1,7 +1,7 @@
 name: feed-moves
 about: >
-  Watches, near caches and aggregates, in CP and AP, while replicas move between four nodes, nodes are drained and killed, and
-  links are cut.
+  Watches, near caches and aggregates, in CP and AP, and index lookups, while replicas move between four nodes, nodes are
+  drained and killed, and links are cut.
 nodes: 4
 seconds: 60
 overlap: true
@@ -12,6 +12,7 @@ workloads:
   - {workload: ap-cache, rate: 120}
   - {workload: aggregate, rate: 40}
   - {workload: ap-aggregate, rate: 40}
+  - {workload: index, rate: 40}
 faults:
   - {fault: move, target: replica, every: 3s, hold: 1s..3s}
   - {fault: drain, every: 15s, hold: 8s..12s}

@@ -10,7 +10,7 @@ use crate::{
 use anyhow::Context as _;
 use clap::Subcommand;
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
-use kvorum_analytics::{LogicalType, keyspace::Extractor};
+use kvorum_analytics::{LogicalType, keyspace::Extractor, query::QueryError};
 use kvorum_client::admin::{Admin, IndexInfo};
 use serde_json::{Value, json};
 use std::{
@@ -68,8 +68,12 @@ impl Definition {
             return Err(format!("write the field and its type, such as email:text; the types are {TYPES}"));
         };
         let logical = LogicalType::from_word(word).ok_or_else(|| format!("{word:?} is not a type: use {TYPES}"))?;
-        Extractor::new(field, logical).map_err(|error| error.to_string())?;
-        Ok(Definition { field: field.to_owned(), kind: logical.word() })
+        match Extractor::new(field, logical) {
+            Ok(_) => Ok(Definition { field: field.to_owned(), kind: logical.word() }),
+            // Its text would begin with a line and a column.
+            Err(QueryError::Mismatch { message, .. }) => Err(message),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     pub fn of(index: &IndexInfo) -> Self {

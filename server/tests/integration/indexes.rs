@@ -101,7 +101,7 @@ async fn index_answers_as_the_rows_say_under_writes_kills_moves_and_restores() {
     cluster.node(3).start();
     assert_eq!(built(&cluster, "users").await[0]["rows_indexed"], model.len());
 
-    // Each node in turn is the only one that is asked, after a kill with unflushed index rows.
+    // Each node in turn is killed with unflushed index rows, and then coordinates the queries.
     churn(&client, &mut model, 17).await;
     for id in 1..=3 {
         cluster.node(id).kill();

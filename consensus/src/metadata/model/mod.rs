@@ -136,6 +136,7 @@ pub enum RowKey {
 
 /// A change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "the large one is the usual one")]
 pub enum RowEdit {
     /// Inserts or replaces the row.
     Put(Row),

@@ -12,6 +12,7 @@ use crate::{
 use kvorum_analytics::{
     LogicalType,
     keyspace::{Extractor, parse_schema},
+    query::QueryError,
     schema::ColumnSource,
 };
 use kvorum_api::{AdminError, NodeId, ShardId, proto};
@@ -38,7 +39,12 @@ pub async fn create(call: &AdminCall, request: proto::CreateIndexRequest) -> Res
         let shown: String = word.chars().take(64).collect();
         return Err(invalid(format!("{shown:?} is not a type: use {TYPES}")).into());
     };
-    Extractor::new(&field, logical).map_err(|error| invalid(error.to_string()))?;
+    match Extractor::new(&field, logical) {
+        Ok(_) => {}
+        // Its text would begin with a line and a column.
+        Err(QueryError::Mismatch { message, .. }) => return Err(invalid(message).into()),
+        Err(error) => return Err(invalid(error.to_string()).into()),
+    }
     let frontend = call.frontend();
     // The metadata leader checks this too, but one of an older build could not even decode the command.
     refresh_map(frontend, call.deadline().time_left()).await;
