@@ -54,9 +54,6 @@ impl Dataset {
         }
         let types = self.types(statement)?;
         let program = self.compile(statement, &types, CompileOptions::default());
-        for warning in program.iter().flat_map(Program::warnings) {
-            self.warn(None, warning.clone());
-        }
         let mut causes = Vec::new();
         for (column, reference) in &references {
             if statement.rules() != Rules::Released {
@@ -67,6 +64,9 @@ impl Dataset {
             if program.is_err() && is_typed && types[*column].logical == LogicalType::Text {
                 causes.extend(self.cause_of_text(&self.schema.fields()[*column].name));
             }
+        }
+        for warning in program.iter().flat_map(Program::warnings) {
+            self.warn(None, warning.clone());
         }
         match program {
             Err(QueryError::Mismatch { message, place }) if message.contains("text") && !causes.is_empty() => {
