@@ -260,7 +260,15 @@ fn first_table(tokens: &[TokenWithSpan]) -> Option<Table> {
     for token in tokens.iter().map(|token| &token.token).filter(|token| !matches!(token, Token::Whitespace(_))) {
         match token {
             Token::SingleQuotedString(path) if follows_from => return Some(Table::File(path.clone())),
-            Token::Word(word) if follows_from => return Some(Table::Keyspace(word.value.clone())),
+            // The path of `read_csv('rows.csv', …)` follows.
+            Token::Word(word) if follows_from && word.value.to_lowercase().starts_with("read_") => continue,
+            Token::LParen if follows_from => {
+                levels.push(false);
+                continue;
+            }
+            Token::Word(word) if follows_from && word.keyword != Keyword::SELECT => {
+                return Some(Table::Keyspace(word.value.clone()));
+            }
             Token::Word(word) if word.keyword == Keyword::SELECT => *levels.last_mut()? = true,
             Token::LParen => levels.push(false),
             Token::RParen => drop(levels.pop()),

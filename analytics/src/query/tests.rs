@@ -386,6 +386,7 @@ fn refusals_show_the_way_in_duckdb() {
             "users = kvorum.connect(\"HOST:PORT\").keyspace(\"users\").dataset()\n",
         ),
         ("select extract(year from at) from (select at from 'a.csv')", "duckdb.sql(\"SELECT … FROM 'a.csv' …\")"),
+        ("select 1 from read_csv('a.csv', header = true)", "FROM 'a.csv' …"),
         ("rank() over ()", "duckdb.sql(\"SELECT … FROM ks …\")"),
         ("n = any(select 1)", "subqueries are not supported"),
     ]);
