@@ -150,6 +150,8 @@ def is_same_value(ours: Any, theirs: Any) -> bool:
     """Integers and decimals must be equal. Doubles may differ in their last digits, as sums in another order do."""
     if isinstance(ours, str) and isinstance(theirs, list | dict):
         ours = json.loads(ours)
+    if isinstance(theirs, str) and isinstance(ours, list | dict):
+        theirs = json.loads(theirs)
     if isinstance(ours, bool) != isinstance(theirs, bool):
         return False
     are_numbers = all(isinstance(value, int | float | Decimal) for value in (ours, theirs))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from answers import ask_kvctl, ask_python, clear, explain, kvctl, run_kvctl, warnings_in
+from answers import ask_kvctl, ask_python, clear, explain, kvctl, run_kvctl, sources, warnings_in
 
 import kvorum
 
@@ -245,6 +245,18 @@ def test_filtered_scans_and_frames_keep_arrays(tmp_path: Path, client: kvorum.Cl
     assert sorted(entry.key for entry in scanned.scan(where="coupon IS NULL")) == [b"2", b"3"]
     frame = scanned.to_arrow(["id", "tags"], where="coupon IS NULL").sort_by("id")
     assert frame.to_pydict() == {"id": [2, 3], "tags": ["[]", '["a"]']}
+
+
+def test_index_does_not_change_the_rows_of_a_lookup(client: kvorum.Client) -> None:
+    client.create_keyspace("spellings")
+    keyspace = client.keyspace("spellings")
+    values = ["7", "7.0", "7e0", '"7"', "7.5", '"x"']
+    keyspace.put_many({str(id): f'{{"id": {id}, "n": {value}}}' for id, value in enumerate(values)})
+    sql = "SELECT id FROM spellings WHERE n = 7 ORDER BY id"
+    assert ask_python(keyspace, sql).rows == [(0,), (1,), (2,), (3,)]
+    assert "leaves out 2" in run_kvctl("index", "create", "spellings", "n:i64").stderr.decode()
+    assert sources(sql) == {"index"}
+    assert ask_python(keyspace, sql).rows == [(0,), (1,), (2,), (3,)]
 
 
 @pytest.fixture(scope="module")

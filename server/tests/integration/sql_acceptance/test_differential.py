@@ -93,6 +93,20 @@ class Table:
         source = f"read_json('{path}', format = 'newline_delimited', columns = {documents.DUCKDB_TYPES})"
         database.execute(f"CREATE OR REPLACE TABLE {path.stem} AS FROM {source}")
 
+    def native_answer(self, query: Query) -> Answer:
+        """DuckDB's answer with the types that it detects; a refusal if it finds one of the columns mixed too."""
+        try:
+            detected = self.database.sql(f"FROM read_json('{self.path}', format = 'newline_delimited')")
+            types = documents.DUCKDB_TYPES | {
+                name: str(kind) for name, kind in zip(detected.columns, detected.types) if name in documents.MIXED
+            }
+            if any("JSON" in types[column.partition(".")[0]] for column in query.mixed_columns):
+                return Answer(refusal="a column is mixed")
+            source = f"read_json('{self.path}', format = 'newline_delimited', columns = {types})"
+            return ask_duckdb(self.database, query.for_kvorum(source))
+        except duckdb.Error as error:
+            return Answer(refusal=str(error))
+
     def absent_columns(self, query: Query) -> set[str]:
         return {column for column in query.columns if not any(has_field(row, column) for row in self.rows)}
 
@@ -114,9 +128,14 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     if answer.warnings and query.mixed_columns:
         return "warned"
     expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
-    if expected.refusal is not None or not are_same_rows(answer.rows, expected.rows, is_ordered=query.is_ordered):
-        raise Mismatch(f"silently different\n  Kvorum: {answer}\n  DuckDB: {expected}")
-    return "equal"
+
+    def equals(other: Answer) -> bool:
+        return other.refusal is None and are_same_rows(answer.rows, other.rows, is_ordered=query.is_ordered)
+
+    # A few selected rows may hold only odd values, which then give the column their type.
+    if equals(expected) or (query.mixed_columns and equals(table.native_answer(query))):
+        return "equal"
+    raise Mismatch(f"silently different\n  Kvorum: {answer}\n  DuckDB: {expected}")
 
 
 def compare_sources(query: Query, answers: dict[str, Answer]) -> None:

@@ -24,6 +24,8 @@ REFUSED: dict[str, tuple[str, list[object], str]] = {
     "members": ("SELECT deep" + " -> 'a'" * 5_000, [], "limit"),
     "casts": ("SELECT n" + "::varchar" * 5_000, [], "limit"),
     "aliases that double": (f"SELECT n AS a0, {DOUBLING_ALIASES}", [], "limit"),
+    "many searches in a long text": ("SELECT regexp_replace(long, 'A', '', 'g')", [], "searched_bytes_max"),
+    "a long pattern from a column": ("SELECT long LIKE '%' || long || 'b'", [], "bytes"),
     "text that grows": ("SELECT regexp_replace(long, '', long, 'g')", [], "bytes"),
 }
 
