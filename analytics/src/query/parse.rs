@@ -282,7 +282,7 @@ mod tests {
             ("histogram(delay, 0, 5, 9999999)", None, None, "exceed the limit bins_max (4096)"),
             ("delay", None, None, "`delay` is no aggregate"),
             ("count(distinct delay) filter (where late)", None, None, "is not computed by the kernels alone"),
-            ("count()", Some("month"), None, "where, line 1, column 1: a filter is true or false, this is i64"),
+            ("count()", Some("month"), None, "where, line 1, column 1: a filter is true or false, and `month` is i64"),
             ("count()", Some("origin = 5"), None, "`origin` is text and `5` is i64: they do not compare"),
             ("count()", Some("late and\n  month + origin > 5"), None, "where, line 2, column 11: `origin` is text"),
             ("count()", Some("at > 'yesterday'"), None, "where, line 1, column 6: `yesterday` is not a timestamp"),

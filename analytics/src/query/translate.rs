@@ -226,7 +226,10 @@ impl Translator<'_> {
         match self.as_bool(self.expr(syntax)?, syntax)? {
             filter if filter.logical == LogicalType::Bool => Ok(filter.expr),
             null if null.is_null() && self.is_current() => Ok(Expr::Constant(Value::Bool(false))),
-            other => Err(self.mismatch(format!("a filter is true or false, this is {}", other.logical), syntax)),
+            other => {
+                let message = format!("a filter is true or false, and `{syntax}` is {}", other.logical);
+                Err(self.mismatch(message, syntax))
+            }
         }
     }
 
