@@ -257,7 +257,7 @@ async fn check_people(fixture: &Fixture, name: &str) {
         aggregate("count() as n, avg(user.age) as age, sum(score) as s, count(only_here) as o|-o|json").await.ok();
     assert_eq!(run.json(), json!([{ "n": 5, "age": 35.0, "s": 7.5, "o": 1 }]), "{name}");
     assert!(run.err.contains("not JSON, whose fields count as null: 1"), "{run:?}");
-    assert!(run.err.contains("`user.age` that are not i64 and count as null: 1"), "{run:?}");
+    assert!(run.err.contains("`user.age`: 1 value read as null instead of i64, such as `old`"), "{run:?}");
     let receipt: Json = serde_json::from_str(run.err.lines().last().unwrap()).unwrap();
     assert_eq!((&receipt["rows"], &receipt["receipts"][0]["level"]), (&json!(5), &json!("linearizable")));
     let csv = aggregate("max(_key) as k|--where|score < 3|--group-by|city|--as|csv").await.ok().out;

@@ -9,15 +9,22 @@ use kvorum_client::{
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// Each of two shards gets more than one page of them.
-const USERS: i64 = 5_000;
+/// More than an early `LIMIT` reads of one shard.
+const USERS: i64 = 1_200;
 
-async fn load_users(fixture: &Fixture, name: &str, flags: &str) {
+/// Makes half of the users more than one page.
+const PADDING_BYTES: usize = 2_500;
+
+async fn load_users(fixture: &Fixture, name: &str, flags: &str, users: i64) {
     fixture.create(name, flags).await;
-    let row = |n: i64| (format!("u/{n:04}"), json!({ "n": n, "email": format!("{n}@x"), "plan": "free" }).to_string());
+    let padding = "x".repeat(if name == "hashed" { PADDING_BYTES } else { 0 });
+    let row = |n: i64| {
+        let value = json!({ "n": n, "email": format!("{n}@x"), "plan": "free", "padding": padding });
+        (format!("u/{n:04}"), value.to_string())
+    };
     let file = fixture.cluster.root().join("users.jsonl");
     let line = |(key, value)| json!({ "key": key, "value": value }).to_string() + "\n";
-    std::fs::write(&file, (0..USERS).map(row).map(line).collect::<String>()).unwrap();
+    std::fs::write(&file, (0..users).map(row).map(line).collect::<String>()).unwrap();
     fixture.run(&format!("-k|{name}|import|{}", file.display())).await.ok();
 }
 
@@ -37,19 +44,17 @@ async fn numbers_where(fixture: &Fixture, name: &str, filter: &str) -> Aggregate
     query.distribution(Distribution::RoundRobin).await.unwrap()
 }
 
-async fn check_keys(fixture: &Fixture, name: &str) {
+async fn check_keys(fixture: &Fixture, name: &str, users: i64) {
     let one = numbers_where(fixture, name, "_key = 'u/0007'").await;
     assert_eq!((integers(&one), access(&one)), (vec![7], ("key".into(), 1, 1)), "{name}");
     let none = numbers_where(fixture, name, "_key = 'u/0007' AND _key = 'u/0008'").await;
     assert_eq!((integers(&none), access(&none)), (vec![], ("key".into(), 1, 0)), "{name}");
     // More keys than a shard reads as gets.
-    let wanted: Vec<i64> = (0..USERS).step_by(50).collect();
-    let keys: Vec<String> = wanted.iter().map(|n| format!("u/{n:04}")).chain(["absent".to_owned()]).collect();
+    let wanted: Vec<i64> = (0..50).chain(1_100..1_150).filter(|n| *n < users).collect();
+    let keys: Vec<String> = (0..50).chain(1_100..1_150).map(|n| format!("u/{n:04}")).collect();
     let query = fixture.client.keyspace(name).query("SELECT n WHERE _key IN ? ORDER BY n").param(keys);
     let many = query.await.unwrap();
     assert_eq!((integers(&many), many.shards.len()), (wanted, 2), "{name}");
-    let first = fixture.client.keyspace(name).query("SELECT n LIMIT 3").await.unwrap();
-    assert_eq!((first.rows.len(), access(&first).2), (3, 2_000), "{name}");
 }
 
 async fn check_ranges(fixture: &Fixture) {
@@ -59,9 +64,11 @@ async fn check_ranges(fixture: &Fixture) {
     assert_eq!((integers(&ranged), access(&ranged)), (expected.clone(), ("range".into(), 1, 12)));
     let hashed = numbers_where(fixture, "hashed", filter).await;
     assert_eq!((integers(&hashed), access(&hashed)), (expected, ("scan".into(), 2, USERS as u64)));
-    let line = "-k|ranged|scan|--where|_key IN ('u/0001', 'u/0003', 'u/4000')|--reverse|--keys-only|-o|raw|--explain";
+    let first = fixture.client.keyspace("ranged").query("SELECT n LIMIT 3").await.unwrap();
+    assert_eq!((integers(&first), access(&first).2), (vec![0, 1, 2], 1_000 + 100));
+    let line = "-k|ranged|scan|--where|_key IN ('u/0001', 'u/0003', 'u/1111')|--reverse|--keys-only|-o|raw|--explain";
     let scanned = fixture.run(line).await.ok();
-    assert_eq!((scanned.out.as_str(), scanned.err.matches(" key ").count()), ("u/4000\nu/0003\nu/0001\n", 2));
+    assert_eq!((scanned.out.as_str(), scanned.err.matches(" key ").count()), ("u/1111\nu/0003\nu/0001\n", 2));
 }
 
 async fn check_index(fixture: &Fixture) {
@@ -70,9 +77,9 @@ async fn check_index(fixture: &Fixture) {
         admin.create_index("hashed", field, "text").await.unwrap();
         admin.wait_for_index("hashed", field, |_| {}).await.unwrap();
     }
-    let filter = "email IN ('7@x', '4321@x', 'nobody') AND n > 0";
+    let filter = "email IN ('7@x', '1021@x', 'nobody') AND n > 0";
     let found = numbers_where(fixture, "hashed", filter).await;
-    assert_eq!((integers(&found), access(&found)), (vec![7, 4_321], ("index".into(), 2, 2)));
+    assert_eq!((integers(&found), access(&found)), (vec![7, 1_021], ("index".into(), 2, 2)));
     let query = fixture.client.keyspace("hashed").query(format!("SELECT n WHERE {filter} ORDER BY n"));
     let past = query.at(ReadAt::NewSnapshot).await.unwrap();
     assert_eq!((&past.rows, access(&past).0.as_str()), (&found.rows, "scan"));
@@ -113,11 +120,13 @@ async fn check_lookups_under_transfers(fixture: &Fixture) {
 #[tokio::test]
 async fn conditions_on_keys_and_indexes_read_only_their_rows() {
     let fixture = Fixture::start(3, "").await;
-    for (name, flags) in
-        [("ranged", "--split-at u/2500"), ("hashed", "--shard-by hash:2"), ("ap", "--mode ap --shard-by hash:2")]
-    {
-        load_users(&fixture, name, flags).await;
-        check_keys(&fixture, name).await;
+    for (name, flags, users) in [
+        ("ranged", "--split-at u/1100", USERS),
+        ("hashed", "--shard-by hash:2", USERS),
+        ("ap", "--mode ap --shard-by hash:2", 50),
+    ] {
+        load_users(&fixture, name, flags, users).await;
+        check_keys(&fixture, name, users).await;
     }
     check_ranges(&fixture).await;
     check_index(&fixture).await;
@@ -149,7 +158,7 @@ async fn check_star_and_parameters(fixture: &Fixture) {
     let query = async |rest: &str| fixture.run(&format!("-k|shop|query|{rest}")).await;
     let run = query("SELECT * WHERE _key = ? AND plan = $plan|--param|user/1|--param|plan=free|-o|json").await;
     assert_eq!(run.ok().json(), json!([{ "name": "O'Hara", "plan": "free" }]));
-    query("SELECT id WHERE id = ?").await.refused(&["?"]);
+    query("SELECT id WHERE id = ?").await.refused(&["no value was given for the parameter `$1`"]);
     query(r#"SELECT id WHERE day = ?|--param|{"date":"soon"}"#).await.refused(&["is no date"]);
     let malformed = shop.query("SELECT ?").param(Parameter::from_json("{")).await.unwrap_err();
     assert!(malformed.to_string().contains("parameter 1: not JSON"), "{malformed}");
@@ -214,6 +223,10 @@ async fn check_lock_rows(fixture: &Fixture) {
     fixture.run(&format!("backup|create|{place}")).await.ok();
     fixture.run(&format!("backup|restore|{place}|-k|shop|--as|restored")).await.ok();
     assert_eq!((stored("restored").await.lines().count(), count("restored").await), (7, 5));
+    let file = fixture.cluster.root().join("shop.jsonl").display().to_string();
+    fixture.run(&format!("-k|shop|export|{file}")).await.ok();
+    fixture.run(&format!("-k|default|import|{file}")).await.ok();
+    assert_eq!((stored("default").await.lines().count(), count("default").await), (7, 5));
 }
 
 #[tokio::test]

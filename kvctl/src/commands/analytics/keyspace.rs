@@ -155,13 +155,16 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     if flags.explain {
         print_stderr(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
     }
+    // A statement that reads no shard has no receipt to show in a table.
+    if shards.is_empty() && output.format == OutputFormat::Table {
+        return Ok(());
+    }
     // A JSON receipt is the last line on stderr. In a table the scope follows the receipt, as it does for a scan.
     let is_table = output.format == OutputFormat::Table;
     if !is_table {
         output.scope(&scope);
     }
-    // A statement that reads no shard has no receipt to show in a table.
-    if !output.quiet && (!is_table || !shards.is_empty()) {
+    if !output.quiet {
         print_stderr(&receipt(output.format, &shards, &skipped, &warnings, &scope));
     }
     if is_table {
