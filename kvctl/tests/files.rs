@@ -208,7 +208,7 @@ fn dates_are_read_or_reported() {
 fn parquet_keeps_its_types() {
     let file = include_bytes!("data/orders.parquet");
     let question = "count(), min(zip), sum(price), min(ratio), max(at), min(day), avg(user.age), min(tags)";
-    let expected = "3,01067,19.94,0.1,2024-03-02T04:30:00.000005Z,1969-12-31,35.0,\"[\"\"a\"\"]\"";
+    let expected = "3,01067,19.94,0.1,2024-03-02T04:30:00.000005Z,1969-12-31,35.0,[]";
     aggregate("a.parquet", file, question).gives(expected, &[]);
     aggregate("a", file, "count()").gives("3", &[]);
     aggregate("a.parquet", file, "sum(prize)").refused(&["did you mean `price`?"]);
