@@ -10,7 +10,7 @@ use crate::{
     chunk::Cell,
     intern::{TextInterner, Texts},
     load::{cells, key_value},
-    logical::{FLOAT_DIGITS, LogicalType, compact, significant_digits},
+    logical::{FLOAT_DIGITS, LogicalType, compact, parse_decimal, significant_digits},
     schema::{ColumnSource, Field},
     value::{Value, ValueType},
 };
@@ -86,6 +86,8 @@ pub enum Datum<'a> {
     Value(ValueType, Cell<'a>),
     /// A value that lost digits, and how it was written.
     Rounded(ValueType, u64, &'a str),
+    /// A whole number like `7.0` in a declared i64 column. The released rules count it as a misfit.
+    Whole(i64),
     /// An array or an object: its compact text, or only its first character.
     Document(&'a str),
     /// A value that does not convert to the declared type.
@@ -383,6 +385,10 @@ fn read(text: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
             Datum::Rounded(logical.physical(), pattern, text)
         }
         Some(cell) => Datum::Value(logical.physical(), cell),
+        None if logical == LogicalType::I64 => {
+            let whole = parse_decimal(text, 0).and_then(|number| i64::try_from(number).ok());
+            whole.map_or(Datum::Misfit(text), Datum::Whole)
+        }
         None => Datum::Misfit(text),
     });
 }

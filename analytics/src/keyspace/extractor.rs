@@ -74,6 +74,7 @@ impl Extractor {
             Datum::Value(_, Cell::Pattern(pattern)) | Datum::Rounded(_, pattern, _) => {
                 term.extend_from_slice(&pattern.to_be_bytes());
             }
+            Datum::Whole(number) => term.extend_from_slice(&number.to_be_bytes()),
             Datum::Null | Datum::Value(_, Cell::Missing) => outcome = Extracted::Absent,
             Datum::Misfit(_) | Datum::Document(_) => outcome = Extracted::LeftOut,
         });

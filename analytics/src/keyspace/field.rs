@@ -146,13 +146,15 @@ enum Aside {
     Misfits,
     /// Examples of values that lost digits.
     Rounded,
+    /// The digits of each [`Datum::Whole`].
+    Wholes,
 }
 
 #[derive(Debug, Default)]
 pub struct FieldBuilder {
     columns: Vec<ColumnBuilder>,
     /// Indexed by [`Aside`].
-    asides: [Option<Box<ColumnBuilder>>; 3],
+    asides: [Option<Box<ColumnBuilder>>; 4],
     nulls: Bitmap,
 }
 
@@ -165,6 +167,7 @@ impl FieldBuilder {
             Datum::Null => self.nulls.insert(row),
             Datum::Document(text) => self.aside(Aside::Documents as usize).set(row, Cell::Text(text)),
             Datum::Misfit(text) => self.aside(Aside::Misfits as usize).set(row, Cell::Text(beginning(text))),
+            Datum::Whole(number) => self.aside(Aside::Wholes as usize).set(row, Cell::Text(&number.to_string())),
             Datum::Rounded(kind, pattern, text) => {
                 self.column(kind).set(row, Cell::Pattern(pattern));
                 self.aside(Aside::Rounded as usize).set(row, Cell::Text(beginning(text)));
@@ -221,15 +224,15 @@ impl FieldBuilder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
     pub kind: ValueType,
-    /// Whether a text column holds arrays and objects too.
-    pub has_documents: bool,
+    /// Whether the current rules apply: text then holds arrays and objects too, and an i64 holds `7.0`.
+    pub is_current: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct StoredField {
     columns: Vec<Column>,
     /// Indexed by [`Aside`].
-    asides: [Option<Box<Column>>; 3],
+    asides: [Option<Box<Column>>; 4],
     nulls: Option<Selection>,
     /// Computed on first use.
     classes: OnceLock<Vec<Class>>,
@@ -261,7 +264,9 @@ impl StoredField {
             classes
                 .extend(classify(documents, |text| if text.starts_with('[') { Shape::Array } else { Shape::Object }));
         }
-        for (aside, shape) in [(Aside::Misfits, Shape::Misfit), (Aside::Rounded, Shape::Rounded)] {
+        for (aside, shape) in
+            [(Aside::Misfits, Shape::Misfit), (Aside::Rounded, Shape::Rounded), (Aside::Wholes, Shape::Whole)]
+        {
             if let Some(column) = self.aside(aside) {
                 classes.extend(classify(column, |_| shape));
             }
@@ -277,8 +282,10 @@ impl StoredField {
     /// The values as one column, and the bytes that it does not share with the field. What does not convert is missing.
     pub fn column(&self, target: Target, rows: usize) -> (Column, usize) {
         let mut columns: Vec<&Column> = self.columns.iter().collect();
-        if target.has_documents && target.kind == ValueType::Text {
-            columns.extend(self.aside(Aside::Documents));
+        match target.kind {
+            ValueType::Text if target.is_current => columns.extend(self.aside(Aside::Documents)),
+            ValueType::I64 if target.is_current => columns.extend(self.aside(Aside::Wholes)),
+            _ => {}
         }
         if let [stored] = columns[..]
             && stored.kind() == target.kind

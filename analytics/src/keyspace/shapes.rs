@@ -46,6 +46,8 @@ pub enum Shape {
     Boolean,
     Array,
     Object,
+    /// A whole number like `7.0` in a declared i64 column.
+    Whole,
     /// A value that does not convert to the declared type, or a string that is not Unicode.
     Misfit,
     Null,
@@ -182,7 +184,7 @@ impl Shapes {
             booleans: self.count(&[Shape::Boolean]),
             timestamps,
             texts: self.count_if(|shape| shape < Shape::Integer) - timestamps,
-            others: self.count(&[Shape::Array, Shape::Object, Shape::Misfit]),
+            others: self.count(&[Shape::Array, Shape::Object, Shape::Whole, Shape::Misfit]),
             nulls: self.count(&[Shape::Null]),
             numeric_texts: self.count(Shape::NUMERIC_TEXTS),
             float_texts: self.count(&[Shape::FloatText, Shape::FloatCode]),

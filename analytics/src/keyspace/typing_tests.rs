@@ -149,6 +149,19 @@ fn declared_types_convert_and_warn() {
 }
 
 #[test]
+fn declared_integer_holds_a_whole_float_only_by_the_current_rules() {
+    let values = objects(r#"7|7.0|"7e0"|7.5"#);
+    let sql = "SELECT count(*) FROM ks WHERE x = 7";
+    let indexed = plan(sql, "", &[("x".to_owned(), LogicalType::I64)]);
+    assert_eq!(answer(&indexed, &scan(&indexed, &values, 1)).unwrap().1, "3");
+    let released =
+        Plan::new(Statement::parse(sql, &[]).unwrap(), &[], parse_schema("x:i64").unwrap().as_ref()).unwrap();
+    let views = scan(&released, &values, 1);
+    assert_eq!(answer(&released, &views).unwrap().1, "1");
+    assert_eq!(views[0].profile().column(0).others, 3);
+}
+
+#[test]
 fn qualified_name_is_a_nested_field_where_rows_have_one() {
     let plan = plan("SELECT user.id FROM user", "", &[]);
     let rows = |value| answer(&plan, &scan(&plan, &[value], 1)).map(|(_, rows, _)| rows);
@@ -226,6 +239,7 @@ const VALUES: &[&str] = &[
     "1",
     "-7",
     "7",
+    "7.0",
     "2.5",
     "1e2",
     "9007199254740993",

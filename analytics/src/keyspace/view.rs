@@ -51,8 +51,8 @@ impl View {
     /// The rows as chunks whose columns have these types, one for each column of the plan.
     #[must_use]
     pub fn chunks(&self, kinds: &[ValueType]) -> Vec<Arc<Chunk>> {
-        let has_documents = self.rules != Rules::Released;
-        let targets = kinds.iter().map(|kind| Target { kind: *kind, has_documents });
+        let is_current = self.rules != Rules::Released;
+        let targets = kinds.iter().map(|kind| Target { kind: *kind, is_current });
         let wanted: Vec<(Source, Target)> = self.sources.iter().copied().zip(targets).collect();
         let chunk = |(segment, deleted): &(Arc<Segment>, Option<Arc<Selection>>)| {
             Arc::new(segment.chunk(&wanted, deleted.as_deref()).with_deleted(deleted.clone()))

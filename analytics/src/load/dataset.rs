@@ -61,7 +61,7 @@ impl FileColumn {
 
     /// The column of each chunk. `chunks` are their sizes.
     fn typed(&self, kind: ValueType, chunks: &[usize]) -> Vec<Column> {
-        let target = Target { kind, has_documents: true };
+        let target = Target { kind, is_current: true };
         self.fields.iter().zip(chunks).map(|(field, rows)| field.column(target, *rows).0).collect()
     }
 
