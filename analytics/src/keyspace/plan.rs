@@ -318,6 +318,9 @@ impl Plan {
         let column_type = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
             _ if !column.is_operand && column.spec.fixed_type().is_none() => ColumnType::untyped(false),
             Some(hint) if column.spec.fixed_type().is_none() => hint,
+            _ if self.selector.has_conditions() => {
+                column.evidence(profile, index).selected_type(column.reference.is_only_computed)
+            }
             _ => column.evidence(profile, index).column_type(column.reference.is_only_computed),
         };
         self.columns.iter().enumerate().map(column_type).collect()

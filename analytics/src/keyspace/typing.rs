@@ -158,6 +158,22 @@ impl Evidence<'_> {
         }
     }
 
+    /// The type in rows that conditions selected. They may be just the dirty rows of a column of numbers, so text reads
+    /// as numbers however few of its values are.
+    pub fn selected_type(&self, is_only_computed: bool) -> ColumnType {
+        let mut column = self.column_type(is_only_computed);
+        let is_open_text = self.declaration == Declaration::Values && column.logical == LogicalType::Text;
+        if is_open_text && column.readings.time.is_none() {
+            column.readings.number = Some(self.number_type());
+        }
+        column
+    }
+
+    fn number_type(&self) -> ValueType {
+        let floats = self.shapes.count(&[Shape::Float, Shape::FloatText, Shape::FloatCode]);
+        if floats > 0 { ValueType::F64 } else { ValueType::I64 }
+    }
+
     /// The type other than text that holds every value exactly.
     fn common_type(&self) -> Option<LogicalType> {
         if self.declaration != Declaration::Values {
@@ -186,8 +202,7 @@ impl Evidence<'_> {
         let may_reorder = self.declaration != Declaration::Strings;
         let mut readings = Readings::default();
         if self.is_mostly(LogicalType::F64) {
-            let is_float = has(&[Shape::Float, Shape::FloatText, Shape::FloatCode]);
-            readings.number = Some(if is_float { ValueType::F64 } else { ValueType::I64 });
+            readings.number = Some(self.number_type());
             readings.has_numeric_extremes = may_reorder && !has(Shape::CODES);
             let has_numbers = has(Shape::NUMBERS) || self.declaration == Declaration::Cells;
             readings.sorts_as_number = readings.has_numeric_extremes && has_numbers;

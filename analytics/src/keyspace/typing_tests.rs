@@ -192,6 +192,10 @@ fn selected_rows_alone_decide_the_types() {
     let (_, rows, warnings) = answer(&lookup, &scan(&lookup, &values, 2)).unwrap();
     assert_eq!(rows, "2,");
     assert!(matches!(&warnings[..], [only] if only.starts_with("`y`: no row that the query read")));
+    let dirty = plan("SELECT x, x + 1, x = 'a' FROM ks WHERE _key = 'k0001'", "", &[]);
+    let (_, rows, warnings) = answer(&dirty, &scan(&dirty, &values, 1)).unwrap();
+    assert_eq!(rows, "a,,true");
+    assert!(matches!(&warnings[..], [only] if only.contains("null instead of i64, such as `a`")));
     let miss = plan("SELECT lower(x), y FROM ks WHERE _key = 'none'", "", &[]);
     let (_, rows, warnings) = answer(&miss, &scan(&miss, &values, 1)).unwrap();
     assert_eq!((rows.as_str(), warnings.len()), ("", 0));
