@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use chrono::{DateTime, Datelike as _, Months, NaiveDate, NaiveDateTime, Timelike as _};
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
 /// Characters that `lpad` and `rpad` fill up to at most.
 const PAD_MAX: usize = 1_024;
@@ -86,9 +86,9 @@ static BUILTINS: &[Builtin] = &[
     of("trim", &[Text], Text, |it| string(text(&it[0]).trim_matches(' '))),
     of("ltrim", &[Text], Text, |it| string(text(&it[0]).trim_start_matches(' '))),
     of("rtrim", &[Text], Text, |it| string(text(&it[0]).trim_end_matches(' '))),
-    of("trim", &[Text, Text], Text, |it| string(text(&it[0]).trim_matches(|c| text(&it[1]).contains(c)))),
-    of("ltrim", &[Text, Text], Text, |it| string(text(&it[0]).trim_start_matches(|c| text(&it[1]).contains(c)))),
-    of("rtrim", &[Text, Text], Text, |it| string(text(&it[0]).trim_end_matches(|c| text(&it[1]).contains(c)))),
+    of("trim", &[Text, Text], Text, |it| string(text(&it[0]).trim_matches(is_among(text(&it[1]))))),
+    of("ltrim", &[Text, Text], Text, |it| string(text(&it[0]).trim_start_matches(is_among(text(&it[1]))))),
+    of("rtrim", &[Text, Text], Text, |it| string(text(&it[0]).trim_end_matches(is_among(text(&it[1]))))),
     of("substr substring", &[Text, I64], Text, |it| substring(text(&it[0]), integer(&it[1]), i64::MAX)),
     of("substr substring", &[Text, I64, I64], Text, |it| substring(text(&it[0]), integer(&it[1]), integer(&it[2]))),
     of("left", &[Text, I64], Text, |it| slice(text(&it[0]), 0, kept(it))),
@@ -201,6 +201,12 @@ fn float(number: f64) -> Option<Value> {
 
 fn string(text: &str) -> Option<Value> {
     Some(Value::Text(text.into()))
+}
+
+/// Tests for one of `characters` in logarithmic time, because both operands of `trim` can be long.
+fn is_among(characters: &str) -> impl Fn(char) -> bool {
+    let set: BTreeSet<char> = characters.chars().collect();
+    move |character| set.contains(&character)
 }
 
 fn round_float(number: f64, digits: i64) -> f64 {

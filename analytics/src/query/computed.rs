@@ -19,6 +19,9 @@ use std::{collections::BTreeSet, fmt, panic::RefUnwindSafe, sync::Arc};
 /// The input column that holds the position of a row in its file.
 pub const ROW_NUMBER: usize = usize::MAX;
 
+/// Bytes of text in the arguments of one call. Nested calls can double a text at each level.
+const ARGUMENT_BYTES_MAX: usize = 64 << 20;
+
 /// Reads a column of the current row.
 pub type Input<'a> = &'a dyn Fn(usize) -> Result<Value, QueryError>;
 
@@ -129,8 +132,25 @@ impl Computed {
             Operation::Coalesce => {
                 values().find(|value| !matches!(value, Ok(Value::Missing))).unwrap_or(Ok(Value::Missing))
             }
-            _ => self.apply(values().collect::<Result<_, _>>()?),
+            _ => self.apply(self.argument_values(column)?),
         }
+    }
+
+    fn argument_values(&self, column: Input<'_>) -> Result<Vec<Value>, QueryError> {
+        let mut values = Vec::with_capacity(self.arguments.len());
+        let mut bytes = 0;
+        for argument in &self.arguments {
+            let value = argument.evaluate(column)?;
+            if let Value::Text(text) = &value {
+                bytes += text.len();
+            }
+            if bytes > ARGUMENT_BYTES_MAX {
+                let what = "the bytes of the arguments of a function";
+                return Err(QueryError::Limit { what, limit: "argument_bytes_max", limit_value: ARGUMENT_BYTES_MAX });
+            }
+            values.push(value);
+        }
+        Ok(values)
     }
 
     fn apply(&self, values: Vec<Value>) -> Result<Value, QueryError> {

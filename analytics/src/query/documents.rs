@@ -6,7 +6,7 @@
 use super::{
     Comparison, Expr, QueryError,
     computed::Operation,
-    json,
+    json::{self, Comparand},
     translate::Translator,
     typed::{Translated, Typed, integer_in, text_in},
 };
@@ -167,9 +167,10 @@ fn comparand(it: &Translator<'_>, value: Typed, syntax: &Syntax) -> Translated {
 }
 
 /// `None` if the JSON is null. Values of different types are unequal, and have no order.
-fn holds(json: &str, operator: Comparison, value: &Value, logical: LogicalType) -> Result<Option<bool>, String> {
-    match (json::compare(json, value, logical), operator) {
-        _ if value.is_missing() || (json == "null" && logical != LogicalType::Json) => Ok(None),
+fn holds(json: &str, operator: Comparison, other: &Comparand<'_>) -> Result<Option<bool>, String> {
+    let logical = other.logical;
+    match (json::compare(json, other), operator) {
+        _ if other.value.is_missing() || (json == "null" && logical != LogicalType::Json) => Ok(None),
         (Some(order), _) => Ok(Some(operator.holds(order))),
         (None, Comparison::Equal | Comparison::NotEqual) => Ok(Some(operator == Comparison::NotEqual)),
         (None, _) => Err(format!("{} is not {logical}; try_cast makes it null", quoted(json))),
@@ -189,7 +190,8 @@ pub fn compare(
         it.warn("an array or object equals no single value: use list_contains(…), a subscript or `->>`");
     }
     it.apply(vec![document, other], ValueType::Bool, syntax, move |values| {
-        Ok(holds(text_in(&values[0]), operator, &values[1], logical)?.map_or(Value::Missing, Value::Bool))
+        let other = Comparand::new(&values[1], logical);
+        Ok(holds(text_in(&values[0]), operator, &other)?.map_or(Value::Missing, Value::Bool))
     })
 }
 
@@ -205,9 +207,10 @@ pub fn quantified(
     let logical = value.logical;
     let arrays = Arrays::of(it, &list);
     let test = Operation::with_nulls(move |values| {
+        let value = Comparand::new(&values[0], logical);
         let mut outcome = Value::Bool(is_all);
         for element in arrays.elements(&values[1])?.unwrap_or_default() {
-            match holds(element, operator.mirrored(), &values[0], logical)? {
+            match holds(element, operator.mirrored(), &value)? {
                 Some(holds) if holds != is_all => return Ok(Value::Bool(holds)),
                 Some(_) => {}
                 None => outcome = Value::Missing,
@@ -250,7 +253,8 @@ fn contains(it: &Translator<'_>, [list, value]: [Typed; 2], searches_text: bool,
         if searches_text && !text.starts_with('[') {
             return Ok(Value::Bool(json::text(text).contains(text_in(&values[1]))));
         }
-        let is_equal = |element| holds(element, Comparison::Equal, &values[1], logical) == Ok(Some(true));
+        let value = Comparand::new(&values[1], logical);
+        let is_equal = |element| holds(element, Comparison::Equal, &value) == Ok(Some(true));
         Ok(arrays
             .elements(&values[0])?
             .map_or(Value::Missing, |elements| Value::Bool(elements.into_iter().any(is_equal))))

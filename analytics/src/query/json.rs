@@ -142,15 +142,29 @@ pub fn array(elements: impl IntoIterator<Item = String>) -> Value {
     Value::Text(format!("[{}]", elements.into_iter().collect::<Vec<_>>().join(",")).into())
 }
 
-/// The order of a JSON value and a stored value of type `logical`; `None` if the first does not convert to that.
-pub fn compare(json: &str, value: &Value, logical: LogicalType) -> Option<Ordering> {
-    let converted = match logical {
-        LogicalType::Json => return Some(sort_key(json).cmp(&sort_key(typed::text_in(value)))),
+/// A stored value to compare JSON values with. A document is read once, however many comparisons follow.
+pub struct Comparand<'a> {
+    pub value: &'a Value,
+    pub logical: LogicalType,
+    sort_key: String,
+}
+
+impl<'a> Comparand<'a> {
+    pub fn new(value: &'a Value, logical: LogicalType) -> Comparand<'a> {
+        let sort_key = if logical == LogicalType::Json { sort_key(typed::text_in(value)) } else { String::new() };
+        Comparand { value, logical, sort_key }
+    }
+}
+
+/// The order of a JSON value and a stored one; `None` if the first does not convert to the type of the second.
+pub fn compare(json: &str, other: &Comparand<'_>) -> Option<Ordering> {
+    let converted = match other.logical {
+        LogicalType::Json => return Some(sort_key(json).cmp(&other.sort_key)),
         LogicalType::I64 | LogicalType::F64 => number(&text(json))?,
         LogicalType::Date => LogicalType::Timestamp.parse(&text(json))?,
-        _ => logical.parse(&text(json))?,
+        logical => logical.parse(&text(json))?,
     };
-    Some(converted.cmp(value))
+    Some(converted.cmp(other.value))
 }
 
 /// A text that sorts as the value does: booleans, numbers, strings, arrays by their elements, objects, and null.

@@ -36,6 +36,8 @@ mod patterns;
 mod program;
 mod prune;
 pub(crate) mod references;
+#[cfg(test)]
+mod released_tests;
 mod select;
 mod statement;
 mod syntax;

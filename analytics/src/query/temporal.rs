@@ -4,7 +4,7 @@
 
 use super::{
     Arithmetic, Expr, QueryError, functions,
-    syntax::{bare, is_date, string_of},
+    syntax::{bare, digits_of, is_date, string_of},
     translate::Translator,
     typed::{Translated, Typed, integer_in},
 };
@@ -123,7 +123,10 @@ pub fn arithmetic(
             let [one, other] = [left, right].map(|side| Expr::Micros(Box::new(side.expr.clone())));
             it.operate(Subtract, one, other, syntax).into()
         }
-        (Date, Subtract, Date) => it.operate(DivideWhole, of_micros(Subtract), integer(DAY_MICROS), syntax).into(),
+        (Date, Subtract, Date) => {
+            it.context.date_differences.set(it.context.date_differences.get() + 1);
+            it.operate(DivideWhole, of_micros(Subtract), integer(DAY_MICROS), syntax).into()
+        }
         (Date | Timestamp, Subtract, Date | Timestamp)
         | (Time, Subtract, Time)
         | (Interval, Add | Subtract, Interval) => Typed::new(of_micros(operator), Interval),
@@ -157,6 +160,19 @@ pub fn arithmetic(
         }
         _ => return Ok(None),
     }))
+}
+
+/// Warns of `(b - a) / 86400e6` and `b - a > 86400e6` on dates, which are right under the released rules.
+/// `earlier_differences` is the count of differences of dates before the operands were translated.
+#[inline(never)]
+pub fn warn_of_days(it: &Translator<'_>, earlier_differences: usize, right: &Syntax) {
+    if it.context.date_differences.get() == earlier_differences {
+        return;
+    }
+    let number = digits_of(bare(right)).and_then(|digits| digits.parse::<f64>().ok());
+    if number.is_some_and(|number| number != 0.0 && number % 1e6 == 0.0) {
+        it.warn("the difference of two dates counts days, not microseconds: use it without a factor, or use date_diff");
+    }
 }
 
 /// A part of a time of day or of an interval, in which 24 hours are a day.

@@ -120,6 +120,17 @@ fn dates_differ_in_days_and_are_written_as_dates() {
 }
 
 #[test]
+fn days_that_are_taken_for_microseconds_give_a_warning() {
+    let warning = "! the difference of two dates counts days";
+    check_contains(&[
+        ("(shipped - ordered) / 86400000000", warning),
+        ("avg(shipped - ordered) / 1e6 / 86400", warning),
+        ("count_if(shipped - ordered > 86400e6)", warning),
+    ]);
+    check(&[("max(shipped - ordered) / 2, sum(id) / 1e6 > 0", "5.0|true")]);
+}
+
+#[test]
 fn timestamps_differ_by_intervals() {
     check(&[
         ("done - at, epoch(done - at), hour(done - at)", "1 day 02:30:00|95400.0|2; 00:00:02|2.0|0; null|null|null"),
@@ -426,6 +437,26 @@ fn longest_chains_of_operators_fit_the_stack() {
         move || check(&[(&chain("1 + ", 500), "3"), (&chain("price - ", 250), "3"), (&chain("name || ", 250), "3")]);
     // A quarter of the stack on which a node binds a long query.
     std::thread::Builder::new().stack_size(8 << 20).spawn(run).unwrap().join().unwrap();
+}
+
+#[test]
+fn texts_that_multiply_are_refused() {
+    let long = "x".repeat(1 << 19);
+    let row = json!({ "s": long }).to_string();
+    let joined = |name: &str| format!("concat({})", [name; 200].join(", "));
+    let multiplied = |first: &str| format!("select {first} as a, {} as b, {} from ks", joined("a"), joined("b"));
+    let of_column = ask_with(&multiplied("s"), &Bindings::at(NOW), &[&row]);
+    assert!(of_column.contains("argument_bytes_max"), "{of_column:.200}");
+    let of_parameter = ask_with(&multiplied("?"), &bindings(&json!([long])), &[&row]);
+    assert!(of_parameter.contains("constant_bytes_max"), "{of_parameter:.200}");
+}
+
+/// With a step for each pair of elements, this would take hours.
+#[test]
+fn two_long_operands_take_no_quadratic_time() {
+    let row = json!({ "list": vec![1; 40_000], "s": "a".repeat(100_000), "set": "b".repeat(100_000) + "a" });
+    let text = "select list = any(list), list_contains(list, list), length(trim(s, \"set\")) from ks";
+    assert_eq!(ask_with(text, &Bindings::at(NOW), &[&row.to_string()]), "false|false|0");
 }
 
 fn expressions() -> impl Strategy<Value = String> {

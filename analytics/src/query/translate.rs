@@ -41,6 +41,9 @@ use std::{
 /// exponentially.
 const STEPS_MAX: usize = 200_000;
 
+/// Bytes of the constant texts that a translation makes. Each use of an alias makes its texts again.
+const CONSTANT_BYTES_MAX: usize = 64 << 20;
+
 /// What all translations of one statement share.
 pub struct Context<'a> {
     pub statement: &'a Statement,
@@ -49,12 +52,20 @@ pub struct Context<'a> {
     pub conversions: RefCell<BTreeSet<(usize, LogicalType)>>,
     pub warnings: RefCell<BTreeSet<&'static str>>,
     pub patterns: RefCell<Vec<Regex>>,
+    /// How many differences of two dates were translated so far.
+    pub date_differences: Cell<usize>,
 }
 
 impl<'a> Context<'a> {
     pub fn new(statement: &'a Statement, readings: &'a [Readings]) -> Context<'a> {
-        let conversions = RefCell::default();
-        Context { statement, readings, conversions, warnings: RefCell::default(), patterns: RefCell::default() }
+        Context {
+            statement,
+            readings,
+            conversions: RefCell::default(),
+            warnings: RefCell::default(),
+            patterns: RefCell::default(),
+            date_differences: Cell::new(0),
+        }
     }
 }
 
@@ -62,12 +73,14 @@ impl<'a> Context<'a> {
 pub struct Scope {
     columns: RefCell<ComputedColumns>,
     steps: Cell<usize>,
+    constant_bytes: Cell<usize>,
 }
 
 impl Scope {
     /// Computed columns are numbered from `first`.
     pub fn new(first: usize) -> Scope {
-        Scope { columns: RefCell::new(ComputedColumns { first, list: Vec::new() }), steps: Cell::new(0) }
+        let columns = RefCell::new(ComputedColumns { first, list: Vec::new() });
+        Scope { columns, steps: Cell::new(0), constant_bytes: Cell::new(0) }
     }
 
     pub fn has_columns(&self) -> bool {
@@ -86,6 +99,18 @@ impl Scope {
                 Err(QueryError::Limit { what: "the terms of a query", limit: "steps_max", limit_value: STEPS_MAX })
             }
         }
+    }
+
+    /// Counts a constant that was just made.
+    fn spend_constant(&self, value: &Value) -> Result<(), QueryError> {
+        if let Value::Text(text) = value {
+            self.constant_bytes.set(self.constant_bytes.get() + text.len());
+        }
+        if self.constant_bytes.get() > CONSTANT_BYTES_MAX {
+            let what = "the bytes of the constants of a query";
+            return Err(QueryError::Limit { what, limit: "constant_bytes_max", limit_value: CONSTANT_BYTES_MAX });
+        }
+        Ok(())
     }
 }
 
@@ -138,7 +163,13 @@ impl Translator<'_> {
     fn node(&self, syntax: &Syntax) -> Translated {
         match syntax {
             Syntax::Nested(inner) => self.expr(inner),
-            Syntax::Value(value) => self.literal(&value.value, syntax),
+            Syntax::Value(value) => {
+                let literal = self.literal(&value.value, syntax)?;
+                if let Some(constant) = literal.expr.constant() {
+                    self.scope.spend_constant(constant)?;
+                }
+                Ok(literal)
+            }
             Syntax::TypedString(typed) => self.typed_literal(typed, syntax),
             Syntax::UnaryOp { op, expr } => self.unary(*op, expr, syntax),
             Syntax::Cast { expr, data_type, kind, format: None } => casts::cast(self, (expr, data_type, kind), syntax),
@@ -269,6 +300,7 @@ impl Translator<'_> {
         match columns.is_empty().then(|| computed.value(index, &|_| Ok(Value::Missing))) {
             Some(Ok(value)) if !value.is_missing() => {
                 computed.list.pop();
+                self.scope.spend_constant(&value)?;
                 Ok(Expr::Constant(value))
             }
             _ => Ok(Expr::Column { index, kind }),
@@ -433,8 +465,11 @@ impl Translator<'_> {
     }
 
     fn binary(&self, operator: &BinaryOperator, [left, right]: [&Syntax; 2], syntax: &Syntax) -> Translated {
+        let date_differences = self.context.date_differences.get();
         if let Some(comparison) = comparison_of(operator) {
-            return compare(self, comparison, [left, right], syntax).map(Typed::from);
+            let test = compare(self, comparison, [left, right], syntax);
+            temporal::warn_of_days(self, date_differences, right);
+            return test.map(Typed::from);
         }
         if let Some(sign @ (Arithmetic::Add | Arithmetic::Subtract)) = arithmetic_of(operator)
             && let Some(moved) = temporal::shift(self, sign, [left, right], syntax).transpose()
@@ -442,6 +477,9 @@ impl Translator<'_> {
             return moved;
         }
         let operands = [self.expr(left)?, self.expr(right)?];
+        if matches!(arithmetic_of(operator), Some(Arithmetic::Divide | Arithmetic::DivideWhole)) {
+            temporal::warn_of_days(self, date_differences, right);
+        }
         self.combine(operator, operands, [left, right], syntax)
     }
 
