@@ -110,10 +110,22 @@ impl Layout {
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
         let mut fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
         let bindings = ticket.query_bindings();
-        let plan = if bindings.is_some() {
+        let mut as_stored: Vec<String> = Vec::new();
+        let plan = if let Some(mut bindings) = bindings.clone() {
             let mut request = read.query()?;
+            let filter = parse::plan(&request, &read.keyspace, Some(&bindings))?;
+            // Released clients get documents as they are stored, not compacted. Declaring a column as text does that,
+            // but would change the meaning of a filter that uses it.
+            for (name, word) in columns {
+                let is_declared = fields.iter().any(|field| field.name == *name);
+                if word == JSON && !is_declared && filter.names().all(|other| other != name.as_str()) {
+                    let text = ValueType::Text.word().to_owned();
+                    bindings.indexes.push(proto::IndexedField { index: 0, field: name.clone(), r#type: text });
+                    as_stored.push(name.clone());
+                }
+            }
             request.rows.get_or_insert_default().select = names;
-            parse::plan(&request, &read.keyspace, bindings.as_ref())?
+            parse::plan(&request, &read.keyspace, Some(&bindings))?
         } else {
             // By the released rules, only a column that is declared as text holds objects and arrays.
             for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
@@ -129,7 +141,7 @@ impl Layout {
         let indexes = wire::indexes(bindings.as_ref());
         let output = |(name, word): &(String, String)| {
             let kind = match &bindings {
-                _ if name == KEY_COLUMN => ValueType::Text.into(),
+                _ if name == KEY_COLUMN || as_stored.contains(name) => ValueType::Text.into(),
                 Some(_) => ColumnType::from_word(word)?,
                 None if word == JSON => ValueType::Text.into(),
                 None => ValueType::ALL.into_iter().find(|kind| kind.word() == word)?.into(),
