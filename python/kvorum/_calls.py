@@ -477,12 +477,15 @@ class Keyspace(Resource[_native.Keyspace]):
         clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
         return self._reader(at).query((clauses, limit), _parameters.encode(parameters), schema, timeout)
 
-    def _create_index(self, field: str, type: str = "text", *, wait: bool = True) -> Op[IndexInfo]:
+    def _create_index(self, field: str, type: str | None = None, *, wait: bool = True) -> Op[IndexInfo]:
         """Indexes a JSON field of a CP keyspace for `=` and `IN`, and declares its type for all queries.
 
-        It is built online. With `wait` this returns once every replica has it; the build outlasts an interrupted wait.
+        The type is "text" by default. The index is built online. With `wait` this returns once every replica has it;
+        the build outlasts an interrupted wait.
         """
-        return self._client._native.create_index(self.name, field, type, wait)
+        if type is None and ":" in field:
+            raise ValueError("the field and its type are two arguments, as in create_index('age', 'i64')")
+        return self._client._native.create_index(self.name, field, "text" if type is None else type, wait)
 
     def _drop_index(self, field: str) -> Op[None]:
         """Removes the index on a field."""

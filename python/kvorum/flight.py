@@ -163,6 +163,8 @@ class Dataset:
     def _current_shards(self) -> list[Shard]:
         if self._snapshot_command is None or not self.shards:
             return self.shards
+        if "lookup" in json.loads(self.shards[0].ticket):
+            return self.shards
         fresh = plan(self.shards[0].settings, self._snapshot_command).shards[0]
         snapshot = json.loads(fresh.ticket).get("snapshot")
 
@@ -252,8 +254,7 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
     keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "parameters", "schema")}
     shards = [shard(endpoint) for endpoint in info.endpoints]
-    is_lookup = len(shards) == 1 and "lookup" in json.loads(shards[0].ticket)
-    snapshot_command = None if "at" in command or is_lookup else {**keys, "raw": True}
+    snapshot_command = None if "at" in command else {**keys, "raw": True}
     return Dataset(info.schema, shards, snapshot_command)
 
 

@@ -171,6 +171,8 @@ def test_index_is_created_used_listed_and_dropped(create: Create, endpoints: lis
     sevens = users.dataset(where="age = ?", parameters=[7])
     assert len(sevens.shards) == 1 and sevens.schema.names == ["_key", "age", "name"]
     assert sorted(sevens.to_arrow()["name"].to_pylist()) == ["n17", "n27", "n37", "n47", "n7"]
+    with pytest.raises(ValueError, match="two arguments"):
+        users.create_index("name:text")
     with pytest.raises(kvorum.Conflict):
         users.create_index("age", "i64")
     with pytest.raises(kvorum.InvalidRequest, match="integer"):
