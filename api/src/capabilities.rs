@@ -94,6 +94,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("transactions across shards", Yes, Refused),
         Capability::of("leases and locks", Yes, Refused),
         Capability::of("snapshots and history", Yes, Refused),
+        Capability::of("indexes", Yes, Refused),
         Capability::of("merge rule lww", Refused, Default),
         Capability::of("merge rule siblings", Refused, Yes),
         Capability::of("merge rule counter", Refused, Yes),
