@@ -19,17 +19,17 @@ def report(notices: Iterable[Mapping[str, Any]]) -> None:
     alike: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for notice in notices:
         not_json += notice["not_json"]
-        if "warnings" not in notice:
-            # Until an upgrade is finalized, the nodes send only these counts.
-            mismatched.update(notice["mismatched"])
+        mismatched.update(notice["mismatched"])
         for warning in notice.get("warnings", ()):
             parts = _COUNTED.fullmatch(warning["message"])
             alike.setdefault((warning["column"], parts["what"] if parts else warning["message"]), []).append(warning)
-    lines = [_total(warnings) for warnings in alike.values()]
+    lines = []
+    # Programs filter on this wording, and until an upgrade is finalized the nodes send only these counts.
     for column, count in mismatched.items():
         lines.append(f"{count} values of {column!r} do not have the column's type: they count as null")
     if not_json:
         lines.append(f"{not_json} values are not JSON and count as null: scan, or read with raw=True, for their bytes")
+    lines += [_total(warnings) for warnings in alike.values()]
     if lines:
         warn("\n".join(lines))
 

@@ -130,7 +130,7 @@ def test_frames_give_the_warnings_of_queries(mixed: Keyspace, endpoints: list[st
             answer = mixed.query(f'SELECT "{column}" WHERE {where}')
         with pytest.warns(kvorum.DataWarning) as of_frame:
             frame = mixed.to_arrow([column], where=where)
-        assert [str(it.message) for it in of_frame] == [str(it.message) for it in of_query]
+        assert [str(it.message).splitlines()[-1] for it in of_frame] == [str(it.message) for it in of_query]
         assert kvorum.warnings_of(answer) == [str(of_query[0].message)]
         assert of_frame[0].filename == of_query[0].filename == __file__
         assert frame.sort_by(column) == answer.sort_by(column)
