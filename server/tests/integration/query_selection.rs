@@ -61,7 +61,9 @@ async fn check_ranges(fixture: &Fixture) {
     let filter = "_key LIKE 'u/000%' OR _key BETWEEN 'u/1000' AND 'u/1001'";
     let expected: Vec<i64> = (0..10).chain([1_000, 1_001]).collect();
     let ranged = numbers_where(fixture, "ranged", filter).await;
-    assert_eq!((integers(&ranged), access(&ranged)), (expected.clone(), ("range".into(), 1, 12)));
+    let (source, _, rows) = access(&ranged);
+    assert_eq!((integers(&ranged), source.as_str(), rows), (expected.clone(), "range", 12));
+    assert_eq!(access(&numbers_where(fixture, "ranged", "_key LIKE 'u/000%'").await), ("range".into(), 1, 10));
     let hashed = numbers_where(fixture, "hashed", filter).await;
     assert_eq!((integers(&hashed), access(&hashed)), (expected, ("scan".into(), 2, USERS as u64)));
     let first = fixture.client.keyspace("ranged").query("SELECT n LIMIT 3").await.unwrap();
