@@ -119,8 +119,10 @@ impl Selector {
         }
         let is_whole_filter =
             key_ranges::is_exact(statement) || conditions.len() + key_equalities == statement.conjuncts().len();
-        let stops_early = is_whole_filter && statement.selects_rows && statement.order.is_empty();
-        let wanted = statement.limit.filter(|_| stops_early).map(|limit| limit.saturating_add(statement.offset));
+        // Pages must be cut from one order, and the first rows of a hashed shard are not those with the lowest keys.
+        let needs_order = !statement.order.is_empty() || statement.has_offset;
+        let stops_early = is_whole_filter && statement.selects_rows && !needs_order;
+        let wanted = statement.limit.filter(|_| stops_early);
         Selector { ranges, conditions, row_limit: wanted.map(|rows| rows.max(LIMITED_ROWS_MIN)) }
     }
 

@@ -206,7 +206,8 @@ fn limit_stops_early_only_if_the_selection_is_the_whole_filter() {
     let indexes = [("x".to_owned(), LogicalType::I64)];
     for (clauses, limit) in [
         ("LIMIT 5", Some(1_000)),
-        ("WHERE _key LIKE 'k%' LIMIT 2000 OFFSET 5", Some(2_005)),
+        ("WHERE _key LIKE 'k%' LIMIT 2000", Some(2_000)),
+        ("LIMIT 10 OFFSET 0", None),
         ("WHERE x IN (1, 2) LIMIT 5", Some(1_000)),
         ("WHERE x > 1 LIMIT 5", None),
         ("WHERE x = 1 AND y = 1 LIMIT 5", None),

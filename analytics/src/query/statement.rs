@@ -117,6 +117,8 @@ pub struct Statement {
     pub(crate) order: Vec<SortTerm>,
     pub(crate) limit: Option<u64>,
     pub(crate) offset: u64,
+    /// Whether it has the clause, even `OFFSET 0`.
+    pub(crate) has_offset: bool,
     pub(crate) is_distinct: bool,
     /// Whether it returns one result row for each matching row.
     pub(crate) selects_rows: bool,
@@ -284,6 +286,7 @@ impl Statement {
             count.ok_or_else(|| term.refuse("LIMIT and OFFSET take a whole number from 0"))
         };
         statement.limit = limit.or(fetched).map(&mut count).transpose()?;
+        statement.has_offset = offset.is_some();
         statement.offset = offset.map(&mut count).transpose()?.unwrap_or(0);
         let is_grouped = !statement.groups.is_empty() || statement.having.is_some();
         if !is_grouped && !statement.terms().any(Term::has_aggregate) {
