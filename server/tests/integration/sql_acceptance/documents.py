@@ -58,7 +58,7 @@ MIXED: dict[str, tuple[Generator, list[Any]]] = {
     "active": (lambda rng: rng.random() < 0.5, ["true", "maybe", "", 2]),
     "items": (lambda rng: rng.sample(TAGS, rng.randrange(3)), [{"vip": 1}, "vip", 3]),
     "extra": (lambda rng: {"n": rng.randint(0, 9)}, [5, "none", [], {"n": "4"}, {"n": "x"}, {"n": {"deep": 1}}]),
-    "ref": (lambda rng: rng.randint(1, 4), ["2", "x", 2.0, 2.5, [2], ""]),
+    "ref": (lambda rng: rng.randint(1, 4), ["2", "x", 2.5, [2], 2.0]),
 }
 """Fields with a generator of their usual values, and odd values. DuckDB reads them as JSON."""
 

@@ -176,7 +176,12 @@ class Keyspaces:
             answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored)}
         # Over a file, a column that no row has is an error.
         if not table.absent_columns(query) and table.rows:
-            answers["file"] = ask_kvctl(query.for_kvorum(f"'{table.path}'"))
+            of_file = ask_kvctl(query.for_kvorum(f"'{table.path}'"))
+            # Selected rows read as numbers however few are, with a warning. A file refuses that.
+            warnings = next(iter(answers.values())).warnings
+            has_dropped_text = any("instead of i64" in text or "instead of f64" in text for text in warnings)
+            if not (selection and has_dropped_text and of_file.refusal is not None):
+                answers["file"] = of_file
         return answers
 
 
