@@ -221,7 +221,10 @@ fn arrays_and_objects_are_values() {
         ("len(coupon)", "`coupon`"),
         ("count_if(tags = 'vip')", "0 ! an array or object equals no single value"),
         ("select ([9007199254740993])[1] + 1", "would lose digits as a double"),
+        ("max((scores[1] * 2)::varchar)", "200.0 ! an element of an array is a double"),
+        ("max(concat('#', scores[1] + 1))", "#11.0 ! an element of an array is a double"),
     ]);
+    check(&[("max((scores[1]::bigint * 2)::varchar), max(rate::varchar)", "200|0.08")]);
 }
 
 #[test]

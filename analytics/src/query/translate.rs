@@ -54,6 +54,8 @@ pub struct Context<'a> {
     pub patterns: RefCell<Vec<Regex>>,
     /// How many differences of two dates were translated so far.
     pub date_differences: Cell<usize>,
+    /// Whether a value from within a document was read as a double so far.
+    pub has_double_element: Cell<bool>,
 }
 
 impl<'a> Context<'a> {
@@ -65,6 +67,7 @@ impl<'a> Context<'a> {
             warnings: RefCell::default(),
             patterns: RefCell::default(),
             date_differences: Cell::new(0),
+            has_double_element: Cell::new(false),
         }
     }
 }
@@ -291,6 +294,15 @@ impl Translator<'_> {
     ) -> Result<Expr, QueryError> {
         // Each takes a bitmap in every chunk, and is far slower than a kernel operator.
         self.scope.spend(50)?;
+        let is_written =
+            kind == ValueType::Text && matches!(operation, Operation::Cast { .. } | Operation::Concat { .. });
+        let has_double = arguments.iter().any(|argument| argument.logical == LogicalType::F64);
+        if is_written && has_double && self.context.has_double_element.get() {
+            self.warn(
+                "an element of an array is a double in arithmetic, so its text has a fraction: for whole numbers, \
+                 cast it first, as in `scores[1]::bigint`",
+            );
+        }
         let arguments: Vec<Expr> = arguments.into_iter().map(|argument| argument.expr).collect();
         let mut columns = Vec::new();
         arguments.iter().for_each(|argument| argument.collect_columns(&mut columns));

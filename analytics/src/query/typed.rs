@@ -151,6 +151,9 @@ impl Translator<'_> {
 
     /// A value from within a document as another type; one that it cannot hold fails the query.
     pub fn read_dynamic(&self, operand: Typed, logical: LogicalType, syntax: &Syntax) -> Translated {
+        if logical == LogicalType::F64 {
+            self.context.has_double_element.set(true);
+        }
         let text = self.unquoted(operand, syntax)?;
         self.map(vec![text], logical, syntax, move |values| {
             let text = text_in(&values[0]);

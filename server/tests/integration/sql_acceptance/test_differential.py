@@ -119,13 +119,21 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     """Whether the answer is "equal", "warned" or "refused"."""
     doubtful = query.mixed_columns | table.absent_columns(query)
     if answer.refusal is not None:
-        if not any(column in answer.refusal for column in query.mixed_columns):
+        # If no selected row has an array, the refusal names the value and its place in the query instead.
+        has_no_array = "items" in query.mixed_columns and "is not an array" in answer.refusal
+        if not has_no_array and not any(column in answer.refusal for column in query.mixed_columns):
             raise Mismatch(f"refused without naming a mixed column: {answer.refusal}")
         return "refused"
+    # DuckDB knows the type of an array's elements, so it writes 8 where Kvorum writes 8.0 and says so.
+    text = query.for_kvorum("t")
+    may_write_element = "scores[" in text and ("VARCHAR" in text or "concat(" in text)
+    writes_element = False
     for warning in answer.warnings:
-        if not any(f"`{column}`" in warning for column in doubtful):
+        if may_write_element and "its text has a fraction" in warning:
+            writes_element = True
+        elif not any(f"`{column}`" in warning for column in doubtful):
             raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
-    if answer.warnings and query.mixed_columns:
+    if writes_element or (answer.warnings and query.mixed_columns):
         return "warned"
     expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
 
