@@ -221,6 +221,12 @@ fn limit_stops_early_only_if_the_selection_is_the_whole_filter() {
 }
 
 #[test]
+fn condition_that_admits_every_key_is_no_selection() {
+    assert!(!plan("SELECT x FROM ks WHERE _key LIKE '%1%'", "", &[]).selects_rows());
+    assert!(plan("SELECT x FROM ks WHERE _key LIKE 'k%1%'", "", &[]).selects_rows());
+}
+
+#[test]
 fn star_shows_the_fields_of_the_result() {
     let values = [r#"{"id":1,"user":{"age":3},"tags":[]}"#, r#"{"name":"Ann","day":"2024-01-01"}"#, "7"];
     for (filter, expected) in [

@@ -42,7 +42,9 @@ impl KeyRange {
 type Ranges = Option<Vec<KeyRange>>;
 
 pub(crate) fn of_statement(statement: &Statement) -> Ranges {
-    of_condition(&statement.filter.as_ref()?.syntax, false)
+    let ranges = of_condition(&statement.filter.as_ref()?.syntax, false)?;
+    // A condition such as `_key LIKE '%a'` selects nothing in advance.
+    if ranges == [KeyRange::default()] { None } else { Some(ranges) }
 }
 
 /// Whether the filter has only conditions on the key, such that the matching rows are the first of the ranges.
