@@ -12,8 +12,10 @@ import duckdb
 def plain(value: object) -> object:
     if isinstance(value, decimal.Decimal):
         return float(value)
-    if isinstance(value, datetime.date):
+    if isinstance(value, datetime.datetime):
         return value.strftime("%Y-%m-%dT%H:%M:%SZ")
+    if isinstance(value, datetime.date):
+        return value.isoformat()
     raise TypeError(value)
 
 

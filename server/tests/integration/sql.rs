@@ -78,11 +78,12 @@ async fn analyst_queries_equal_duckdb_from_the_file_and_from_a_keyspace() {
     for (request, expected) in [
         (flights.query("select count(*) from '/etc/hostname'"), "FROM must name the keyspace"),
         (flights.query("select count(*)").limit(1), "leave the other clauses empty"),
-        (flights.query("select * from flights"), "name the columns"),
     ] {
         let error = request.await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+    let first = flights.query("select * from flights limit 1").await.unwrap();
+    assert!(first.columns.contains(&"carrier".to_owned()), "{first:?}");
 }
 
 #[tokio::test]
