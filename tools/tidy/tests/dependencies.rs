@@ -5,7 +5,7 @@
 //!      ┌────────┴────────┐
 //!   storage            client     analytics
 //!      │                 ├───────────┤
-//!   consensus ──────── server      kvctl
+//!   consensus ──────── server      kvctl     lua, which only the server imports
 //!                        │
 //!                 jepsen, benches
 //! ```
@@ -35,9 +35,10 @@ pub const CRATE_RULES: &[CrateRule] = &[
         may_import: &["api"],
         forbidden: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
+    CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
     CrateRule {
         name: "server",
-        may_import: &["api", "storage", "consensus", "analytics", "client"],
+        may_import: &["api", "storage", "consensus", "analytics", "lua", "client"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -164,6 +165,7 @@ const WORD_RULES: &[WordRule] = &[
         allowed_in: &["consensus/src/cp/", "consensus/tests/"],
         why: "only the cp module may use the Raft library",
     },
+    WordRule { word: "mlua", scope: &[], allowed_in: &["lua/"], why: "only the sandbox may use the interpreter" },
     WordRule {
         word: "rocksdb",
         scope: &[],
