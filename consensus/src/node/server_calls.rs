@@ -26,6 +26,8 @@ pub enum Topic {
     RedisCursor = 1,
     /// The body lists keyspaces. The answer is how far the node's replicas have built their indexes.
     IndexProgress = 2,
+    /// The body is a request of Redis Pub/Sub: published messages, the end of an idle lease, or a listing.
+    RedisPubSub = 3,
 }
 
 type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
