@@ -7,6 +7,7 @@ prepare() {
   install_packages
   install_rust
   choose_compiler
+  export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/tools/dev/rustc-wrapper.sh}"
 }
 
 target_directory() {

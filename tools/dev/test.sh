@@ -146,7 +146,8 @@ lint_shell() {
     return
   fi
   # The parts of ./dev share their variables, so they are checked through it.
-  "$program" --external-sources --check-sourced dev .ci/run jepsen/planted.sh deploy/debian/{postinst,postrm,prerm}
+  "$program" --external-sources --check-sourced dev .ci/run jepsen/planted.sh tools/dev/rustc-wrapper.sh \
+    deploy/debian/{postinst,postrm,prerm}
 }
 
 lint_python() {
