@@ -251,7 +251,12 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
         let arguments: Vec<&str> = ["--token-file", &token].into_iter().chain(line.split('|')).collect();
         kvctl(&cluster, &arguments).await
     };
-    read(&cluster, "keyspace create notes --shard-by hash:3").await;
+    // While the nodes learn their new addresses, a create can end with an unknown outcome and succeed all the same.
+    wait_until("the keyspace", || async {
+        let created = run("keyspace|create|notes|--shard-by|hash:3").await;
+        [0, 5].contains(&created.code).then_some(())
+    })
+    .await;
     for (key, value) in [("a", r#"{"n":1,"tags":["x"]}"#), ("b", r#"{"n":2}"#), ("c", r#"{"n":"many"}"#)] {
         read_with(&cluster, &["-k", "notes", "put", key, value]).await;
     }

@@ -99,7 +99,9 @@ async fn index_answers_as_the_rows_say_under_writes_kills_moves_and_restores() {
     run(&cluster, "index create users team:i64").await.ok();
     check(&client, "users", &model).await;
     cluster.node(3).start();
-    assert_eq!(built(&cluster, "users").await[0]["rows_indexed"], model.len());
+    // The count may be that of the restarted replica, which has yet to apply the deletes.
+    let is_counted = async || built(&cluster, "users").await[0]["rows_indexed"] == model.len();
+    wait_until("the count of indexed rows", async || is_counted().await.then_some(())).await;
 
     // Each node in turn is killed with unflushed index rows, and then coordinates the queries.
     churn(&client, &mut model, 17).await;
