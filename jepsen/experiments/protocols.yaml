@@ -1,7 +1,7 @@
 name: protocols
 about: >
   Clients use HTTP and the Redis protocol, each through one node, while leaders are killed. Registers stay linearizable,
-  and no increment is applied twice.
+  no increment or script is applied twice or in part, a lock has one holder, and no message arrives twice.
 nodes: 3
 seconds: 60
 workloads:
@@ -9,6 +9,9 @@ workloads:
   - {workload: http-increment, rate: 50}
   - {workload: redis-register, rate: 50}
   - {workload: redis-increment, rate: 50}
+  - {workload: redis-script, rate: 20}
+  - {workload: redis-lock, rate: 10}
+  - {workload: redis-pubsub, clients: 3, rate: 12}
 faults:
   - {fault: kill, target: leader, every: 4s, hold: 1s..4s}
 steady_state:

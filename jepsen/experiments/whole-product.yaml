@@ -31,6 +31,10 @@ workloads:
   - {workload: mutex, clients: 3, rate: 10}
   - {workload: http-register, clients: 4, rate: 15}
   - {workload: redis-increment, clients: 4, rate: 15}
+  - {workload: redis-script, clients: 4, rate: 15}
+  - {workload: redis-multi, clients: 2, rate: 2}
+  - {workload: redis-lock, clients: 4, rate: 8}
+  - {workload: redis-pubsub, clients: 4, rate: 12}
 faults:
   - {fault: idle, target: all, every: 1s, hold: 1s..4s}
   - {fault: idle, target: after-load, every: 1s, hold: 1s}

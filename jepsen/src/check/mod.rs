@@ -9,6 +9,7 @@
 //! - `snapshot` checks reads of one moment by the stamps of the writes.
 //! - `expiry` checks times to live and deletes by the history's own clock.
 //! - `progress` checks that operations succeed within their time limits.
+//! - `pubsub` checks that messages arrive at most once and in order, and that delivery resumes.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
 //! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
@@ -31,6 +32,7 @@ mod linearizable;
 mod monotonic;
 mod mutex;
 mod progress;
+mod pubsub;
 mod receipts;
 mod registry;
 mod report;

@@ -1,4 +1,4 @@
-//! The register and increment workloads through HTTP and the Redis protocol.
+//! Connections for HTTP and the Redis protocol, and the register and increment workloads through them.
 //!
 //! **Invariant.** A request is sent once. It counts as failed only if it was never sent, or its error states that it
 //! had no effect.
@@ -59,19 +59,20 @@ pub struct ViaAdapter {
     protocol: Protocol,
     has_counters: bool,
     keys: KeyRing,
-    /// By caller.
-    idle: Mutex<BTreeMap<u64, Connection>>,
+    connections: Connections,
 }
 
 impl ViaAdapter {
     pub fn registers(protocol: Protocol) -> Self {
         let prefix = if protocol == Protocol::Http { "http-register-" } else { "redis-register-" };
-        ViaAdapter { protocol, has_counters: false, keys: KeyRing::new(prefix, 8, 300), idle: Mutex::default() }
+        let keys = KeyRing::new(prefix, 8, 300);
+        ViaAdapter { protocol, has_counters: false, keys, connections: Connections::default() }
     }
 
     pub fn counters(protocol: Protocol) -> Self {
         let prefix = if protocol == Protocol::Http { "http-counter-" } else { "redis-counter-" };
-        ViaAdapter { protocol, has_counters: true, keys: KeyRing::new(prefix, 6, 150), idle: Mutex::default() }
+        let keys = KeyRing::new(prefix, 6, 150);
+        ViaAdapter { protocol, has_counters: true, keys, connections: Connections::default() }
     }
 
     async fn record(&self, caller: &mut Caller, key: &str, request: Request) -> Option<Value> {
@@ -80,18 +81,12 @@ impl ViaAdapter {
             Request::Put(value) => Call::write("write", key, value),
             Request::Increment(step) => Call::write("increment", key, step),
         };
-        let adapters = caller.adapters().clone();
-        let number = caller.number;
-        let deadline = caller.deadline();
+        let route = Route::of(caller, self.protocol);
         let run = async {
-            let idle = self.idle.lock().remove(&number);
-            let mut connection = match idle {
-                Some(connection) => connection,
-                None => within(deadline, Effect::None, Connection::open(&adapters, self.protocol, number)).await?,
-            };
-            let reply = within(deadline, Effect::Unknown, connection.send(self.protocol, key, request)).await?;
+            let mut connection = self.connections.take(&route).await?;
+            let reply = within(route.deadline, Effect::Unknown, connection.send(self.protocol, key, request)).await?;
             if reply.is_ok() {
-                self.idle.lock().insert(number, connection);
+                self.connections.put_back(&route, connection);
             }
             let value = match (request, reply?) {
                 (Request::Put(_), _) => Value::Nil,
@@ -138,7 +133,7 @@ impl Workload for ViaAdapter {
 }
 
 /// A timeout or an I/O error has `effect`.
-async fn within<T>(
+pub(super) async fn within<T>(
     deadline: Duration,
     effect: Effect,
     future: impl Future<Output = io::Result<T>>,
@@ -147,8 +142,42 @@ async fn within<T>(
     result.map_err(|error| CallError { reason: error.to_string(), effect })
 }
 
-/// Just enough of a client for the requests above.
-struct Connection {
+/// How a caller reaches its node.
+pub(super) struct Route {
+    adapters: Adapters,
+    protocol: Protocol,
+    caller: u64,
+    /// Timeout of one request.
+    pub(super) deadline: Duration,
+}
+
+impl Route {
+    pub(super) fn of(caller: &Caller, protocol: Protocol) -> Self {
+        Route { adapters: caller.adapters().clone(), protocol, caller: caller.number, deadline: caller.deadline() }
+    }
+}
+
+/// The connection of each caller, between its requests. One that failed is not put back.
+#[derive(Default)]
+pub(super) struct Connections(Mutex<BTreeMap<u64, Connection>>);
+
+impl Connections {
+    /// Takes the caller's connection, or opens one.
+    pub(super) async fn take(&self, route: &Route) -> Result<Connection, CallError> {
+        let idle = self.0.lock().remove(&route.caller);
+        if let Some(connection) = idle {
+            return Ok(connection);
+        }
+        within(route.deadline, Effect::None, Connection::open(&route.adapters, route.protocol, route.caller)).await
+    }
+
+    pub(super) fn put_back(&self, route: &Route, connection: Connection) {
+        self.0.lock().insert(route.caller, connection);
+    }
+}
+
+/// Just enough of a client for the workloads.
+pub(super) struct Connection {
     socket: BufStream<Box<dyn Io>>,
     /// The header lines of every HTTP request.
     headers: String,
@@ -190,14 +219,38 @@ impl Connection {
 
     async fn redis(&mut self, command: &str) -> io::Result<Reply> {
         self.write(&format!("{command}\r\n")).await?;
+        Ok(self.redis_reply().await?.map(|value| match value {
+            Value::Nil => None,
+            value => Some(value.to_name().into_bytes()),
+        }))
+    }
+
+    /// Reads one RESP2 reply. After an error inside an array the rest is unread, so the connection must be dropped.
+    pub(super) async fn redis_reply(&mut self) -> io::Result<Result<Value, CallError>> {
         let line = self.line().await?;
-        Ok(match line.split_at_checked(1) {
-            Some(("+" | ":", text)) => Ok(Some(text.into())),
-            Some(("$", "-1")) => Ok(None),
-            // The values are numbers, so they have no line break.
-            Some(("$", _)) => Ok(Some(self.line().await?.into())),
-            _ => Err(reported(line.starts_with("-TRYAGAIN"), line)),
-        })
+        let value = match line.split_at_checked(1) {
+            Some(("+" | ":", text)) => value_of(text.as_bytes()),
+            Some(("$" | "*", "-1")) => Value::Nil,
+            // No workload stores a line break.
+            Some(("$", _)) => value_of(self.line().await?.as_bytes()),
+            Some(("*", count)) => {
+                let mut members = Vec::new();
+                for _ in 0..count.parse::<usize>().map_err(io::Error::other)? {
+                    match self.redis_member().await? {
+                        Ok(member) => members.push(member),
+                        Err(error) => return Ok(Err(reported(false, error.reason))),
+                    }
+                }
+                Value::List(members)
+            }
+            _ => return Ok(Err(reported(line.starts_with("-TRYAGAIN") || line.starts_with("-LOADING"), line))),
+        };
+        Ok(Ok(value))
+    }
+
+    /// The recursion needs a future whose type is named.
+    fn redis_member(&mut self) -> BoxFuture<'_, io::Result<Result<Value, CallError>>> {
+        Box::pin(self.redis_reply())
     }
 
     async fn http(&mut self, target: &str, body: &str) -> io::Result<Reply> {
@@ -221,7 +274,7 @@ impl Connection {
         })
     }
 
-    async fn write(&mut self, text: &str) -> io::Result<()> {
+    pub(super) async fn write(&mut self, text: &str) -> io::Result<()> {
         self.socket.write_all(text.as_bytes()).await?;
         self.socket.flush().await
     }

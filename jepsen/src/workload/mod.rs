@@ -19,6 +19,7 @@ mod keys;
 mod keyspace_pair;
 pub mod progress;
 mod recorder;
+mod redis;
 mod register;
 mod retry;
 mod scan;
@@ -298,6 +299,34 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["counter", "linearizable-counter"],
         clients: 6,
         make: || Box::new(ViaAdapter::counters(Protocol::Redis)),
+    },
+    WorkloadKind {
+        name: "redis-script",
+        about: "Lua scripts that read and append to lists in several shards",
+        checks: &["list-append"],
+        clients: 4,
+        make: || Box::new(redis::Appends::new(redis::Wrapper::Script)),
+    },
+    WorkloadKind {
+        name: "redis-multi",
+        about: "MULTI of more than 1,000 keys that reads and appends to lists in several shards",
+        checks: &["list-append"],
+        clients: 2,
+        make: || Box::new(redis::Appends::new(redis::Wrapper::Multi)),
+    },
+    WorkloadKind {
+        name: "redis-lock",
+        about: "locks that are taken with SET NX, and released by a script or left to expire",
+        checks: &["mutex"],
+        clients: 4,
+        make: || Box::new(redis::Locks::default()),
+    },
+    WorkloadKind {
+        name: "redis-pubsub",
+        about: "a publisher and a subscriber of one channel on each node",
+        checks: &["pubsub"],
+        clients: 4,
+        make: || Box::new(redis::PubSub::default()),
     },
 ];
 
