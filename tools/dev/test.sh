@@ -56,6 +56,18 @@ install_clients() {
   return "$status"
 }
 
+# Installs the Redis libraries for Node.js, and names their folder in KVORUM_TEST_NODE_MODULES.
+install_node_clients() {
+  local directory="$CARGO_TARGET_DIR/node-tests"
+  have npm || die "npm is missing: install Node.js 20 or later"
+  say "installing the Node.js clients"
+  mkdir -p "$directory"
+  cp server/tests/integration/resp/libraries/package{,-lock}.json "$directory"
+  npm ci --prefix "$directory" --ignore-scripts --no-audit --no-fund --no-update-notifier >&2 ||
+    die "npm could not install into $directory: see above"
+  export KVORUM_TEST_NODE_MODULES="$directory/node_modules"
+}
+
 # Runs the ordinary tests, then the ignored ones that this machine can run. CI sets KVORUM_TEST_TOOLS=required, so that
 # a failed installation is no reason to skip any.
 test_all() {
@@ -65,7 +77,7 @@ test_all() {
     warn "the tests that need them are skipped"
   fi
   local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
-  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance::); fi
+  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries); fi
   if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential); fi
   if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
   # This builds the programs that tests start, too. A separate `cargo build` would compile them with other features.
@@ -88,7 +100,8 @@ test_integration() {
 test_clients() {
   prepare
   install_clients || die "the third-party clients could not be installed: see above"
-  test_integration python:: http::openapi resp::clients resp::differential
+  install_node_clients
+  test_integration python:: http::openapi resp::clients resp::libraries resp::differential
 }
 
 test_queries() {

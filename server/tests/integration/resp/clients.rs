@@ -9,7 +9,7 @@ use std::{
 };
 
 /// Asserts that a program succeeds without a warning, and returns its output.
-fn run(command: &mut Command, input: &str) -> String {
+pub(super) fn run(command: &mut Command, input: &str) -> String {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
@@ -18,7 +18,17 @@ fn run(command: &mut Command, input: &str) -> String {
     out
 }
 
-fn script(python: &Path, name: &str) -> Command {
+/// Kills the node when the program prints `serving`, and asserts that the program succeeds.
+pub(super) fn run_through_kill(command: &mut Command, node: &mut Kvd) {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    node.kill();
+    // This closes its input, which tells it that the node is dead.
+    assert!(child.wait().unwrap().success() && line == "serving\n");
+}
+
+pub(super) fn script(python: &Path, name: &str) -> Command {
     let mut command = Command::new(python);
     command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/resp").join(name));
     command
@@ -52,12 +62,6 @@ async fn real_clients_work_and_django_survives_a_killed_node() {
     run(script(&python, "redis_py.py").args(&addresses), "");
 
     let leader = cluster.leader().await;
-    let mut command = script(&python, "django_site.py");
-    command.arg(&addresses[leader as usize % 3]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut site = command.spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(site.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    cluster.node(leader).kill();
-    // This closes its input, which tells it that the node is dead.
-    assert!(site.wait().unwrap().success() && line == "serving\n");
+    let mut site = script(&python, "django_site.py");
+    run_through_kill(site.arg(&addresses[leader as usize % 3]), cluster.node(leader));
 }

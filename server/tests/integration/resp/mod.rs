@@ -6,6 +6,7 @@ mod clients;
 mod differential;
 mod expectations;
 mod guarantees;
+mod libraries;
 mod tracking;
 
 use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT};
