@@ -97,7 +97,8 @@ mod tests {
         let first = claim(1).to_json();
         let second = claim(2).to_json();
         let verdict = |times: &str| {
-            let lines = format!("1-2 c1 acquire:x - {first}\n5-6 c1 release:x {first} ok\n{times} c2 acquire:x - {second}");
+            let lines =
+                format!("1-2 c1 acquire:x - {first}\n5-6 c1 release:x {first} ok\n{times} c2 acquire:x - {second}");
             (find("mutex").unwrap().run)(&history(&lines), &Options::default()).unwrap().verdict
         };
         assert_eq!(verdict("7-8"), Verdict::Ok);
