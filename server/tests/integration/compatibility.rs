@@ -276,6 +276,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     for rest in newer {
         query(rest).await.refused(&["kvctl cluster upgrade finalize"]);
     }
+    run("index|create|notes|n:i64").await.refused(&["kvctl cluster upgrade finalize"]);
     // The lock works without its flag, so its two counters are rows.
     let count_after_lock = async || {
         run("-k|notes|lock|job|--|/bin/true").await.ok();

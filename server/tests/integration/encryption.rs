@@ -98,6 +98,8 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     start(node, &configuration).await;
     create_keyspaces(&cluster, 1).await;
     run(&endpoints, "keyspace alter cp --history 1h").await;
+    run(&endpoints, "index create cp email:text").await;
+    run(&endpoints, &format!(r#"-k cp put indexed {{"email":"{MARKER}"}}"#)).await;
     let node = cluster.node(1);
     write_markers(&endpoints, "flushed").await;
     assert!(node.stop().await.success());
@@ -136,6 +138,14 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
         read_markers(&endpoints, key).await;
         assert!(run(&endpoints, &format!("-k cp history {key}")).await.contains(&format!("{MARKER}-old")));
     }
+    let lookup = format!("SELECT _key FROM cp WHERE email = '{MARKER}'");
+    wait_until("an answer from the index", || async {
+        let run = kvctl_at(&endpoints, &["query", &lookup, "--explain"]).await;
+        (run.out.contains("indexed") && run.err.contains(" index ")).then_some(())
+    })
+    .await;
+    assert!(joiner.stop().await.success());
+    assert!(!contains(&joiner.data(), MARKER), "the index holds no value");
 }
 
 #[tokio::test]

@@ -167,3 +167,36 @@ async fn indexes_are_declared_in_a_cluster_file_and_bad_ones_are_refused() {
     assert!(page.contains("kv_storage_index_left_out_rows{keyspace=\"users\",field=\"email\"} 1"), "{page}");
     assert!(run(&cluster, "cluster events").await.ok().out.contains("keyspace users lost the index email:text"));
 }
+
+#[tokio::test]
+async fn full_disk_pauses_a_build_and_keeps_built_indexes_right() {
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    let free = cluster.root().join("free");
+    fs::write(&free, "1000000000000").unwrap();
+    let configuration = cluster.configuration(&format!("[fault]\ndisk_free_from = {free:?}\n"));
+    let node = cluster.node(1);
+    node.configure(&configuration);
+    node.start();
+    node.ready().await;
+    let client = connect(&cluster);
+    client.admin().create_keyspace("users", calls::hash(2).unwrap()).await.unwrap();
+    let users = client.keyspace("users");
+    let mut model: Model = (0..20).map(|id| (id, id % TEAMS)).collect();
+    for (id, team) in &model {
+        users.put(format!("u{id}"), user(*id, *team)).await.unwrap();
+    }
+    run(&cluster, "index create users team:i64").await.ok();
+
+    fs::write(&free, "1000").unwrap();
+    wait_until("the full disk", async || client.keyspace("default").put("probe", "1").await.err()).await;
+    users.delete("u3").await.unwrap();
+    model.remove(&3);
+    check(&client, "users", &model).await;
+    run(&cluster, "index drop users team").await.ok();
+    run(&cluster, "index create users team:i64 --no-wait").await.ok();
+    let is_paused = async || run(&cluster, "workers").await.out.contains("index builds are paused");
+    wait_until("the pause", async || is_paused().await.then_some(())).await;
+
+    fs::write(&free, "1000000000000").unwrap();
+    check(&client, "users", &model).await;
+}
