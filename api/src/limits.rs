@@ -31,8 +31,21 @@ pub const BATCH_BYTES_MAX: usize = 16 << 20;
 /// keyspace's value size limit.
 pub const BATCH_PREVIOUS_BYTES_MAX: usize = 48 << 20;
 
-/// Operations in one transaction.
+/// Operations in one transaction that every cluster takes. A transaction with more is *large*.
 pub const TXN_OPERATIONS_MAX: usize = 1_000;
+
+/// Operations in one transaction, once the cluster is finalized to [`LARGE_TXN_FEATURE_VERSION`].
+pub const LARGE_TXN_OPERATIONS_MAX: usize = 100_000;
+
+/// The first feature version with large transactions.
+pub const LARGE_TXN_FEATURE_VERSION: u32 = 5;
+
+/// Bytes of the values that the keys of a large transaction hold in one shard before it runs. Every replica has them
+/// in memory while it applies the transaction, and a watch may send them in one message.
+pub const LARGE_TXN_STORED_BYTES_MAX: usize = 128 << 20;
+
+/// Scans and range checks in one transaction.
+pub const TXN_RANGES_MAX: usize = 1_000;
 
 /// Bytes of keys and values that one transaction sends, and that it reads.
 pub const TXN_BYTES_MAX: usize = 16 << 20;
@@ -131,6 +144,14 @@ impl Default for Limits {
             batch_bytes_max: BATCH_BYTES_MAX,
         }
     }
+}
+
+/// What the operations of a large transaction cost besides their keys and values, in bytes. It counts towards timeouts
+/// and the memory of requests in flight, but not towards [`TXN_BYTES_MAX`]. 0 for a transaction that is not large.
+#[must_use]
+pub const fn large_txn_overhead_bytes(operations: usize) -> usize {
+    const OPERATION_BYTES: usize = 96;
+    operations.saturating_sub(TXN_OPERATIONS_MAX).saturating_mul(OPERATION_BYTES)
 }
 
 /// The time that is added to a timeout for moving `bytes` bytes: two seconds for each MiB, which is enough for a leader

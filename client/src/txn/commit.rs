@@ -201,7 +201,7 @@ impl Call for CommitCall {
     }
 
     fn bytes(&self) -> usize {
-        self.transaction.bytes()
+        self.transaction.cost_bytes()
     }
 
     fn attempt_scale(&self) -> u32 {

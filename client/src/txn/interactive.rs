@@ -24,7 +24,8 @@ use bytes::Bytes;
 use kvorum_api::{ReadLevel, Refused, limits, proto};
 use parking_lot::Mutex;
 use rand::Rng as _;
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use prost::Message as _;
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// A quarter of the time for which a reservation lasts.
@@ -166,10 +167,13 @@ impl Contention {
         latest: Vec<proto::ReservedKeys>,
         left: Duration,
     ) -> Option<Reservation> {
+        // The cluster may not take a large reservation, unless it has taken the large transaction.
+        let is_large = latest.len() > limits::TXN_OPERATIONS_MAX;
+        let keys_max = if is_large { limits::LARGE_TXN_OPERATIONS_MAX } else { limits::TXN_OPERATIONS_MAX };
+        let known: BTreeSet<Vec<u8>> = latest.iter().map(proto::ReservedKeys::encode_to_vec).collect();
         let earlier = std::mem::replace(&mut self.touched, latest);
-        let only_earlier: Vec<_> = earlier.into_iter().filter(|keys| !self.touched.contains(keys)).collect();
-        self.touched.extend(only_earlier);
-        self.touched.truncate(limits::TXN_OPERATIONS_MAX);
+        self.touched.extend(earlier.into_iter().filter(|keys| !known.contains(&keys.encode_to_vec())));
+        self.touched.truncate(keys_max);
         if self.attempts > 1 {
             let options = &inner.options;
             let jitter = inner.rng.lock().random();
@@ -220,7 +224,7 @@ impl Reservation {
 /// One attempt of an interactive transaction. Reads see its own writes, which are buffered until the closure returns.
 /// Cheap to clone; a clone that outlives the closure has no effect.
 ///
-/// Every key and every scan counts as one of the transaction's 1,000 operations.
+/// Every key and every scan counts as one of the transaction's 100,000 operations.
 #[derive(Clone, Debug)]
 pub struct Txn(Arc<TxnInner>);
 

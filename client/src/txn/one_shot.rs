@@ -33,12 +33,15 @@ pub struct Transaction {
     pub(super) lock_checks: Vec<usize>,
     pub(super) identity: Identity,
     pub(super) timeout: Duration,
+    /// Whether the caller chose `timeout` for this transaction.
+    pub(super) has_own_timeout: bool,
     pub(super) reservation: Option<proto::Reservation>,
     pub(super) at: Option<ReadAt>,
 }
 
 impl Client {
-    /// Starts a one-shot transaction over any CP keyspaces: up to 1,000 operations and 16 MiB.
+    /// Starts a one-shot transaction over any CP keyspaces: up to 100,000 operations and 16 MiB. A cluster that is not
+    /// finalized to feature version 5 takes 1,000 operations.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::txn::TxnError> {
@@ -67,6 +70,7 @@ impl Transaction {
     pub(super) fn new(inner: Arc<Inner>) -> Self {
         Transaction {
             timeout: inner.options.timeout,
+            has_own_timeout: false,
             inner,
             operations: Vec::new(),
             sessions: Vec::new(),
@@ -142,9 +146,11 @@ impl Transaction {
         self
     }
 
-    /// Sets the total timeout over all attempts.
+    /// Sets the total timeout over all attempts. Without it, a transaction has [`crate::Options::timeout`]; one of more
+    /// than 1,000 operations also gets two seconds for each MiB, and for each 11,000 further operations.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = finite(timeout);
+        self.has_own_timeout = true;
         self
     }
 
@@ -171,9 +177,14 @@ impl Transaction {
     }
 
     /// Bytes of keys and values.
-    pub(super) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         let value = |kind: &Kind| if let Kind::Put(put) = kind { put.value.len() } else { 0 };
         self.kinds().map(|kind| key_of(kind).map_or(0, |key| key.len()) + value(kind)).sum()
+    }
+
+    /// Its size for timeouts and for the limit on bytes in flight.
+    pub(super) fn cost_bytes(&self) -> usize {
+        self.bytes() + limits::large_txn_overhead_bytes(self.operations.len())
     }
 
     /// The keyspace and the shard of each operation. A range counts as its first key.
@@ -208,7 +219,7 @@ impl Transaction {
             return malformed("at", "a lock can be checked only in the present: leave the moment out");
         }
         let sizes = [
-            ("operations", self.operations.len(), "txn_operations_max", limits::TXN_OPERATIONS_MAX),
+            ("operations", self.operations.len(), "txn_operations_max", limits::LARGE_TXN_OPERATIONS_MAX),
             ("transaction", self.bytes(), "txn_bytes_max", limits::TXN_BYTES_MAX),
         ];
         if let Some((field, actual, limit, max)) = sizes.into_iter().find(|(_, actual, _, max)| actual > max) {
@@ -231,9 +242,12 @@ impl IntoFuture for Transaction {
     type Output = Result<Committed, TxnError>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
-    fn into_future(self) -> Self::IntoFuture {
+    fn into_future(mut self) -> Self::IntoFuture {
         Box::pin(async move {
             self.validate()?;
+            if !self.has_own_timeout && self.operations.len() > limits::TXN_OPERATIONS_MAX {
+                self.timeout += limits::transfer_time(self.cost_bytes());
+            }
             commit::start(self).await
         })
     }

@@ -29,7 +29,7 @@ use kvorum_storage::{
     },
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, convert::Infallible, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
@@ -302,6 +302,7 @@ impl Coordinator {
         };
         let mut after = Stamp::default();
         let mut results = Vec::new();
+        let mut bytes_read = 0;
         let mut first_failure: Option<Failure> = None;
         let matters = |shard: &ShardId, failure: Option<&Failure>| match failure {
             Some(failure) => may_fail_before(&parts[shard], failure),
@@ -325,6 +326,7 @@ impl Coordinator {
                         match verdict {
                             Ok(passed) => {
                                 attempt.locked.push(*shard);
+                                bytes_read += passed.iter().map(StepResult::bytes).sum::<usize>();
                                 results.extend(passed);
                             }
                             // A part that fails takes no locks.
@@ -339,7 +341,6 @@ impl Coordinator {
                     }
                 }
             }
-            let bytes_read: usize = results.iter().map(StepResult::bytes).sum();
             if bytes_read > TXN_BYTES_MAX
                 && let Some(last) = results.last()
             {
@@ -348,6 +349,7 @@ impl Coordinator {
             first_failure = failures.into_iter().min_by_key(|failure| failure.at);
             if first_failure.is_some() {
                 results.clear();
+                bytes_read = 0;
             }
             for (shard, interruption) in interruptions.into_iter().rev() {
                 if matters(&shard, first_failure.as_ref()) {
@@ -385,7 +387,8 @@ impl Coordinator {
             match (&mut finished.verdict, others) {
                 // The full values replace those that were cut for the log.
                 (Ok(results), Ok(others)) if request.is_some() => {
-                    results.retain(|result| others.iter().all(|other| other.at != result.at));
+                    let replaced: BTreeSet<u32> = others.iter().map(|other| other.at).collect();
+                    results.retain(|result| !replaced.contains(&result.at));
                     results.extend(others);
                 }
                 (Ok(results), Ok(others)) => results.extend(others),
@@ -607,7 +610,7 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
             *condition != Condition::Always
         }
         Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
-        Step::Get(_) | Step::DeleteVersion(..) | Step::Scan(..) | Step::Attach(..) | Step::Ensure(_) => false,
+        Step::Get(_) | Step::DeleteVersion(..) | Step::Scan(..) | Step::Attach(..) | Step::Ensure(_) | Step::Remove(_) => false,
     };
     part.steps.iter().any(|(at, step)| *at < failure.at && may_fail(step))
 }

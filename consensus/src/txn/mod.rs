@@ -86,6 +86,8 @@ pub struct Request {
     /// Released afterwards, unless all actions are scans.
     pub reservation: Option<Reservation>,
     pub actions: Vec<(KeyspaceId, Action)>,
+    /// Lets an unconditional delete that asks for the previous entry return only its version.
+    pub omits_deleted_values: bool,
 }
 
 /// The result of one action.
@@ -168,6 +170,14 @@ impl TxnError {
     }
 }
 
+/// Lets other tasks run between two passes over the operations of a large transaction, so that Raft's heartbeats are
+/// not held up for all passes together.
+pub async fn yield_if_large(operations: usize) {
+    if operations > kvorum_api::limits::TXN_OPERATIONS_MAX {
+        tokio::task::yield_now().await;
+    }
+}
+
 /// A node's transaction service. Any node can coordinate any transaction.
 pub struct Transactions {
     coordinator: Arc<Coordinator>,
@@ -200,6 +210,7 @@ impl Transactions {
         let deadline = Instant::now() + time_limit;
         let outcome = async {
             let plan = Plan::of_request(&map, &request)?;
+            yield_if_large(request.actions.len()).await;
             let committed = self.coordinator.run(plan.parts, request.id, deadline).await?;
             plan.layout.reply(&request.actions, committed, self.router().context.hlc.now_advertised())
         };

@@ -8,7 +8,7 @@ use crate::metadata::{ClusterMap, ShardRow};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
     KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
-    limits::{LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
+    limits::{LARGE_TXN_FEATURE_VERSION, LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
     token::ShardPosition,
 };
 use kvorum_storage::{
@@ -72,7 +72,7 @@ impl<'a> Shards<'a> {
     }
 
     /// `is_final` says that no later action writes the same key, which would detach it from a lease.
-    fn steps(&self, action: &Action, is_final: impl Fn(&Bytes) -> bool) -> Result<Vec<(ShardId, Step)>, Refused> {
+    fn steps(&self, action: &Action, is_final: impl Fn(&Bytes) -> bool, omits_deleted_values: bool) -> Result<Vec<(ShardId, Step)>, Refused> {
         let single = |key: &Bytes, step: &dyn Fn(Key) -> Step| {
             let (shard, key) = self.place(key);
             vec![(shard, step(key))]
@@ -96,6 +96,11 @@ impl<'a> Shards<'a> {
                 let Key(table, key) = watch::marker(&key.1);
                 let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
                 vec![(shard, Step::Write(table, delete))]
+            }
+            Action::Write(Operation::Delete { key, condition: Condition::Always, return_previous: true }, _)
+                if omits_deleted_values =>
+            {
+                single(key, &Step::Remove)
             }
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
@@ -189,16 +194,15 @@ impl<'a> Plan<'a> {
         let mut keyspaces = BTreeMap::new();
         let mut range_bytes = 0;
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
+        let last_writes = last_writes(&request.actions);
+        let omits_deleted_values = request.omits_deleted_values && map.feature_version.0 >= LARGE_TXN_FEATURE_VERSION;
         for (at, (keyspace, action)) in (0u32..).zip(&request.actions) {
             let shards = match keyspaces.entry(*keyspace) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(Shards::of(map, *keyspace)?),
             };
-            let is_final = |key: &Bytes| {
-                let mut later = request.actions[at as usize + 1..].iter().filter(|(other, _)| other == keyspace);
-                !later.any(|(_, action)| matches!(action, Action::Write(operation, _) if operation.key() == key))
-            };
-            for (shard, step) in shards.steps(action, is_final)? {
+            let is_final = |key: &Bytes| last_writes.get(&(*keyspace, key.clone())) == Some(&at);
+            for (shard, step) in shards.steps(action, is_final, omits_deleted_values)? {
                 if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
                     range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
                 }
@@ -215,6 +219,19 @@ impl<'a> Plan<'a> {
         }
         Ok(Plan { parts, layout: Layout(keyspaces) })
     }
+}
+
+/// The number of the last write of each key that some put attaches to a lease.
+fn last_writes(actions: &[(KeyspaceId, Action)]) -> BTreeMap<(KeyspaceId, Bytes), u32> {
+    let mut last = BTreeMap::new();
+    for (at, (keyspace, action)) in (0u32..).zip(actions) {
+        let Action::Write(operation, lease) = action else { continue };
+        let key = (*keyspace, operation.key().clone());
+        if lease.is_some() || last.contains_key(&key) {
+            last.insert(key, at);
+        }
+    }
+    last
 }
 
 /// An older replica would keep a marker after a write of its key.
@@ -259,6 +276,12 @@ pub(super) fn check_failure(failure: &Failure) -> Result<(), TxnError> {
             TXN_RANGE_ROWS_MAX,
             "use a narrower range; in a hash-sharded keyspace every row counts",
         ),
+        Cause::TooManyStoredBytes => exceeded(
+            "the size of the values that its keys hold in one shard so far",
+            "txn_stored_bytes_max",
+            LARGE_TXN_STORED_BYTES_MAX,
+            "split the transaction",
+        ),
         Cause::TooManyLeases => exceeded("leases", "leases_max", LEASES_MAX, "revoke some, or share one among keys"),
     }
 }
@@ -295,7 +318,9 @@ impl Layout<'_> {
                     let Some(result) = results.get_mut(step.at as usize) else { continue };
                     result.found = with_version(step.found, finished.version);
                     result.number = step.number;
-                    rows.entry(step.at as usize).or_default().extend(step.rows);
+                    if !step.rows.is_empty() {
+                        rows.entry(step.at as usize).or_default().extend(step.rows);
+                    }
                 }
                 for (at, (keyspace, action)) in actions.iter().enumerate() {
                     if let Action::Scan(range, limit) = action {

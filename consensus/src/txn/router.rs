@@ -15,10 +15,10 @@ use crate::{
         transport::Lane,
     },
 };
-use kvorum_api::{NodeId, ReplicaId, ShardId, limits::transfer_time};
+use kvorum_api::{NodeId, ReplicaId, ShardId, limits::{large_txn_overhead_bytes, transfer_time}};
 use kvorum_storage::{
     journal::NODE_GROUP,
-    txn::{Step, TxnCommand},
+    txn::{Part, Step, TxnCommand},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -129,12 +129,9 @@ impl Router {
         deadline: Instant,
     ) -> Result<Answer, ShardError> {
         let (wait, bytes) = match call {
-            Call::Propose(command, wait) => {
-                let steps = command.part().iter().flat_map(|part| &part.steps).map(|(_, step)| value_bytes(step)).sum();
-                (wait.limit(), steps)
-            }
-            Call::Read(_) => (CALL_TIMEOUT, 0),
-            Call::Snapshot(call) if matches!(**call, SnapshotCall::Read(..)) => (CALL_TIMEOUT, 0),
+            Call::Propose(command, wait) => (wait.limit(), command.part().map_or(0, timed_bytes)),
+            Call::Read(part) => (CALL_TIMEOUT, timed_bytes(part)),
+            Call::Snapshot(call) if let SnapshotCall::Read(_, part) = &**call => (CALL_TIMEOUT, timed_bytes(part)),
             Call::Renew(..) | Call::List | Call::Snapshot(_) => (Duration::ZERO, 0),
         };
         let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + allowance + transfer_time(bytes));
@@ -170,6 +167,12 @@ impl Router {
             leaders.retain(|shard, _| map.shards.contains_key(shard));
         }
     }
+}
+
+/// The size by which a part's time limit grows.
+fn timed_bytes(part: &Part) -> usize {
+    let values: usize = part.steps.iter().map(|(_, step)| value_bytes(step)).sum();
+    values + large_txn_overhead_bytes(part.steps.len())
 }
 
 fn value_bytes(step: &Step) -> usize {

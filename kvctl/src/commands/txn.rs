@@ -52,7 +52,8 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
         return Err(Usage(format!("line {} writes, and {problem}", line.number)).into());
     }
     let access = KeyspaceAccess::open(globals)?;
-    let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT + limits::transfer_time(bytes));
+    let cost_bytes = bytes + limits::large_txn_overhead_bytes(lines.len());
+    let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT + limits::transfer_time(cost_bytes));
     let mut transaction = access.client.transaction().timeout(timeout);
     if let Some(at) = txn.moment.at() {
         transaction = transaction.at(at);

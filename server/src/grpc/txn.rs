@@ -36,6 +36,7 @@ pub(super) fn transaction(request: proto::TransactRequest) -> Result<TxnRequest,
         id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,
         reservation: request.reservation.map(|reservation| reservation.token),
         stamp: Stamp(request.stamp),
+        omits_deleted_values: false,
     })
 }
 

@@ -18,17 +18,28 @@ const RESERVED_NAME: &str = "$serde_json::private::RawValue";
 /// Parses a request body, which must be an object; an empty body counts as `{}`.
 pub fn parse(body: &[u8]) -> Result<Object, Problem> {
     let body = without_byte_order_mark(body);
-    let (values, members) = count_punctuation(body)?;
-    if values > VALUES_MAX {
-        let detail = format!("the body has more than {VALUES_MAX} JSON values: send less in one request");
-        return Err(Problem::over_limit(StatusCode::BAD_REQUEST, "json_values_max", VALUES_MAX, detail));
-    }
-    let document = serde_json::from_slice(if body.is_empty() { b"{}" } else { body })
+    Object::new(String::new(), parse_part(if body.is_empty() { b"{}" } else { body })?)
+}
+
+/// Parses one value of a body.
+pub fn parse_part(text: &[u8]) -> Result<Value, Problem> {
+    let members = check_values(text, VALUES_MAX)?;
+    let document = serde_json::from_slice(text)
         .map_err(|error| Problem::malformed("body", format!("{error}: send one JSON object")))?;
     if count_members(&document) != members {
         return Err(Problem::malformed("body", "has an object with two members of one name: keep one"));
     }
-    Object::new(String::new(), document)
+    Ok(document)
+}
+
+/// Refuses a text with more than `values_max` values without parsing it, and returns the number of its members.
+pub fn check_values(text: &[u8], values_max: usize) -> Result<usize, Problem> {
+    let (values, members) = count_punctuation(text)?;
+    if values > values_max {
+        let detail = format!("the body has more than {values_max} JSON values: send less in one request");
+        return Err(Problem::over_limit(StatusCode::BAD_REQUEST, "json_values_max", values_max, detail));
+    }
+    Ok(members)
 }
 
 pub fn without_byte_order_mark(body: &[u8]) -> &[u8] {

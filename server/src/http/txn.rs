@@ -21,11 +21,12 @@ use crate::{
 use hyper::{HeaderMap, StatusCode};
 use kvorum_api::{
     frame::{Condition, Operation},
+    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
     proto,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json, value::RawValue};
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 /// Longer than any keyspace name. Each operation gets a copy of the default.
 const NAME_BYTES_MAX: usize = 255;
@@ -33,32 +34,41 @@ const NAME_BYTES_MAX: usize = 255;
 /// The members of an operation that may be any JSON.
 const VALUE_MEMBERS: [&str; 2] = ["value", "if_value"];
 
-/// Replaces each value that is a JSON document by its text in `body`. Printing it again would round its numbers and
-/// sort its members.
-fn quote_documents(body: &[u8], lines: &mut [Value]) -> Result<(), Problem> {
+/// JSON values of a whole transaction: enough for the most operations, each with every member.
+const VALUES_MAX: usize = 16 * LARGE_TXN_OPERATIONS_MAX;
+
+/// Returns the body with an empty list of operations, and the text of each. They are parsed one at a time, because a
+/// tree of all would take many times the memory of the body. A malformed body is returned as it is.
+fn split_operations(body: &[u8]) -> Result<(Cow<'_, [u8]>, Vec<&RawValue>), Problem> {
     #[derive(Deserialize)]
     struct RawBody<'a> {
         #[serde(borrow)]
-        operations: Vec<&'a RawValue>,
+        operations: &'a RawValue,
     }
-    let has_document = |line: &Value| VALUE_MEMBERS.into_iter().any(|name| json::is_document(&line[name]));
-    if !lines.iter().any(has_document) {
-        return Ok(());
+    let body = json::without_byte_order_mark(body);
+    json::check_values(body, VALUES_MAX)?;
+    if let Ok(RawBody { operations }) = serde_json::from_slice(body)
+        && let Ok(lines) = serde_json::from_str(operations.get())
+    {
+        let start = operations.get().as_ptr().addr() - body.as_ptr().addr();
+        let end = start + operations.get().len();
+        return Ok(([&body[..start], b"[]", &body[end..]].concat().into(), lines));
     }
-    let malformed = |error: serde_json::Error| Problem::malformed("body", error);
-    let raw: RawBody<'_> = serde_json::from_slice(json::without_byte_order_mark(body)).map_err(malformed)?;
-    for (line, text) in lines.iter_mut().zip(raw.operations) {
-        if !has_document(line) {
-            continue;
+    Ok((body.into(), Vec::new()))
+}
+
+/// Parses an operation, and replaces each value that is a JSON document by its text. Printing it again would round its
+/// numbers and sort its members.
+fn parse_operation(index: usize, text: &RawValue) -> Result<Object, Problem> {
+    let mut line = json::parse_part(text.get().as_bytes())?;
+    for name in VALUE_MEMBERS {
+        if json::is_document(&line[name]) {
+            let members: BTreeMap<String, &RawValue> =
+                serde_json::from_str(text.get()).map_err(|error| Problem::malformed("body", error))?;
+            line[name] = members[name].get().into();
         }
-        let members: BTreeMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(malformed)?;
-        for name in VALUE_MEMBERS {
-            if json::is_document(&line[name]) {
-                line[name] = members[name].get().into();
-            }
-        }
     }
-    Ok(())
+    Object::new(format!("operations[{index}]"), line)
 }
 
 fn condition(line: &mut Object) -> Result<Condition, Problem> {
@@ -161,16 +171,17 @@ pub async fn run(
 }
 
 pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
-    let mut document = json::parse(&request.body)?;
+    let (rest, lines) = split_operations(&request.body)?;
+    let mut document = json::parse(&rest)?;
     let default_keyspace = document.take("keyspace", keyspace)?.unwrap_or_else(|| "default".to_owned());
-    let mut lines = document.require("operations", json::array)?;
+    document.require("operations", json::array)?;
     document.finish()?;
-    txn::check_count(lines.len())?;
-    quote_documents(&request.body, &mut lines)?;
+    txn::check_count_in(&request.frontend().node.map(), lines.len())?;
     let mut operations = Vec::new();
     let mut ttls = TimesToLive::new();
     for (index, line) in lines.into_iter().enumerate() {
-        let mut line = Object::new(format!("operations[{index}]"), line)?;
+        yield_now_and_then(index).await;
+        let mut line = parse_operation(index, line)?;
         let op = line.require("op", json::string)?;
         let keyspace = line.take("keyspace", keyspace)?.unwrap_or_else(|| default_keyspace.clone());
         operations.push(TxnOperation { keyspace, step: step(&op, &mut line)? });
@@ -196,7 +207,8 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         return Err(problem.with("current", current).with("repeated", reply.repeated_request));
     }
     let mut results = ArrayText::default();
-    for (operation, result) in operations.iter().zip(reply.results) {
+    for (index, (operation, result)) in operations.iter().zip(reply.results).enumerate() {
+        yield_now_and_then(index).await;
         results.push(&result_json(operation, result));
     }
     let mut sessions = Map::new();
@@ -214,6 +226,13 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         rest["scope"] = receipt::scope(scope);
     }
     Ok(body::response(body::JSON, results.into_member("results", &rest), HeaderMap::new()))
+}
+
+/// Lets other tasks run while the operations of a large transaction are converted.
+async fn yield_now_and_then(index: usize) {
+    if index > 0 && index.is_multiple_of(TXN_OPERATIONS_MAX) {
+        tokio::task::yield_now().await;
+    }
 }
 
 fn entry_json(entry: &proto::Entry, is_forgotten: bool) -> Value {

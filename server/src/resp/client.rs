@@ -5,8 +5,9 @@
 use super::{
     Server,
     commands::{self, Command, Handler, Spec, numbers},
-    pipeline::{self, Answer, Run, Write},
-    reply::{Code, ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
+    many_keys,
+    pipeline::{Answer, Run, Write},
+    reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
     store::Store,
     tracking::{self, Tracking, redirect::Inbox},
     transaction::{self, Watches},
@@ -19,12 +20,14 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     frame::{Condition, Operation},
-    limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
+    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-const QUEUED_COMMANDS_MAX: usize = 10_000;
-const QUEUED_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+/// Two for each key of the largest transaction, such as a `SET` and an `EXPIRE`.
+const QUEUED_COMMANDS_MAX: usize = 2 * LARGE_TXN_OPERATIONS_MAX;
+/// Its keys twice, its values, and `ELEMENT_BYTES` for each argument.
+const QUEUED_BYTES_MAX: usize = 5 * TXN_BYTES_MAX;
 
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
@@ -48,6 +51,8 @@ pub struct Client {
     pub db: usize,
     pub queue: Option<Queue>,
     pub watches: Watches,
+    /// The memory of `watches`, unless that is empty.
+    pub watched_bytes: usize,
     pub tracking: Option<Tracking>,
     /// Invalidations that other connections redirect to this one.
     pub inbox: Option<Inbox>,
@@ -77,6 +82,7 @@ impl Client {
             db: 0,
             queue: None,
             watches: Watches::new(),
+            watched_bytes: 0,
             tracking: None,
             inbox: None,
             is_subscribed: false,
@@ -99,7 +105,7 @@ impl Client {
 
     /// The memory that it holds for the client.
     pub fn bytes(&self) -> usize {
-        let watched: usize = self.watches.keys().map(|(_, key)| ELEMENT_BYTES + key.len()).sum();
+        let watched = if self.watches.is_empty() { 0 } else { self.watched_bytes };
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
         self.output.buffer.len() + watched + queued + self.tracking.as_ref().map_or(0, Tracking::bytes)
     }
@@ -200,7 +206,7 @@ impl Client {
                 }
                 Err(error) => Step::Done(Err(error)),
             },
-            ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(delete(&args[1..])),
+            ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(Write::delete(&args[1..])),
             ("set" | "setex" | "psetex" | "mset" | "msetex", Handler::Write(run)) => {
                 if let Err(error) = self.store.check_time(|| commands::uses_unix_time(spec.name, &args)) {
                     return Step::Done(Err(error));
@@ -245,7 +251,7 @@ impl Client {
         if let Some(queue) = self.queue.as_mut().filter(|queue| !queue.has_failed) {
             queue.bytes += args.iter().map(|argument| ELEMENT_BYTES + argument.len()).sum::<usize>();
             if queue.bytes > QUEUED_BYTES_MAX || queue.commands.len() == QUEUED_COMMANDS_MAX {
-                let limits = "a transaction has at most 10,000 commands and 32 MiB: split it";
+                let limits = "a transaction has at most 200,000 commands and 80 MiB: split it";
                 return Err(Error::fixed(limits));
             }
             // Copies, which do not keep the input buffer alive.
@@ -272,7 +278,7 @@ impl Client {
             (_, Handler::Session(run)) => run(self, args),
             (_, Handler::Waiting(run) | Handler::Control(run)) => run(self, args).await,
             ("del" | "unlink" | "mget" | "exists" | "touch", _) if args.len() > 1 + TXN_OPERATIONS_MAX => {
-                self.run_in_parts(command).await
+                many_keys::run(&mut self.store, self.db, command).await
             }
             (name, _) => {
                 let mut evaluation = transaction::run_one(&mut self.store, self.db, command).await?;
@@ -287,38 +293,4 @@ impl Client {
             }
         }
     }
-
-    /// Runs a command with more keys than a transaction takes, one part after the other.
-    async fn run_in_parts(&mut self, command: Command) -> Result {
-        let Command { spec, args } = command;
-        let mut count = 0;
-        let mut values = Vec::new();
-        let mut bytes = 0;
-        for (index, keys) in args[1..].chunks(TXN_OPERATIONS_MAX).enumerate() {
-            let replies = if spec.is_write() {
-                pipeline::write(&mut self.store, self.db, &[delete(keys)]).await
-            } else {
-                let part = Command { spec, args: [&args[..1], keys].concat() };
-                transaction::run_one(&mut self.store, self.db, part).await.map(|evaluation| evaluation.replies)
-            };
-            let reply = Reply::from(replies.map(|mut replies| replies.remove(0)));
-            bytes += reply.bytes();
-            match reply {
-                _ if bytes > REPLY_BYTES_MAX => return Err(REPLY_TOO_LARGE),
-                Reply::Error(error) if spec.is_write() && index > 0 => return Err(error.after_a_write()),
-                Reply::Integer(part) => count += part,
-                Reply::Array(part) => values.extend(part),
-                error => return Ok(error),
-            }
-        }
-        Ok(if values.is_empty() { Reply::Integer(count) } else { Reply::Array(values) })
-    }
-}
-
-fn delete(keys: &[Bytes]) -> Write {
-    let delete =
-        |key: &Bytes| Operation::Delete { key: key.clone(), condition: Condition::None, return_previous: true };
-    let keys: BTreeSet<&Bytes> = keys.iter().filter(|key| view::can_exist(key)).collect();
-    let operations = keys.into_iter().map(delete).collect();
-    Write { operations, answer: Answer::RemovedCount }
 }

@@ -12,6 +12,7 @@ mod connection;
 mod cursors;
 mod glob;
 mod key_counts;
+mod many_keys;
 mod parse;
 mod pipeline;
 mod reply;

@@ -6,7 +6,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use kvorum_api::limits::VALUE_BYTES_CEILING;
 use std::ops::Range;
 
-pub const ARGUMENTS_MAX: usize = 1 << 17;
+/// Room for an `MSET` of as many keys as a transaction takes.
+pub const ARGUMENTS_MAX: usize = 1 << 18;
 /// Room for a value of the largest size, and for one to compare with.
 pub const COMMAND_BYTES_MAX: usize = 2 * VALUE_BYTES_CEILING + INLINE_BYTES_MAX;
 const INLINE_BYTES_MAX: usize = 64 << 10;

@@ -10,10 +10,11 @@ use super::{
     reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result},
     statistics::Lookups,
     store::{Commit, GETS_MAX, Outcome, Store, WriteResult, level_of_deletes, only_shard},
+    view::can_exist,
 };
 use crate::frontend::{operation_bytes, router::Keyspace};
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, frame::Operation, limits::TXN_OPERATIONS_MAX};
+use kvorum_api::{Mode, ReadLevel, frame::{Condition, Operation}, limits::TXN_OPERATIONS_MAX};
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -45,6 +46,14 @@ pub struct Run {
 }
 
 impl Write {
+    /// A `DEL` of these keys.
+    pub fn delete(keys: &[Bytes]) -> Self {
+        let delete =
+            |key: &Bytes| Operation::Delete { key: key.clone(), condition: Condition::None, return_previous: true };
+        let keys: BTreeSet<&Bytes> = keys.iter().filter(|key| can_exist(key)).collect();
+        Write { operations: keys.into_iter().map(delete).collect(), answer: Answer::RemovedCount }
+    }
+
     fn bytes(&self) -> usize {
         self.operations.iter().map(operation_bytes).sum()
     }

@@ -20,10 +20,11 @@ use bytes::Bytes;
 use kvorum_api::{
     Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
     frame::{Condition, Entry, Operation},
+    limits::{BATCH_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
     proto::{self, operation_result::Status},
 };
-use kvorum_consensus::txn::WATCH_FEATURE_VERSION;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, yield_if_large};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
 
 /// Keys that are read at once, which bounds the values in memory.
 pub const GETS_MAX: usize = 64;
@@ -175,6 +176,44 @@ impl Store {
         keys: &[Bytes],
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>> {
+        if keys.len() > TXN_OPERATIONS_MAX && level == Some(ReadLevel::Linearizable) {
+            return Box::pin(self.read_by_shard(db, keys)).await;
+        }
+        self.read_with_gets(db, keys, level).await
+    }
+
+    /// Reads many keys of a CP keyspace in few round trips. A transaction that only reads in one shard is not logged,
+    /// and bounds its values by their size, not their number.
+    async fn read_by_shard(&mut self, db: usize, keys: &[Bytes]) -> Result<Vec<Option<Entry>>> {
+        let keyspace = self.keyspace(db).await?;
+        let mut shards: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        for (index, key) in keys.iter().enumerate() {
+            shards.entry(shard_of(&keyspace, key)).or_default().push(index);
+        }
+        let mut entries = vec![None; keys.len()];
+        let mut bytes = 0;
+        let groups: Vec<&[usize]> = shards.values().flat_map(|indexes| indexes.chunks(TXN_OPERATIONS_MAX)).collect();
+        for indexes in groups {
+            let names: Vec<Bytes> = indexes.iter().map(|index| keys[*index].clone()).collect();
+            let found = match self.read_together(names.iter().map(|name| (db, name.clone())).collect()).await {
+                // The values are too large for one transaction.
+                Err(error) if error.code == Code::Err => {
+                    self.read_with_gets(db, &names, Some(ReadLevel::Linearizable)).await?
+                }
+                found => found?,
+            };
+            bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
+            if bytes > REPLY_BYTES_MAX {
+                return Err(REPLY_TOO_LARGE);
+            }
+            for (index, entry) in indexes.iter().zip(found) {
+                entries[*index] = entry;
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn read_with_gets(&mut self, db: usize, keys: &[Bytes], level: Option<ReadLevel>) -> Result<Vec<Option<Entry>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for keys in keys.chunks(GETS_MAX) {
@@ -207,10 +246,11 @@ impl Store {
         entries
     }
 
-    /// Applies the writes as a batch if they are in one shard, and else as a transaction.
+    /// Applies the writes as a batch if they fit into one, and else as a transaction.
     pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
         let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
+            && commit.writes.len() <= BATCH_OPERATIONS_MAX
             && commit.reservation.is_none()
             && let Some(db) = commit.writes.first().map(|(db, _)| *db)
             && commit.writes.iter().all(|(other, _)| *other == db)
@@ -253,6 +293,7 @@ impl Store {
     }
 
     async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
+        yield_if_large(commit.writes.len() + commit.checks.len()).await;
         let targets = self.targets(&commit.writes);
         // The watches come first, because a step sees the writes of those before it.
         let watch_count = commit.watches.len();
@@ -269,7 +310,8 @@ impl Store {
         for (db, key) in commit.discarded {
             operations.push(self.operation(db, Step::BreakWatches(key)));
         }
-        let request = TxnRequest { operations, reservation: commit.reservation, ..TxnRequest::default() };
+        let reservation = commit.reservation;
+        let request = TxnRequest { operations, reservation, omits_deleted_values: true, ..TxnRequest::default() };
         let reply = match self.session.transact(&self.caller, request).await {
             Err(error) if error.is(&Reason::TxnConflict) => return Ok(Outcome::Conflict),
             reply => reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?,

@@ -7,14 +7,14 @@
 //! **Invariant.** Each attempt has the next sequence number of the request id, and a shard stores failed outcomes too.
 //! So a repeated request meets the same outcomes in the same order, and applies nothing twice.
 
-use super::txn::{Step, TxnCall, TxnOperation, TxnRequest};
+use super::txn::{Step, TxnCall, TxnOperation, TxnRequest, cost_bytes};
 use crate::{
     error::{Error, RETRY_LATER, Reason},
     frontend::{RequestId, convert::malformed},
 };
 use kvorum_api::{
     frame::{Condition, Operation},
-    limits::REQUEST_OUTCOMES_MAX,
+    limits::{REQUEST_OUTCOMES_MAX, transfer_time},
     proto,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,14 +85,15 @@ pub async fn transact(
     if ttls.is_empty() {
         return call.transact(request).await;
     }
-    let timeout = call.timeout.unwrap_or(call.frontend.limits.request_timeout_default);
+    let default_timeout = call.frontend.limits.request_timeout_default + transfer_time(cost_bytes(&request.operations));
+    let timeout = call.timeout.unwrap_or(default_timeout);
     let started = Instant::now();
     // A counter is created once and added to often.
     let mut new = BTreeSet::new();
     for repeats in 0..ATTEMPTS_MAX {
         let Attempt { operations, origins } = Attempt::new(&request.operations, ttls, &new);
         let id = request.id.map(|id| RequestId { sequence: id.sequence + repeats, ..id });
-        let attempt = TxnRequest { operations, id, reservation: request.reservation.clone(), stamp: request.stamp };
+        let attempt = TxnRequest { operations, id, reservation: request.reservation.clone(), ..request };
         let reply = call.transact(attempt).await.map_err(name_the_cause)?;
         let failed = reply.failure.as_ref().and_then(|failure| origins.get(failure.operation as usize));
         let Some(&Origin { index, is_guess: true, .. }) = failed else { return Ok(without_guesses(reply, &origins)) };

@@ -127,7 +127,7 @@ async fn txn_applies_a_file_once_and_names_the_line_that_failed() {
     );
     txn(&cluster, &astray, &[]).await.refused(&["line 2: unknown keyspace \"nowhere\""]);
     txn(&cluster, r#"{"op":"get","key":"a"}"#, &["--request-id", id]).await.refused(&["read-only"]);
-    txn(&cluster, &"{\"op\":\"get\",\"key\":\"a\"}\n".repeat(1_001), &[]).await.refused(&["txn_operations_max"]);
+    txn(&cluster, &"{\"op\":\"get\",\"key\":\"a\"}\n".repeat(100_001), &[]).await.refused(&["txn_operations_max"]);
     let puts: String = (0..20).map(|key| format!("{}\n", json!({ "op": "incr", "key": key.to_string() }))).collect();
     txn(&cluster, &puts, &["-k", "data"]).await.ok();
     let file = cluster.root().join("txn.jsonl");

@@ -278,7 +278,7 @@ async fn bad_transactions_are_refused_with_the_reason_and_write_nothing() {
     assert_refused(begun().put("data", "", "1").await, "key is empty");
     assert_refused(begun().put("data", "b", vec![0; 2 << 20]).await, "value_bytes_max");
     assert_refused(begun().scan("data", ..).await, "scan");
-    assert_refused((0..999).fold(begun(), |all, _| all.get("data", "a")).await, "txn_operations_max");
+    assert_refused((0..99_999).fold(begun(), |all, _| all.get("data", "a")).await, "txn_operations_max");
     assert_refused((0..17).fold(begun(), |all, _| all.put("data", "b", vec![0; 1 << 20])).await, "txn_bytes_max");
     assert_refused(client.transaction().await, "at least one");
 

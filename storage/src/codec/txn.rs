@@ -8,7 +8,7 @@
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
-//!             8 attach │ key │ lease    9 ensure │ key
+//!             8 attach │ key │ lease    9 ensure │ key    10 remove │ key
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
 //!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
@@ -89,6 +89,7 @@ tagged!(Cause {
     5 => TooManyRows {},
     6 => TooManyLeases {},
     7 => NoLease {},
+    8 => TooManyStoredBytes {},
 });
 tagged!(Step {
     1 => Write { 0: table, 1: operation },
@@ -100,6 +101,7 @@ tagged!(Step {
     7 => CheckSpan { 0: span, 1: fingerprint },
     8 => Attach { 0: key, 1: lease },
     9 => Ensure { 0: key },
+    10 => Remove { 0: key },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },
@@ -233,6 +235,8 @@ mod tests {
         assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
         assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");
         assert_eq!(hex(encode_row(&Step::Ensure(Key(Table::Leases, "w".into())))), "0109010000000177");
+        assert_eq!(hex(encode_row(&Step::Remove(Key(Table::Data, "k".into())))), "010a00000000016b");
+        assert_eq!(hex(encode_row(&Cause::TooManyStoredBytes)), "0108");
         assert_eq!(hex(encode_row(&TxnCommand::Barrier)), "0108");
         assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");
         assert_eq!(hex(encode_row(&TxnOutcome::Frozen)), "0107");

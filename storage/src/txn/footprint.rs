@@ -5,6 +5,9 @@ use crate::command::WriteCommand;
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding};
 
+/// With at most this many spans or keys, comparing every pair is faster than sorting.
+const PAIRWISE_MAX: usize = 16;
+
 /// What a request keeps after its command is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
@@ -93,15 +96,32 @@ impl Footprint {
             let found = large.keys.binary_search_by(|(other, _)| other.cmp(key));
             found.is_ok_and(|at| counts_reads || *is_write || large.keys[at].1)
         });
-        let covers_key = |spans: &[Span], keys: &[(Key, bool)]| {
-            let counted = || keys.iter().filter(|(_, is_write)| counts_reads || *is_write);
-            spans.iter().any(|span| counted().any(|(key, _)| span.contains(key)))
-        };
         shares_key
-            || covers_key(&self.spans, &other.keys)
-            || covers_key(&other.spans, &self.keys)
+            || covers_key(&self.spans, &other.keys, counts_reads)
+            || covers_key(&other.spans, &self.keys, counts_reads)
             || counts_reads && self.spans.iter().any(|left| other.spans.iter().any(|right| may_overlap(left, right)))
     }
+}
+
+/// Whether a span contains a key that is written, or with `counts_reads`, any key.
+fn covers_key(spans: &[Span], keys: &[(Key, bool)], counts_reads: bool) -> bool {
+    let counted = || keys.iter().filter(|(_, is_write)| counts_reads || *is_write).map(|(key, _)| key);
+    if spans.len().min(keys.len()) <= PAIRWISE_MAX {
+        return spans.iter().any(|span| counted().any(|key| span.contains(key)));
+    }
+    for group in [Sharding::Range, Sharding::Hash] {
+        let mut spans = spans.iter().filter(|span| span.sharding == group).peekable();
+        let Some(first) = spans.peek() else { continue };
+        let mut sorted: Vec<(Table, &[u8])> = counted().map(|key| (key.0, first.bounded_part(&key.1))).collect();
+        sorted.sort_unstable();
+        for span in spans {
+            let at = sorted.partition_point(|key| *key < (span.table, &span.bounds.start[..]));
+            if sorted.get(at).is_some_and(|(table, key)| *table == span.table && span.bounds.contains(key)) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 fn may_overlap(left: &Span, right: &Span) -> bool {
@@ -125,6 +145,26 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn search_of_many_spans_agrees_with_a_check_of_every_pair(
+            keys in prop::collection::vec(any::<([u8; 3], bool)>(), 17..24),
+            spans in prop::collection::vec((0u8..255, any::<bool>(), any::<bool>()), 17..24),
+            counts_reads: bool,
+        ) {
+            let key = |(bytes, is_write): ([u8; 3], bool)| (Key(Table::Data, bytes.to_vec().into()), is_write);
+            let keys: Vec<_> = keys.into_iter().map(key).collect();
+            let span = |(start, is_hashed, is_data): (u8, bool, bool)| Span {
+                table: if is_data { Table::Data } else { Table::Leases },
+                sharding: if is_hashed { Sharding::Hash } else { Sharding::Range },
+                bounds: PlacementRange { start: vec![start].into(), end: Some(vec![start + 1].into()) },
+            };
+            let spans: Vec<_> = spans.into_iter().map(span).collect();
+            let expected = spans.iter().any(|span| {
+                keys.iter().any(|(key, is_write)| (counts_reads || *is_write) && span.contains(key))
+            });
+            prop_assert_eq!(covers_key(&spans, &keys, counts_reads), expected);
+        }
+
         #[test]
         fn overlap_agrees_with_a_check_of_every_key(left in footprint(), right in footprint(), counts_reads: bool) {
             let access = |footprint: &Footprint, key: &Key| {

@@ -25,12 +25,18 @@ use crate::{
     history::{HistoryCommand, HistoryGrant, HistoryRefusal},
 };
 use bytes::Bytes;
-use kvorum_api::{PlacementRange, ShardId, Sharding, Stamp, Version, limits::OUTCOME_VALUE_BYTES_MAX};
+use kvorum_api::{
+    PlacementRange, ShardId, Sharding, Stamp, Version,
+    limits::{OUTCOME_VALUE_BYTES_MAX, TXN_OPERATIONS_MAX},
+};
 use std::{fmt, sync::Arc};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The first feature version with transactions and leases.
 pub const FEATURE_VERSION_MIN: u32 = 4;
+
+/// Bytes of all values that are stored with a request id. Only a large transaction can have more.
+const OUTCOME_BYTES_MAX: usize = TXN_OPERATIONS_MAX * OUTCOME_VALUE_BYTES_MAX;
 
 /// One attempt at a transaction: when it began, and its coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,8 +80,13 @@ impl Span {
 
     #[must_use]
     pub fn contains(&self, Key(table, key): &Key) -> bool {
+        *table == self.table && self.bounds.contains(self.bounded_part(key))
+    }
+
+    /// The part of a row's key to which the bounds apply.
+    fn bounded_part<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let skipped = if self.sharding == Sharding::Hash { kvorum_api::placement::HASH_BYTES } else { 0 };
-        *table == self.table && self.bounds.contains(key.get(skipped..).unwrap_or_default())
+        key.get(skipped..).unwrap_or_default()
     }
 }
 
@@ -97,6 +108,8 @@ pub enum Step {
     Attach(Key, u64),
     /// Creates the row, empty, unless it exists, and returns its version. Needs feature version 5.
     Ensure(Key),
+    /// Deletes the row, and returns the version that it had. Needs feature version 5.
+    Remove(Key),
 }
 
 /// What a step reads or writes.
@@ -114,6 +127,7 @@ impl Step {
             }
             Step::Touch(Key(table, key))
             | Step::Ensure(Key(table, key))
+            | Step::Remove(Key(table, key))
             | Step::DeleteVersion(Key(table, key), _)
             | Step::Attach(Key(table, key), _) => Target::Row { table: *table, key, is_write: true },
             Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),
@@ -306,6 +320,8 @@ pub enum Cause {
     TooManyLeases = 6,
     /// A check or renewal of a lease that has ended.
     NoLease = 7,
+    /// The rows of a large transaction hold more than `LARGE_TXN_STORED_BYTES_MAX`.
+    TooManyStoredBytes = 8,
 }
 
 impl From<OperationStatus> for Cause {
@@ -318,13 +334,18 @@ impl From<OperationStatus> for Cause {
     }
 }
 
-/// A verdict without the values that are too large to be stored with a request id.
+/// A verdict without the values that are too large to be stored with a request id, alone or together.
 pub fn without_large_values(verdict: &Verdict) -> Verdict {
-    let trim = |found: &Previous| match found {
-        Previous::Found(entry) if entry.value.as_ref().is_some_and(|value| value.len() > OUTCOME_VALUE_BYTES_MAX) => {
-            Previous::VersionOnly(entry.version)
+    let mut bytes_left = OUTCOME_BYTES_MAX;
+    let mut trim = |found: &Previous| {
+        if let Previous::Found(entry) = found {
+            let bytes = entry.value.as_ref().map_or(0, Bytes::len);
+            if bytes > OUTCOME_VALUE_BYTES_MAX.min(bytes_left) {
+                return Previous::VersionOnly(entry.version);
+            }
+            bytes_left -= bytes;
         }
-        small => small.clone(),
+        found.clone()
     };
     match verdict {
         Ok(results) => Ok(results.iter().map(|it| StepResult { found: trim(&it.found), ..it.clone() }).collect()),

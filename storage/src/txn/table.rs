@@ -17,7 +17,7 @@ use crate::{
     keys::{self, MetaKind},
 };
 use bytes::Bytes;
-use kvorum_api::{ShardId, Stamp, Version};
+use kvorum_api::{ShardId, Stamp, Version, limits::TXN_OPERATIONS_MAX};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -128,7 +128,8 @@ impl Holder {
 pub(crate) struct Records {
     holders: BTreeMap<TxnId, Holder>,
     by_key: BTreeMap<Key, Vec<TxnId>>,
-    with_spans: BTreeSet<TxnId>,
+    /// The holders that every request is compared with, and that are not in `by_key`.
+    unindexed: BTreeSet<TxnId>,
     /// Released by the batch that is being applied.
     releasing: Vec<Holder>,
     pub(crate) commits: BTreeMap<TxnId, CommitRecord>,
@@ -169,11 +170,14 @@ impl Records {
     }
 
     fn insert(&mut self, id: TxnId, prepared: PreparedPart, stamp: Stamp) {
-        for (key, _) in &prepared.footprint.keys {
-            self.by_key.entry(key.clone()).or_default().push(id);
-        }
-        if !prepared.footprint.spans.is_empty() {
-            self.with_spans.insert(id);
+        let footprint = &prepared.footprint;
+        // Indexing the keys of a large transaction would keep the shard's readers out of the table for long.
+        if footprint.has_spans() || footprint.keys.len() > TXN_OPERATIONS_MAX {
+            self.unindexed.insert(id);
+        } else {
+            for (key, _) in &footprint.keys {
+                self.by_key.entry(key.clone()).or_default().push(id);
+            }
         }
         self.holders.insert(id, Holder { prepared, stamp, signal: watch::Sender::new(()) });
     }
@@ -181,14 +185,15 @@ impl Records {
     /// Releases a holder's locks for the commands that follow, and returns its intents.
     pub(crate) fn release(&mut self, id: TxnId) -> Vec<Intent> {
         let Some(mut holder) = self.holders.remove(&id) else { return Vec::new() };
-        for (key, _) in &holder.prepared.footprint.keys {
-            let Some(ids) = self.by_key.get_mut(key) else { continue };
-            ids.retain(|other| *other != id);
-            if ids.is_empty() {
-                self.by_key.remove(key);
+        if !self.unindexed.remove(&id) {
+            for (key, _) in &holder.prepared.footprint.keys {
+                let Some(ids) = self.by_key.get_mut(key) else { continue };
+                ids.retain(|other| *other != id);
+                if ids.is_empty() {
+                    self.by_key.remove(key);
+                }
             }
         }
-        self.with_spans.remove(&id);
         let intents = std::mem::take(&mut holder.prepared.intents);
         self.releasing.push(holder);
         intents
@@ -205,9 +210,9 @@ impl Records {
 
     /// The holders that may share a key with `footprint`, except the reservation `own`.
     fn near(&self, footprint: &Footprint, own: Option<TxnId>) -> impl Iterator<Item = &Holder> {
-        let ids: BTreeSet<TxnId> = if footprint.spans.is_empty() {
+        let ids: BTreeSet<TxnId> = if footprint.spans.is_empty() && footprint.keys.len() <= TXN_OPERATIONS_MAX {
             let named = footprint.keys.iter().filter_map(|(key, _)| self.by_key.get(key)).flatten();
-            named.chain(&self.with_spans).copied().collect()
+            named.chain(&self.unindexed).copied().collect()
         } else {
             self.holders.keys().copied().collect()
         };

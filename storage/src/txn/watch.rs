@@ -8,15 +8,15 @@
 
 use super::{Key, Table};
 use bytes::Bytes;
-use kvorum_api::Version;
+use kvorum_api::{Version, limits::LARGE_TXN_OPERATIONS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The first feature version with watch markers.
 pub const FEATURE_VERSION_MIN: u32 = 5;
 
-/// Markers of one shard. Beyond this the oldest goes.
-const MARKERS_MAX: usize = 10_000;
+/// Markers of one shard. Beyond this the oldest goes, so the largest watch must leave room for others.
+const MARKERS_MAX: usize = LARGE_TXN_OPERATIONS_MAX + 10_000;
 /// Watchers do not remove markers, and a shard that has any pays for them in every write.
 const AGE_MS_MAX: u64 = 3_600_000;
 /// Old markers that one log entry removes, which keeps applying it short.
@@ -81,7 +81,7 @@ mod tests {
         let mut markers = Markers::default();
         let row = |number: u64| marker(&number.to_be_bytes()).1;
         for number in 0..=MARKERS_MAX as u64 {
-            assert!(markers.due(0).is_empty());
+            assert!(number < MARKERS_MAX as u64 || markers.due(0).is_empty());
             markers.set(row(number), Some(Version { stamp: Stamp::from_ms(number), ..Version::default() }));
         }
         assert_eq!(markers.due(0), [row(0)]);

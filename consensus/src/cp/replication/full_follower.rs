@@ -144,6 +144,6 @@ pub(crate) fn deletes_keys(command: &Command) -> bool {
             .part()
             .iter()
             .flat_map(|part| &part.steps)
-            .any(|(_, step)| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }))),
+            .any(|(_, step)| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }) | Step::Remove(_))),
     }
 }

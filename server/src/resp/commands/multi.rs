@@ -3,15 +3,17 @@
 use crate::{
     resp::{
         client::{Client, Queue},
-        reply::{Code, Error, OK, Reply, Result},
+        commands::Command,
+        pipeline::{self, Write},
+        reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
         store::Store,
         transaction::{Transaction, Watch, needs_cp},
         view::can_exist,
     },
-    services::txn::check_count,
+    services::txn::check_count_in,
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel};
+use kvorum_api::{Mode, ReadLevel, limits::{LARGE_TXN_OPERATIONS_MAX, TXN_OPERATIONS_MAX}};
 use std::collections::BTreeSet;
 
 pub fn multi(client: &mut Client, _: &[Bytes]) -> Result {
@@ -37,11 +39,26 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
             tracking.note_read(client.db, command);
         }
     }
+    if watches.is_empty()
+        && is_large_delete(&queue.commands)
+        && client.store.keyspace(client.db).await?.row.mode == Mode::Cp
+    {
+        let writes: Vec<Write> = queue.commands.iter().map(|command| Write::delete(&command.args[1..])).collect();
+        return Ok(Reply::Array(pipeline::write(&mut client.store, client.db, &writes).await?));
+    }
     let transaction =
         Transaction { store: &mut client.store, db: client.db, commands: &queue.commands, watches: Some(&watches) };
     let Some(evaluation) = transaction.run().await? else { return Ok(Reply::NullArray) };
     client.db = evaluation.db;
     Ok(Reply::Array(evaluation.replies))
+}
+
+/// Whether the commands only delete, as when a cache is cleared by a pattern. The shards then count the keys, so the
+/// node fetches no value, and a concurrent write to one of the many keys is no conflict.
+fn is_large_delete(commands: &[Command]) -> bool {
+    let keys: usize = commands.iter().map(|command| command.args.len() - 1).sum();
+    (TXN_OPERATIONS_MAX + 1..=LARGE_TXN_OPERATIONS_MAX).contains(&keys)
+        && commands.iter().all(|command| matches!(command.spec.name, "del" | "unlink"))
 }
 
 pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
@@ -50,19 +67,19 @@ pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     // Copies, which do not keep the input buffer alive.
     let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
     let keys = Vec::from_iter(keys);
-    check_count(client.watches.len() + keys.len())?;
-    match start_watches(&mut client.store, db, &keys).await {
-        Ok(watches) => {
-            client.watches.extend(keys.into_iter().map(|key| (db, key)).zip(watches));
-            Ok(OK)
-        }
+    check_count_in(&client.store.server.frontend.node.map(), client.watches.len() + keys.len())?;
+    let (watches, reply) = match start_watches(&mut client.store, db, &keys).await {
+        Ok(watches) => (watches, Ok(OK)),
         // A pipeline goes on after the error, and its `EXEC` must not commit unguarded.
-        Err(error) if error.code == Code::TryAgain => {
-            client.watches.extend(keys.into_iter().map(|key| ((db, key), Watch::Broken)));
-            Err(error)
-        }
-        Err(error) => Err(error),
+        Err(error) if error.code == Code::TryAgain => (vec![Watch::Broken; keys.len()], Err(error)),
+        Err(error) => return Err(error),
+    };
+    if client.watches.is_empty() {
+        client.watched_bytes = 0;
     }
+    client.watched_bytes += keys.iter().map(|key| ELEMENT_BYTES + key.len()).sum::<usize>();
+    client.watches.extend(keys.into_iter().map(|key| (db, key)).zip(watches));
+    reply
 }
 
 /// Returns one watch for each key.

@@ -8,7 +8,7 @@ pub mod optimistic;
 mod request;
 
 pub use convert::encode;
-pub use request::{Step, TxnOperation, TxnRequest, check_count};
+pub use request::{Step, TxnOperation, TxnRequest, check_count, check_count_in, cost_bytes};
 
 use super::snapshot::Moment;
 use crate::{
@@ -27,7 +27,7 @@ use futures::future::{BoxFuture, try_join_all};
 use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{
     Action, Lease, LeaseId, LeaseInfo, Leases, PendingPart, PendingState, Reply, Request, Reservation, Transactions,
-    TxnError,
+    TxnError, yield_if_large,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -77,11 +77,9 @@ impl<'a> TxnCall<'a> {
     pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
-            // Each of these comes with another operation on its key, and the key counts once.
-            let is_companion = |step: &Step| matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_));
-            check_count(operations.iter().filter(|operation| !is_companion(&operation.step)).count())?;
+            request::check_size(&self.frontend.node.map(), operations)?;
             let token_bytes = request.reservation.as_ref().map_or(0, Bytes::len);
-            let bytes = operations.iter().map(TxnOperation::bytes).sum::<usize>() + token_bytes;
+            let bytes = cost_bytes(operations) + token_bytes;
             let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
             call.transact(request, &self.trace).await
         };
@@ -92,9 +90,8 @@ impl<'a> TxnCall<'a> {
     pub async fn transact_at(&self, request: TxnRequest, at: &ReadAt) -> Result<proto::TransactAtReply, Error> {
         let work = async {
             let operations = &request.operations;
-            check_count(operations.len())?;
-            let bytes = operations.iter().map(TxnOperation::bytes).sum();
-            let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
+            request::check_size(&self.frontend.node.map(), operations)?;
+            let call = self.admit(operations.iter().map(TxnOperation::intent), cost_bytes(operations))?;
             call.transact_at(request, at, &self.trace).await
         };
         self.counted(Op::Txn, work).await
@@ -104,9 +101,9 @@ impl<'a> TxnCall<'a> {
     /// to write.
     pub async fn reserve(&self, keys: Vec<TxnOperation>) -> Result<Bytes, Error> {
         let work = async {
-            check_count(keys.len())?;
+            request::check_size(&self.frontend.node.map(), &keys)?;
             let intents = keys.iter().map(|it| Intent::Grant(Need { action: Permission::Write, ..it.need_to_read() }));
-            let call = self.admit(intents, keys.iter().map(TxnOperation::bytes).sum())?;
+            let call = self.admit(intents, cost_bytes(&keys))?;
             let actions = call.actions(keys).await?;
             Ok(call.transactions().reserve(actions, call.timeout).await?.encode())
         };
@@ -205,7 +202,7 @@ impl<'a> OpenCall<'a> {
 
     async fn transact(&self, request: TxnRequest, trace: &str) -> Result<proto::TransactReply, Error> {
         let frontend = self.frontend;
-        let TxnRequest { operations, id, reservation, mut stamp } = request;
+        let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values } = request;
         let mut id = id.map(validate::request_id).transpose()?;
         if let Some(id) = &mut id {
             let reveals_value = operations.iter().any(|operation| operation.step.reveals_value());
@@ -228,7 +225,7 @@ impl<'a> OpenCall<'a> {
         try_join_all(checks).await?;
         let timeout = self.timeout.saturating_sub(started.elapsed());
         let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
-        let request = Request { id, principal: self.authorizer.author(), reservation, actions };
+        let request = Request { id, principal: self.authorizer.author(), reservation, actions, omits_deleted_values };
         self.run(&header, &keys, Box::pin(self.transactions().transact(request, timeout))).await
     }
 
@@ -273,6 +270,7 @@ impl<'a> OpenCall<'a> {
             }
             Err(_) => work.await.map_err(E::into)?,
         };
+        yield_if_large(keys.len()).await;
         let map = frontend.node.map();
         let sessions = std::mem::take(&mut reply.sessions);
         let mut reply = proto::TransactReply { stamp: frontend.node.stamp().0, ..convert::reply(keys, reply) };
@@ -369,6 +367,7 @@ impl<'a> OpenCall<'a> {
     }
 
     async fn actions(&self, operations: Vec<TxnOperation>) -> Result<Vec<(KeyspaceId, Action)>, Error> {
+        yield_if_large(operations.len()).await;
         let mut bytes = 0;
         let mut actions = Vec::with_capacity(operations.len());
         let map = self.frontend.node.map();
@@ -385,6 +384,7 @@ impl<'a> OpenCall<'a> {
             actions.push((keyspace.row.id, action));
             last = Some(keyspace);
         }
+        yield_if_large(actions.len()).await;
         Ok(actions)
     }
 }

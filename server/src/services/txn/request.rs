@@ -12,13 +12,15 @@ use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
-    limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
+    limits::{KEY_BYTES_MAX, LARGE_TXN_FEATURE_VERSION, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGES_MAX, large_txn_overhead_bytes},
 };
 use kvorum_consensus::{
-    metadata::KeyspaceRow,
+    metadata::{ClusterMap, KeyspaceRow},
     txn::{Action, LeaseId, RangeCheck},
 };
 use std::slice;
+
+const SPLIT: &str = "split the transaction";
 
 #[derive(Clone, Debug, Default)]
 pub struct TxnRequest {
@@ -29,6 +31,8 @@ pub struct TxnRequest {
     pub reservation: Option<Bytes>,
     /// The highest stamp that the caller has seen.
     pub stamp: Stamp,
+    /// Lets an unconditional delete that asks for the previous entry return only its version.
+    pub omits_deleted_values: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -90,6 +94,16 @@ impl Step {
         }
     }
 
+    /// What counts against `txn_bytes_max` in a large transaction. The framing of its operations takes the room that
+    /// a log entry otherwise has for the bounds of ranges, and for the two copies of a key that attach it to a lease.
+    fn logged_bytes(&self) -> usize {
+        match self {
+            Step::Write { operation, lease: Some(_) } => self.data_bytes() + 2 * operation.key().len(),
+            Step::Scan { range, .. } | Step::CheckRange { range, .. } => range.start.len() + range.end.len(),
+            _ => self.data_bytes(),
+        }
+    }
+
     pub(super) fn reveals_value(&self) -> bool {
         match self {
             Step::Write { operation, .. } => reveals_value(operation),
@@ -122,8 +136,7 @@ impl TxnOperation {
         }
     }
 
-    /// Its size, for admission and for the default timeout.
-    pub(super) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         let rest = match &self.step {
             Step::Scan { range, .. } => range.start.len() + range.end.len(),
             Step::CheckRange { range, fingerprint } => range.start.len() + range.end.len() + fingerprint.len(),
@@ -133,23 +146,59 @@ impl TxnOperation {
     }
 }
 
+/// The size of a transaction, for admission and for the default timeout.
+#[must_use]
+pub fn cost_bytes(operations: &[TxnOperation]) -> usize {
+    let overhead = large_txn_overhead_bytes(operations.len().min(LARGE_TXN_OPERATIONS_MAX));
+    operations.iter().map(TxnOperation::bytes).sum::<usize>() + overhead
+}
+
+fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
+    Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
+}
+
 /// Refuses too many operations.
 ///
 /// # Errors
-/// There are more than a transaction takes.
+/// There are more than a transaction takes in any cluster.
 pub fn check_count(count: usize) -> Result<(), Refused> {
+    if count > LARGE_TXN_OPERATIONS_MAX {
+        return Err(over_limit("operations", count, "txn_operations_max", LARGE_TXN_OPERATIONS_MAX, SPLIT));
+    }
+    Ok(())
+}
+
+/// As [`check_count`], for the feature version of a cluster.
+///
+/// # Errors
+/// There are more than a transaction takes in this cluster.
+pub fn check_count_in(map: &ClusterMap, count: usize) -> Result<(), Refused> {
+    if count > TXN_OPERATIONS_MAX && map.feature_version.0 < LARGE_TXN_FEATURE_VERSION {
+        let fix = "split the transaction, or upgrade every node and run `kvctl cluster upgrade finalize`, which raises \
+                   the limit to 100000";
+        return Err(over_limit("operations", count, "txn_operations_max", TXN_OPERATIONS_MAX, fix));
+    }
+    check_count(count)
+}
+
+/// Refuses too many operations, and what else only a large transaction can have too much of.
+pub(super) fn check_size(map: &ClusterMap, operations: &[TxnOperation]) -> Result<(), Refused> {
+    let steps = || operations.iter().map(|operation| &operation.step);
+    // Each of these comes with another operation on its key, and the key counts once.
+    let count = steps().filter(|step| !matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_))).count();
+    check_count_in(map, count)?;
     if count <= TXN_OPERATIONS_MAX {
         return Ok(());
     }
-    let actual = count as u64;
-    let max = TXN_OPERATIONS_MAX as u64;
-    Err(Refused::OverLimit {
-        field: "operations",
-        actual,
-        limit: "txn_operations_max",
-        max,
-        fix: "split the transaction",
-    })
+    let ranges = steps().filter(|step| matches!(step, Step::Scan { .. } | Step::CheckRange { .. })).count();
+    if ranges > TXN_RANGES_MAX {
+        return Err(over_limit("ranges", ranges, "txn_ranges_max", TXN_RANGES_MAX, "use fewer, wider ranges"));
+    }
+    let bytes = steps().map(Step::logged_bytes).sum();
+    if bytes > TXN_BYTES_MAX {
+        return Err(over_limit("operations", bytes, "txn_bytes_max", TXN_BYTES_MAX, SPLIT));
+    }
+    Ok(())
 }
 
 /// Refuses what a transaction at a moment cannot honour.
@@ -193,15 +242,7 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
         }
     };
     if *bytes > TXN_BYTES_MAX {
-        let actual = *bytes as u64;
-        let max = TXN_BYTES_MAX as u64;
-        return Err(Refused::OverLimit {
-            field: "operations",
-            actual,
-            limit: "txn_bytes_max",
-            max,
-            fix: "split the transaction",
-        });
+        return Err(over_limit("operations", *bytes, "txn_bytes_max", TXN_BYTES_MAX, SPLIT));
     }
     Ok(action)
 }

@@ -25,7 +25,7 @@ fn malformed_input_ends_the_connection(node: &Kvd) {
     let cases = [
         ("*x\r\n", "invalid multibulk length"),
         ("*99999999999999999999999999\r\n", "invalid multibulk length"),
-        ("*2000000000\r\n", "at most 131072 arguments"),
+        ("*2000000000\r\n", "at most 262144 arguments"),
         ("*1\r\n$-5\r\n", "invalid bulk length"),
         ("*1\r\n$9223372036854775807\r\n", "at most 16 MiB"),
         ("*1\r\n$4\r\nPINGxx", "invalid CRLF"),
@@ -54,8 +54,8 @@ fn unusual_input_is_served(node: &Kvd) {
     redis.expect("NO\r\n+OK x\x1b", "-ERR unknown command 'NO  +OK', with args beginning with: 'x ' ");
     redis.send("CLIENT REPLY SKIP\r\nECHO a\r\nECHO b\r\nCLIENT REPLY OFF\r\nECHO c\r\nCLIENT REPLY ON\r\n");
     assert_eq!([redis.read(), redis.read()], ["$1 b", "+OK"]);
-    let replies = redis.pipeline(&[vec!["MULTI"], vec!["PING"; 10_001], vec!["EXEC"]].concat());
-    assert!(replies[10_001].contains("at most 10,000 commands") && replies[10_002].starts_with("-EXECABORT"));
+    let replies = redis.pipeline(&[vec!["MULTI"], vec!["PING"; 200_001], vec!["EXEC"]].concat());
+    assert!(replies[200_001].contains("at most 200,000 commands") && replies[200_002].starts_with("-EXECABORT"));
 
     let mut socket = tcp(node);
     socket.write_all(b"INCR once\r\nINCR once\r\n").unwrap();

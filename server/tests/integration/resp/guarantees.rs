@@ -178,7 +178,6 @@ fn limits_are_named(cluster: &Cluster) {
         assert!(replies[index].starts_with("-ERR") && replies[index].contains(cause), "{}", replies[index]);
     }
     let many = |suffix: &str| (0..1_500).map(|key| format!(" many{key}{suffix}")).collect::<String>();
-    assert!(redis.call(&format!("MSET{}", many(" x"))).contains("txn_operations_max"));
     redis.pipeline(&(0..1_500).map(|key| format!("SET many{key} x")).collect::<Vec<_>>());
     assert_eq!(strings(&redis.call(&format!("MGET{}", many("")))), ["x"; 1_500]);
     redis.expect(&format!("DEL{}", many("")), ":1500");

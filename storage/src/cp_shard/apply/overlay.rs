@@ -118,9 +118,12 @@ impl OverlayCursor {
     /// The next row, or `None` at the end.
     pub(crate) fn next(&mut self, overlay: &mut BatchOverlay<'_>) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         self.look_ahead(overlay)?;
+        // Without this bound every step would pass over all the pending deletes that lie ahead.
+        let next_stored = self.peeked.as_ref().map(|(key, _)| key);
         let pending = overlay
             .batch
             .point_edits(self.column, &self.range)
+            .take_while(|(key, _)| next_stored.is_none_or(|stored| *key < stored))
             .find_map(|(key, value)| value.map(|value| (key.clone(), value.clone())));
         let row = match (self.peeked.take(), pending) {
             (Some(stored), Some(pending)) if pending.0 < stored.0 => {

@@ -22,7 +22,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, MergeRule, PlacementRange, Sharding, Version,
-    limits::{LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX},
+    limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGE_ROWS_MAX},
 };
 use std::collections::BTreeMap;
 
@@ -93,6 +93,9 @@ struct Evaluator<'a, Source> {
     expires_ms: Option<u64>,
     rows_read: usize,
     bytes_read: usize,
+    /// The user's stored rows that steps have named, even if expired, and the bytes of their values.
+    stored_rows: usize,
+    stored_bytes: usize,
 }
 
 /// The engine's key of a row.
@@ -127,7 +130,7 @@ pub(crate) fn evaluate_steps(
 ) -> Result<Evaluation, StorageError> {
     let staged = BTreeMap::new();
     let mut evaluator =
-        Evaluator { source, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0 };
+        Evaluator { source, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0, stored_rows: 0, stored_bytes: 0 };
     let mut results = Vec::new();
     for (at, step) in steps {
         let mut result = StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new() };
@@ -187,6 +190,13 @@ impl<Source: RowSource> Evaluator<'_, Source> {
                     result.found = Previous::VersionOnly(Version::default());
                 }
             },
+            Step::Remove(key) => match self.find(key)? {
+                Some(found) => {
+                    self.stage(key.clone(), None, None, false);
+                    result.found = Previous::VersionOnly(found.version);
+                }
+                None => result.found = Previous::Absent,
+            },
             Step::DeleteVersion(key, version) => {
                 if self.find(key)?.is_some_and(|found| found.version == *version) {
                     self.stage(key.clone(), None, None, false);
@@ -208,6 +218,10 @@ impl<Source: RowSource> Evaluator<'_, Source> {
                     return Err(Stop::Failed(Cause::Condition, Previous::NotRequested));
                 }
             }
+        }
+        // Only a large transaction can name this many rows, so older replicas never decide otherwise.
+        if self.stored_rows > TXN_OPERATIONS_MAX && self.stored_bytes > LARGE_TXN_STORED_BYTES_MAX {
+            return Err(Stop::Failed(Cause::TooManyStoredBytes, Previous::NotRequested));
         }
         self.bytes_read += result.bytes();
         if self.bytes_read > TXN_BYTES_MAX {
@@ -235,10 +249,12 @@ impl<Source: RowSource> Evaluator<'_, Source> {
             let is_alive = |entry: &Entry| intent.has_ttl || !entry.is_expired_at(self.state.logged_time_ms);
             return Ok(entry_of(intent, Version::default()).filter(is_alive));
         }
-        match self.source.row(self.spec, key)? {
-            Some(entry) if self.observe(&entry) => Ok(Some(entry)),
-            Some(_) | None => Ok(None),
+        let Some(entry) = self.source.row(self.spec, key)? else { return Ok(None) };
+        if key.0 == Table::Data {
+            self.stored_rows += 1;
+            self.stored_bytes += entry.value.as_ref().map_or(0, Bytes::len);
         }
+        if self.observe(&entry) { Ok(Some(entry)) } else { Ok(None) }
     }
 
     /// Notes an entry's expiry, and returns whether it is alive.

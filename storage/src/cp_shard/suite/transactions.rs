@@ -26,6 +26,7 @@ pub(super) const CASES: &[Case] = &[
     ("every_write_removes_the_watch_marker_of_its_key", every_write_removes_the_watch_marker_of_its_key),
     ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
     ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
+    ("large_part_locks_its_keys_and_keeps_a_bounded_outcome", large_part_locks_its_keys_and_keeps_a_bounded_outcome),
     ("barrier_is_below_every_later_version", barrier_is_below_every_later_version),
     ("load_keeps_versions_and_replaces_nothing", load_keeps_versions_and_replaces_nothing),
 ];
@@ -67,6 +68,35 @@ fn commit(replica: &mut TestReplica<'_>, id: TxnId, request: RequestId, part: Pa
 fn finished(outcome: TxnOutcome) -> FinalOutcome {
     let TxnOutcome::Finished(finished) = outcome else { panic!("{outcome:?}") };
     finished
+}
+
+fn large_part_locks_its_keys_and_keeps_a_bounded_outcome(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let names: Vec<String> = (0..1_100).map(|number| format!("key{number}")).collect();
+    let value = "v".repeat(4_096);
+    let writer = id(&replica, 1);
+    prepare(&mut replica, writer, names.iter().map(|name| write(put(name, &value))).collect());
+    assert!(is_locked(&mut replica, "key1099") && !is_locked(&mut replica, "key1100"));
+    run(&mut replica, TxnCommand::Resolve { id: writer, commit: Some(writer.0) });
+
+    let mut steps: Vec<Step> = names.iter().map(|name| get(name)).collect();
+    steps.extend(["key7", "key7"].map(|name| Step::Remove(Key(Table::Data, bytes(name)))));
+    let txn = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
+    for expected_values in [1_100, 1_000] {
+        let results = finished(commit(&mut replica, txn, request, part(steps.clone()))).verdict.unwrap();
+        let values = results.iter().filter(|result| matches!(result.found, Previous::Found(_)));
+        assert_eq!(values.count(), expected_values);
+        assert_eq!(results[1_100].found, Previous::VersionOnly(writer.0));
+        assert_eq!(results[1_101].found, Previous::Absent);
+    }
+
+    replica.write_ok(vec![put("wide", &"v".repeat(200_000))]);
+    let check = Step::Check(Key(Table::Data, bytes("wide")), Condition::Present);
+    let txn = id(&replica, 3);
+    let request = replica.id(1, 2, 2);
+    let failure = finished(commit(&mut replica, txn, request, part(vec![check; 1_100]))).verdict.unwrap_err();
+    assert_eq!((failure.at, failure.cause), (1_000, Cause::TooManyStoredBytes));
 }
 
 fn is_locked(replica: &mut TestReplica<'_>, key: &str) -> bool {
