@@ -23,8 +23,8 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Refused, limits, proto};
 use parking_lot::Mutex;
-use rand::Rng as _;
 use prost::Message as _;
+use rand::Rng as _;
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -29,7 +29,12 @@ use kvorum_storage::{
     },
 };
 use parking_lot::Mutex;
-use std::{collections::{BTreeMap, BTreeSet}, convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
@@ -610,7 +615,12 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
             *condition != Condition::Always
         }
         Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
-        Step::Get(_) | Step::DeleteVersion(..) | Step::Scan(..) | Step::Attach(..) | Step::Ensure(_) | Step::Remove(_) => false,
+        Step::Get(_)
+        | Step::DeleteVersion(..)
+        | Step::Scan(..)
+        | Step::Attach(..)
+        | Step::Ensure(_)
+        | Step::Remove(_) => false,
     };
     part.steps.iter().any(|(at, step)| *at < failure.at && may_fail(step))
 }

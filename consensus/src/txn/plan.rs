@@ -8,7 +8,10 @@ use crate::metadata::{ClusterMap, ShardRow};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
     KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
-    limits::{LARGE_TXN_FEATURE_VERSION, LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
+    limits::{
+        LARGE_TXN_FEATURE_VERSION, LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX,
+        TXN_SHARDS_MAX,
+    },
     token::ShardPosition,
 };
 use kvorum_storage::{
@@ -72,7 +75,12 @@ impl<'a> Shards<'a> {
     }
 
     /// `is_final` says that no later action writes the same key, which would detach it from a lease.
-    fn steps(&self, action: &Action, is_final: impl Fn(&Bytes) -> bool, omits_deleted_values: bool) -> Result<Vec<(ShardId, Step)>, Refused> {
+    fn steps(
+        &self,
+        action: &Action,
+        is_final: impl Fn(&Bytes) -> bool,
+        omits_deleted_values: bool,
+    ) -> Result<Vec<(ShardId, Step)>, Refused> {
         let single = |key: &Bytes, step: &dyn Fn(Key) -> Step| {
             let (shard, key) = self.place(key);
             vec![(shard, step(key))]

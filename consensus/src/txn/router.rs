@@ -15,7 +15,10 @@ use crate::{
         transport::Lane,
     },
 };
-use kvorum_api::{NodeId, ReplicaId, ShardId, limits::{large_txn_overhead_bytes, transfer_time}};
+use kvorum_api::{
+    NodeId, ReplicaId, ShardId,
+    limits::{large_txn_overhead_bytes, transfer_time},
+};
 use kvorum_storage::{
     journal::NODE_GROUP,
     txn::{Part, Step, TxnCommand},

@@ -14,7 +14,11 @@ use super::{
 };
 use crate::frontend::{operation_bytes, router::Keyspace};
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, frame::{Condition, Operation}, limits::TXN_OPERATIONS_MAX};
+use kvorum_api::{
+    Mode, ReadLevel,
+    frame::{Condition, Operation},
+    limits::TXN_OPERATIONS_MAX,
+};
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;

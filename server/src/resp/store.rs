@@ -24,7 +24,11 @@ use kvorum_api::{
     proto::{self, operation_result::Status},
 };
 use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, yield_if_large};
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// Keys that are read at once, which bounds the values in memory.
 pub const GETS_MAX: usize = 64;
@@ -213,7 +217,12 @@ impl Store {
         Ok(entries)
     }
 
-    async fn read_with_gets(&mut self, db: usize, keys: &[Bytes], level: Option<ReadLevel>) -> Result<Vec<Option<Entry>>> {
+    async fn read_with_gets(
+        &mut self,
+        db: usize,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<Vec<Option<Entry>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for keys in keys.chunks(GETS_MAX) {

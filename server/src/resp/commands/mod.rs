@@ -1,5 +1,6 @@
 //! The command table: each command's arity, keys and handler, and the commands that are refused by name.
 
+mod bits;
 mod connection;
 mod expiry;
 mod info;
@@ -104,6 +105,13 @@ pub static COMMANDS: &[Spec] = &[
     spec("substr", 4, ONE, Read(strings::getrange)),
     spec("strlen", 2, ONE, Read(strings::strlen)),
     spec("lcs", -3, TWO, Read(strings::lcs)),
+    spec("setbit", 4, ONE, Write(bits::setbit)),
+    spec("getbit", 3, ONE, Read(bits::getbit)),
+    spec("bitcount", -2, ONE, Read(bits::bitcount)),
+    spec("bitpos", -3, ONE, Read(bits::bitpos)),
+    spec("bitop", -4, [2, -1, 1], Write(bits::bitop)),
+    spec("bitfield", -2, ONE, Write(bits::bitfield)),
+    spec("bitfield_ro", -2, ONE, Read(bits::bitfield)),
     spec("incrbyfloat", 3, ONE, Write(numbers::incrbyfloat)),
     spec("exists", -2, ALL, Read(keys::exists)),
     spec("touch", -2, ALL, Read(keys::exists)),
@@ -197,7 +205,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "streams",
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
     ),
-    ("bitmaps", "bitcount bitfield bitfield_ro bitop bitpos getbit setbit"),
     ("HyperLogLogs", "pfadd pfcount pfdebug pfmerge pfselftest"),
     (
         "geospatial indexes",

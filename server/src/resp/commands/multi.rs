@@ -13,7 +13,10 @@ use crate::{
     services::txn::check_count_in,
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, limits::{LARGE_TXN_OPERATIONS_MAX, TXN_OPERATIONS_MAX}};
+use kvorum_api::{
+    Mode, ReadLevel,
+    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
+};
 use std::collections::BTreeSet;
 
 pub fn multi(client: &mut Client, _: &[Bytes]) -> Result {

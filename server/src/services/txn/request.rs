@@ -12,7 +12,10 @@ use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
-    limits::{KEY_BYTES_MAX, LARGE_TXN_FEATURE_VERSION, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGES_MAX, large_txn_overhead_bytes},
+    limits::{
+        KEY_BYTES_MAX, LARGE_TXN_FEATURE_VERSION, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX,
+        TXN_RANGES_MAX, large_txn_overhead_bytes,
+    },
 };
 use kvorum_consensus::{
     metadata::{ClusterMap, KeyspaceRow},

@@ -13,6 +13,7 @@ async fn bad_clients_get_an_error_and_disturb_no_other() {
     unfinished.write_all(b"*3\r\n$3\r\nSET\r\n$4\r\nhalf\r\n$16000000\r\nabc").unwrap();
     malformed_input_ends_the_connection(node);
     unusual_input_is_served(node);
+    bitmaps_are_bounded(node);
     a_client_that_never_reads_is_paused(node, &mut bystander);
     bystander.expect("EXISTS half planted", ":0");
     assert!(cluster.nodes[0].stop().await.success());
@@ -61,6 +62,25 @@ fn unusual_input_is_served(node: &Kvd) {
     socket.write_all(b"INCR once\r\nINCR once\r\n").unwrap();
     socket.shutdown(Shutdown::Write).unwrap();
     assert_eq!(std::io::read_to_string(socket).unwrap(), ":1\r\n:2\r\n");
+}
+
+fn bitmaps_are_bounded(node: &Kvd) {
+    let mut redis = Redis::connect(node, 0);
+    for command in ["SETBIT map 4294967295 1", "SETBIT map 8388608 1", "BITFIELD map SET u8 0 1 SET i64 134217665 1"] {
+        let reply = redis.call(command);
+        assert!(reply.starts_with("-ERR") && reply.contains("value_bytes_max"), "{command}: {reply}");
+    }
+    redis.expect("EXISTS map", ":0");
+    // A copy for each of these would be far more than the working memory of a transaction.
+    let mut commands = vec!["MULTI".to_owned()];
+    commands.extend((0..1_000).map(|number| format!("SETBIT map {} 1", 8_388_607 - 8_000 * number)));
+    commands.extend(["BITCOUNT map", "EXEC"].map(str::to_owned));
+    assert!(redis.pipeline(&commands)[1_002].ends_with(":0 :1000"));
+    redis.expect("BITPOS map 1", ":396607");
+    redis.expect(&format!("BITOP OR all{}", " map".repeat(1_000)), "-ERR this needs more than 64 MiB");
+    // A bit that stays as it is does not count as a write.
+    let replies = redis.pipeline(&["WATCH map", "SETBIT map 0 0", "BITFIELD map INCRBY u8 0 0", "MULTI", "EXEC"]);
+    assert_eq!(replies[4], "*0");
 }
 
 fn a_client_that_never_reads_is_paused(node: &Kvd, bystander: &mut Redis) {

@@ -32,6 +32,15 @@ const OUTSIDE_MULTI: &str = "
     CLIENT TRACKINGINFO | CLIENT CACHING yes | CLIENT SETINFO LIB-NAME value | CLIENT TRACKING on PREFIX a | HELLO 4
     SCAN x | SCAN 0 COUNT badtime? MATCH | FLUSHDB x | CONFIG GET databases | CLUSTER INFO | CLIENT NO-EVICT on";
 
+/// Strings are compared as text, so `BITFIELD_RO` shows the bytes that are not UTF-8.
+const BITS: &str = "
+    SETBIT key bitoffset bit | SETBIT key bitoffset bit | GETBIT key bitoffset | GETBIT key 4294967295 | STRLEN key
+    BITCOUNT key bound? | BITCOUNT key bound bound unit? | BITPOS key bit bound? | BITPOS key bit bound bound unit?
+    BITOP operator key key key? key? | BITOP NOT key key | BITFIELD key field? field? field? | BITFIELD key field field
+    BITFIELD key OVERFLOW overflow SET type place addend INCRBY type place addend | BITFIELD_RO key field? field?
+    BITFIELD_RO key GET i64 #0 GET i64 #1 GET i64 #2 | BITFIELD key SET i64 0 -1 | SET key value | DEL key
+    SETEX key seconds value | TTL key | bitname key? key?";
+
 const CHOICES: &[(&str, &str)] = &[
     ("key", "a,b,c,ab,key:1,key:2,k*y,ü"),
     ("value", "x,hello,yellow,mellow-fellow,\"\",7,12,007,é\r\nb"),
@@ -46,6 +55,17 @@ const CHOICES: &[(&str, &str)] = &[
     ("db", "0,1,0,1,99,-1,x"),
     ("lcs", "LEN,IDX,IDX WITHMATCHLEN,MINMATCHLEN 2,WRONG"),
     ("pattern", "*,a*,?,??,key:[12],key:[^1],[a-c],[c-a]*,k\\*y,k*y*,*:*,[ab,*b"),
+    ("bit", "0,1,0,1,0,1,0,1,2,-1,x"),
+    ("bitoffset", "0,1,6,7,8,9,15,23,40,100,-1,x,#1,4294967296"),
+    ("bound", "0,0,1,2,3,7,9,17,63,500,-1,-1,-2,-9,-20,-500,-600,x,9223372036854775807"),
+    ("unit", "BIT,BIT,bit,BYTE,WRONG,BIT BIT"),
+    ("operator", "AND,OR,XOR,and,NOT,WRONG"),
+    ("field", "GET type place,GET type place,SET type place addend,INCRBY type place addend,OVERFLOW overflow,GET u8"),
+    ("type", "u1,u2,u8,u8,u13,u63,i1,i5,i8,i8,i32,i63,i64,i64,u64,i0,I8"),
+    ("place", "0,0,0,1,5,8,13,70,#0,#1,#2,-1,#x"),
+    ("addend", "0,1,-1,3,100,-100,127,128,-129,255,256,9223372036854775807,-4611686018427387904,x"),
+    ("overflow", "WRAP,SAT,SAT,FAIL,fail,WRONG"),
+    ("bitname", "SETBIT,GETBIT,BITCOUNT,BITPOS,BITOP,BITFIELD,BITFIELD_RO"),
     ("name", "GET,SET,MSET,INCR,DEL,TTL,APPEND,RENAME,GETRANGE,EXISTS,ECHO,PING,TYPE,COPY"),
 ];
 
@@ -122,6 +142,16 @@ impl Generator {
         }
         commands
     }
+
+    /// The same, of bit operations.
+    fn bit_round(&mut self) -> Vec<String> {
+        let mut commands: Vec<String> = (0..20).map(|_| self.command(BITS)).collect();
+        if self.rng.random_bool(0.5) {
+            commands.insert(0, "MULTI".to_owned());
+            commands.push("EXEC".to_owned());
+        }
+        commands
+    }
 }
 
 /// Keys may come in any order, and times differ by as long as the two servers took.
@@ -161,8 +191,8 @@ async fn random_commands_get_the_replies_of_valkey() {
         let now_s = strings(&theirs.call("TIME"))[0].parse().unwrap();
         let rng = SmallRng::seed_from_u64(seed * 10 + protocol);
         let mut generator = Generator { rng, days: BTreeSet::new(), now_s };
-        for round in 0..rounds {
-            let commands = generator.round();
+        for round in 0..rounds + rounds / 3 {
+            let commands = if round < rounds { generator.round() } else { generator.bit_round() };
             let replies = ours.pipeline(&commands).into_iter().zip(theirs.pipeline(&commands));
             for (command, (ours, theirs)) in commands.iter().zip(replies) {
                 assert!(

@@ -129,8 +129,18 @@ pub(crate) fn evaluate_steps(
     steps: &[(u32, Step)],
 ) -> Result<Evaluation, StorageError> {
     let staged = BTreeMap::new();
-    let mut evaluator =
-        Evaluator { source, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0, stored_rows: 0, stored_bytes: 0 };
+    let mut evaluator = Evaluator {
+        source,
+        spec,
+        state,
+        leases,
+        staged,
+        expires_ms: None,
+        rows_read: 0,
+        bytes_read: 0,
+        stored_rows: 0,
+        stored_bytes: 0,
+    };
     let mut results = Vec::new();
     for (at, step) in steps {
         let mut result = StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new() };
