@@ -277,6 +277,10 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
         query(rest).await.refused(&["kvctl cluster upgrade finalize"]);
     }
     run("index|create|notes|n:i64").await.refused(&["kvctl cluster upgrade finalize"]);
+    let file = cluster.root().join("large.jsonl");
+    fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();
+    let large_txn = format!("-k|notes|txn|{}", file.display());
+    run(&large_txn).await.refused(&["txn_operations_max is 1000", "kvctl cluster upgrade finalize"]);
     // The lock works without its flag, so its two counters are rows.
     let count_after_lock = async || {
         run("-k|notes|lock|job|--|/bin/true").await.ok();
@@ -289,6 +293,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     for rest in newer {
         wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
     }
+    wait_until("a large transaction", || async { (run(&large_txn).await.code == 0).then_some(()) }).await;
     let current =
         wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });
     let current = current.await;

@@ -66,5 +66,6 @@ mod telemetry;
 mod tls;
 mod transaction_watch;
 mod txn_cli;
+mod txn_large;
 mod txn_library;
 mod watch;

@@ -18,6 +18,7 @@ async fn ordinary_clients_and_proxies_need_no_workarounds() {
     let first_id = quiet.next().unwrap().id;
     key_in_the_query(&curl);
     null_members_and_json_values(&curl);
+    transaction_with_more_values_than_one_document(&curl);
     increments_with_a_time_to_live(&curl);
     lists_in_headers(&curl);
     long_session_token(&curl);
@@ -45,6 +46,17 @@ fn key_in_the_query(curl: &Curl) {
     }
     curl.send("DELETE", KEY).refuses("key");
     curl.send("DELETE", &format!("{KEY}?key=")).fails(400, "KEY_EMPTY");
+}
+
+fn transaction_with_more_values_than_one_document(curl: &Curl) {
+    let send = |operations: Vec<&str>| {
+        curl.json("POST", "/v1/transactions", format!(r#"{{"operations": [{}]}}"#, operations.join(",")))
+    };
+    let increments = send(vec![r#"{"op": "incr", "key": "many", "by": 2}"#; 9_000]);
+    assert_eq!(increments.json()["results"][8_999]["number"], 18_000);
+    assert!(send(vec!["{}"; 100_001]).is(400).text().contains("txn_operations_max"));
+    let wide = format!(r#"{{"op": "put", "key": "wide", "value": [{}0]}}"#, "0,".repeat(40_000));
+    assert!(send(vec![&wide]).is(400).text().contains("32768 JSON values"));
 }
 
 fn null_members_and_json_values(curl: &Curl) {

@@ -6,6 +6,7 @@ mod clients;
 mod differential;
 mod expectations;
 mod guarantees;
+mod large;
 mod libraries;
 mod tracking;
 

@@ -1,0 +1,84 @@
+//! Transactions and commands of more than 1,000 keys, as cache libraries send them.
+
+use super::{Redis, start, strings};
+use std::fmt::Write as _;
+
+const KEYS_MAX: usize = 100_000;
+
+#[tokio::test]
+async fn large_transactions_are_atomic_up_to_their_limits() {
+    let cluster = start(1).await;
+    let node = &cluster.nodes[0];
+    set_many_and_delete_pattern(&mut Redis::connect(node, 1), KEYS_MAX);
+    set_many_and_delete_pattern(&mut Redis::connect(node, 0), 3_000);
+    for db in [0, 1] {
+        commands_of_many_keys(&mut Redis::connect(node, db), &mut Redis::connect(node, db));
+    }
+    limits(&mut Redis::connect(node, 0));
+}
+
+/// A command with `count` keys, each followed by `suffix`.
+fn with_keys(name: &str, count: usize, suffix: &str) -> String {
+    let mut command = name.to_owned();
+    for number in 0..count {
+        write!(command, " page:{number}{suffix}").unwrap();
+    }
+    command
+}
+
+/// One command for each of `count` keys.
+fn for_each_key(name: &str, count: usize, suffix: &str) -> Vec<String> {
+    (0..count).map(|number| format!("{name} page:{number}{suffix}")).collect()
+}
+
+/// The reply to the `EXEC` of these commands.
+fn exec(redis: &mut Redis, mut commands: Vec<String>) -> String {
+    commands.insert(0, "MULTI".to_owned());
+    commands.push("EXEC".to_owned());
+    redis.pipeline(&commands).pop().unwrap()
+}
+
+fn set_many_and_delete_pattern(redis: &mut Redis, count: usize) {
+    let mut commands = for_each_key("EXPIRE", count, " 3600");
+    commands.insert(0, with_keys("MSET", count, " x"));
+    let reply = exec(redis, commands);
+    assert!(reply == format!("*{} +OK{}", count + 1, " :1".repeat(count)), "{reply:.300}");
+    redis.expect(&format!("PERSIST page:{}", count - 1), ":1");
+    redis.expect("DEL page:0", ":1");
+    let reply = exec(redis, for_each_key("DEL", count, ""));
+    assert!(reply == format!("*{count} :0{}", " :1".repeat(count - 1)), "{reply:.300}");
+    redis.expect("DBSIZE", ":0");
+}
+
+fn commands_of_many_keys(redis: &mut Redis, other: &mut Redis) {
+    const COUNT: usize = 2_500;
+    let watch = with_keys("WATCH", COUNT, "");
+    redis.expect(&watch, "+OK");
+    other.pipeline(&["SET page:2499 x", "DEL page:2499"]);
+    assert_eq!(exec(redis, for_each_key("INCR", COUNT, "")), "*-1");
+    for sum in [" :1", " :2"] {
+        redis.expect(&watch, "+OK");
+        let reply = exec(redis, for_each_key("INCR", COUNT, ""));
+        assert!(reply == format!("*{COUNT}{}", sum.repeat(COUNT)), "{reply:.300}");
+    }
+
+    // The last value is refused, so none is written.
+    redis.expect(&format!("{} wide {}", with_keys("MSET", COUNT, " x"), "v".repeat(2 << 20)), "-ERR value");
+    assert!(strings(&redis.call(&with_keys("MGET", COUNT, ""))) == ["2"; COUNT]);
+    redis.expect(&with_keys("MSET", COUNT, " x"), "+OK");
+    redis.expect(&with_keys("EXISTS", COUNT + 1, ""), ":2500");
+    redis.expect(&with_keys("DEL", COUNT + 1, ""), ":2500");
+}
+
+fn limits(redis: &mut Redis) {
+    let reply = redis.call(&with_keys("MSET", KEYS_MAX + 1, " x"));
+    assert!(reply.starts_with("-ERR") && reply.contains("txn_operations_max is 100000"), "{reply}");
+
+    // More than a transaction can read: `MGET` runs in parts, and a delete reads no value.
+    let value = format!(" {}", "v".repeat(12_000));
+    let reply = exec(redis, for_each_key("SET", 1_500, &value));
+    assert!(reply.starts_with("-ERR") && reply.contains("txn_bytes_max"), "{reply:.300}");
+    redis.pipeline(&for_each_key("SET", 1_500, &value));
+    redis.expect(&with_keys("MGET", 1_500, ""), "*1500 $12000 v");
+    assert!(exec(redis, for_each_key("DEL", 1_500, "")) == format!("*1500{}", " :1".repeat(1_500)));
+}
