@@ -1,0 +1,65 @@
+//! What ends a run from outside the script.
+//!
+//! **Invariant.** Once a run is aborted, every call, return, loop and step of a pattern match raises an error. So
+//! `pcall` cannot keep it alive.
+
+use std::{
+    cell::{Cell, RefCell},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+/// Why a run has no outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Abort {
+    /// Its stop flag was set, or its host gave no reply.
+    Stopped,
+    Memory,
+    /// A command had more than [`ARGUMENT_BYTES_MAX`](crate::ARGUMENT_BYTES_MAX).
+    ArgumentBytes,
+    /// It returned more than [`REPLY_BYTES_MAX`](crate::REPLY_BYTES_MAX).
+    ReplyBytes,
+    /// It returned tables nested deeper than [`REPLY_DEPTH_MAX`](crate::REPLY_DEPTH_MAX), as a cycle is.
+    ReplyDepth,
+}
+
+/// The state of the current run, shared with the interrupt and the native functions.
+#[derive(Debug)]
+pub struct Limits {
+    pub memory_bytes_max: usize,
+    stop: RefCell<Arc<AtomicBool>>,
+    abort: Cell<Option<Abort>>,
+}
+
+impl Limits {
+    pub fn new(memory_bytes_max: usize) -> Self {
+        Limits { memory_bytes_max, stop: RefCell::default(), abort: Cell::new(None) }
+    }
+
+    pub fn start(&self, stop: Arc<AtomicBool>) {
+        self.stop.replace(stop);
+        self.abort.set(None);
+    }
+
+    /// Aborts the run, and returns the error that unwinds it. The first reason counts.
+    pub fn abort(&self, reason: Abort) -> mlua::Error {
+        if self.abort.get().is_none() {
+            self.abort.set(Some(reason));
+        }
+        mlua::Error::runtime("aborted")
+    }
+
+    pub fn reason(&self) -> Option<Abort> {
+        self.abort.get()
+    }
+
+    /// Fails if the run must end.
+    pub fn check(&self) -> mlua::Result<()> {
+        if self.abort.get().is_some() || self.stop.borrow().load(Ordering::Relaxed) {
+            return Err(self.abort(Abort::Stopped));
+        }
+        Ok(())
+    }
+}
