@@ -7,6 +7,7 @@ use super::{
     commands::{self, Command, Handler, Spec, numbers},
     many_keys,
     pipeline::{Answer, Run, Write},
+    pubsub::{self, Subscriptions},
     reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
     store::Store,
     tracking::{self, Tracking, redirect::Inbox},
@@ -56,7 +57,7 @@ pub struct Client {
     pub tracking: Option<Tracking>,
     /// Invalidations that other connections redirect to this one.
     pub inbox: Option<Inbox>,
-    pub is_subscribed: bool,
+    pub subscriptions: Subscriptions,
     pub name: String,
     pub library: Library,
     /// Whether the connection ends once its replies are sent.
@@ -85,7 +86,7 @@ impl Client {
             watched_bytes: 0,
             tracking: None,
             inbox: None,
-            is_subscribed: false,
+            subscriptions: Subscriptions::default(),
             name: String::new(),
             library: Library::default(),
             is_closing: false,
@@ -112,6 +113,7 @@ impl Client {
 
     pub fn change_caller(&mut self, caller: Caller) {
         self.store.caller = caller;
+        self.subscriptions.change_caller(&self.store);
         if let Some(tracking) = &mut self.tracking
             && tracking.authorize(&self.store).is_err()
         {
@@ -160,7 +162,13 @@ impl Client {
             Step::Done(result) => self.output.reply(&result.into()),
             Step::Alone(command) => {
                 let reply = Box::pin(self.run_alone(command)).await.into();
-                self.output.reply(&reply);
+                if let Reply::Push(_) = reply {
+                    // `CLIENT REPLY` does not suppress the confirmation of a subscription.
+                    self.output.skipped = self.output.skipped.saturating_sub(1);
+                    self.output.encode(&reply);
+                } else {
+                    self.output.reply(&reply);
+                }
             }
         }
         if let (Some(tracking), None) = (&mut self.tracking, &self.queue) {
@@ -168,12 +176,15 @@ impl Client {
         }
     }
 
-    /// Also sends the invalidations that are waiting, among them those of the connection's own writes.
+    /// Also sends the invalidations and messages that are waiting, among them those of the connection's own commands.
     pub async fn finish_run(&mut self) {
         if !self.run.is_empty() {
             self.run.finish(&mut self.store, self.db, &mut self.output).await;
         }
         tracking::deliver_waiting(self);
+        if !self.subscriptions.is_empty() {
+            pubsub::subscribe::deliver(self, usize::MAX);
+        }
     }
 
     /// A command that is refused inside `MULTI` fails the transaction.
@@ -191,7 +202,7 @@ impl Client {
     }
 
     fn plan(&mut self, spec: &'static Spec, mut args: Vec<Bytes>) -> Step {
-        if self.is_subscribed && !self.output.is_resp3 {
+        if !self.subscriptions.is_empty() && !self.output.is_resp3 {
             return self.plan_subscribed(spec, args);
         }
         if self.queue.is_some() && !matches!(spec.handler, Handler::Control(_)) {
@@ -229,7 +240,9 @@ impl Client {
     /// In RESP2 a subscriber cannot tell a reply from a message.
     fn plan_subscribed(&self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         match spec.name {
-            "subscribe" | "unsubscribe" | "quit" | "reset" => Step::Alone(Command { spec, args }),
+            "subscribe" | "psubscribe" | "ssubscribe" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit"
+            | "reset" => Step::Alone(Command { spec, args }),
+            "ping" if args.len() > 2 => Step::Done(Err(Error::arity("ping"))),
             "ping" => {
                 let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
                 Step::Done(Ok(Reply::Array(vec![Reply::text("pong"), message])))

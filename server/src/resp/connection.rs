@@ -12,6 +12,7 @@ use super::{
     Server,
     client::Client,
     parse::{COMMAND_BYTES_MAX, Parser},
+    pubsub::{Subscriptions, subscribe},
     reply::{Error, Reply},
     tracking::{self, Event},
 };
@@ -125,6 +126,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         let input = &mut peer.input;
         let is_sending = !client.output.buffer.is_empty() || !is_flushed;
         let has_room = client.output.buffer.len() < OUTPUT_BYTES_MAX;
+        let takes_messages = client.output.buffer.len() < subscribe::OUTPUT_BYTES_MAX;
         let is_sent_away = server.frontend.is_draining() || (is_stopping && input.is_empty());
         let is_done = !peer.has_commands && (is_sent_away || (is_at_end && !is_sending));
         if client.is_closing || is_done {
@@ -154,6 +156,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 }
                 event => tracking::deliver(client, event),
             },
+            () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(subscribe::OUTPUT_BYTES_MAX),
             () = yield_now(), if can_run => {}
             () = &mut drained, if is_stopping => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
@@ -169,6 +172,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
             }
         }
     }
+    peer.deliver_messages(usize::MAX);
+    peer.client.subscriptions = Subscriptions::default();
     let linger = async {
         writer.write_all(&peer.client.output.buffer).await?;
         writer.shutdown().await?;
@@ -229,6 +234,14 @@ impl Peer {
         server.statistics.commands.add(count);
         server.statistics.output_bytes.add(self.client.output.buffer.len().saturating_sub(output_before));
         self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
+    }
+
+    fn deliver_messages(&mut self, bytes_max: usize) {
+        let output_before = self.client.output.buffer.len();
+        subscribe::deliver(&mut self.client, bytes_max);
+        let output_bytes = self.client.output.buffer.len();
+        self.share.server.statistics.output_bytes.add(output_bytes - output_before);
+        self.was_large |= output_bytes > FREE_BYTES;
     }
 
     fn check_memory(&mut self) {

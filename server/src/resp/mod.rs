@@ -3,6 +3,7 @@
 //! ```text
 //!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
+//!                                  ├─ pubsub       messages between connections and nodes
 //!                                  └─ tracking     invalidations from a watch
 //! ```
 
@@ -15,6 +16,7 @@ mod key_counts;
 mod many_keys;
 mod parse;
 mod pipeline;
+mod pubsub;
 mod reply;
 mod statistics;
 mod store;
@@ -56,6 +58,7 @@ struct Server {
     cursors: Cursors,
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
+    broker: Arc<pubsub::Broker>,
     request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
     commands: metrics::Counter,
@@ -98,6 +101,9 @@ pub async fn serve(
     databases: Vec<String>,
     stop: watch::Receiver<bool>,
 ) {
+    let broker = pubsub::Broker::serve(&context, databases.clone());
+    let mut background = JoinSet::new();
+    background.spawn(broker.clone().watch_isolation());
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
         readiness: context.readiness.clone(),
@@ -108,6 +114,7 @@ pub async fn serve(
         cursors: Cursors::serve(&context.frontend),
         feeds: Default::default(),
         inboxes: Default::default(),
+        broker,
         request_ids: Arc::default(),
         rng: Mutex::new(SmallRng::from_os_rng()),
         commands: metrics::counter!("kv_server_redis_commands_total"),

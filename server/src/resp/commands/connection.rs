@@ -6,6 +6,7 @@ use crate::{
     resp::{
         client::{Client, Library},
         parse,
+        pubsub::Kind,
         reply::{Code, Error, OK, Reply, Result, SYNTAX, shown},
         view::View,
     },
@@ -178,9 +179,11 @@ pub fn info(client: &mut Client, _: &[Bytes]) -> Result {
     let authorizer = store.caller.authorizer()?;
     let protocol = 2 + u8::from(client.output.is_resp3);
     Ok(Reply::Verbatim(format!(
-        "id={id} addr={address} name={name} db={db} sub={} multi=-1 watch={} user={} resp={protocol} \
-         lib-name={library} lib-ver={version}\n",
-        u8::from(client.is_subscribed),
+        "id={id} addr={address} name={name} db={db} sub={} psub={} ssub={} multi=-1 watch={} user={} \
+         resp={protocol} lib-name={library} lib-ver={version}\n",
+        client.subscriptions.count(Kind::Channel),
+        client.subscriptions.count(Kind::Pattern),
+        client.subscriptions.count(Kind::Shard),
         client.watches.len(),
         authorizer.user().unwrap_or(DEFAULT_USER).escape_debug(),
     )))

@@ -7,6 +7,7 @@ use crate::{
     resp::{
         Server,
         client::Client,
+        pubsub::Kind,
         reply::{Reply, Result},
         store::Store,
     },
@@ -34,7 +35,11 @@ async fn section(store: &Store, name: &str) -> Result<String> {
     let server = &*store.server;
     Ok(match name {
         "Server" => identity(server),
-        "Clients" => format!("connected_clients:{}\nblocked_clients:0\n", server.connections.load(Ordering::Relaxed)),
+        "Clients" => format!(
+            "connected_clients:{}\nblocked_clients:0\npubsub_clients:{}\n",
+            server.connections.load(Ordering::Relaxed),
+            server.broker.registry.subscriber_count(),
+        ),
         "Memory" => memory(),
         "Persistence" => "loading:0\nrdb_bgsave_in_progress:0\naof_enabled:1\naof_rewrite_in_progress:0\n".to_owned(),
         "Stats" => statistics(server),
@@ -73,6 +78,7 @@ fn memory() -> String {
 
 fn statistics(server: &Server) -> String {
     let statistics = &server.statistics;
+    let registry = &server.broker.registry;
     let fields = [
         ("total_connections_received", statistics.connections.get()),
         ("total_commands_processed", statistics.commands.get()),
@@ -82,6 +88,9 @@ fn statistics(server: &Server) -> String {
         ("evicted_keys", 0),
         ("keyspace_hits", statistics.hits.get()),
         ("keyspace_misses", statistics.misses.get()),
+        ("pubsub_channels", registry.name_count(Kind::Channel) as u64),
+        ("pubsub_patterns", registry.name_count(Kind::Pattern) as u64),
+        ("pubsubshard_channels", registry.name_count(Kind::Shard) as u64),
     ];
     fields.map(|(name, value)| format!("{name}:{value}\n")).concat()
 }

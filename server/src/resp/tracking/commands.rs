@@ -1,6 +1,6 @@
 //! The commands that control client-side caching.
 
-use super::{CHANNEL, Options, Scope, Tracking};
+use super::{Options, Scope, Tracking};
 use crate::resp::{
     client::Client,
     commands::{integer, keyword},
@@ -165,26 +165,4 @@ pub fn trackinginfo(client: &mut Client, args: &[Bytes]) -> Result {
         ("redirect", getredir(client, args)?),
         ("prefixes", Reply::Array(options.prefixes.into_iter().map(Reply::Bulk).collect())),
     ]))
-}
-
-fn check_channel(channels: &[Bytes]) -> Result<()> {
-    match channels {
-        [] => Ok(()),
-        [channel] if channel == CHANNEL => Ok(()),
-        _ => refusal("Kvorum does not support Pub/Sub (use kvctl watch): the only channel is __redis__:invalidate"),
-    }
-}
-
-pub fn subscribe(client: &mut Client, args: &[Bytes]) -> Result {
-    check_channel(&args[1..])?;
-    client.open_inbox()?;
-    client.is_subscribed = true;
-    Ok(Reply::Push(vec![Reply::text("subscribe"), Reply::text(CHANNEL), Reply::Integer(1)]))
-}
-
-pub fn unsubscribe(client: &mut Client, args: &[Bytes]) -> Result {
-    check_channel(&args[1..])?;
-    let is_named = std::mem::take(&mut client.is_subscribed) || args.len() > 1;
-    let channel = if is_named { Reply::text(CHANNEL) } else { Reply::Null };
-    Ok(Reply::Push(vec![Reply::text("unsubscribe"), channel, Reply::Integer(0)]))
 }

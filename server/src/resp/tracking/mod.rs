@@ -302,7 +302,7 @@ fn invalidate(client: &mut Client, keys: Reply) {
 fn push(client: &mut Client, keys: Reply) {
     if client.output.is_resp3 {
         client.output.encode(&Reply::Push(vec![Reply::text("invalidate"), keys]));
-    } else if client.is_subscribed {
+    } else if client.subscriptions.has_invalidations {
         client.output.encode(&Reply::Push(vec![Reply::text("message"), Reply::text(CHANNEL), keys]));
     }
 }

@@ -4,11 +4,14 @@ mod access;
 mod bad_input;
 mod clients;
 mod differential;
+mod differential_pubsub;
 mod expectations;
 mod guarantees;
 mod large;
 mod libraries;
+mod pubsub;
 mod tracking;
+mod valkey;
 
 use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT};
 use std::{
