@@ -108,7 +108,10 @@ impl Fixture {
 fn values_are_converted_as_in_redis() {
     with_sandbox(|lua| {
         lua.returns("return {KEYS[1], ARGV[1] + 1, 3.9, -3.9, true, false, nil, 5}", "[key 8 3 -3 1 Null]");
-        lua.returns("return redis.call(1e15, 2^63, 0.1, 1e-7, -0)", "[1000000000000000 9223372036854776000 0.1 1e-7 0]");
+        lua.returns(
+            "return redis.call(1e15, 2^63, 0.1, 1e-7, -0)",
+            "[1000000000000000 9223372036854776000 0.1 1e-7 0]",
+        );
         lua.returns("return {type(redis.call('null')), server.call('map')}", "[boolean [a 1.5]]");
         lua.returns("redis.setresp(3) return {type(redis.call('null')), redis.call('map').map.a.double}", "[nil 1]");
         lua.returns("redis.setresp(3) return false", "Boolean(false)");

@@ -156,6 +156,12 @@ pub const FIELDS: &[Field] = &[
         "how long `Kvorum-Session` may get before it is shortened, so that it passes a proxy; `0B` never shortens it"),
     field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
         "the keyspaces of the Redis databases 0, 1, and so on"),
+    field("redis", "scripts", Kind::Flag, Some("true"),
+        "whether the Redis port runs Lua scripts"),
+    field("redis", "script_time_max", Kind::Duration, Some("5s"),
+        "how long a script may run, from 100ms to 60s"),
+    field("redis", "script_memory_max", Kind::Size, Some("64MiB"),
+        "how much Lua memory a script may allocate, from 1MiB to 1GiB; up to 8 scripts run at once"),
     field("limits", "memory", Kind::Size, None,
         "memory from which the budgets that are not set are derived; default the limit of the node's cgroup; without \
          one, or with 0B, they have the defaults given here"),

@@ -64,6 +64,9 @@ pub struct Config {
     pub http_session_bytes_max: u64,
     /// Keyspace names, by Redis database number; never empty.
     pub redis_databases: Vec<String>,
+    pub redis_scripts: bool,
+    pub redis_script_time_max: Duration,
+    pub redis_script_memory_max: u64,
     pub limits: Limits,
     pub storage: Storage,
     pub raft: Raft,
@@ -314,6 +317,9 @@ impl Config {
             http_idle_timeout: read.duration("http", "idle_timeout"),
             http_session_bytes_max: read.size("http", "session_bytes_max"),
             redis_databases: read.texts("redis", "databases"),
+            redis_scripts: read.flag("redis", "scripts"),
+            redis_script_time_max: read.duration("redis", "script_time_max"),
+            redis_script_memory_max: read.size("redis", "script_memory_max"),
             limits: limits(&read),
             storage: storage(&read),
             raft: raft(&read),
@@ -421,6 +427,12 @@ impl Config {
         if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| cluster::is_keyspace_name(name)) {
             let problem = "must list keyspace names, each 1 to 64 characters of a-z 0-9 -, such as [\"default\"]";
             return Err(ConfigError::invalid("redis.databases", problem));
+        }
+        if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.redis_script_time_max) {
+            return Err(ConfigError::invalid("redis.script_time_max", "must be from 100ms to 60s"));
+        }
+        if !(1 << 20..=1 << 30).contains(&self.redis_script_memory_max) {
+            return Err(ConfigError::invalid("redis.script_memory_max", "must be from 1MiB to 1GiB"));
         }
         if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&self.http_idle_timeout) {
             return Err(ConfigError::invalid("http.idle_timeout", "must be from 1s to 1d"));

@@ -9,6 +9,7 @@ use super::{
     pipeline::{Answer, Run, Write},
     pubsub::{self, Subscriptions},
     reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
+    scripts::{self, Pipelined},
     store::Store,
     tracking::{self, Tracking, redirect::Inbox},
     transaction::{self, Watches},
@@ -62,6 +63,8 @@ pub struct Client {
     pub library: Library,
     /// Whether the connection ends once its replies are sent.
     pub is_closing: bool,
+    /// At most one of these two has commands.
+    pub scripts: Pipelined,
     run: Run,
 }
 
@@ -69,6 +72,7 @@ pub struct Client {
 enum Step {
     Get(Bytes),
     Write(Write),
+    Script(Command),
     /// It needs no read and no write.
     Done(Result),
     /// It runs alone.
@@ -90,6 +94,7 @@ impl Client {
             name: String::new(),
             library: Library::default(),
             is_closing: false,
+            scripts: Pipelined::default(),
             run: Run::default(),
         }
     }
@@ -142,23 +147,28 @@ impl Client {
             Err(error) => Step::Done(Err(self.refuse(&args[0], error))),
         };
         let joins_run = match &step {
-            Step::Get(_) => self.run.takes_get(),
-            Step::Write(write) => self.run.takes(write),
+            Step::Get(_) => !self.run.is_empty() && self.run.takes_get(),
+            Step::Write(write) => !self.run.is_empty() && self.run.takes(write),
+            Step::Script(_) => !self.scripts.is_empty() && self.scripts.has_room(),
             Step::Done(_) | Step::Alone(_) => false,
         };
-        if !joins_run || self.run.is_empty() {
+        if !joins_run {
             self.finish_run().await;
+            if self.is_closing {
+                return;
+            }
         }
         if let Some(tracking) = &mut self.tracking {
             match &step {
                 Step::Get(key) => tracking.note_key(self.db, key),
                 Step::Alone(command) => tracking.note_read(self.db, command),
-                Step::Write(_) | Step::Done(_) => {}
+                Step::Write(_) | Step::Script(_) | Step::Done(_) => {}
             }
         }
         match step {
             Step::Get(key) => self.run.gets.push(key),
             Step::Write(write) => self.run.add(write),
+            Step::Script(command) => self.scripts.add(command),
             Step::Done(result) => self.output.reply(&result.into()),
             Step::Alone(command) => {
                 let reply = Box::pin(self.run_alone(command)).await.into();
@@ -180,6 +190,9 @@ impl Client {
     pub async fn finish_run(&mut self) {
         if !self.run.is_empty() {
             self.run.finish(&mut self.store, self.db, &mut self.output).await;
+        }
+        if !self.scripts.is_empty() {
+            Box::pin(scripts::finish_pipelined(self)).await;
         }
         tracking::deliver_waiting(self);
         if !self.subscriptions.is_empty() {
@@ -233,6 +246,7 @@ impl Client {
                     view.writes.into_iter().map(|((_, key), value)| view::operation(key, value, Condition::None));
                 Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
             }
+            _ if spec.is_eval() && self.tracking.is_none() => Step::Script(Command { spec, args }),
             _ => Step::Alone(Command { spec, args }),
         }
     }
@@ -256,8 +270,9 @@ impl Client {
 
     fn enqueue(&mut self, spec: &'static Spec, args: &[Bytes]) -> Result {
         // Tracking follows a database from the moment it is selected, which cannot wait for the commit.
-        let is_pure = matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_))
-            && (spec.name != "select" || self.tracking.is_none());
+        let is_pure =
+            matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_) | Handler::Script)
+                && (spec.name != "select" || self.tracking.is_none());
         if !is_pure {
             return Err(Error::new(format!("Command '{}' not allowed inside a transaction", spec.name)));
         }
@@ -277,6 +292,9 @@ impl Client {
     async fn run_alone(&mut self, command: Command) -> Result {
         let spec = command.spec;
         let args = &command.args;
+        if let Handler::Script = spec.handler {
+            return Box::pin(scripts::run_alone(self, &command)).await;
+        }
         if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
             match self.store.caller.authorizer() {
                 // This may pass before the next command, which must not run outside its transaction or unguarded then.

@@ -3,6 +3,7 @@
 //! ```text
 //!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
+//!                                  ├─ scripts      Lua, as one more command of a transaction
 //!                                  ├─ pubsub       messages between connections and nodes
 //!                                  └─ tracking     invalidations from a watch
 //! ```
@@ -11,6 +12,7 @@ mod client;
 mod commands;
 mod connection;
 mod cursors;
+mod evaluation;
 mod glob;
 mod key_counts;
 mod many_keys;
@@ -18,6 +20,7 @@ mod parse;
 mod pipeline;
 mod pubsub;
 mod reply;
+mod scripts;
 mod statistics;
 mod store;
 mod tracking;
@@ -59,6 +62,7 @@ struct Server {
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
     broker: Arc<pubsub::Broker>,
+    scripts: scripts::Scripts,
     request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
     commands: metrics::Counter,
@@ -115,6 +119,7 @@ pub async fn serve(
         feeds: Default::default(),
         inboxes: Default::default(),
         broker,
+        scripts: scripts::Scripts::new(&context.config),
         request_ids: Arc::default(),
         rng: Mutex::new(SmallRng::from_os_rng()),
         commands: metrics::counter!("kv_server_redis_commands_total"),

@@ -38,6 +38,14 @@ pub enum Reply {
     /// Keys and values in turn.
     Map(Vec<Reply>),
     Push(Vec<Reply>),
+    /// This and the following come only from scripts.
+    ScriptStatus(String),
+    Boolean(bool),
+    /// In decimal.
+    Double(String),
+    BigNumber(String),
+    /// Verbatim text, with the name of its format.
+    Formatted([u8; 3], Bytes),
 }
 
 /// The first word of an error reply, on which clients act.
@@ -52,6 +60,10 @@ pub enum Code {
     NoPerm,
     ExecAbort,
     NoProto,
+    NoScript,
+    NotBusy,
+    /// A script made the error, and its message starts with its own code. It says nothing about the node.
+    Script,
 }
 
 impl Code {
@@ -66,6 +78,9 @@ impl Code {
             Code::NoPerm => "NOPERM",
             Code::ExecAbort => "EXECABORT",
             Code::NoProto => "NOPROTO",
+            Code::NoScript => "NOSCRIPT",
+            Code::NotBusy => "NOTBUSY",
+            Code::Script => "",
         }
     }
 }
@@ -92,6 +107,14 @@ impl Error {
 
     pub fn arity(command: &str) -> Self {
         Error::new(format!("wrong number of arguments for '{command}' command"))
+    }
+
+    /// The message after its code.
+    pub fn line(&self) -> String {
+        match self.code {
+            Code::Script => self.message.to_string(),
+            code => format!("{} {}", code.as_str(), self.message),
+        }
     }
 
     /// The same error, for a command in several parts of which one may have been applied.
@@ -175,8 +198,10 @@ impl Reply {
     pub fn bytes(&self) -> usize {
         ELEMENT_BYTES
             + match self {
-                Reply::Bulk(bytes) => bytes.len(),
-                Reply::Array(items) | Reply::Map(items) => items.iter().map(Reply::bytes).sum(),
+                Reply::Bulk(bytes) | Reply::Formatted(_, bytes) => bytes.len(),
+                Reply::ScriptStatus(text) | Reply::BigNumber(text) => text.len(),
+                Reply::Error(error) => error.message.len(),
+                Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => items.iter().map(Reply::bytes).sum(),
                 _ => 0,
             }
     }
@@ -208,14 +233,20 @@ impl Output {
     pub fn encode(&mut self, reply: &Reply) {
         match (reply, self.is_resp3) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
-            (Reply::Error(Error { code, message }), _) => {
-                if matches!(code, Code::TryAgain | Code::Unknown | Code::Loading) {
+            (Reply::ScriptStatus(status), _) => self.text_line(b'+', status),
+            (Reply::Error(error), _) => {
+                if matches!(error.code, Code::TryAgain | Code::Unknown | Code::Loading) {
                     self.first_outage.get_or_insert(self.buffer.len());
                 }
-                // A message may quote the client, whose line ends must not end the reply.
-                let message = message.replace(char::is_control, " ");
-                self.line(b'-', format!("{} {message}", code.as_str()).as_bytes());
+                self.text_line(b'-', &error.line());
             }
+            (Reply::Boolean(is_true), false) => self.number(b':', i64::from(*is_true)),
+            (Reply::Boolean(is_true), true) => self.line(b'#', if *is_true { b"t" } else { b"f" }),
+            (Reply::Double(text) | Reply::BigNumber(text), false) => self.bulk(b'$', text.as_bytes()),
+            (Reply::Double(text), true) => self.line(b',', text.as_bytes()),
+            (Reply::BigNumber(text), true) => self.text_line(b'(', text),
+            (Reply::Formatted(_, text), false) => self.bulk(b'$', text),
+            (Reply::Formatted(format, text), true) => self.bulk(b'=', &[&format[..], b":", &text[..]].concat()),
             (Reply::Integer(number), _) => self.number(b':', *number),
             (Reply::Bulk(bytes), _) => self.bulk(b'$', bytes),
             (Reply::Verbatim(text), false) => self.bulk(b'$', text.as_bytes()),
@@ -247,6 +278,11 @@ impl Output {
 
     fn number(&mut self, marker: u8, number: i64) {
         self.line(marker, itoa::Buffer::new().format(number).as_bytes());
+    }
+
+    /// The text may come from a client, whose line ends must not end the reply.
+    fn text_line(&mut self, marker: u8, text: &str) {
+        self.line(marker, text.replace(char::is_control, " ").as_bytes());
     }
 
     fn line(&mut self, marker: u8, text: &[u8]) {

@@ -51,6 +51,8 @@ pub struct Commit {
     /// With their database numbers.
     pub writes: Vec<(usize, Operation)>,
     pub checks: Vec<(Key, Condition)>,
+    /// [`Step::CheckRange`]s, with their database numbers.
+    pub range_checks: Vec<(usize, Step)>,
     /// Absent keys that must not have been written since [`Store::watch_absent`].
     pub watches: Vec<(Key, Version)>,
     /// Absent keys whose delete stands for a put and a delete, which their watchers must notice.
@@ -259,6 +261,7 @@ impl Store {
     pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
         let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
+            && commit.range_checks.is_empty()
             && commit.writes.len() <= BATCH_OPERATIONS_MAX
             && commit.reservation.is_none()
             && let Some(db) = commit.writes.first().map(|(db, _)| *db)
@@ -304,12 +307,16 @@ impl Store {
     async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
         yield_if_large(commit.writes.len() + commit.checks.len()).await;
         let targets = self.targets(&commit.writes);
-        // The watches come first, because a step sees the writes of those before it.
+        // The watches and ranges come first, because a step sees the writes of those before it.
         let watch_count = commit.watches.len();
         let mut operations = Vec::new();
         for ((db, key), marker) in commit.watches {
             operations.push(self.operation(db, Step::CheckWatch { key, marker }));
         }
+        for (db, check) in commit.range_checks {
+            operations.push(self.operation(db, check));
+        }
+        let first_write = operations.len();
         for (db, operation) in commit.writes {
             operations.push(self.operation(db, Step::Write { operation, lease: None }));
         }
@@ -333,7 +340,7 @@ impl Store {
         }
         self.note_own(reply.version);
         let mut results = Vec::with_capacity(reply.results.len());
-        for result in reply.results.iter().skip(watch_count) {
+        for result in reply.results.iter().skip(first_write) {
             results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
         }
         let mut changes = Vec::new();

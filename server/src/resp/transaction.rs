@@ -4,18 +4,24 @@
 //! are evaluated on a snapshot.
 
 use super::{
-    commands::{Command, Handler, uses_unix_time},
-    reply::{Code, Error, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
-    statistics::Lookups,
+    commands::Command,
+    evaluation::{Evaluation, has_expiry, needs_time, run_pure, version_of},
+    pubsub,
+    reply::{Code, Error, Result},
+    scripts,
     store::{Commit, Outcome, Store},
-    view::{self, Entries, Key, Value, View},
+    view::{Entries, Fetched, Key, View},
 };
-use crate::services::txn::{
-    Step, TxnCall, check_count,
-    optimistic::{self, Attempt, Optimistic},
+use crate::{
+    frontend::KeyRange,
+    services::txn::{
+        Step, TxnCall, TxnOperation, check_count,
+        optimistic::{self, Attempt, Optimistic},
+    },
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, Version, frame::Condition};
+use kvorum_api::{Mode, ReadLevel, Version};
+use kvorum_consensus::txn::yield_if_large;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What `WATCH` found.
@@ -31,22 +37,11 @@ pub enum Watch {
 
 pub type Watches = BTreeMap<Key, Watch>;
 
-/// What the commands do, given the keys that were fetched.
-pub struct Evaluation {
-    pub replies: Vec<Reply>,
-    /// The database that is selected afterwards.
-    pub db: usize,
-    reads: BTreeSet<Key>,
-    writes: BTreeMap<Key, Option<Value>>,
-    discarded: BTreeSet<Key>,
-    lookups: Lookups,
-}
-
 pub struct Transaction<'a> {
     pub store: &'a mut Store,
     pub db: usize,
     pub commands: &'a [Command],
-    /// `None` for a command outside `MULTI`.
+    /// `None` outside `MULTI`: for one command, or for scripts that are committed together.
     pub watches: Option<&'a Watches>,
 }
 
@@ -82,48 +77,36 @@ impl Transaction<'_> {
     /// `None` if a watched key has changed.
     pub async fn run(mut self) -> Result<Option<Evaluation>> {
         let timeout = self.store.timeout();
-        let Some(output) = optimistic::run(&mut self, timeout).await else {
+        let Some(mut output) = optimistic::run(&mut self, timeout).await else {
             return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
         };
-        if let Ok(Some(evaluation)) = &output {
+        if let Ok(Some(evaluation)) = &mut output {
             self.store.server.statistics.add_lookups(evaluation.lookups);
+            if !evaluation.publications.is_empty() {
+                let publications = std::mem::take(&mut evaluation.publications);
+                pubsub::send(self.store, publications, &mut evaluation.replies).await;
+            }
         }
         output
     }
 
     async fn read_and_commit(&mut self, reservation: &mut Option<Bytes>) -> Result<Attempt<Option<Evaluation>>> {
-        let may_write = self.commands.iter().any(|command| command.spec.is_write());
-        let mut stored = Entries::new();
-        let mut is_snapshot = true;
-        // Which keys the commands read may depend on values, so they are evaluated until every key is fetched.
-        let evaluation = loop {
-            let evaluation = self.evaluate(&stored)?;
-            let level = self.check_keyspaces(&evaluation.keys(), may_write).await?;
-            if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
-                // Keys of earlier passes stay, so that the passes end however the values change.
-                let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
-                is_snapshot = keys.len() == 1 || !may_write;
-                stored = if keys.len() > 1 && !may_write && level.is_some() {
-                    fetch_together(self.store, keys).await?
-                } else {
-                    fetch_each(self.store, keys, level).await?
-                };
-            } else if self.has_watched_change(&stored) {
-                return Ok(Attempt::Done(None));
-            } else if evaluation.writes.is_empty() && !is_snapshot {
-                // The snapshot would wait for the reservation.
-                optimistic::release(&self.call(), reservation).await;
-                stored = fetch_together(self.store, stored.into_keys().collect()).await?;
-                is_snapshot = true;
-            } else {
-                break evaluation;
-            }
+        let (mut evaluation, fetched) = if scripts::is_among(self.commands) {
+            let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, reservation)).await?;
+            self.check_keyspaces(&evaluation, true).await?;
+            (evaluation, fetched)
+        } else {
+            self.read_and_evaluate(reservation).await?
         };
+        if self.has_watched_change(&fetched.entries) {
+            return Ok(Attempt::Done(None));
+        }
+        pubsub::authorize(self.store, &mut evaluation.publications)?;
         let watches = self.absent_watches();
-        if evaluation.writes.is_empty() && watches.is_empty() {
+        if !evaluation.has_writes() && watches.is_empty() {
             return Ok(Attempt::Done(Some(evaluation)));
         }
-        let mut commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&stored) };
+        let mut commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&fetched) };
         if !self.store.can_watch_absent() {
             commit.discarded.clear();
         }
@@ -134,11 +117,53 @@ impl Transaction<'_> {
                 Ok(Attempt::Done(Some(evaluation)))
             }
             Outcome::WatchBroken => Ok(Attempt::Done(None)),
-            Outcome::Conflict => {
-                let gets = evaluation.keys().into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
-                Ok(Attempt::Conflict(gets.collect()))
+            Outcome::Conflict => Ok(Attempt::Conflict(self.to_reserve(&evaluation, &fetched))),
+        }
+    }
+
+    /// Which keys the commands read may depend on values, so they are evaluated until every key is fetched.
+    async fn read_and_evaluate(&mut self, reservation: &mut Option<Bytes>) -> Result<(Evaluation, Fetched)> {
+        let may_write = self.commands.iter().any(|command| command.spec.is_write());
+        let mut stored = Entries::new();
+        let mut is_snapshot = true;
+        loop {
+            yield_if_large(self.commands.len().max(stored.len())).await;
+            let evaluation = self.evaluate(&stored)?;
+            yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
+            let level = self.check_keyspaces(&evaluation, may_write).await?;
+            if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
+                // Keys of earlier passes stay, so that the passes end however the values change.
+                let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
+                is_snapshot = keys.len() == 1 || !may_write;
+                stored = if keys.len() > 1 && !may_write && level.is_some() {
+                    fetch_together(self.store, keys).await?
+                } else {
+                    fetch_each(self.store, keys, level).await?
+                };
+            } else if is_snapshot || evaluation.has_writes() || self.has_watched_change(&stored) {
+                return Ok((evaluation, Fetched { entries: stored, ..Fetched::default() }));
+            } else {
+                // The snapshot would wait for the reservation.
+                optimistic::release(&self.call(), reservation).await;
+                stored = fetch_together(self.store, stored.into_keys().collect()).await?;
+                is_snapshot = true;
             }
         }
+    }
+
+    fn to_reserve(&self, evaluation: &Evaluation, fetched: &Fetched) -> Vec<TxnOperation> {
+        let mut reads = Vec::new();
+        for (db, key) in evaluation.keys() {
+            reads.push(self.store.operation(*db, Step::Get(key.clone())));
+        }
+        for (db, prefix) in fetched.listings.keys() {
+            reads.push(self.store.operation(*db, Step::Scan { range: KeyRange::of_prefix(prefix.clone()), limit: 0 }));
+        }
+        reads
+    }
+
+    pub fn watched_keys(&self) -> impl Iterator<Item = Key> {
+        self.watches.into_iter().flat_map(Watches::keys).cloned()
     }
 
     fn has_watched_change(&self, stored: &Entries) -> bool {
@@ -161,46 +186,21 @@ impl Transaction<'_> {
 
     fn evaluate(&self, stored: &Entries) -> Result<Evaluation> {
         self.store.check_time(|| {
-            let has_expiry = stored.values().flatten().any(|entry| entry.expires_ms.is_some());
-            self.commands.iter().any(|Command { spec, args }| {
-                // A write may keep or compare the time of expiry.
-                let uses_expiry = spec.is_write() || matches!(spec.name, "ttl" | "pttl");
-                (has_expiry && uses_expiry) || uses_unix_time(spec.name, args)
-            })
+            let has_expiry = has_expiry(stored);
+            self.commands.iter().any(|command| needs_time(command, has_expiry))
         })?;
-        let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), stored);
-        let mut replies = Vec::with_capacity(self.commands.len());
-        let mut bytes = 0;
-        for Command { spec, args } in self.commands {
-            let (Handler::Read(run) | Handler::Write(run) | Handler::Local(run)) = spec.handler else {
-                unreachable!("only pure commands are queued")
-            };
-            let lookups_before = view.lookups;
-            let reply = Reply::from(run(&mut view, args));
-            if spec.is_write() {
-                view.lookups = lookups_before;
-            }
-            bytes += reply.bytes();
-            if bytes > REPLY_BYTES_MAX {
-                return Err(REPLY_TOO_LARGE);
-            }
-            replies.push(reply);
-        }
-        // A transaction that ran out of working memory fails as a whole.
-        view.charge(0)?;
-        let View { db, mut reads, writes, discarded, lookups, .. } = view;
-        if let Some(watches) = self.watches {
-            reads.extend(watches.keys().cloned());
-        }
-        Ok(Evaluation { replies, db, reads, writes, discarded, lookups })
+        let view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), stored);
+        let mut evaluation = Evaluation::of(view, self.commands, |view, command| Ok(run_pure(view, command)))?;
+        evaluation.reads.extend(self.watched_keys());
+        Ok(evaluation)
     }
 
-    /// Refuses what the keyspaces of `keys` cannot do, and returns the level of the reads; `None` for the default.
-    async fn check_keyspaces(&self, keys: &BTreeSet<Key>, may_write: bool) -> Result<Option<ReadLevel>> {
-        check_count(keys.len())?;
+    /// Refuses what the keyspaces that it uses cannot do, and returns the level of the reads; `None` for the default.
+    async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
+        check_count(evaluation.keys().count())?;
         let needs_consensus = may_write || self.watches.is_some();
         let mut level = None;
-        let databases: BTreeSet<usize> = keys.iter().map(|(db, _)| *db).collect();
+        let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
         for db in databases {
             let keyspace = self.store.keyspace(db).await?;
             if needs_consensus && keyspace.row.mode == Mode::Ap {
@@ -220,49 +220,9 @@ impl Transaction<'_> {
         }
         match self.commands[0].spec.name {
             "set" => "SET with NX, XX, IFEQ, GET or KEEPTTL".to_owned(),
+            _ if scripts::is_among(self.commands) => "a script".to_owned(),
             name => name.to_uppercase(),
         }
-    }
-}
-
-impl Evaluation {
-    /// The keys that it reads or writes.
-    fn keys(&self) -> BTreeSet<Key> {
-        self.reads.iter().chain(self.writes.keys()).cloned().collect()
-    }
-
-    fn commit(&self, stored: &Entries) -> Commit {
-        let mut commit = Commit::default();
-        if self.writes.is_empty() {
-            // The reads were a snapshot.
-            return commit;
-        }
-        for (key, value) in &self.writes {
-            let condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
-            let (db, name) = key;
-            if value.is_none() && self.discarded.contains(key) && version_of(stored, key).is_none() {
-                commit.discarded.push(key.clone());
-            }
-            commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition)));
-        }
-        for key in &self.reads {
-            if !self.writes.contains_key(key) {
-                commit.checks.push((key.clone(), unchanged(stored, key)));
-            }
-        }
-        commit
-    }
-}
-
-fn version_of(stored: &Entries, key: &Key) -> Option<Version> {
-    Some(stored.get(key)?.as_ref()?.version)
-}
-
-/// The condition that a key is still as it was fetched.
-fn unchanged(stored: &Entries, key: &Key) -> Condition {
-    match version_of(stored, key) {
-        Some(version) => Condition::Version(version),
-        None => Condition::Absent,
     }
 }
 
@@ -271,7 +231,7 @@ async fn fetch_together(store: &mut Store, keys: BTreeSet<Key>) -> Result<Entrie
     Ok(keys.into_iter().zip(entries).collect())
 }
 
-async fn fetch_each(store: &mut Store, keys: BTreeSet<Key>, level: Option<ReadLevel>) -> Result<Entries> {
+pub async fn fetch_each(store: &mut Store, keys: BTreeSet<Key>, level: Option<ReadLevel>) -> Result<Entries> {
     let keys = Vec::from_iter(keys);
     let databases: Vec<&[Key]> = keys.chunk_by(|left, right| left.0 == right.0).collect();
     let mut entries = Vec::with_capacity(keys.len());

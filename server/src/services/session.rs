@@ -55,6 +55,19 @@ impl Session {
         Session { frontend, ids, tokens: BTreeMap::new(), remote_shards: BTreeSet::new() }
     }
 
+    /// What it has seen, by keyspace name.
+    #[must_use]
+    pub fn tokens(&self) -> BTreeMap<String, Arc<SessionToken>> {
+        self.tokens.clone()
+    }
+
+    /// Adds the tokens of a session that has written on behalf of this one.
+    pub fn adopt(&mut self, tokens: BTreeMap<String, Arc<SessionToken>>) {
+        for (keyspace, token) in tokens {
+            self.extend(&keyspace, Arc::unwrap_or_clone(token));
+        }
+    }
+
     /// A request header with the session's token.
     #[must_use]
     pub fn header(&self, keyspace: &Keyspace) -> RequestHeader {

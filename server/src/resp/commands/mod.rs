@@ -12,16 +12,17 @@ mod server;
 mod strings;
 
 pub use expiry::uses_unix_time;
+pub use scan::check_pattern;
 
 use super::{
     client::Client,
     parse,
     pubsub::{self, listing, subscribe},
     reply::{Error, NOT_AN_INTEGER, OK, Result, shown},
-    tracking,
+    scripts, tracking,
     view::View,
 };
-use Handler::{Control, Local, Read, Session, Waiting, Write};
+use Handler::{Control, Local, Read, Script, Session, Waiting, Write};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -29,13 +30,15 @@ use futures::future::BoxFuture;
 type Pure = fn(&mut View<'_>, &[Bytes]) -> Result;
 type Async = for<'a> fn(&'a mut Client, &'a [Bytes]) -> BoxFuture<'a, Result>;
 
-/// Only the first three kinds can be part of a transaction.
+/// Only the first four kinds can be part of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
     Read(Pure),
     Write(Pure),
     /// Touches no key.
     Local(Pure),
+    /// Runs on a thread of the script pool.
+    Script,
     /// Reads or changes the connection's state.
     Session(fn(&mut Client, &[Bytes]) -> Result),
     /// The same, and calls the cluster.
@@ -56,7 +59,7 @@ pub struct Spec {
 }
 
 /// A call of a command.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Command {
     pub spec: &'static Spec,
     /// With the command's name.
@@ -87,6 +90,8 @@ pub static COMMANDS: &[Spec] = &[
     spec("incrby", 3, ONE, Write(numbers::increment)),
     spec("decr", 2, ONE, Write(numbers::increment)),
     spec("decrby", 3, ONE, Write(numbers::increment)),
+    spec("evalsha", -3, NONE, Script),
+    spec("eval", -3, NONE, Script),
     spec("del", -2, ALL, Write(keys::del)),
     spec("unlink", -2, ALL, Write(keys::del)),
     spec("mget", -2, ALL, Read(strings::mget)),
@@ -135,6 +140,12 @@ pub static COMMANDS: &[Spec] = &[
     spec("discard", 1, NONE, Control(boxed!(multi::discard))),
     spec("watch", -2, ALL, Waiting(boxed!(multi::watch))),
     spec("unwatch", 1, NONE, Local(|_, _| Ok(OK))),
+    spec("evalsha_ro", -3, NONE, Script),
+    spec("eval_ro", -3, NONE, Script),
+    spec("script|load", 3, NONE, Script),
+    spec("script|exists", -3, NONE, Script),
+    spec("script|flush", -2, NONE, Script),
+    spec("script|kill", 2, NONE, Session(scripts::kill)),
     spec("scan", -2, NONE, Waiting(boxed!(scan::scan))),
     spec("keys", 2, NONE, Waiting(boxed!(scan::keys))),
     spec("randomkey", 1, NONE, Waiting(boxed!(scan::randomkey))),
@@ -224,7 +235,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch \
          geosearchstore",
     ),
-    ("scripting (use WATCH and MULTI)", "eval eval_ro evalsha evalsha_ro fcall fcall_ro function module script"),
+    ("functions and modules (use EVAL)", "fcall fcall_ro function module"),
     ("Redis's storage format", "dump memory migrate object restore restore-asking"),
     (
         "Redis's administration (use kvctl)",
@@ -238,8 +249,16 @@ impl Spec {
         matches!(self.handler, Write(_))
     }
 
+    /// Whether it is `EVAL` or one of its variants.
+    pub fn is_eval(&self) -> bool {
+        matches!(self.handler, Script) && self.name.starts_with("eval")
+    }
+
     /// The keys among arguments of the right number.
     pub fn keys_in<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
+        if self.is_eval() {
+            return scripts::declared_keys(args).unwrap_or_default().iter().step_by(1);
+        }
         let [first, last, step] = self.keys;
         let end = if last < 0 { args.len() } else { (last + first.min(1)) as usize };
         args[first as usize..end].iter().step_by(step.max(1) as usize)

@@ -6,6 +6,7 @@ use crate::{
         commands::Command,
         pipeline::{self, Write},
         reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
+        scripts,
         store::Store,
         transaction::{Transaction, Watch, needs_cp},
         view::can_exist,
@@ -36,12 +37,15 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
     if queue.has_failed {
         return Err(Error::coded(Code::ExecAbort, "Transaction discarded because of previous errors."));
     }
-    client.store.caller.authorizer()?;
     if let Some(tracking) = &mut client.tracking {
         for command in &queue.commands {
             tracking.note_read(client.db, command);
         }
     }
+    if scripts::is_among(&queue.commands) {
+        return scripts::exec(client, &queue.commands, &watches).await;
+    }
+    client.store.caller.authorizer()?;
     if watches.is_empty()
         && is_large_delete(&queue.commands)
         && client.store.keyspace(client.db).await?.row.mode == Mode::Cp

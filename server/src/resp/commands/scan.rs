@@ -33,6 +33,13 @@ const COUNT_MAX: u64 = 10_000;
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 const RANDOM_KEY_CANDIDATES: u64 = 1_000;
 
+pub fn check_pattern(pattern: &[u8]) -> Result<()> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(Error::new(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes: use a shorter one")));
+    }
+    Ok(())
+}
+
 /// The keys of one scan.
 struct Keys {
     pages: ScanStream,
@@ -46,9 +53,7 @@ struct Keys {
 impl Keys {
     /// Scans the rows of `request` that could match `pattern`.
     async fn open(store: &Store, db: usize, pattern: &[u8], request: ScanRequest) -> Result<Self> {
-        if pattern.len() > PATTERN_BYTES_MAX {
-            return Err(Error::new(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes: use a shorter one")));
-        }
+        check_pattern(pattern)?;
         let keyspace = store.keyspace(db).await?;
         let header = store.session.header(&keyspace);
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
