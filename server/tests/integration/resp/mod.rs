@@ -5,11 +5,13 @@ mod bad_input;
 mod clients;
 mod differential;
 mod differential_pubsub;
+mod differential_scripts;
 mod expectations;
 mod guarantees;
 mod large;
 mod libraries;
 mod pubsub;
+mod scripts;
 mod tracking;
 mod valkey;
 
