@@ -49,8 +49,10 @@ fn key_in_the_query(curl: &Curl) {
 }
 
 fn transaction_with_more_values_than_one_document(curl: &Curl) {
+    let file = tempfile::NamedTempFile::new().unwrap();
     let send = |operations: Vec<&str>| {
-        curl.json("POST", "/v1/transactions", format!(r#"{{"operations": [{}]}}"#, operations.join(",")))
+        std::fs::write(&file, format!(r#"{{"operations": [{}]}}"#, operations.join(","))).unwrap();
+        curl.json("POST", "/v1/transactions", format!("@{}", file.path().display()))
     };
     let increments = send(vec![r#"{"op": "incr", "key": "many", "by": 2}"#; 9_000]);
     assert_eq!(increments.json()["results"][8_999]["number"], 18_000);
