@@ -18,6 +18,7 @@ use crate::{
     services::txn::optimistic::{self, Optimistic as _},
 };
 use bytes::Bytes;
+use kvorum_consensus::txn::yield_if_large;
 use parking_lot::Mutex;
 use std::{
     pin::pin,
@@ -90,6 +91,7 @@ pub async fn read_and_evaluate(
     let deadline = Instant::now() + transaction.store.timeout();
     let mut keys = likely_keys(transaction.store, transaction.db, transaction.commands).await?;
     keys.extend(transaction.watched_keys());
+    yield_if_large(transaction.commands.len()).await;
     let mut reads = Reads::default();
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
     loop {
