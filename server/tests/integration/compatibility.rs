@@ -17,6 +17,8 @@ use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
 use std::{
     fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -281,6 +283,15 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();
     let large_txn = format!("-k|notes|txn|{}", file.display());
     run(&large_txn).await.refused(&["txn_operations_max is 1000", "kvctl cluster upgrade finalize"]);
+    let redis = |command: &str| {
+        let mut socket = TcpStream::connect(cluster.nodes[0].redis_address()).unwrap();
+        socket.write_all(format!("{command}\r\n").as_bytes()).unwrap();
+        BufReader::new(socket).lines().next().unwrap().unwrap()
+    };
+    for command in ["PUBLISH c x", "SUBSCRIBE c", "PUBSUB NUMPAT"] {
+        wait_until(command, || async { redis(command).contains("cluster upgrade finalize").then_some(()) }).await;
+    }
+    assert_eq!(redis("SUBSCRIBE __redis__:invalidate"), "*3");
     // The lock works without its flag, so its two counters are rows.
     let count_after_lock = async || {
         run("-k|notes|lock|job|--|/bin/true").await.ok();
@@ -293,6 +304,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     for rest in newer {
         wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
     }
+    wait_until("Pub/Sub", || async { (redis("PUBLISH c x") == ":0").then_some(()) }).await;
     wait_until("a large transaction", || async { (run(&large_txn).await.code == 0).then_some(()) }).await;
     let current =
         wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });

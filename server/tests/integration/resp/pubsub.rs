@@ -118,7 +118,10 @@ fn transaction_publishes_once_and_after_its_commit(nodes: &[Kvd]) {
     assert_eq!(worker.pipeline(&["MULTI", "PUBLISH task discarded", "DISCARD"])[2], "+OK");
     let refused = worker.pipeline(&["MULTI", "PUBLISH task refused", "SELECT 2", "APPEND k v", "EXEC"]);
     assert!(refused[4].starts_with("-ERR"), "{refused:?}");
+    worker.expect("EVAL redis.call('publish','task','raised');error('no') 0", "-ERR");
+    assert_eq!(received(&mut waiter), [""; 0]);
     // Conflicts make the nodes run these again.
+    let script = "EVAL redis.call('append','log','x');return(redis.call('publish','task','appended')) 0";
     std::thread::scope(|scope| {
         for node in nodes {
             let mut redis = Redis::connect(node, 0);
@@ -126,11 +129,12 @@ fn transaction_publishes_once_and_after_its_commit(nodes: &[Kvd]) {
                 for _ in 0..10 {
                     let replies = redis.pipeline(&["MULTI", "APPEND log x", "PUBLISH task appended", "EXEC"]);
                     assert!(replies[3].starts_with("*2 :") && replies[3].ends_with(" :1"), "{replies:?}");
+                    redis.expect(script, ":0");
                 }
             });
         }
     });
-    assert_eq!(received(&mut waiter), ["appended"; 30]);
+    assert_eq!(received(&mut waiter), ["appended"; 60]);
 }
 
 fn invalidations_cannot_be_forged(nodes: &[Kvd]) {
