@@ -285,8 +285,9 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     run(&large_txn).await.refused(&["txn_operations_max is 1000", "kvctl cluster upgrade finalize"]);
     let redis = |command: &str| {
         let mut socket = TcpStream::connect(cluster.nodes[0].redis_address()).unwrap();
-        socket.write_all(format!("{command}\r\n").as_bytes()).unwrap();
-        BufReader::new(socket).lines().next().unwrap().unwrap()
+        let secret = fs::read_to_string(&token).unwrap();
+        socket.write_all(format!("AUTH {}\r\n{command}\r\n", secret.trim()).as_bytes()).unwrap();
+        BufReader::new(socket).lines().nth(1).unwrap().unwrap()
     };
     for command in ["PUBLISH c x", "SUBSCRIBE c", "PUBSUB NUMPAT"] {
         wait_until(command, || async { redis(command).contains("cluster upgrade finalize").then_some(()) }).await;
