@@ -171,6 +171,10 @@ impl Connections {
         within(route.deadline, Effect::None, Connection::open(&route.adapters, route.protocol, route.caller)).await
     }
 
+    pub(super) fn is_open(&self, route: &Route) -> bool {
+        self.0.lock().contains_key(&route.caller)
+    }
+
     pub(super) fn put_back(&self, route: &Route, connection: Connection) {
         self.0.lock().insert(route.caller, connection);
     }

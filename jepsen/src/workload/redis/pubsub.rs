@@ -23,16 +23,18 @@ pub struct PubSub {
 }
 
 impl PubSub {
-    /// Returns the messages that have arrived. A repeated `SUBSCRIBE` changes nothing, and its reply ends them.
+    /// Returns the messages that have arrived. The reply to a command marks their end.
     async fn receive(&self, route: &Route) -> Result<Value, CallError> {
+        // A second `SUBSCRIBE` could repair a subscription that a fault has broken.
+        let command = if self.subscribers.is_open(route) { encode(&["PING"]) } else { encode(&["SUBSCRIBE", CHANNEL]) };
         let mut connection = self.subscribers.take(route).await?;
-        within(route.deadline, Effect::None, connection.write(&encode(&["SUBSCRIBE", CHANNEL]))).await?;
+        within(route.deadline, Effect::None, connection.write(&command)).await?;
         let mut messages = Vec::new();
         loop {
             let reply = within(route.deadline, Effect::None, connection.redis_reply()).await??;
             match reply.as_list() {
                 Some([kind, _, message]) if kind.as_text() == Some("message") => messages.push(message.clone()),
-                Some([kind, _, _]) if kind.as_text() == Some("subscribe") => break,
+                Some([kind, ..]) if matches!(kind.as_text(), Some("subscribe" | "pong")) => break,
                 _ => return Err(unexpected(&reply)),
             }
         }
