@@ -156,7 +156,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 }
                 event => tracking::deliver(client, event),
             },
-            () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(subscribe::OUTPUT_BYTES_MAX),
+            () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(),
             () = yield_now(), if can_run => {}
             () = &mut drained, if is_stopping => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
@@ -172,7 +172,6 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
             }
         }
     }
-    peer.deliver_messages(usize::MAX);
     peer.client.subscriptions = Subscriptions::default();
     let linger = async {
         writer.write_all(&peer.client.output.buffer).await?;
@@ -236,9 +235,9 @@ impl Peer {
         self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
     }
 
-    fn deliver_messages(&mut self, bytes_max: usize) {
+    fn deliver_messages(&mut self) {
         let output_before = self.client.output.buffer.len();
-        subscribe::deliver(&mut self.client, bytes_max);
+        subscribe::deliver(&mut self.client, subscribe::OUTPUT_BYTES_MAX);
         let output_bytes = self.client.output.buffer.len();
         self.share.server.statistics.output_bytes.add(output_bytes - output_before);
         self.was_large |= output_bytes > FREE_BYTES;
@@ -260,6 +259,10 @@ impl Peer {
         if !self.share.resize(held_bytes) {
             let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
             self.close("memory", Error::fixed(why));
+            // One message is copied for every subscriber, so the copies must not outlast the limit.
+            if !self.client.subscriptions.is_empty() {
+                self.client.output.buffer = BytesMut::new();
+            }
         }
     }
 

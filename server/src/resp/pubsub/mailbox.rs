@@ -121,16 +121,14 @@ impl Mailbox {
         true
     }
 
-    /// Only after `Missed` are the waiting messages still delivered.
+    /// Drops the waiting messages. Many subscribers may close at once, and each would need its own copy.
     pub fn close(&self, end: End) {
         self.close_locked(&mut self.state.lock(), end);
     }
 
     fn close_locked(&self, state: &mut State, end: End) {
-        if !matches!(end, End::Missed) {
-            state.deliveries = VecDeque::new();
-            state.bytes = 0;
-        }
+        state.deliveries = VecDeque::new();
+        state.bytes = 0;
         state.end.get_or_insert(end);
         self.changed.notify_one();
     }
@@ -139,12 +137,12 @@ impl Mailbox {
         self.state.lock().bytes
     }
 
-    /// Removes about `bytes_max` of deliveries. A closed mailbox returns all that are left, and why it was closed.
+    /// Removes about `bytes_max` of deliveries. A closed mailbox returns why it was closed.
     pub fn take(&self, bytes_max: usize) -> (Vec<Delivery>, Option<End>) {
         let mut state = self.state.lock();
         let mut taken = Vec::new();
         let mut bytes = 0;
-        while bytes < bytes_max || state.end.is_some() {
+        while bytes < bytes_max {
             let Some(delivery) = state.deliveries.pop_front() else {
                 state.deliveries.shrink_to(IDLE_CAPACITY);
                 break;

@@ -13,7 +13,7 @@ use super::{
     wire::{Batch, Message, Position, Receipt, Request},
 };
 use crate::frontend::Frontend;
-use kvorum_api::{NodeId, StartCount};
+use kvorum_api::{NodeId, StartCount, limits::transfer_time};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -53,6 +53,8 @@ struct Queue {
     next: u64,
     /// The node has answered for the numbers below this.
     confirmed: u64,
+    /// When the batch in flight was sent.
+    sent_at: Option<Instant>,
     is_down: bool,
     idle_until: Option<Instant>,
     ended_leases: u64,
@@ -63,7 +65,7 @@ fn count_unconfirmed(messages: usize) {
 }
 
 impl Queue {
-    /// Returns where the number of receivers will arrive, if the message is to be sent.
+    /// Returns where the number of receivers will arrive, if that is worth waiting for.
     fn push(&mut self, message: &Arc<Message>, now: Instant) -> Option<oneshot::Receiver<u64>> {
         if self.idle_until.is_some_and(|until| now < until) {
             return None;
@@ -79,7 +81,9 @@ impl Queue {
         let (receivers, count) = oneshot::channel();
         self.bytes += message.bytes();
         self.messages.push_back(Queued { message: message.clone(), receivers });
-        Some(count)
+        // A large batch may take longer than publishers wait.
+        let is_overdue = self.sent_at.is_some_and(|sent_at| now >= sent_at + PEER_TIMEOUT);
+        if is_overdue { None } else { Some(count) }
     }
 
     fn clear(&mut self) {
@@ -93,7 +97,7 @@ impl Queue {
     }
 
     /// The next messages; none for a probe. They stay in the queue until they are confirmed.
-    fn begin(&self, now: Instant) -> Option<(Attempt, Vec<Arc<Message>>)> {
+    fn begin(&mut self, now: Instant) -> Option<(Attempt, Vec<Arc<Message>>)> {
         if self.confirmed == self.next {
             return None;
         }
@@ -106,10 +110,12 @@ impl Queue {
                 break;
             }
         }
+        self.sent_at = Some(now);
         Some((Attempt { first: self.first(), sent_at: now, ended_leases: self.ended_leases }, messages))
     }
 
     fn confirm(&mut self, attempt: Attempt, receipt: &Receipt) {
+        self.sent_at = None;
         for (number, count) in (attempt.first..).zip(&receipt.receivers) {
             // The queue may have overflowed meanwhile.
             if number == self.first()
@@ -129,6 +135,7 @@ impl Queue {
     }
 
     fn fail(&mut self, attempt: Attempt) {
+        self.sent_at = None;
         // A node that has ended its lease since then is up, and ignores the messages from before that.
         if attempt.ended_leases == self.ended_leases {
             self.is_down = true;
@@ -172,6 +179,7 @@ impl Outbound {
     pub fn push(&self, to: NodeId, message: &Arc<Message>) -> Option<oneshot::Receiver<u64>> {
         let link = self.link(to);
         let count = link.queue.lock().push(message, Instant::now())?;
+        // Otherwise there is nothing to send, or the link's task is busy already.
         link.has_messages.notify_one();
         Some(count)
     }
@@ -203,10 +211,11 @@ async fn run_link(frontend: Arc<Frontend>, start: StartCount, to: NodeId, link: 
             continue;
         };
         let count = messages.len();
+        let time_limit = PEER_TIMEOUT + transfer_time(messages.iter().map(|message| message.bytes()).sum());
         let confirmed = link.queue.lock().confirmed;
         let first = Position { start, number: attempt.first };
         let request = Request::Deliver(Batch { from: frontend.id, first, confirmed, messages });
-        let receipt = match call(&frontend.node, to, &request, PEER_TIMEOUT).await {
+        let receipt = match call(&frontend.node, to, &request, time_limit).await {
             Ok(Some(answer)) => Receipt::decode(answer).ok().filter(|receipt| receipt.receivers.len() <= count),
             Ok(None) => Some(Receipt { receivers: vec![0; count], is_idle: true }),
             Err(_) => None,
@@ -246,7 +255,8 @@ mod tests {
         let now = Instant::now();
         let mut queue = Queue::default();
         queue.push(&message(1), now).unwrap();
-        queue.confirm(queue.begin(now).unwrap().0, &receipt(&[0], true));
+        let (attempt, _) = queue.begin(now).unwrap();
+        queue.confirm(attempt, &receipt(&[0], true));
         assert!(queue.push(&message(1), now).is_none() && queue.begin(now).is_none());
         assert!(queue.push(&message(1), now + IDLE_LEASE).is_some());
 
@@ -261,11 +271,13 @@ mod tests {
         let now = Instant::now();
         let mut queue = Queue::default();
         let mut count = queue.push(&message(1), now).unwrap();
-        queue.fail(queue.begin(now).unwrap().0);
+        let (attempt, _) = queue.begin(now).unwrap();
+        assert!(queue.push(&message(1), now + PEER_TIMEOUT).is_none());
+        queue.fail(attempt);
         assert_eq!(count.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert!(queue.push(&message(1), now).is_none());
         let (probe, messages) = queue.begin(now).unwrap();
-        assert_eq!((probe.first, messages.len()), (2, 0));
+        assert_eq!((probe.first, messages.len()), (3, 0));
         queue.confirm(probe, &receipt(&[], false));
         assert!(queue.begin(now).is_none() && queue.push(&message(1), now).is_some());
     }
@@ -276,7 +288,8 @@ mod tests {
         let mut queue = Queue::default();
         let mut first = queue.push(&message(1), now).unwrap();
         queue.push(&message(1), now).unwrap();
-        queue.confirm(queue.begin(now).unwrap().0, &receipt(&[7], false));
+        let (attempt, _) = queue.begin(now).unwrap();
+        queue.confirm(attempt, &receipt(&[7], false));
         assert_eq!(first.try_recv(), Ok(7));
         let (attempt, messages) = queue.begin(now).unwrap();
         assert_eq!((attempt.first, messages.len()), (1, 1));

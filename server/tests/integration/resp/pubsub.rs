@@ -189,8 +189,12 @@ async fn publishers_outlast_faults_and_subscribers_learn_of_a_gap() {
     let mut steady = subscriber(&cluster.nodes[1], "SUBSCRIBE c");
     let mut paused = subscriber(&cluster.nodes[2], "SUBSCRIBE c");
 
+    const UNCONFIRMED: &str = "kv_server_redis_peer_messages_total{outcome=\"unconfirmed\"}";
+    let unconfirmed = metric(&cluster.nodes[0], UNCONFIRMED);
     cluster.nodes[2].signal(Signal::STOP);
     publisher.wait_for("PUBLISH c early", ":1");
+    let has_given_up = || async { (metric(&cluster.nodes[0], UNCONFIRMED) > unconfirmed).then_some(()) };
+    wait_until("the publisher's node to give up on the paused one", has_given_up).await;
     // These would take 400 seconds, beyond the socket's timeout, if each waited for the paused node.
     assert_eq!(publisher.pipeline(&["PUBLISH c lost"; 200]), [":1"; 200]);
     cluster.nodes[2].signal(Signal::CONT);
