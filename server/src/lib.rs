@@ -17,6 +17,9 @@
 //! This crate decides who may do what, where a request goes and when it is repeated. What a write or a read level means
 //! is decided in `consensus` and `storage`.
 
+// Proving that a Redis connection's future is `Send` descends through every layer.
+#![recursion_limit = "256"]
+
 mod acceptor;
 pub mod access;
 pub mod cluster_key;
