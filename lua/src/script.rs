@@ -52,8 +52,9 @@ impl Script {
             // The line break stays, so that lines keep their numbers.
             body = &source[end..];
         }
-        // Optimized code calls built-in functions directly, past the guards of the prelude.
-        match Compiler::new().set_optimization_level(0).compile(body) {
+        // Optimized code calls built-in functions directly, past the guards of the prelude. A comment such as
+        // `--!optimize 2` would set the level, unless a statement precedes it.
+        match Compiler::new().set_optimization_level(0).compile([b"do end ", body].concat()) {
             Ok(bytecode) => Ok(Script { is_read_only, digest: digest(source), bytecode }),
             Err(error) => {
                 let problem = match error {
@@ -91,4 +92,15 @@ fn has_no_writes_flag(shebang: &str) -> Result<bool, CompileError> {
         }
     }
     Ok(has_flag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comment_cannot_switch_optimization_on() {
+        let bytecode = |comment: &str| Script::compile(format!("{comment}\nreturn 1 + 2").as_bytes()).unwrap().bytecode;
+        assert_eq!(bytecode("--!optimize 2"), bytecode("--"));
+    }
 }

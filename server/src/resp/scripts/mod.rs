@@ -191,9 +191,8 @@ async fn run_transaction(
 }
 
 async fn attempt_alone(transaction: Transaction<'_>, deadline: Instant) -> Result<Option<Evaluation>> {
-    transaction.store.caller.authorizer()?;
     let server = transaction.store.server.clone();
-    match contended_key(transaction.db, transaction.commands) {
+    match contended_key(transaction.store, transaction.db, transaction.commands)? {
         Some(key) => server.scripts.queues.enter(key).run_in_turn(transaction, deadline).await,
         None => Box::pin(transaction.run()).await,
     }
@@ -208,17 +207,20 @@ async fn attempt_together(
 ) -> Result<Option<Vec<Reply>>> {
     let group = Group::of(store)?;
     let server = store.server.clone();
-    match contended_key(db, commands) {
+    match contended_key(store, db, commands)? {
         Some(key) => server.scripts.queues.enter(key).combine(store, group, commands, deadline).await,
         None => queue::run_together(store, db, commands).await,
     }
 }
 
-/// The key in whose queue the commands wait: the first that is declared by a script which may write.
-fn contended_key(db: usize, commands: &[Command]) -> Option<Key> {
+/// The key in whose queue the commands wait: the first that is declared by a script which may write. A caller
+/// that may not write the key stays out of its queue, where it could hold up those who may.
+fn contended_key(store: &Store, db: usize, commands: &[Command]) -> Result<Option<Key>> {
+    let authorizer = store.caller.authorizer()?;
     let mut writers = commands.iter().filter(|command| matches!(command.spec.name, "eval" | "evalsha"));
-    let key = writers.find_map(|command| command.spec.keys_in(&command.args).next())?;
-    Some((db, key.clone()))
+    let Some(key) = writers.find_map(|command| command.spec.keys_in(&command.args).next()) else { return Ok(None) };
+    let need = Need { action: Permission::Write, keyspace: &store.server.databases[db], prefix: key };
+    Ok(if authorizer.allows(need) { Some((db, key.clone())) } else { None })
 }
 
 /// Repeats what has failed without effect and may succeed later, until the request's timeout.

@@ -9,6 +9,7 @@ use super::{
     reads::{Reads, likely_keys},
 };
 use crate::{
+    frontend::Cost,
     resp::{
         evaluation::Evaluation,
         reply::{Code, Error, Result},
@@ -91,6 +92,11 @@ pub async fn read_and_evaluate(
     let deadline = Instant::now() + transaction.store.timeout();
     let mut keys = likely_keys(transaction.store, transaction.db, transaction.commands).await?;
     keys.extend(transaction.watched_keys());
+    if keys.is_empty() {
+        // Otherwise the fetch counts against the user's rate.
+        let store = &*transaction.store;
+        store.server.frontend.admit(&store.caller.authorizer()?, [], Cost::RateOnly)?;
+    }
     yield_if_large(transaction.commands.len()).await;
     let mut reads = Reads::default();
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
