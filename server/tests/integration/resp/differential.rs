@@ -2,14 +2,9 @@
 //!
 //! `KVORUM_TEST_SEED` chooses another sequence, and `KVORUM_TEST_ROUNDS` a longer one.
 
-use super::{Redis, start, strings};
-use crate::cluster::{prerequisite, wait_until};
+use super::{Redis, start, strings, valkey::Valkey};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use std::{
-    collections::BTreeSet,
-    os::unix::net::UnixStream,
-    process::{Child, Command, Stdio},
-};
+use std::collections::BTreeSet;
 
 /// Commands in which a word in lower case stands for a random one of `CHOICES`, and `n?` for one or none.
 const TEMPLATES: &str = "
@@ -68,14 +63,6 @@ const CHOICES: &[(&str, &str)] = &[
     ("bitname", "SETBIT,GETBIT,BITCOUNT,BITPOS,BITOP,BITFIELD,BITFIELD_RO"),
     ("name", "GET,SET,MSET,INCR,DEL,TTL,APPEND,RENAME,GETRANGE,EXISTS,ECHO,PING,TYPE,COPY"),
 ];
-
-struct Valkey(Child);
-
-impl Drop for Valkey {
-    fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
-    }
-}
 
 struct Generator {
     rng: SmallRng,
@@ -174,16 +161,12 @@ fn setting(variable: &str, default: u64) -> u64 {
 #[tokio::test]
 #[ignore = "needs Valkey: ./dev test installs it with micromamba"]
 async fn random_commands_get_the_replies_of_valkey() {
-    let programs = prerequisite("KVORUM_TEST_VALKEY");
     let cluster = start(3).await;
-    let socket = cluster.root().join("valkey.sock");
-    let mut command = Command::new(programs.join("valkey-server"));
-    command.args(["--port", "0", "--save", "", "--databases", "6", "--unixsocket"]).arg(&socket);
-    let _valkey = Valkey(command.current_dir(cluster.root()).stdout(Stdio::null()).spawn().unwrap());
+    let valkey = Valkey::start(&cluster);
     let seed = setting("KVORUM_TEST_SEED", 1);
     let rounds = setting("KVORUM_TEST_ROUNDS", 150);
     for (node, protocol) in [(0, 2), (1, 3)] {
-        let mut theirs = Redis::over(wait_until("Valkey", async || UnixStream::connect(&socket).ok()).await);
+        let mut theirs = valkey.connect().await;
         let mut ours = Redis::connect(&cluster.nodes[node], 0);
         for redis in [&mut ours, &mut theirs] {
             redis.expect(&format!("HELLO {protocol}"), if protocol == 2 { "*14" } else { "%7" });
