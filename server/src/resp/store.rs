@@ -17,6 +17,7 @@ use crate::{
     tls::ClientConnection,
 };
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kvorum_api::{
     Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
     frame::{Condition, Entry, Operation},
@@ -183,7 +184,9 @@ impl Store {
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>> {
         if keys.len() > TXN_OPERATIONS_MAX && level == Some(ReadLevel::Linearizable) {
-            return Box::pin(self.read_by_shard(db, keys)).await;
+            // Erasing the type keeps the future of every `GET` within the compiler's limit on nesting.
+            let read: BoxFuture<'_, _> = Box::pin(self.read_by_shard(db, keys));
+            return read.await;
         }
         self.read_with_gets(db, keys, level).await
     }

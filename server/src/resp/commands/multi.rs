@@ -14,10 +14,7 @@ use crate::{
     services::txn::check_count_in,
 };
 use bytes::Bytes;
-use kvorum_api::{
-    Mode, ReadLevel,
-    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
-};
+use kvorum_api::{Mode, ReadLevel, limits::TXN_OPERATIONS_MAX};
 use std::collections::BTreeSet;
 
 pub fn multi(client: &mut Client, _: &[Bytes]) -> Result {
@@ -47,7 +44,7 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
     }
     client.store.caller.authorizer()?;
     if watches.is_empty()
-        && is_large_delete(&queue.commands)
+        && is_large_delete(&client.store, &queue.commands)
         && client.store.keyspace(client.db).await?.row.mode == Mode::Cp
     {
         let writes: Vec<Write> = queue.commands.iter().map(|command| Write::delete(&command.args[1..])).collect();
@@ -62,9 +59,11 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
 
 /// Whether the commands only delete, as when a cache is cleared by a pattern. The shards then count the keys, so the
 /// node fetches no value, and a concurrent write to one of the many keys is no conflict.
-fn is_large_delete(commands: &[Command]) -> bool {
+fn is_large_delete(store: &Store, commands: &[Command]) -> bool {
     let keys: usize = commands.iter().map(|command| command.args.len() - 1).sum();
-    (TXN_OPERATIONS_MAX + 1..=LARGE_TXN_OPERATIONS_MAX).contains(&keys)
+    // Repeated keys count here. Beyond the limit the ordinary path decides, which counts each key once.
+    keys > TXN_OPERATIONS_MAX
+        && check_count_in(&store.server.frontend.node.map(), keys).is_ok()
         && commands.iter().all(|command| matches!(command.spec.name, "del" | "unlink"))
 }
 
