@@ -9,8 +9,8 @@ workloads:
   - {workload: http-increment, rate: 50}
   - {workload: redis-register, rate: 50}
   - {workload: redis-increment, rate: 50}
-  - {workload: redis-script, rate: 20}
-  - {workload: redis-lock, rate: 10}
+  - {workload: redis-script, clients: 2, rate: 4}
+  - {workload: redis-lock, clients: 3, rate: 6}
   - {workload: redis-pubsub, clients: 3, rate: 12}
 faults:
   - {fault: kill, target: leader, every: 4s, hold: 1s..4s}
