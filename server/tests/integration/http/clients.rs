@@ -56,9 +56,10 @@ fn transaction_with_more_values_than_one_document(curl: &Curl) {
     };
     let increments = send(vec![r#"{"op": "incr", "key": "many", "by": 2}"#; 9_000]);
     assert_eq!(increments.json()["results"][8_999]["number"], 18_000);
-    assert!(send(vec!["{}"; 100_001]).is(400).text().contains("txn_operations_max"));
+    let refusal = |operations: Vec<&str>| String::from_utf8(send(operations).is(400).body).unwrap();
+    assert!(refusal(vec!["{}"; 100_001]).contains("txn_operations_max"));
     let wide = format!(r#"{{"op": "put", "key": "wide", "value": [{}0]}}"#, "0,".repeat(40_000));
-    assert!(send(vec![&wide]).is(400).text().contains("32768 JSON values"));
+    assert!(refusal(vec![&wide]).contains("32768 JSON values"));
 }
 
 fn null_members_and_json_values(curl: &Curl) {
