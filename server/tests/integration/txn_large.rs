@@ -1,14 +1,17 @@
 //! Transactions of more than 1,000 operations on real nodes: across a leader kill, repeated, watched and leased.
 
 use crate::{
-    cluster::{Cluster, program::kvctl, wait_until},
+    cluster::{Cluster, WAIT_TIMEOUT, program::kvctl, wait_until},
     transaction_watch::next_transaction,
 };
+use futures::StreamExt as _;
 use kvorum_client::{
     Client, Options, Put,
     txn::{KeyRange, Transaction},
+    watch::{Event, WatchStream},
 };
 use std::{cell::Cell, collections::BTreeSet, future::ready, time::Duration};
+use tokio::time::timeout;
 
 const KEYS: usize = 3_000;
 /// Of one shard, and of four.
@@ -35,8 +38,10 @@ async fn large_transactions_are_applied_whole_and_once() {
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     for keyspace in KEYSPACES {
         let mut watch = client.keyspace(keyspace).watch_prefix("count/").transactions().await.unwrap();
+        let plain = client.keyspace(keyspace).watch_prefix("count/").await.unwrap();
         let first = increments(&client, keyspace).await.unwrap();
         assert_eq!(next_transaction(&mut watch).await.changes.len(), KEYS);
+        resumed_watch_gets_each_change_once(&client, keyspace, plain).await;
         let again = increments(&client, keyspace).request_id(first.request_id.unwrap()).await.unwrap();
         assert!(again.repeated && again.version == first.version);
         assert!(again.results.iter().all(|result| result.number == Some(1)));
@@ -47,6 +52,19 @@ async fn large_transactions_are_applied_whole_and_once() {
     let refusal = scans.await.unwrap_err().to_string();
     assert!(refusal.contains("txn_ranges_max"), "{refusal}");
     leader_kill_tears_none(&mut cluster, &client).await;
+}
+
+/// A plain watch gets the changes in pages, and its cursor can point between them.
+async fn resumed_watch_gets_each_change_once(client: &Client, keyspace: &str, mut watch: WatchStream) {
+    let mut keys = BTreeSet::new();
+    while keys.len() < KEYS {
+        let event = timeout(WAIT_TIMEOUT, watch.next()).await.unwrap().unwrap().unwrap();
+        let Event::Change(change) = event else { continue };
+        assert!(keys.insert(change.key), "a change came twice");
+        if keys.len() == 1_024 {
+            watch = client.keyspace(keyspace).watch_prefix("count/").from(watch.cursor()).await.unwrap();
+        }
+    }
 }
 
 async fn last_write_decides_whether_a_key_has_a_lease(client: &Client) {

@@ -38,7 +38,7 @@ use std::{
 };
 use tokio::{
     sync::{Notify, mpsc::Permit, watch},
-    task::JoinSet,
+    task::{JoinSet, yield_now},
     time::{Instant, sleep_until, timeout},
 };
 
@@ -50,6 +50,9 @@ pub(super) const POSITION_EVERY: Duration = Duration::from_secs(5);
 const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 /// What an entry or an update costs a client in memory, besides keys and values.
 const ENTRY_BYTES: usize = 160;
+/// Events that are encoded before other tasks get their turn. Every watcher of a large transaction has all its changes
+/// to send, and together they would hold up Raft's heartbeats.
+const PAGE_EVENTS_MAX: usize = 1_024;
 
 /// Signals from the stream and the dispatcher to a subscription.
 pub(super) struct Control {
@@ -492,10 +495,31 @@ impl Follower {
         self.send(WatchUpdate { events: Vec::new(), position: self.watch.position().clone(), mark: None }).await
     }
 
-    async fn send(&mut self, WatchUpdate { events, position, mark }: WatchUpdate) -> Result<(), End> {
+    async fn send(&mut self, WatchUpdate { mut events, position, mark }: WatchUpdate) -> Result<(), End> {
+        // Only a CP position can point between the changes of one batch.
+        if events.len() > PAGE_EVENTS_MAX && self.sink.mode == Mode::Cp && !events[0].is_initial {
+            events = Box::pin(self.send_all_but_last_page(events, &position)).await?;
+        }
         self.sink.send(events, (&position).into(), mark.unwrap_or(0)).await?;
         self.reported = (Instant::now(), self.watch.next_seq());
         Ok(())
+    }
+
+    /// Returns the last page, which ends at `end`.
+    async fn send_all_but_last_page(
+        &mut self,
+        events: Vec<WatchEvent>,
+        end: &WatchPosition,
+    ) -> Result<Vec<WatchEvent>, End> {
+        let mut rest = events.into_iter();
+        while rest.len() > PAGE_EVENTS_MAX {
+            yield_now().await;
+            let page: Vec<WatchEvent> = rest.by_ref().take(PAGE_EVENTS_MAX).collect();
+            let mut position = end.clone();
+            position.next_seq = page[PAGE_EVENTS_MAX - 1].change.seq + 1;
+            self.sink.send(page, (&position).into(), 0).await?;
+        }
+        Ok(rest.collect())
     }
 }
 
@@ -507,7 +531,14 @@ impl Sink {
         mark: u64,
     ) -> Result<(), End> {
         let permit = self.control.reserve(&self.updates).await?;
-        let events: Vec<_> = events.into_iter().map(|event| self.encode(event)).collect();
+        let mut encoded = Vec::with_capacity(events.len());
+        for event in events {
+            if !encoded.is_empty() && encoded.len().is_multiple_of(PAGE_EVENTS_MAX) {
+                yield_now().await;
+            }
+            encoded.push(self.encode(event));
+        }
+        let events = encoded;
         let entry_bytes = |entry: &proto::Entry| {
             ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
         };
