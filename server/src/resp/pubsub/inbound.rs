@@ -36,9 +36,18 @@ impl Drop for Interest {
     }
 }
 
+/// What has arrived from one node.
+#[derive(Default)]
+struct Source {
+    expected: Position,
+    /// The start of the latest batch and the receivers of its messages, for a sender that repeats it.
+    last_first: Position,
+    last_receivers: Vec<u64>,
+}
+
 pub struct Inbound {
-    /// The next message of each node. Its lock is held during delivery, because batches can arrive on two connections.
-    expected: Mutex<BTreeMap<NodeId, Arc<Mutex<Position>>>>,
+    /// A source stays locked during delivery, because its batches can arrive on two connections.
+    sources: Mutex<BTreeMap<NodeId, Arc<Mutex<Source>>>>,
     leases: Arc<Mutex<Leases>>,
     /// Held while leases are ended, so that other subscribers wait too.
     ending: tokio::sync::Mutex<()>,
@@ -58,29 +67,31 @@ fn advance(expected: &mut Position, first: Position, confirmed: u64) -> bool {
 impl Inbound {
     pub fn new() -> Self {
         let leases = Leases { holders: 0, expiries: BTreeMap::new(), inherited_expiry: Some(lease_expiry()) };
-        Inbound { expected: Mutex::default(), leases: Arc::new(Mutex::new(leases)), ending: Default::default() }
+        Inbound { sources: Mutex::default(), leases: Arc::new(Mutex::new(leases)), ending: Default::default() }
     }
 
-    fn expected_from(&self, node: NodeId) -> Arc<Mutex<Position>> {
-        self.expected.lock().entry(node).or_default().clone()
+    fn source(&self, node: NodeId) -> Arc<Mutex<Source>> {
+        self.sources.lock().entry(node).or_default().clone()
     }
 
     /// Delivers as much of a batch as fits into one turn, because Raft's messages share its connection.
     pub fn receive(&self, registry: &Registry, batch: &Batch) -> Receipt {
-        let expected = self.expected_from(batch.from);
-        let mut expected = expected.lock();
-        if advance(&mut expected, batch.first, batch.confirmed) {
+        let source = self.source(batch.from);
+        let mut source = source.lock();
+        if advance(&mut source.expected, batch.first, batch.confirmed) {
             registry.close_all(&End::Missed);
         }
         let started = Instant::now();
         let mut receivers = Vec::with_capacity(batch.messages.len());
         let mut position = batch.first;
         for message in &batch.messages {
-            // A batch can arrive after its sender has given up on it.
-            if position == *expected {
+            if position == source.expected {
                 receivers.push(registry.deliver(message));
-                expected.number += 1;
+                source.expected.number += 1;
+            } else if batch.first == source.last_first {
+                receivers.push(source.last_receivers.get(receivers.len()).copied().unwrap_or(0));
             } else {
+                // It has arrived after its sender gave up on it.
                 receivers.push(0);
             }
             position.number += 1;
@@ -88,6 +99,8 @@ impl Inbound {
                 break;
             }
         }
+        source.last_first = batch.first;
+        source.last_receivers.clone_from(&receivers);
         let mut leases = self.leases.lock();
         let is_idle = leases.holders == 0;
         if is_idle {
@@ -135,9 +148,9 @@ impl Inbound {
 
     /// No subscription exists while leases are ended, so none misses the messages before `next`.
     fn skip_to(&self, node: NodeId, next: Position) {
-        let expected = self.expected_from(node);
-        let mut expected = expected.lock();
-        *expected = next.max(*expected);
+        let source = self.source(node);
+        let mut source = source.lock();
+        source.expected = next.max(source.expected);
     }
 }
 

@@ -13,7 +13,9 @@ use super::{
     wire::{Batch, Message, Position, Receipt, Request},
 };
 use crate::frontend::Frontend;
+use bytes::Bytes;
 use kvorum_api::{NodeId, StartCount, limits::transfer_time};
+use kvorum_consensus::net::peers::CallError;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,12 +25,15 @@ use std::{
 use tokio::{
     sync::{Notify, oneshot},
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A batch ends with the message that takes it beyond this.
 const BATCH_BYTES: usize = 256 << 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// No longer than a lease, so that the subscribers of a restarted node do not get a batch of its earlier run again.
+const RETRY_PERIOD: Duration = IDLE_LEASE;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Queued {
@@ -202,6 +207,26 @@ impl Outbound {
     }
 }
 
+/// Repeats a batch whose connection broke, as a key rotation makes it do. The receiver ignores what it has seen.
+async fn call_with_retries(
+    frontend: &Frontend,
+    to: NodeId,
+    request: &Request,
+    time_limit: Duration,
+) -> Result<Option<Bytes>, CallError> {
+    let started = Instant::now();
+    loop {
+        let result = call(&frontend.node, to, request, time_limit).await;
+        if !matches!(result, Err(CallError::Unreachable(_))) || frontend.node.liveness().is_lost(to) {
+            return result;
+        }
+        sleep(RETRY_PAUSE).await;
+        if started.elapsed() > RETRY_PERIOD {
+            return result;
+        }
+    }
+}
+
 async fn run_link(frontend: Arc<Frontend>, start: StartCount, to: NodeId, link: Arc<Link>) {
     let confirmed_messages = metrics::counter!("kv_server_redis_peer_messages_total", "outcome" => "confirmed");
     loop {
@@ -215,7 +240,7 @@ async fn run_link(frontend: Arc<Frontend>, start: StartCount, to: NodeId, link: 
         let confirmed = link.queue.lock().confirmed;
         let first = Position { start, number: attempt.first };
         let request = Request::Deliver(Batch { from: frontend.id, first, confirmed, messages });
-        let receipt = match call(&frontend.node, to, &request, time_limit).await {
+        let receipt = match call_with_retries(&frontend, to, &request, time_limit).await {
             Ok(Some(answer)) => Receipt::decode(answer).ok().filter(|receipt| receipt.receivers.len() <= count),
             Ok(None) => Some(Receipt { receivers: vec![0; count], is_idle: true }),
             Err(_) => None,
@@ -238,7 +263,6 @@ async fn run_link(frontend: Arc<Frontend>, start: StartCount, to: NodeId, link: 
 #[cfg(test)]
 mod tests {
     use super::{super::Kind, *};
-    use bytes::Bytes;
 
     fn message(payload_bytes: usize) -> Arc<Message> {
         let payload = Bytes::from(vec![0; payload_bytes]);
