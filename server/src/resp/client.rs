@@ -252,7 +252,7 @@ impl Client {
     }
 
     /// In RESP2 a subscriber cannot tell a reply from a message.
-    fn plan_subscribed(&self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
+    fn plan_subscribed(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         match spec.name {
             "subscribe" | "psubscribe" | "ssubscribe" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit"
             | "reset" => Step::Alone(Command { spec, args }),
@@ -261,10 +261,13 @@ impl Client {
                 let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
                 Step::Done(Ok(Reply::Array(vec![Reply::text("pong"), message])))
             }
-            name => Step::Done(Err(Error::new(format!(
-                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
-                 this context"
-            )))),
+            name => {
+                let error = Error::new(format!(
+                    "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
+                     in this context"
+                ));
+                Step::Done(Err(self.refuse(&args[0], error)))
+            }
         }
     }
 
