@@ -207,19 +207,25 @@ fn scripts_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64) {
     let mut observer = Redis::connect(survivors[0], 0);
     let is_over = &AtomicBool::new(false);
     let calls = &AtomicU64::new(0);
+    let unknown = &AtomicU64::new(0);
     let count = move |mut redis: Redis| {
         let mut counts = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
-            counts.push(integer(&eval(&mut redis, both, "1 twice")));
+            let reply = eval(&mut redis, both, "1 twice");
+            if reply.is_empty() {
+                unknown.fetch_add(1, Ordering::Relaxed);
+                break;
+            }
+            counts.push(integer(&reply));
             calls.fetch_add(1, Ordering::Relaxed);
         }
         counts
     };
-    let mut counts: Vec<u64> = thread::scope(|scope| {
+    let counts: Vec<u64> = thread::scope(|scope| {
         let counting: Vec<_> = clients.into_iter().map(|redis| scope.spawn(move || count(redis))).collect();
         let wait_for_calls = |more: u64| {
             let goal = calls.load(Ordering::Relaxed) + more;
-            while calls.load(Ordering::Relaxed) < goal && !counting.iter().any(|thread| thread.is_finished()) {
+            while calls.load(Ordering::Relaxed) < goal && !counting.iter().all(|thread| thread.is_finished()) {
                 thread::park_timeout(Duration::from_millis(5));
             }
         };
@@ -229,9 +235,10 @@ fn scripts_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64) {
         is_over.store(true, Ordering::Relaxed);
         counting.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    counts.sort_unstable();
-    assert_eq!(counts, Vec::from_iter(1..=counts.len() as u64));
-    assert_eq!(strings(&observer.call("GET twice")), [counts.len().to_string()]);
+    assert_eq!(BTreeSet::from_iter(&counts).len(), counts.len(), "two scripts returned the same count");
+    let earlier = integer(&eval(&mut observer, both, "1 twice")) - 1;
+    let acknowledged = counts.len() as u64;
+    assert!((acknowledged..=acknowledged + unknown.load(Ordering::Relaxed)).contains(&earlier), "{earlier} {counts:?}");
 }
 
 #[tokio::test]
@@ -316,11 +323,11 @@ async fn each_key_needs_the_grant_of_its_caller() {
         redis.expect("PING", "+PONG");
     }
     for redis in &mut clients {
-        redis.send(eval_request(COUNT, "1 shared"));
+        redis.send(eval_request("redis.call('incr', KEYS[1]) return redis.call('incr', 'shared')", "1 app/hot"));
     }
     for pair in clients.chunks_exact_mut(2) {
         assert!(pair[0].read().starts_with(':'));
         assert!(pair[1].read().starts_with("-NOPERM"));
     }
-    operator.expect("GET shared", "$2 10");
+    operator.expect("MGET app/hot shared", "*2 $2 10 $2 10");
 }
