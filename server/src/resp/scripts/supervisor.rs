@@ -131,7 +131,7 @@ fn is_combined(transaction: &Transaction<'_>) -> bool {
     transaction.watches.is_none() && transaction.commands.len() > 1
 }
 
-/// Runs the commands once. `None` if the run was given up during a slow fetch.
+/// Runs the commands once. `None` if the run was given up because of its fetches, and must be repeated.
 async fn run(
     transaction: &mut Transaction<'_>,
     reads: &mut Reads,
@@ -168,6 +168,7 @@ async fn run(
     let mut ticks = interval_at(Instant::now() + TICK, TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut running = Duration::ZERO;
+    let mut has_fetched = false;
     loop {
         let event = tokio::select! {
             event = events.recv() => Some(event.ok_or(Error::fixed("the script's thread failed: see the node's log"))?),
@@ -187,6 +188,7 @@ async fn run(
                     return Ok(None);
                 };
                 drop(answer.send(fetched?));
+                has_fetched = true;
             }
             None if has_started.load(Ordering::Relaxed) => {
                 running += TICK;
@@ -198,8 +200,11 @@ async fn run(
                     let limit = format!("redis.script_time_max ({:?})", scripts.time_max);
                     return Err(Error::new(format!("the script exceeded {limit}, and wrote nothing: split its work")));
                 }
-                if running == SLOW {
-                    scripts.slow_runs.admit(user, &stop.0)?;
+                if running == SLOW
+                    && let Err(refusal) = scripts.slow_runs.admit(user, &stop.0)
+                {
+                    // The next run keeps what this one has fetched, so it gets further.
+                    return if has_fetched { Ok(None) } else { Err(refusal) };
                 }
             }
             None if Instant::now() >= deadline => return Err(BUSY),
