@@ -23,7 +23,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-const PAYLOAD_BYTES_MAX: usize = 8 << 20;
+/// The default limit of a value. Every subscriber's connection copies the payload.
+const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// A message that is not sent yet.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ pub fn publish(view: &mut View<'_>, args: &[Bytes]) -> Result {
         return Err(Error::fixed("only the server publishes to __redis__:invalidate: use another channel"));
     }
     if payload.len() > PAYLOAD_BYTES_MAX {
-        return Err(Error::fixed("a message has at most 8 MiB: store it under a key, and publish the key"));
+        return Err(Error::fixed("a message has at most 1 MiB: store it under a key, and publish the key"));
     }
     view.charge(MESSAGE_OVERHEAD_BYTES + view.databases * ELEMENT_BYTES + channel.len() + payload.len())?;
     // Copies, which do not keep the input buffer alive.

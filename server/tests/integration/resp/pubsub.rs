@@ -153,7 +153,7 @@ fn limits_are_named(nodes: &[Kvd]) {
     for command in ["SUBSCRIBE a {}", "PSUBSCRIBE {}", "PUBLISH {} x", "PUBSUB CHANNELS {}"] {
         redis.expect(&command.replace("{}", &"c".repeat(1_025)), "-ERR a channel or a pattern has at most 1,024 bytes");
     }
-    redis.expect(&format!("PUBLISH a {}", "x".repeat((8 << 20) + 1)), "-ERR a message has at most 8 MiB");
+    redis.expect(&format!("PUBLISH a {}", "x".repeat((1 << 20) + 1)), "-ERR a message has at most 1 MiB");
     redis.expect(&format!("SUBSCRIBE{}", names(100_001, "")), "-ERR a connection subscribes to at most");
     redis.expect(&format!("PSUBSCRIBE{}", names(1_001, "*")), "-ERR a connection subscribes to at most");
     let costly = format!("*{}", "a".repeat(1_000));
