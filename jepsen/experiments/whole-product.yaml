@@ -32,7 +32,6 @@ workloads:
   - {workload: http-register, clients: 4, rate: 15}
   - {workload: redis-increment, clients: 4, rate: 15}
   - {workload: redis-script, clients: 3, rate: 9}
-  - {workload: redis-multi, clients: 2, rate: 2}
   - {workload: redis-lock, clients: 4, rate: 8}
   - {workload: redis-pubsub, clients: 4, rate: 12}
 faults:

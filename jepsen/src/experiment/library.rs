@@ -31,6 +31,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("power-loss-of-all", include_str!("../../experiments/power-loss-of-all.yaml")),
     ("power-loss", include_str!("../../experiments/power-loss.yaml")),
     ("protocols", include_str!("../../experiments/protocols.yaml")),
+    ("redis", include_str!("../../experiments/redis.yaml")),
     ("restart-storm", include_str!("../../experiments/restart-storm.yaml")),
     ("retries", include_str!("../../experiments/retries.yaml")),
     ("rolling-upgrade", include_str!("../../experiments/rolling-upgrade.yaml")),
