@@ -156,7 +156,7 @@ impl<'a> Compiler<'a> {
             is_distinct: statement.is_distinct,
             selects_rows: statement.selects_rows,
             conversions: self.context.conversions.take().into_iter().collect(),
-            warnings: self.context.warnings.take().into_iter().map(str::to_owned).collect(),
+            warnings: self.context.warnings.take().into_iter().collect(),
         })
     }
 

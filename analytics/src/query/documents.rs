@@ -186,8 +186,11 @@ pub fn compare(
 ) -> Result<Expr, QueryError> {
     let other = comparand(it, beside(&document, other), syntax)?;
     let logical = other.logical;
-    if document.source.is_some() && logical != LogicalType::Json {
-        it.warn("an array or object equals no single value: use list_contains(…), a subscript or `->>`");
+    if let Some(column) = it.column_name(&document)
+        && logical != LogicalType::Json
+    {
+        let fix = "use list_contains(…), a subscript or `->>`";
+        it.warn(&format!("an array or object of `{column}` equals no single value: {fix}"));
     }
     it.apply(vec![document, other], ValueType::Bool, syntax, move |values| {
         let other = Comparand::new(&values[1], logical);

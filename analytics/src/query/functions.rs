@@ -264,7 +264,15 @@ pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Typed>, syntax: &S
         _ if !signatures.is_empty() => {
             let taken = signatures.iter().map(|it| list(it.parameters.iter().map(ToString::to_string).collect()));
             let given = list(operands.iter().map(|operand| operand.logical.word()).collect());
-            format!("`{name}` takes {}, not {given}", taken.collect::<Vec<_>>().join(" or "))
+            let mut message = format!("`{name}` takes {}, not {given}", taken.collect::<Vec<_>>().join(" or "));
+            // The values that a lookup finds can give a column another type than its user expects.
+            if it.is_current()
+                && let [operand] = &operands[..]
+                && let Some(column) = it.column_name(operand)
+            {
+                message += &format!(": cast the column `{column}`, or declare its type");
+            }
+            message
         }
         Some(same) if same == name && it.is_current() => {
             format!("`{name}` does not take {}", list(operands.iter().map(|operand| operand.logical.word()).collect()))

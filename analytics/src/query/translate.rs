@@ -50,7 +50,7 @@ pub struct Context<'a> {
     /// For each column of the schema; may be empty.
     pub readings: &'a [Readings],
     pub conversions: RefCell<BTreeSet<(usize, LogicalType)>>,
-    pub warnings: RefCell<BTreeSet<&'static str>>,
+    pub warnings: RefCell<BTreeSet<String>>,
     pub patterns: RefCell<Vec<Regex>>,
     /// How many differences of two dates were translated so far.
     pub date_differences: Cell<usize>,
@@ -146,8 +146,13 @@ impl Translator<'_> {
         self.context.statement.rules() == Rules::Current
     }
 
-    pub fn warn(&self, warning: &'static str) {
-        self.context.warnings.borrow_mut().insert(warning);
+    pub fn warn(&self, warning: &str) {
+        self.context.warnings.borrow_mut().insert(warning.to_owned());
+    }
+
+    /// The name of the column whose values the operand has, if there is one.
+    pub fn column_name(&self, operand: &Typed) -> Option<&str> {
+        Some(self.schema.fields().get(operand.source?)?.name.as_str())
     }
 
     pub fn expr(&self, syntax: &Syntax) -> Translated {

@@ -100,6 +100,9 @@ class Table:
             types = documents.DUCKDB_TYPES | {
                 name: str(kind) for name, kind in zip(detected.columns, detected.types) if name in documents.MIXED
             }
+            # DuckDB finds no type for the elements of empty arrays.
+            if all(row.get("items") in (None, []) for row in self.rows):
+                types["items"] = "VARCHAR[]"
             if any("JSON" in types[column.partition(".")[0]] for column in query.mixed_columns):
                 return Answer(refusal="a column is mixed")
             source = f"read_json('{self.path}', format = 'newline_delimited', columns = {types})"
