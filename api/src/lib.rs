@@ -14,6 +14,7 @@ pub mod backoff;
 #[doc(hidden)]
 pub mod byte_reader;
 pub mod capabilities;
+pub mod collection;
 pub mod error;
 mod expiry;
 pub mod frame;

@@ -35,10 +35,11 @@ pub const CRATE_RULES: &[CrateRule] = &[
         may_import: &["api"],
         forbidden: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
+    CrateRule { name: "collections", may_import: &["api"], forbidden: &["tokio", "axum"] },
     CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
     CrateRule {
         name: "server",
-        may_import: &["api", "storage", "consensus", "analytics", "lua", "client"],
+        may_import: &["api", "storage", "consensus", "analytics", "collections", "lua", "client"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
