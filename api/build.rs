@@ -8,6 +8,7 @@ const FILES: &[&str] = &[
     "admin.proto",
     "auth.proto",
     "backup.proto",
+    "backup_records.proto",
     "collections.proto",
     "diagnostics.proto",
     "drops.proto",
