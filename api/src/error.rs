@@ -9,6 +9,7 @@
 //! **Invariant.** `Effect::None` guarantees that the write did not and will not happen. Any doubt makes it `Unknown`.
 
 mod admin;
+mod named;
 
 pub use admin::AdminError;
 

@@ -19,8 +19,8 @@ use crate::{
         transport::Lane,
     },
     replicator::{
-        CommitAge, IndexReader, MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows,
-        WriteResult, get_each,
+        CommitAge, IndexReader, MultiGetResult, PageReader, ReadResult, ReplicaStatus, Replicator, RequestContext,
+        Role, Rows, WriteResult, get_each,
     },
 };
 use bytes::Bytes;
@@ -247,6 +247,13 @@ impl Replicator for CpReplica {
 
     fn index_reader(&self) -> Option<IndexReader> {
         if self.stop_reason().is_some() { None } else { Some(IndexReader(self.shard.clone())) }
+    }
+
+    fn page_reader(&self) -> Option<PageReader> {
+        if self.stop_reason().is_some() {
+            return None;
+        }
+        Some(PageReader { shard: self.shard.clone(), blocking: self.context.env.blocking.clone() })
     }
 
     fn scan(

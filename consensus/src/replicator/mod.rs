@@ -3,9 +3,11 @@
 //! Callers request a read level or a write acknowledgement, never a mechanism.
 
 mod index;
+mod pages;
 pub(crate) mod scan;
 
 pub use index::IndexReader;
+pub use pages::PageReader;
 
 use crate::feed::Subscription;
 use bytes::Bytes;
@@ -233,6 +235,11 @@ pub trait Replicator: Send + Sync {
 
     /// The replica's local indexes; `None` in AP, and once it has stopped.
     fn index_reader(&self) -> Option<IndexReader> {
+        None
+    }
+
+    /// The pages of the replica's large collections; `None` in AP, and once it has stopped. It wakes no group.
+    fn page_reader(&self) -> Option<PageReader> {
         None
     }
 

@@ -12,6 +12,9 @@ impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
         let new = |reason| Error::new(reason, &refused, refused.retry());
         match &refused {
+            _ if refused.is_out_of_memory() => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
+            _ if refused.is_wrong_type() => new(Reason::WrongType),
+            _ if refused.is_collection_not_accepted() => new(Reason::CollectionNotAccepted),
             Refused::Malformed { field, .. } => new(Reason::Malformed).with_detail("field", field),
             Refused::OverLimit { field, limit, max, .. } => {
                 new(Reason::OverLimit).with_detail("field", field).with_limit(limit, *max)

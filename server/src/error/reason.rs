@@ -63,6 +63,9 @@ reasons! {
     Installing = "INSTALLING", Unavailable;
     ClockSuspect = "CLOCK_SUSPECT", Unavailable;
     DiskFull = "DISK_FULL", ResourceExhausted;
+    OutOfMemory = "OUT_OF_MEMORY", ResourceExhausted;
+    WrongType = "WRONG_TYPE", InvalidArgument;
+    CollectionNotAccepted = "COLLECTION_NOT_ACCEPTED", InvalidArgument;
     Poisoned = "POISONED", Unavailable;
     RequestIdExpired = "REQUEST_ID_EXPIRED", FailedPrecondition;
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;

@@ -76,6 +76,9 @@ fn every_refused() -> Vec<Refused> {
         Refused::Overloaded { limit: "l", max: 1 },
         Refused::Draining,
         Refused::StampAhead { ahead_ms: 2, max_ms: 1 },
+        Refused::out_of_memory(ShardId(1)),
+        Refused::wrong_type("p"),
+        Refused::collection_not_accepted(b"k", kvorum_api::collection::Kind::List),
     ]
 }
 

@@ -1,0 +1,77 @@
+//! Refusals that have no variant of their own, because [`Refused`] is released. Each is a [`Refused::Malformed`] whose
+//! `field` tells it apart, and a server gives it its own reason.
+
+use super::Refused;
+use crate::{collection, ids::ShardId};
+
+const OUT_OF_MEMORY: &str = "out_of_memory";
+const WRONG_TYPE: &str = "wrong_type";
+const COLLECTION_NOT_ACCEPTED: &str = "collection_not_accepted";
+
+/// How much of a key a message shows.
+const KEY_BYTES_SHOWN: usize = 128;
+
+#[doc(hidden)]
+impl Refused {
+    /// A write needs room in a shard of a bounded keyspace that has too little to evict.
+    #[must_use]
+    pub fn out_of_memory(shard: ShardId) -> Self {
+        let problem = format!(
+            "the write does not fit in the share of shard {shard} of its keyspace's max_bytes, and locks and rows \
+             without an expiry are never evicted: delete some, or raise it with `kvctl keyspace alter --max-bytes`"
+        );
+        Refused::Malformed { field: OUT_OF_MEMORY, problem }
+    }
+
+    /// An operation does not apply to what the key holds.
+    #[must_use]
+    pub fn wrong_type(problem: impl Into<String>) -> Self {
+        Refused::Malformed { field: WRONG_TYPE, problem: problem.into() }
+    }
+
+    /// A caller that did not set [`collection::HEADER`] read a collection.
+    #[must_use]
+    pub fn collection_not_accepted(key: &[u8], kind: collection::Kind) -> Self {
+        let shown = key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii();
+        let problem = format!(
+            "key \"{shown}\" holds a {kind}, which this client cannot tell from a string: upgrade the client, or set \
+             the gRPC metadata {} to 1",
+            collection::HEADER
+        );
+        Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, problem }
+    }
+
+    /// A lease was asked for in a keyspace with a bound or a default time to live.
+    #[must_use]
+    pub fn lease_in_bounded_keyspace() -> Self {
+        let problem = "a keyspace with max_bytes or a default time to live has no leases, and so no native locks: keep \
+                       them in another keyspace";
+        Refused::Malformed { field: "lease", problem: problem.to_owned() }
+    }
+
+    /// A collection was written while the cluster is at this older feature version.
+    #[must_use]
+    pub fn collections_not_finalized(cluster_version: u32) -> Self {
+        let problem = format!(
+            "hashes, sets, sorted sets and lists need feature version {}, and the cluster is at {cluster_version}: \
+             upgrade every node, then run `kvctl cluster upgrade finalize`",
+            collection::FEATURE_VERSION
+        );
+        Refused::Malformed { field: "collection", problem }
+    }
+
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        matches!(self, Refused::Malformed { field: OUT_OF_MEMORY, .. })
+    }
+
+    #[must_use]
+    pub fn is_wrong_type(&self) -> bool {
+        matches!(self, Refused::Malformed { field: WRONG_TYPE, .. })
+    }
+
+    #[must_use]
+    pub fn is_collection_not_accepted(&self) -> bool {
+        matches!(self, Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, .. })
+    }
+}
