@@ -258,6 +258,18 @@ impl StoredField {
         shapes.add_count(Shape::Null, self.nulls.as_ref().map_or(0, |nulls| count_live(nulls, deleted)));
     }
 
+    /// How many of `rows` are not deleted, and have a string.
+    pub fn count_texts(&self, rows: &Selection, deleted: Option<&Selection>) -> u64 {
+        let Some(column) = self.columns.iter().find(|column| column.kind() == ValueType::Text) else { return 0 };
+        let mut texts = rows.clone();
+        if let Some(present) = column.present() {
+            for (word, mask) in texts.words_mut().iter_mut().zip(present.words()) {
+                *word &= mask;
+            }
+        }
+        count_live(&texts, deleted)
+    }
+
     fn classify(&self) -> Vec<Class> {
         let mut classes: Vec<Class> = self.columns.iter().flat_map(|it| classify(it, Shape::of_text)).collect();
         if let Some(documents) = self.aside(Aside::Documents) {

@@ -33,6 +33,7 @@ mod view;
 pub use decode::Projection;
 pub use extractor::{Extracted, Extractor};
 pub use plan::{BoundQuery, Plan, parse_schema};
+pub use segment::RowKind;
 pub use selection::IndexCondition;
 pub use star::{star_columns, star_needs_names};
 pub use table::{COLUMNS_MAX, Table};

@@ -347,8 +347,9 @@ impl Plan {
 
     /// The columns that the query needs and that no row has.
     fn absent_columns(&self, profile: &Profile) -> Vec<&Reference> {
+        let has_values = profile.rows > profile.summary_rows();
         let is_absent = |index: usize| {
-            self.columns[index].spec.fixed_type().is_none() && profile.rows > 0 && profile.column(index).total() == 0
+            self.columns[index].spec.fixed_type().is_none() && has_values && profile.column(index).total() == 0
         };
         let is_name_absent = |name: &str| self.names().position(|other| other == name).is_some_and(is_absent);
         let absent = (0..self.columns.len()).filter(|index| is_absent(*index));
@@ -373,6 +374,9 @@ impl Plan {
             references::unknown_column(&first.name, &known.chain([KEY_COLUMN]).collect::<Vec<_>>(), &first.place);
         if let (QueryError::UnknownColumn { hint, .. }, 1..) = (&mut error, profile.not_json) {
             hint.push_str(&format!(" ({} of {} values are not JSON)", profile.not_json, profile.rows));
+        }
+        if let (QueryError::UnknownColumn { hint, .. }, Some(warning)) = (&mut error, summary_warning(profile)) {
+            hint.push_str(&format!(" ({warning})"));
         }
         error
     }
@@ -401,6 +405,9 @@ impl Plan {
                 message,
                 dropped_as: None,
             });
+        }
+        if self.reads_json() {
+            warnings.extend(summary_warning(profile));
         }
         // A profile may be that of a few rows, which need not have a column that other rows gave a type.
         let is_typed =
@@ -482,6 +489,17 @@ impl Plan {
         let specs = self.selected.iter().map(|index| (self.columns[*index].spec.clone(), false));
         (!self.selected.is_empty()).then(|| Projection(Decoder::new(specs)))
     }
+}
+
+fn summary_warning(profile: &Profile) -> Option<Warning> {
+    let example = profile.summaries.example(|_| true)?.to_owned();
+    let count = profile.summary_rows();
+    let message = format!(
+        "large collections: {count} {} left out, such as that of the key {}; read them with Redis commands",
+        if count == 1 { "value" } else { "values" },
+        quoted(&example)
+    );
+    Some(Warning { column: String::new(), count, example, message, dropped_as: None })
 }
 
 fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {

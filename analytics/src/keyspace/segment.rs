@@ -3,9 +3,10 @@
 //! **Invariant.** A segment is immutable.
 
 use super::{
-    decode::{Decoder, key_text},
+    decode::{ColumnSpec, Datum, Decoder, key_text},
     field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, Target, bitmap_bytes, count_live, is_present},
-    shapes::{Shape, Shapes},
+    shapes::{Shape, Shapes, beginning, classify},
+    star::HASH_MARK,
 };
 use crate::{
     chunk::{Cell, Chunk, Column, Selection},
@@ -15,6 +16,28 @@ use std::sync::Mutex;
 
 /// Typed chunks that a segment caches.
 const PROJECTIONS_MAX: usize = 8;
+
+/// How the value of a row is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RowKind {
+    /// As JSON, or as its schema says.
+    Plain,
+    /// As the JSON object of a hash. Its strings are typed as the cells of delimited text are.
+    Hash,
+    /// Not at all: it is the summary of a large hash, which may have any field.
+    LargeHash,
+    /// Not at all: it is the summary of another large collection.
+    LargeArray,
+}
+
+impl RowKind {
+    /// Whether the value is only a summary.
+    #[must_use]
+    pub fn is_summary(self) -> bool {
+        matches!(self, RowKind::LargeHash | RowKind::LargeArray)
+    }
+}
 
 /// Where a column of a query comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +77,10 @@ pub struct SegmentBuilder {
     pub keys: Keys,
     fields: Vec<FieldBuilder>,
     not_json: Bitmap,
+    /// Small and large ones.
+    hashes: Bitmap,
+    /// The beginning of the key of each row whose value is a summary.
+    summaries: Option<ColumnBuilder>,
     expiry: Option<ColumnBuilder>,
 }
 
@@ -69,6 +96,48 @@ impl SegmentBuilder {
             self.keys.push(key);
         }
         self.rows += 1;
+    }
+
+    /// As [`SegmentBuilder::push`], for a row of any kind.
+    #[inline]
+    pub fn push_as(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8], kind: RowKind, keeps_key: bool) {
+        if kind == RowKind::Plain {
+            return self.push(decoder, key, value, keeps_key);
+        }
+        if kind.is_summary() {
+            self.decode_summary(decoder, key);
+        } else {
+            self.decode_hash(decoder, key, value);
+        }
+        if kind != RowKind::LargeArray {
+            self.hashes.insert(self.rows);
+        }
+        if keeps_key {
+            self.keys.push(key);
+        }
+        self.rows += 1;
+    }
+
+    fn decode_hash(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8]) {
+        let row = self.rows;
+        let star = decoder.columns().iter().position(|column| matches!(column, ColumnSpec::Row));
+        decoder.decode(key, value, |column, datum| match datum {
+            Datum::Value(kind, Cell::Text(text)) if star == Some(column) => {
+                self.field(column).set(row, Datum::Value(kind, Cell::Text(&format!("{text}{HASH_MARK}"))));
+            }
+            _ => self.field(column).set(row, datum),
+        });
+    }
+
+    /// Only the columns that come from the key get a value.
+    fn decode_summary(&mut self, decoder: &mut Decoder, key: &[u8]) {
+        let row = self.rows;
+        decoder.decode(key, &[], |column, datum| self.field(column).set(row, datum));
+        self.summaries().set(row, Cell::Text(beginning(key_text(key, &mut String::new()))));
+    }
+
+    fn summaries(&mut self) -> &mut ColumnBuilder {
+        self.summaries.get_or_insert_with(|| ColumnBuilder::new(ValueType::Text))
     }
 
     /// Appends a row that has no key and no field.
@@ -104,7 +173,11 @@ impl SegmentBuilder {
             self.field(index).extend(first, from, rows);
         }
         self.not_json.extend(first, segment.not_json.as_ref(), rows);
+        self.hashes.extend(first, segment.hashes.as_ref(), rows);
         let is_used = |column: &&Column| rows.iter().any(|row| is_present(column, *row));
+        if let Some(summaries) = segment.summaries.as_ref().filter(is_used) {
+            self.summaries().extend(first, summaries, rows);
+        }
         if let Some(expiry) = segment.expiry.as_ref().filter(is_used) {
             self.expiry().extend(first, expiry, rows);
         }
@@ -114,21 +187,26 @@ impl SegmentBuilder {
 
     pub fn memory(&self) -> usize {
         let fields: usize = self.fields.iter().map(FieldBuilder::memory).sum();
-        fields + self.expiry.as_ref().map_or(0, ColumnBuilder::memory) + self.keys.memory()
+        let others: usize = self.expiry.iter().chain(&self.summaries).map(ColumnBuilder::memory).sum();
+        fields + others + self.keys.memory()
     }
 
     pub fn finish(self) -> Segment {
-        let SegmentBuilder { rows, mut keys, fields, not_json, expiry } = self;
+        let SegmentBuilder { rows, mut keys, fields, not_json, hashes, summaries, expiry } = self;
         keys.bytes.shrink_to_fit();
         keys.ends.shrink_to_fit();
         let fields: Vec<StoredField> = fields.into_iter().map(|field| field.finish(rows)).collect();
         let not_json = not_json.finish(rows);
+        let hashes = hashes.finish(rows);
+        let summaries = summaries.map(|column| column.finish(rows));
         let expiry = expiry.map(|column| column.finish(rows));
         let memory = fields.iter().map(StoredField::memory).sum::<usize>()
             + expiry.as_ref().map_or(0, Column::bytes)
+            + summaries.as_ref().map_or(0, Column::bytes)
             + bitmap_bytes(not_json.as_ref())
+            + bitmap_bytes(hashes.as_ref())
             + keys.memory();
-        Segment { rows, keys, fields, not_json, expiry, memory, projections: Mutex::default() }
+        Segment { rows, keys, fields, not_json, hashes, summaries, expiry, memory, projections: Mutex::default() }
     }
 }
 
@@ -147,6 +225,8 @@ pub struct Segment {
     pub keys: Keys,
     fields: Vec<StoredField>,
     not_json: Option<Selection>,
+    hashes: Option<Selection>,
+    summaries: Option<Column>,
     expiry: Option<Column>,
     memory: usize,
     /// Most recently used last. Reusing a chunk is what keeps its columns resident on a GPU.
@@ -176,7 +256,23 @@ impl Segment {
             shapes.add_count(Shape::Text, self.live_rows(deleted));
         } else if let Some(field) = self.field(source) {
             field.tally(deleted, shapes);
+            if let Some(hashes) = &self.hashes {
+                shapes.add_count(Shape::Cell, field.count_texts(hashes, deleted));
+            }
         }
+    }
+
+    /// Adds the keys of the summaries that are not deleted to `shapes`, as texts.
+    pub fn tally_summaries(&self, deleted: Option<&Selection>, shapes: &mut Shapes) {
+        let Some(summaries) = &self.summaries else { return };
+        for class in classify(summaries, |_| Shape::Text) {
+            class.tally(deleted, shapes);
+        }
+    }
+
+    pub fn is_large_hash(&self, row: usize) -> bool {
+        let is_summary = self.summaries.as_ref().is_some_and(|summaries| is_present(summaries, row));
+        is_summary && self.hashes.as_ref().is_some_and(|hashes| hashes.contains(row))
     }
 
     /// These columns with these types. Values that do not convert are missing, and so are the keys of `deleted`.

@@ -6,7 +6,7 @@ use super::{
     Extracted, Extractor, KEY_COLUMN,
     decode::ColumnSpec,
     field::Target,
-    segment::{Segment, Source},
+    segment::{RowKind, Segment, Source},
 };
 use crate::{
     chunk::Selection,
@@ -144,13 +144,25 @@ impl Selector {
         self.selects_key(key) && self.conditions.iter().all(passes)
     }
 
+    /// As [`Selector::selects`], for a row of any kind. A large hash might meet any condition on a field. It is
+    /// selected so that the query warns of it, and then fails the filter.
+    #[inline]
+    pub fn selects_as(&self, key: &[u8], value: &[u8], kind: RowKind, term: &mut Vec<u8>) -> bool {
+        match kind {
+            RowKind::Plain | RowKind::Hash => self.selects(key, value, term),
+            RowKind::LargeHash => self.selects_key(key),
+            RowKind::LargeArray => self.conditions.is_empty() && self.selects_key(key),
+        }
+    }
+
     /// The rows of a segment that are deleted or not selected. `sources` are those of the plan's columns.
     pub fn mask(&self, segment: &Segment, sources: &[Source], deleted: Option<&Selection>) -> Selection {
         let mut mask = deleted.cloned().unwrap_or_else(|| Selection::none(segment.rows));
         let conditions = self.conditions.iter();
         let passing: Vec<Selection> = conditions.map(|it| it.passing(segment, sources[it.column])).collect();
         for row in 0..segment.rows {
-            if !passing.iter().all(|rows| rows.contains(row)) || !self.selects_key(segment.keys.get(row)) {
+            let may_pass = passing.iter().all(|rows| rows.contains(row)) || segment.is_large_hash(row);
+            if !may_pass || !self.selects_key(segment.keys.get(row)) {
                 mask.insert(row);
             }
         }

@@ -53,6 +53,8 @@ pub enum Shape {
     Null,
     /// A value that lost digits when it was stored. It has one of the other shapes too.
     Rounded,
+    /// A string that is a field of a hash, where numbers are strings too. It has one of the other shapes too.
+    Cell,
 }
 
 impl Shape {

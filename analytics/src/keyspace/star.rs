@@ -6,7 +6,7 @@ use super::{
     KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, View, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
     plan::{COLUMNS_MAX, limit},
-    segment::{SegmentBuilder, Source},
+    segment::{RowKind, SegmentBuilder, Source},
     typing::{Declaration, Evidence},
 };
 use crate::{
@@ -27,6 +27,10 @@ use std::sync::Arc;
 
 /// Rows times fields of a result; about 512 MiB.
 const CELLS_MAX: usize = 1 << 24;
+
+/// Follows the whole value of a hash, so that its fields are typed here as they are on a shard. Compact JSON never ends
+/// with it.
+pub(super) const HASH_MARK: char = ' ';
 
 /// The columns that `*` must be parsed as, so that [`super::Plan::expand_star`] can replace them by the rows' fields.
 #[must_use]
@@ -125,7 +129,7 @@ fn field_names(values: &[&str]) -> Result<Vec<String>, QueryError> {
     let mut uses: Vec<(bool, bool)> = Vec::new();
     for value in values {
         // A value that is no object has no fields.
-        let _ = for_each_field(value, |name, json| {
+        let _ = for_each_field(value.trim_end_matches(HASH_MARK), |name, json| {
             let id = names.intern(name) as usize;
             uses.resize(names.texts().len(), (false, false));
             match json {
@@ -160,7 +164,10 @@ fn decode(
     let mut parts = Vec::new();
     for values in values.chunks(CHUNK_ROWS) {
         let mut builder = SegmentBuilder::default();
-        values.iter().for_each(|value| builder.push(&mut decoder, &[], value.as_bytes(), false));
+        for value in values {
+            let kind = if value.ends_with(HASH_MARK) { RowKind::Hash } else { RowKind::Plain };
+            builder.push_as(&mut decoder, &[], value.as_bytes(), kind, false);
+        }
         parts.push((Arc::new(builder.finish()), None));
     }
     let sources = (0..names.len()).map(Source::Field).collect();

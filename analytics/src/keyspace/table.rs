@@ -13,7 +13,7 @@ use super::{
     KEY_COLUMN, Plan, View,
     decode::{ColumnSpec, Decoder},
     field::{Bitmap, StoredField, bitmap_bytes},
-    segment::{Segment, SegmentBuilder, Source},
+    segment::{RowKind, Segment, SegmentBuilder, Source},
 };
 use crate::{chunk::Selection, intern::Texts, limits::CHUNK_ROWS, logical::LogicalType, schema::Schema};
 use hashbrown::HashTable;
@@ -145,9 +145,14 @@ impl Table {
 
     /// Inserts or replaces a row.
     pub fn put(&mut self, key: &[u8], value: &[u8], expires_ms: Option<u64>) {
+        self.put_as(key, value, RowKind::Plain, expires_ms);
+    }
+
+    /// As [`Table::put`], for a row of any kind.
+    pub fn put_as(&mut self, key: &[u8], value: &[u8], kind: RowKind, expires_ms: Option<u64>) {
         let Table { decoder, segments, index, seed, .. } = self;
         let id = RowId::new(segments.open_slot, segments.open.rows);
-        segments.open.push(decoder, key, value, true);
+        segments.open.push_as(decoder, key, value, kind, true);
         segments.open_bytes += key.len() + value.len();
         if let Some(expires_ms) = expires_ms {
             segments.open.set_expiry(expires_ms);

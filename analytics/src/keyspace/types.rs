@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** The result is a function of counts that add up across shards.
 
-use super::shapes::Shapes;
+use super::shapes::{Shape, Shapes};
 use crate::value::ValueType;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -125,6 +125,8 @@ pub struct Profile {
     pub names: BTreeSet<String>,
     /// What `columns` sums up. Empty in a profile from a node of the released rules.
     pub(super) shapes: Vec<Shapes>,
+    /// The keys of the rows whose value is the summary of a large collection.
+    pub(super) summaries: Shapes,
 }
 
 /// The wire format of a [`Profile`].
@@ -134,6 +136,8 @@ struct EncodedProfile {
     not_json: u64,
     names: BTreeSet<String>,
     shapes: Vec<Shapes>,
+    #[serde(default, skip_serializing_if = "Shapes::is_empty")]
+    summaries: Shapes,
 }
 
 impl Profile {
@@ -143,6 +147,7 @@ impl Profile {
     pub fn add(&mut self, other: &Profile) {
         self.rows += other.rows;
         self.not_json += other.not_json;
+        self.summaries.add(&other.summaries);
         self.columns.resize(self.columns.len().max(other.columns.len()), TypeCounts::default());
         self.columns.iter_mut().zip(&other.columns).for_each(|(mine, theirs)| mine.add(*theirs));
         self.shapes.resize(self.shapes.len().max(other.shapes.len()), Shapes::default());
@@ -155,16 +160,20 @@ impl Profile {
     /// The wire form, as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Profile { rows, not_json, names, shapes, .. } = self.clone();
-        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes }).expect("all keys are strings")
+        let Profile { rows, not_json, names, shapes, summaries, .. } = self.clone();
+        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes, summaries }).expect("all keys are strings")
     }
 
     /// The inverse of [`Profile::encode`]; `None` if the bytes are no profile.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Profile> {
-        let EncodedProfile { rows, not_json, names, shapes } = serde_json::from_slice(bytes).ok()?;
+        let EncodedProfile { rows, not_json, names, shapes, summaries } = serde_json::from_slice(bytes).ok()?;
         let columns = shapes.iter().map(Shapes::type_counts).collect();
-        Some(Profile { rows, not_json, columns, names, shapes })
+        Some(Profile { rows, not_json, columns, names, shapes, summaries })
+    }
+
+    pub(super) fn summary_rows(&self) -> u64 {
+        self.summaries.count(&[Shape::Text])
     }
 
     pub(super) fn shapes(&self, index: usize) -> &Shapes {

@@ -174,15 +174,29 @@ impl Evidence<'_> {
         if floats > 0 { ValueType::F64 } else { ValueType::I64 }
     }
 
+    /// Whether a number has no other way to be written than as a string: in delimited text, or if every string is a
+    /// field of a hash.
+    fn has_only_cells(&self) -> bool {
+        let cells = self.shapes.count(&[Shape::Cell]);
+        let strings = self.shapes.count_if(|shape| shape < Shape::Integer);
+        self.declaration == Declaration::Cells || (cells > 0 && cells == strings)
+    }
+
     /// The type other than text that holds every value exactly.
     fn common_type(&self) -> Option<LogicalType> {
         if self.declaration != Declaration::Values {
             return None;
         }
         let values = self.shapes.count_if(|shape| shape <= Shape::Object);
+        let mut integers: &[Shape] = &[Shape::Integer, Shape::LargeInteger];
+        let mut floats: &[Shape] = &[Shape::Integer, Shape::Float];
+        if self.has_only_cells() {
+            integers = &[Shape::Integer, Shape::LargeInteger, Shape::IntegerText, Shape::LargeIntegerText];
+            floats = &[Shape::Integer, Shape::Float, Shape::IntegerText, Shape::FloatText];
+        }
         let candidates: [(&[Shape], LogicalType); 6] = [
-            (&[Shape::Integer, Shape::LargeInteger], LogicalType::I64),
-            (&[Shape::Integer, Shape::Float], LogicalType::F64),
+            (integers, LogicalType::I64),
+            (floats, LogicalType::F64),
             (&[Shape::Boolean], LogicalType::Bool),
             (&[Shape::Date], LogicalType::Date),
             (Shape::INSTANTS, LogicalType::Timestamp),
@@ -204,7 +218,7 @@ impl Evidence<'_> {
         if self.is_mostly(LogicalType::F64) {
             readings.number = Some(self.number_type());
             readings.has_numeric_extremes = may_reorder && !has(Shape::CODES);
-            let has_numbers = has(Shape::NUMBERS) || self.declaration == Declaration::Cells;
+            let has_numbers = has(Shape::NUMBERS) || self.has_only_cells();
             readings.sorts_as_number = readings.has_numeric_extremes && has_numbers;
         }
         if self.is_mostly(LogicalType::Timestamp) {
@@ -342,7 +356,7 @@ impl Warnings<'_> {
             let fix = evidence.declare(&target.word(), "confirms that");
             if has_codes {
                 self.add(|shape| Shape::CODES.contains(&shape), &format!("written as a code read as {target}"), &fix);
-            } else if !has_dropped && evidence.declaration != Declaration::Cells {
+            } else if !has_dropped && !evidence.has_only_cells() {
                 self.add(|shape| Shape::NUMERIC_TEXTS.contains(&shape), &format!("in quotes read as {target}"), &fix);
             }
         }

@@ -355,3 +355,55 @@ proptest! {
         }
     }
 }
+
+/// The answer over rows of these kinds, on which two shards of a scan and a compacted mirror must agree.
+fn over_collections(sql: &str, rows: &[(RowKind, &str)], indexes: &[(String, LogicalType)]) -> Outcome {
+    let plan = plan(sql, "", indexes);
+    let mut batches = [Batch::new(&plan), Batch::new(&plan)];
+    let mut table = Table::with_indexes(None, indexes, 0);
+    for (row, (kind, value)) in rows.iter().enumerate() {
+        batches[row % 2].push_as(&key(row), value.as_bytes(), *kind);
+        table.put_as(&key(row), b"{}", RowKind::LargeHash, None);
+        table.put_as(&key(row), value.as_bytes(), *kind, None);
+    }
+    table.settle(0);
+    while table.compact(true) {}
+    let scanned = answer(&plan, &batches.map(|mut batch| batch.take())).unwrap();
+    if let Ok(view) = table.view(&plan) {
+        assert_eq!(answer(&plan, &[view.select(&plan)]).unwrap(), scanned, "{sql}");
+    }
+    scanned
+}
+
+#[test]
+fn fields_of_hashes_are_typed_as_cells() {
+    let hashes = [
+        (RowKind::Hash, r#"{"n":"9","price":"1.50","zip":"00501"}"#),
+        (RowKind::Hash, r#"{"n":"100","price":"2","zip":"10115"}"#),
+    ];
+    for (sql, rows) in [
+        ("SELECT sum(price)", "3.5"),
+        ("SELECT n, zip ORDER BY n DESC", "100,10115; 9,00501"),
+        ("SELECT * WHERE n < 10", "9,1.5,00501"),
+    ] {
+        let (_, found, warnings) = over_collections(sql, &hashes, &[]);
+        assert_eq!((found.as_str(), warnings.len()), (rows, 0), "{sql}: {warnings:?}");
+    }
+    // A document says that its string is one.
+    let mixed = [hashes[0], (RowKind::Plain, r#"{"n":"100"}"#)];
+    assert_eq!(over_collections("SELECT n ORDER BY n", &mixed, &[]).1, "100; 9");
+}
+
+#[test]
+fn summaries_have_no_columns_and_warn() {
+    let summary = r#"{"$collection":"hash","count":5000}"#;
+    let rows = [(RowKind::Hash, r#"{"count":"7"}"#), (RowKind::LargeArray, summary), (RowKind::LargeHash, summary)];
+    let (_, found, warnings) = over_collections(r#"SELECT count(*), sum("count")"#, &rows, &[]);
+    assert_eq!(found, "3,7");
+    assert!(warnings[0].contains("2 values left out, such as that of the key `k0001`"), "{warnings:?}");
+    let indexes = [("count".to_owned(), LogicalType::I64)];
+    let (_, found, warnings) = over_collections(r#"SELECT count(*) WHERE "count" IN (7, 5000)"#, &rows, &indexes);
+    assert_eq!(found, "1");
+    assert!(warnings[0].contains("1 value left out, such as that of the key `k0002`"), "{warnings:?}");
+    assert!(over_collections("SELECT count(*)", &rows, &[]).2.is_empty());
+}

@@ -4,7 +4,7 @@ use super::{
     ColumnType, Plan, Profile,
     decode::{ColumnSpec, Decoder, key_text},
     field::{Bitmap, Target},
-    segment::{Segment, SegmentBuilder, Source},
+    segment::{RowKind, Segment, SegmentBuilder, Source},
     selection::Selector,
     shapes::Shapes,
 };
@@ -37,6 +37,7 @@ impl View {
             let deleted = deleted.as_deref();
             profile.rows += segment.live_rows(deleted);
             profile.not_json += segment.not_json(deleted);
+            segment.tally_summaries(deleted, &mut profile.summaries);
             for (shapes, source) in profile.shapes.iter_mut().zip(&self.sources) {
                 segment.tally(*source, deleted, shapes);
             }
@@ -156,14 +157,25 @@ impl Batch {
     /// # Panics
     /// If the batch already has [`CHUNK_ROWS`] rows.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
+        self.push_as(key, value, RowKind::Plain);
+    }
+
+    /// As [`Batch::push`], for a row of any kind.
+    ///
+    /// # Panics
+    /// If the batch already has [`CHUNK_ROWS`] rows.
+    pub fn push_as(&mut self, key: &[u8], value: &[u8], kind: RowKind) {
         assert!(self.builder.rows < CHUNK_ROWS, "a full batch takes no more rows");
-        if self.is_at_limit() || !self.selector.selects(key, value, &mut self.term) {
+        if self.is_at_limit() || !self.selector.selects_as(key, value, kind, &mut self.term) {
             self.deselected.insert(self.builder.rows);
             self.builder.push_blank(self.keeps_keys);
             return;
         }
-        self.selected_rows += 1;
-        self.builder.push(&mut self.decoder, key, value, self.keeps_keys);
+        // A large hash will fail the conditions, so it must not use up the row limit.
+        if kind != RowKind::LargeHash || self.selector.conditions.is_empty() {
+            self.selected_rows += 1;
+        }
+        self.builder.push_as(&mut self.decoder, key, value, kind, self.keeps_keys);
     }
 
     /// Rows that were selected since the batch was made.
