@@ -104,6 +104,17 @@ impl Client {
         self
     }
 
+    /// Accepts the hashes, sets, sorted sets and lists of the Redis protocol in replies, for this client and all its
+    /// clones. Call it before the first read, and check [`Entry::collection`](crate::Entry::collection) before using
+    /// a value: that of a large collection is only a summary.
+    ///
+    /// Without it, reading a collection fails, and watches and writes leave its value out.
+    #[must_use]
+    pub fn with_collections(self) -> Self {
+        self.inner.pool.accept_collections();
+        self
+    }
+
     /// Returns a handle to a `cp` keyspace. For an `ap` keyspace, call [`Keyspace::leaderless`] on it.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace<Cp> {

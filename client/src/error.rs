@@ -127,6 +127,7 @@ impl fmt::Display for NotApplied {
         let what = result.status.problem();
         match &result.previous {
             Some(entry) => write!(f, "{what}: the key holds version {}", entry.version),
+            None if result.previous_forgotten => write!(f, "{what}: the key exists"),
             None if result.status == OperationStatus::ConditionFailed => write!(f, "{what}: the key is absent"),
             None => f.write_str(what),
         }

@@ -87,13 +87,13 @@ pub use kv::get::Get;
 pub use kv::into_bytes::IntoBytes;
 pub use kv::keyspace::{Ap, Cp, Keyspace};
 pub use kv::operation::{Condition, Delete, Increment, Operation, Put};
-pub use kv::reply::{Entry, GetReply, Incremented, OperationResult, OperationStatus, Written};
+pub use kv::reply::{Collection, Entry, GetReply, Incremented, OperationResult, OperationStatus, Written};
 pub use kv::scan::{Scan, ScanStream};
 pub use kv::session::Session;
 pub use kv::write::{Batch, Write};
 pub use kvorum_api::{
     Effect, LogPosition, NodeId, OperatorId, ReadAt, ReadLevel, Receipt, Refused, Retry, ShardId, SnapshotId, Stamp,
-    Version, WriteAck,
+    Version, WriteAck, collection::Kind as CollectionKind,
 };
 pub use options::{Options, Routing, Transport};
 pub use retry::request_id::{ParseRequestIdError, RequestId, RequestIdUnreadable};

@@ -11,6 +11,7 @@ from . import aio
 from ._records import (
     CacheStats,
     Change,
+    Collection,
     Commit,
     Committed,
     Entry,
@@ -67,6 +68,7 @@ __all__ = [
     "CacheStats",
     "Change",
     "Client",
+    "Collection",
     "Commit",
     "Committed",
     "ConditionFailed",

@@ -514,6 +514,8 @@ class Keyspace(Resource[_native.Keyspace]):
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
         command.update(keyspace=self.name, level=self._level, session=self.session_token, at=_moment(rows.get("at")))
         command["parameters"] = _parameters.to_json(rows.get("parameters")) or None
+        if rows.get("raw") and self._client._settings.collections:
+            command["collections"] = True
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:

@@ -22,6 +22,16 @@ _SCOPE_KEY = b"kvorum.scope"
 _WARNINGS_KEY = b"kvorum.warnings"
 
 
+class Collection(NamedTuple):
+    """A hash, set, sorted set or list of the Redis protocol. The value of its entry is JSON."""
+
+    type: Literal["hash", "set", "zset", "list"]
+    length: int
+    """The number of its elements."""
+    is_summary: bool
+    """It is large, so the value has none of the elements."""
+
+
 class Entry(NamedTuple):
     """What is stored under a key."""
 
@@ -32,6 +42,25 @@ class Entry(NamedTuple):
     """Unix time in seconds, by the cluster's clock."""
     values: list[bytes]
     """The elements of a set, or the siblings; otherwise empty."""
+
+    # Not fields of the tuple, which programs unpack.
+    @property
+    def collection(self) -> Collection | None:
+        """What it is, if it is a collection. Only a client with `collections=True` gets one."""
+        return self._collection if isinstance(self, _CollectionEntry) else None
+
+    @property
+    def has_value(self) -> bool:
+        """False if a transaction left the value out, as it does that of a collection without `collections=True`."""
+        return not isinstance(self, _EntryWithoutValue)
+
+
+class _CollectionEntry(Entry):
+    _collection: Collection
+
+
+class _EntryWithoutValue(Entry):
+    pass
 
 
 class Change(NamedTuple):
@@ -229,6 +258,16 @@ def incomplete(count: int, failures: list[tuple[bytes, errors.KvorumError]]) -> 
     first = failures[0][1]
     message = f"{len(failures)} of {count} writes failed, such as: {first}"
     return error("Incomplete", message, first.reason, [("failures", dict(failures))])
+
+
+def collection_entry(key: bytes, value: bytes, version: str, expires: float | None, collection: Collection) -> Entry:
+    made = _CollectionEntry(key, value, version, expires, [])
+    made._collection = collection
+    return made
+
+
+def entry_without_value(key: bytes, version: str) -> Entry:
+    return _EntryWithoutValue(key, b"", version, None, [])
 
 
 def committed(id: str, version: str | None, results: list[Result], scope: ReadScope | None) -> Committed:

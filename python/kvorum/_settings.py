@@ -25,6 +25,7 @@ class Settings:
     endpoints: list[str]
     timeout: Seconds
     routing: str
+    collections: bool
     ca: bytes | None = field(repr=False)
     identity: tuple[bytes, bytes] | None = field(repr=False)
     token: str | None = field(repr=False)
@@ -36,6 +37,7 @@ def settings(
     *,
     timeout: Seconds = 5.0,
     routing: Literal["auto", "direct", "endpoints"] = "auto",
+    collections: bool = False,
     ca: File | None = None,
     certificate: File | None = None,
     key: File | None = None,
@@ -47,7 +49,8 @@ def settings(
 
     `timeout` bounds each call with all its retries; for scans, bulk reads and loads it bounds the wait for an answer.
     With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
-    `certificate` and `key` are paths of PEM files.
+    `certificate` and `key` are paths of PEM files. With `collections`, reads return the hashes, sets, sorted sets and
+    lists of the Redis protocol as JSON (see `Entry.collection`); without it they fail.
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")
@@ -57,6 +60,7 @@ def settings(
         [address.strip() for address in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)],
         timeout,
         routing,
+        collections,
         None if ca is None else Path(ca).read_bytes(),
         None if certificate is None or key is None else (Path(certificate).read_bytes(), Path(key).read_bytes()),
         None if token is None else token.strip(),

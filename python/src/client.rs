@@ -23,6 +23,7 @@ struct Settings {
     endpoints: Vec<String>,
     timeout: Seconds,
     routing: String,
+    collections: bool,
     ca: Option<Data>,
     identity: Option<(Data, Data)>,
     token: Option<String>,
@@ -87,9 +88,13 @@ impl Client {
             security = security.password(user, password);
         }
         let endpoints = settings.endpoints;
+        let accepts_collections = settings.collections;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
-            let client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
+            let mut client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
+            if accepts_collections {
+                client = client.with_collections();
+            }
             Ok(Client(Owned::new(client.with_routing(routing))))
         }))
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, ReadLevel, Stamp, StartCount, Version, units};
-use kvorum_client::{Condition, Delete, Entry, Put, RequestId};
+use kvorum_client::{ClientError, Condition, Delete, Entry, Put, RequestId};
 use pyo3::{
     IntoPyObjectExt as _,
     call::PyCallArgs,
@@ -154,9 +154,31 @@ pub fn request_id(text: Option<&str>) -> PyResult<Option<RequestId>> {
     text.map(str::parse::<RequestId>).transpose().map_err(|error| invalid(error.to_string()))
 }
 
-pub fn entry(Entry { key, value, values, version, expires_ms }: Entry) -> Deferred {
-    let values = values.into_iter().map(Data).collect::<Vec<_>>();
+/// The value alone, which must not be the summary of a large collection.
+pub fn value(entry: Option<Entry>) -> Result<Option<Data>, ClientError> {
+    let Some(entry) = entry else { return Ok(None) };
+    Ok(Some(Data(entry.whole_value()?.clone())))
+}
+
+/// An entry of a transaction, whose value may be left out.
+pub fn txn_entry(found: Entry, is_value_omitted: bool) -> Deferred {
+    if is_value_omitted {
+        return Deferred::record("entry_without_value", (Data(found.key), found.version.to_string()));
+    }
+    entry(found)
+}
+
+pub fn entry(entry: Entry) -> Deferred {
+    let collection = entry.collection();
+    let Entry { key, value, values, version, expires_ms } = entry;
     let expires = expires_ms.map(|ms| ms as f64 / 1e3);
+    if let Some(collection) = collection {
+        let collection =
+            Deferred::record("Collection", (collection.kind.name(), collection.count, collection.is_summary));
+        let fields = (Data(key), Data(value), version.to_string(), expires, collection);
+        return Deferred::record("collection_entry", fields);
+    }
+    let values = values.into_iter().map(Data).collect::<Vec<_>>();
     Deferred::record("Entry", (Data(key), Data(value), version.to_string(), expires, values))
 }
 

@@ -9,7 +9,7 @@ use crate::{
     txn,
 };
 use kvorum_client::{
-    ClientError, Effect, Entry, Failure, FailureKind, OperationStatus, RequestId, UnknownWrite, Written,
+    ClientError, Effect, Failure, FailureKind, OperationStatus, RequestId, UnknownWrite, Written,
     cache::{BackendError, CacheError},
     txn::{TxnError, UnknownCommit},
     watch::WatchError,
@@ -53,13 +53,18 @@ impl Error {
         Error::new(class, &failure.reason, message, details)
     }
 
-    fn not_applied(message: impl Display, operation: usize, status: OperationStatus, current: Option<Entry>) -> Self {
+    fn not_applied(
+        message: impl Display,
+        operation: usize,
+        status: OperationStatus,
+        current: Option<Deferred>,
+    ) -> Self {
         let reason = match status {
             OperationStatus::NotANumber => "NOT_A_NUMBER",
             OperationStatus::Overflow => "OVERFLOW",
             _ => "CONDITION_FAILED",
         };
-        let current = Deferred::new(current.map(convert::entry));
+        let current = Deferred::new(current);
         Error::new(
             "ConditionFailed",
             reason,
@@ -82,7 +87,12 @@ impl Error {
     pub fn of(error: &ClientError) -> Self {
         match (error.failure(), error.not_applied().and_then(|answer| answer.first())) {
             (Some(failure), _) => Error::failed(failure, error),
-            (None, Some((index, result))) => Error::not_applied(error, index, result.status, result.previous.clone()),
+            (None, Some((index, result))) => {
+                Error::not_applied(error, index, result.status, result.previous.clone().map(convert::entry))
+            }
+            (None, None) if matches!(error, ClientError::Refused(refused) if refused.is_wrong_type()) => {
+                Error::new("InvalidRequest", "WRONG_TYPE", error, Vec::new())
+            }
             (None, None) => Error::new("InvalidRequest", "MALFORMED", error, Vec::new()),
         }
     }
@@ -114,7 +124,10 @@ impl From<TxnError> for Error {
         let (class, reason) = match error {
             TxnError::Client(error) => return error.into(),
             TxnError::Watch(error) => return (*error).into(),
-            TxnError::NotCommitted(it) => return Error::not_applied(&it, it.operation, it.status, it.current.clone()),
+            TxnError::NotCommitted(it) => {
+                let current = it.current.clone().map(|entry| convert::txn_entry(entry, it.value_forgotten));
+                return Error::not_applied(&it, it.operation, it.status, current);
+            }
             TxnError::Unknown(it) => {
                 return Error::unknown(it.to_string(), &it.failure().clone(), it.request_id(), Call::Commit(it));
             }

@@ -107,7 +107,7 @@ impl Keyspace {
 
     fn get(&self, key: Data) -> PyResult<Op> {
         let read = self.read(key)?;
-        Ok(Op::new(async move { Ok(read.await?.map(|entry| Data(entry.value))) }))
+        Ok(Op::new(async move { Ok(convert::value(read.await?)?) }))
     }
 
     fn entry(&self, key: Data) -> PyResult<Op> {
@@ -118,15 +118,15 @@ impl Keyspace {
     fn get_many(&self, keys: Vec<Data>) -> PyResult<Op> {
         let handle = self.handle()?.clone();
         let keys = keys.into_iter().map(|key| key.0).collect::<Vec<_>>();
-        let value = |entry: Option<Entry>| entry.map(|entry| Data(entry.value));
         if let Some(at) = self.at.clone() {
             return Ok(Op::new(async move {
-                Ok(handle.get_many_at(keys, at).await?.into_iter().map(|reply| value(reply.entry)).collect::<Vec<_>>())
+                let replies = handle.get_many_at(keys, at).await?.into_iter();
+                replies.map(|reply| Ok(convert::value(reply.entry)?)).collect::<Result<Vec<_>, Error>>()
             }));
         }
         Ok(Op::new(async move {
             let replies = handle.get_many(keys).await.into_iter();
-            replies.map(|reply| Ok(value(reply?.entry))).collect::<Result<Vec<_>, Error>>()
+            replies.map(|reply| Ok(convert::value(reply?.entry)?)).collect::<Result<Vec<_>, Error>>()
         }))
     }
 

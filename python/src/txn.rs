@@ -51,7 +51,8 @@ fn key_range((prefix, start, end): Range) -> KeyRange {
 pub fn committed(committed: Committed) -> Deferred {
     let result = |result: txn::TxnResult| {
         let entries: Vec<Deferred> = result.entries.into_iter().map(convert::entry).collect();
-        Deferred::record("Result", (result.entry.map(convert::entry), result.number, entries))
+        let entry = result.entry.map(|entry| convert::txn_entry(entry, result.value_forgotten));
+        Deferred::record("Result", (entry, result.number, entries))
     };
     let results: Vec<Deferred> = committed.results.into_iter().map(result).collect();
     let version = committed.version.map(|version| version.to_string());

@@ -118,7 +118,7 @@ impl KeyspaceBackend {
 impl Backend for KeyspaceBackend {
     async fn load(&self, key: Bytes) -> Result<Record, BackendError> {
         let level = if self.mode().await? == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
-        Ok(record_of(self.keyspace.get(key).level(level).await?))
+        record_of(self.keyspace.get(key).level(level).await?)
     }
 
     async fn store(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Stored, BackendError> {
@@ -193,7 +193,7 @@ impl TryFrom<GetReply> for Record {
 
     fn try_from(reply: GetReply) -> Result<Self, CacheError> {
         let is_fresh = matches!(reply.receipt.level, Some(ReadLevel::Linearizable | ReadLevel::All));
-        if is_fresh { Ok(record_of(reply)) } else { Err(CacheError::StaleFill) }
+        if is_fresh { Ok(record_of(reply)?) } else { Err(CacheError::StaleFill) }
     }
 }
 
@@ -211,12 +211,19 @@ impl From<ClientError> for BackendError {
     }
 }
 
-fn record_of(reply: GetReply) -> Record {
-    let Some(entry) = reply.entry else { return Record::new(None) };
+fn record_of(reply: GetReply) -> Result<Record, BackendError> {
+    let Some(entry) = reply.entry else { return Ok(Record::new(None)) };
+    if let Some(collection) = entry.collection() {
+        return Err(BackendError::refused(format!(
+            "key \"{}\" holds a {}, and a cache holds plain values: read it from the keyspace",
+            entry.key.escape_ascii(),
+            collection.kind
+        )));
+    }
     // The server's clock at the reply, rounded up. Counted from the start of the read, the rest can only be too short.
     let now_ms = reply.receipt.stamp.ms() + 1;
     let ttl = entry.expires_ms.map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(now_ms)));
-    Record { value: Some(entry.value), version: Some(entry.version), ttl }
+    Ok(Record { value: Some(entry.value), version: Some(entry.version), ttl })
 }
 
 fn stored_of(written: &Written) -> Stored {

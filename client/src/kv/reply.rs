@@ -3,8 +3,10 @@
 use crate::{error::ClientError, failure::Failure, retry::request_id::RequestId, routing::shard_map::parse_level};
 use bytes::Bytes;
 use kvorum_api::{
-    Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, SessionToken, ShardId, Stamp, StartCount,
-    Version, VersionVector, WriteAck, frame, proto,
+    Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp,
+    StartCount, Version, VersionVector, WriteAck,
+    collection::{Descriptor, Kind},
+    frame, proto,
 };
 use std::time::Duration;
 
@@ -13,14 +15,58 @@ use std::time::Duration;
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The value. Empty for a set or for several siblings: see `values`.
+    /// The value. Empty for a set or for several siblings: see `values`. JSON for a [collection](Entry::collection).
     pub value: Bytes,
-    /// All values of a keyspace that merges by siblings or set; else empty.
+    /// All values of a keyspace that merges by siblings or set. Opaque for a collection, and else empty.
     pub values: Vec<Bytes>,
     /// The entry's version.
     pub version: Version,
     /// The earliest time the entry may expire, in Unix milliseconds of the shard's logged time.
     pub expires_ms: Option<u64>,
+}
+
+impl Entry {
+    /// What it is, if it is a collection of the Redis protocol. Only a client
+    /// [with collections](crate::Client::with_collections) gets one, and never from a scan of keys only.
+    #[must_use]
+    pub fn collection(&self) -> Option<Collection> {
+        let Descriptor { kind, count, paging } = self.descriptor()?;
+        Some(Collection { kind, count, is_summary: paging.is_some() })
+    }
+
+    /// Its value, for a caller that would not see [`Entry::collection`].
+    ///
+    /// # Errors
+    /// The value is only the summary of a large collection.
+    pub fn whole_value(&self) -> Result<&Bytes, Refused> {
+        match self.collection() {
+            Some(Collection { kind, count, is_summary: true }) => Err(Refused::wrong_type(format!(
+                "key \"{}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands",
+                self.key.escape_ascii()
+            ))),
+            _ => Ok(&self.value),
+        }
+    }
+
+    /// For `kvctl` only.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn descriptor(&self) -> Option<Descriptor> {
+        Descriptor::of(&self.value, &self.values)
+    }
+}
+
+/// A hash, set, sorted set or list. The value of its entry is JSON: an object of strings for a hash, an array of
+/// `[member, score]` for a sorted set, and else an array of strings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Collection {
+    /// Its type.
+    pub kind: Kind,
+    /// The number of its elements.
+    pub count: u64,
+    /// It is large, so the value has none of the elements.
+    pub is_summary: bool,
 }
 
 /// The response to a get.
@@ -40,7 +86,9 @@ impl GetReply {
     pub fn values(&self) -> &[Bytes] {
         match &self.entry {
             None => &[],
-            Some(entry) if entry.values.is_empty() => std::slice::from_ref(&entry.value),
+            Some(entry) if entry.values.is_empty() || entry.collection().is_some() => {
+                std::slice::from_ref(&entry.value)
+            }
             Some(entry) => &entry.values,
         }
     }
@@ -101,7 +149,8 @@ pub struct OperationResult {
     pub number: Option<i64>,
     /// The version of what was written.
     pub version: Option<Version>,
-    /// The request was a duplicate, and its previous value was too large to keep for deduplication.
+    /// The key existed, but `previous` is left out: the request was a duplicate and the value was too large to keep, or
+    /// it is a collection and the client does not [accept those](crate::Client::with_collections).
     pub previous_forgotten: bool,
 }
 

@@ -9,7 +9,7 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper_util::rt::TokioIo;
-use kvorum_api::Refused;
+use kvorum_api::{Refused, collection};
 use std::{future::ready, io, net::IpAddr, time::Duration};
 use tokio::time::timeout;
 use tonic::{
@@ -19,16 +19,26 @@ use tonic::{
     transport::{Endpoint, Uri},
 };
 
-pub type Channel = InterceptedService<tonic::transport::Channel, Authorization>;
+pub type Channel = InterceptedService<tonic::transport::Channel, CommonMetadata>;
 
 /// The `authorization` header. It is marked sensitive, so `Debug` and header compression leave it out.
 #[derive(Clone, Debug, Default)]
-pub struct Authorization(Option<AsciiMetadataValue>);
+struct Authorization(Option<AsciiMetadataValue>);
 
-impl Interceptor for Authorization {
+/// The metadata of every request.
+#[derive(Clone, Debug)]
+pub struct CommonMetadata {
+    authorization: Authorization,
+    accepts_collections: bool,
+}
+
+impl Interceptor for CommonMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(value) = &self.0 {
+        if let Some(value) = &self.authorization.0 {
             request.metadata_mut().insert("authorization", value.clone());
+        }
+        if self.accepts_collections {
+            request.metadata_mut().insert(collection::HEADER, AsciiMetadataValue::from_static("1"));
         }
         Ok(request)
     }
@@ -65,6 +75,7 @@ pub(crate) struct ChannelFactory {
     connector: Option<Connector>,
     authorization: Authorization,
     connect_timeout: Duration,
+    pub(crate) accepts_collections: bool,
 }
 
 impl ChannelFactory {
@@ -79,7 +90,7 @@ impl ChannelFactory {
             (None, None) => None,
         };
         let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
-        Ok(ChannelFactory { connector, authorization, connect_timeout })
+        Ok(ChannelFactory { connector, authorization, connect_timeout, accepts_collections: false })
     }
 
     pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
@@ -119,7 +130,9 @@ impl ChannelFactory {
                 }))
             }
         };
-        InterceptedService::new(channel, self.authorization.clone())
+        let authorization = self.authorization.clone();
+        let metadata = CommonMetadata { authorization, accepts_collections: self.accepts_collections };
+        InterceptedService::new(channel, metadata)
     }
 }
 

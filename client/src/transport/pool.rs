@@ -159,7 +159,8 @@ impl ConnectionPool {
         replace: impl FnOnce(ChannelFactory) -> Result<ChannelFactory, Refused>,
     ) -> Result<(), Refused> {
         let mut known = self.known.lock();
-        let channels = replace(known.channels.clone())?;
+        let mut channels = replace(known.channels.clone())?;
+        channels.accepts_collections = known.channels.accepts_collections;
         for address in &self.endpoints {
             channels.check(address)?;
         }
@@ -167,6 +168,15 @@ impl ConnectionPool {
         known.channels = channels;
         known.nodes.clear();
         Ok(())
+    }
+
+    /// Replaces every connection, because a stream keeps the metadata that it was opened with.
+    pub(crate) fn accept_collections(&self) {
+        let mut known = self.known.lock();
+        if !known.channels.accepts_collections {
+            known.channels.accepts_collections = true;
+            known.nodes.clear();
+        }
     }
 
     pub(crate) fn endpoints(&self) -> &[Address] {

@@ -91,7 +91,7 @@ pub struct NotCommitted {
     pub status: OperationStatus,
     /// What its key holds.
     pub current: Option<Entry>,
-    /// The request was a duplicate and the value was too large to keep: `current` has only its version.
+    /// `current` has only its version, as for [`super::TxnResult::value_forgotten`].
     pub value_forgotten: bool,
     /// The request id had been used before, and this is the original outcome.
     pub repeated: bool,
