@@ -135,5 +135,5 @@ fn client_of(globals: &Globals, endpoints: Vec<String>, timeout_default: Duratio
         None => Transport::default(),
     };
     let options = Options { timeout, traceparent, transport, ..Options::default() };
-    Client::new_secure(endpoints, options, globals.security.clone())
+    Ok(Client::new_secure(endpoints, options, globals.security.clone())?.with_collections())
 }

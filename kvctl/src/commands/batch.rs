@@ -4,7 +4,7 @@ use super::operations::{self, Action, Line};
 use crate::{
     args::{Batch, Globals, OutputFormat},
     exit::{CONDITION_FAILED, Usage, print_stderr},
-    output::{Output, batch_json, escaped, status_word},
+    output::{Output, batch_json, collection, status_word},
     session::KeyspaceAccess,
 };
 use kvorum_client::{ClientError, Operation, OperationResult, Written};
@@ -41,7 +41,7 @@ fn results_text(written: &Written) -> String {
             text.push_str(&format!("\t{number}"));
         }
         if let Some(previous) = &result.previous {
-            text.push_str(&format!("\tprevious: {}", escaped(&previous.value)));
+            text.push_str(&format!("\tprevious: {}", collection::value_text(previous)));
         }
         text
     };

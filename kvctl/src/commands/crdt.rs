@@ -5,7 +5,7 @@
 use crate::{
     args::{Element, Globals, OutputFormat, SetCommand, parse},
     exit::{CONFLICT, NOT_FOUND, print_stderr},
-    output::{Output, bytes_json, escaped, non_empty, receipt_json, single_json},
+    output::{Output, bytes_json, collection, escaped, non_empty, receipt_json, single_json},
     session::KeyspaceAccess,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -46,7 +46,7 @@ async fn change(
 
 /// Whether a reply is from a keyspace that keeps several values per key.
 pub fn is_multi_value(reply: &GetReply) -> bool {
-    !reply.context.is_empty() || reply.entry.as_ref().is_some_and(|entry| !entry.values.is_empty())
+    !reply.context.is_empty() || reply.entry.as_ref().is_some_and(collection::has_several_values)
 }
 
 /// Prints all values of a key, one per line.

@@ -6,7 +6,7 @@ use crate::{
     client,
     exit::{NOT_FOUND, print_stderr},
     output::{
-        Output, bytes_json, escaped,
+        Output, bytes_json, collection, escaped,
         table::{or_dash, table},
     },
 };
@@ -71,18 +71,22 @@ fn row(version: &KeyVersion) -> [String; 5] {
         version.until_ms.map_or_else(|| "now".to_owned(), time_text),
         entry.map_or_else(|| "absent".to_owned(), |entry| entry.version.to_string()),
         or_dash(entry.and_then(|entry| entry.expires_ms).map(time_text)),
-        entry.map(|entry| escaped(&entry.value)).unwrap_or_default(),
+        entry.map(collection::value_text).unwrap_or_default(),
     ]
 }
 
 fn version_json(version: &KeyVersion) -> Value {
     let entry = version.entry.as_ref();
-    json!({
+    let mut document = json!({
         "found": entry.is_some(),
-        "value": entry.map(|entry| bytes_json(&entry.value)),
+        "value": null,
         "version": entry.map(|entry| entry.version.to_string()),
         "expires_ms": entry.and_then(|entry| entry.expires_ms),
         "from_ms": version.from_ms,
         "until_ms": version.until_ms,
-    })
+    });
+    if let Some(entry) = entry {
+        collection::add_value(&mut document, ["collection", "value"], entry);
+    }
+    document
 }

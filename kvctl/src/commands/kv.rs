@@ -3,12 +3,12 @@
 use super::crdt;
 use crate::{
     args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put, parse},
-    exit::{CONDITION_FAILED, NOT_FOUND, Usage, print_stderr},
-    output::{Output, bytes_json, entry_json, escaped, receipt_json, scope_json, single_json},
+    exit::{CONDITION_FAILED, CONFLICT, NOT_FOUND, Usage, print_stderr},
+    output::{Output, bytes_json, collection, entry_json, escaped, receipt_json, scope_json, single_json},
     session::KeyspaceAccess,
 };
 use bytes::Bytes;
-use kvorum_client::{ClientError, Condition, OperationStatus, ReadAt, Write, Written};
+use kvorum_client::{ClientError, Condition, Entry, OperationStatus, ReadAt, Write, Written};
 use serde_json::json;
 use std::{future::IntoFuture, os::unix::ffi::OsStringExt as _, process::ExitCode};
 
@@ -44,11 +44,26 @@ pub async fn get(globals: &Globals, output: &Output, get: Get, at: Option<ReadAt
             }
             output.json(&document)?;
         }
-        (Some(entry), OutputFormat::Table) => output.line(&escaped(&entry.value))?,
-        (Some(entry), OutputFormat::Raw) => output.raw(&entry.value)?,
+        (Some(entry), _) => return print_value(output, entry),
         (None, OutputFormat::Table | OutputFormat::Raw) => print_stderr(&format!("not found: {}", escaped(&key))),
     }
     Ok(if entry.is_some() { ExitCode::SUCCESS } else { ExitCode::from(NOT_FOUND) })
+}
+
+/// stdout has the value alone, so a summary fails.
+fn print_value(output: &Output, entry: &Entry) -> anyhow::Result<ExitCode> {
+    let Some(value) = collection::whole_value(entry) else { return Ok(ExitCode::from(CONFLICT)) };
+    if output.format == OutputFormat::Raw {
+        output.raw(value)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(found) = entry.collection()
+        && !output.quiet
+    {
+        print_stderr(&collection::description(found));
+    }
+    output.line(&escaped(value))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result<ExitCode> {
@@ -229,13 +244,13 @@ fn print_write(
         }
         OutputFormat::Table => {
             if let Some(previous) = written.previous() {
-                output.line(&escaped(&previous.value))?;
+                output.line(&collection::value_text(previous))?;
             }
         }
         OutputFormat::Raw if applied && !wants_previous => {}
         OutputFormat::Raw => {
-            if let Some(previous) = written.previous() {
-                output.raw(&previous.value)?;
+            if let Some(value) = written.previous().and_then(collection::whole_value) {
+                output.raw(value)?;
             }
         }
     }
@@ -248,7 +263,7 @@ fn previous_text(written: &Written) -> String {
             "previous: too large to remember for a repeated request".to_owned()
         }
         Some(result) if result.status == OperationStatus::Applied => match &result.previous {
-            Some(entry) => format!("previous: {}", escaped(&entry.value)),
+            Some(entry) => format!("previous: {}", collection::value_text(entry)),
             None => "previous: none".to_owned(),
         },
         Some(_) | None => "previous: none".to_owned(),

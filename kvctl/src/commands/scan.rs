@@ -3,8 +3,8 @@
 use super::analytics;
 use crate::{
     args::{Globals, OutputFormat, Scan, parse},
-    exit::print_stderr,
-    output::{Output, Stdout, bytes_json, entry_json, escaped, receipt_json, scope_json},
+    exit::{CONFLICT, print_stderr},
+    output::{Output, Stdout, bytes_json, collection, entry_json, escaped, receipt_json, scope_json},
     session::KeyspaceAccess,
 };
 use bytes::Bytes;
@@ -101,6 +101,7 @@ async fn print_all(
 ) -> anyhow::Result<ExitCode> {
     let mut stdout = Stdout::new();
     let mut entries = 0_u64;
+    let mut is_incomplete = false;
     loop {
         let next = match stream.next().await {
             Ok(next) => next,
@@ -112,6 +113,10 @@ async fn print_all(
         };
         let Some(entry) = next else { break };
         entries += 1;
+        if output.format == OutputFormat::Raw && collection::whole_value(&entry).is_none() {
+            is_incomplete = true;
+            continue;
+        }
         print(&mut stdout, output.format, parts, &entry)?;
         // Show the first row immediately.
         if entries == 1 {
@@ -137,7 +142,7 @@ async fn print_all(
     if output.format == OutputFormat::Table && !output.quiet {
         print_stderr(&format!("{entries} {}", if entries == 1 { "entry" } else { "entries" }));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(if is_incomplete { ExitCode::from(CONFLICT) } else { ExitCode::SUCCESS })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +154,7 @@ enum Parts {
 
 fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry) -> anyhow::Result<()> {
     // Each sibling or set element gets its own line, with the key repeated.
-    if !entry.values.is_empty() && format != OutputFormat::Json && parts != Parts::Keys {
+    if collection::has_several_values(entry) && format != OutputFormat::Json && parts != Parts::Keys {
         let alone = |value: &Bytes| Entry { value: value.clone(), values: Vec::new(), ..entry.clone() };
         for value in &entry.values {
             print(stdout, format, parts, &alone(value))?;
@@ -158,9 +163,9 @@ fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry)
     }
     match (format, parts) {
         (OutputFormat::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
-        (OutputFormat::Table, Parts::Values) => stdout.line(&escaped(&entry.value)),
+        (OutputFormat::Table, Parts::Values) => stdout.line(&collection::value_text(entry)),
         (OutputFormat::Table, Parts::Both) => {
-            stdout.line(&format!("{}\t{}", escaped(&entry.key), escaped(&entry.value)))
+            stdout.line(&format!("{}\t{}", escaped(&entry.key), collection::value_text(entry)))
         }
         (OutputFormat::Raw, Parts::Keys) => line_of(stdout, &[&entry.key]),
         (OutputFormat::Raw, Parts::Values) => line_of(stdout, &[&entry.value]),
@@ -169,7 +174,9 @@ fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry)
             stdout.json(&json!({ "key": bytes_json(&entry.key), "version": entry.version.to_string() }))
         }
         (OutputFormat::Json, Parts::Values) => {
-            stdout.json(&json!({ "value": bytes_json(&entry.value), "version": entry.version.to_string() }))
+            let mut document = json!({ "value": null, "version": entry.version.to_string() });
+            collection::add_value(&mut document, ["collection", "value"], entry);
+            stdout.json(&document)
         }
         (OutputFormat::Json, Parts::Both) => stdout.json(&entry_json(entry)),
     }

@@ -7,7 +7,7 @@ use crate::{
     client,
     exit::{self, CONDITION_FAILED, UNAVAILABLE, Usage, print_stderr},
     output::{
-        Output, bytes_json, entry_json, escaped, non_empty, non_zero, scope_json, status_word,
+        Output, bytes_json, collection, entry_json, escaped, non_empty, non_zero, scope_json, status_word,
         table::{or_dash, table},
     },
     session::KeyspaceAccess,
@@ -135,7 +135,7 @@ pub async fn put(
     print_receipt(output, &committed);
     match output.format {
         OutputFormat::Json => output.json(&committed_json(&committed, write_json(result)))?,
-        OutputFormat::Raw => output.raw(result.entry.as_ref().map_or(&[], |entry| &entry.value))?,
+        OutputFormat::Raw => output.raw(result.entry.as_ref().and_then(collection::whole_value).unwrap_or_default())?,
         OutputFormat::Table => {
             output.line(if committed.repeated { "OK (applied before, under this id)" } else { "OK" })?;
             if wants_previous {
@@ -190,10 +190,11 @@ fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyh
             output.line(&results().enumerate().map(row).collect::<Vec<_>>().join("\n"))?;
         }
         OutputFormat::Raw => {
-            let row = |(line, result): (&Line, &TxnResult)| match &result.entry {
-                Some(entry) if !result.value_forgotten => [&line.key[..], b"\t", &entry.value, b"\n"].concat(),
-                _ => [&line.key[..], b"\n"].concat(),
-            };
+            let row =
+                |(line, result): (&Line, &TxnResult)| match result.entry.as_ref().and_then(collection::whole_value) {
+                    Some(value) if !result.value_forgotten => [&line.key[..], b"\t", value, b"\n"].concat(),
+                    _ => [&line.key[..], b"\n"].concat(),
+                };
             let gets = results().filter(|(line, _)| matches!(line.action, Action::Get));
             output.raw(&gets.flat_map(row).collect::<Vec<u8>>())?;
             if results().any(|(_, result)| result.value_forgotten) {
@@ -214,14 +215,18 @@ fn print_failure(output: &Output, failed: &NotCommitted, mut document: Value) ->
             output.json(&document)?;
         }
         (OutputFormat::Table, Some(entry)) => output.line(&value_text(entry, failed.value_forgotten))?,
-        (OutputFormat::Raw, Some(entry)) => output.raw(&entry.value)?,
+        (OutputFormat::Raw, Some(entry)) => output.raw(collection::whole_value(entry).unwrap_or_default())?,
         (_, None) => {}
     }
     Ok(ExitCode::from(CONDITION_FAILED))
 }
 
 fn value_text(entry: &Entry, is_forgotten: bool) -> String {
-    if is_forgotten { "(too large to remember for a repeated request)".to_owned() } else { escaped(&entry.value) }
+    if is_forgotten {
+        "(too large to remember for a repeated request)".to_owned()
+    } else {
+        collection::value_text(entry)
+    }
 }
 
 fn result_text(line: &Line, result: &TxnResult) -> String {

@@ -5,7 +5,7 @@ use crate::{
     args::{Globals, OutputFormat, parse},
     client,
     exit::{self, Usage, print_stderr},
-    output::{Output, Stdout, bytes_json, escaped},
+    output::{Output, Stdout, bytes_json, collection, escaped},
 };
 use anyhow::Context as _;
 use clap::{ArgGroup, Args};
@@ -237,8 +237,10 @@ impl Printer<'_> {
         let mut line = match self.output.format {
             OutputFormat::Json => change_json(change, is_alone).to_string().into_bytes(),
             OutputFormat::Raw => match change.entry.entry() {
-                Some(entry) => [&change.key[..], b"\t", &values(entry).join(&b'\t')].concat(),
-                None => change.key.to_vec(),
+                Some(entry) if collection::whole_value(entry).is_some() => {
+                    [&change.key[..], b"\t", &values(entry).join(&b'\t')].concat()
+                }
+                _ => change.key.to_vec(),
             },
             OutputFormat::Table => {
                 let previous = if self.prev { format!("\t{}", image_text(&change.previous)) } else { String::new() };
@@ -258,11 +260,16 @@ impl Printer<'_> {
 
 /// The value, or the siblings or elements.
 fn values(entry: &Entry) -> Vec<&[u8]> {
-    if entry.values.is_empty() { vec![&entry.value] } else { entry.values.iter().map(|value| &value[..]).collect() }
+    if collection::has_several_values(entry) {
+        entry.values.iter().map(|value| &value[..]).collect()
+    } else {
+        vec![&entry.value[..]]
+    }
 }
 
 fn image_text(image: &Image) -> String {
     match image {
+        Image::Present(entry) if entry.collection().is_some() => collection::value_text(entry),
         Image::Present(entry) => values(entry).into_iter().map(escaped).collect::<Vec<_>>().join(" | "),
         Image::NotKept => "(not kept)".to_owned(),
         _ => String::new(),
@@ -271,16 +278,21 @@ fn image_text(image: &Image) -> String {
 
 fn change_json(change: &Change, with_cursor: bool) -> Value {
     let entry = change.entry.entry();
-    let previous = change.previous.entry();
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": bytes_json(&change.key),
-        "value": entry.map(|entry| bytes_json(&entry.value)),
-        "previous": previous.map(|entry| bytes_json(&entry.value)),
+        "value": null,
+        "previous": null,
         "version": change.version.to_string(),
         "expires_ms": entry.and_then(|entry| entry.expires_ms),
         "initial": change.is_initial,
     });
+    if let Some(entry) = entry {
+        collection::add_value(&mut document, ["collection", "value"], entry);
+    }
+    if let Some(previous) = change.previous.entry() {
+        collection::add_value(&mut document, ["previous_collection", "previous"], previous);
+    }
     if with_cursor {
         document["cursor"] = json!(change.cursor.to_string());
     }
@@ -295,7 +307,7 @@ fn change_json(change: &Change, with_cursor: bool) -> Value {
     {
         match image {
             Image::NotKept => document[not_kept] = json!(true),
-            Image::Present(entry) if !entry.values.is_empty() => {
+            Image::Present(entry) if collection::has_several_values(entry) => {
                 document[values] = entry.values.iter().map(|value| bytes_json(value)).collect();
             }
             _ => {}

@@ -2,6 +2,7 @@
 //!
 //! **Invariant.** stdout carries only data, in the requested format. A closed pipe ends the command quietly.
 
+pub(crate) mod collection;
 pub(crate) mod dry_run;
 pub(crate) mod node_status;
 pub(crate) mod sample;
@@ -193,11 +194,12 @@ pub fn time_text(unix_ms: u64) -> String {
 pub fn entry_json(entry: &Entry) -> Value {
     let mut document = json!({
         "key": bytes_json(&entry.key),
-        "value": bytes_json(&entry.value),
+        "value": null,
         "version": entry.version.to_string(),
         "expires_ms": entry.expires_ms,
     });
-    if !entry.values.is_empty() {
+    collection::add_value(&mut document, ["collection", "value"], entry);
+    if collection::has_several_values(entry) {
         document["values"] = entry.values.iter().map(|value| bytes_json(value)).collect();
     }
     document

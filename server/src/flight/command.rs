@@ -56,6 +56,9 @@ pub struct Read {
     parameters: Option<Parameters>,
     pub schema: String,
     pub raw: bool,
+    /// Whether a raw read accepts collections, and has columns that describe them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub collections: bool,
     /// In a ticket, a snapshot id. Older nodes refuse a field that they do not know, even if it is null.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,

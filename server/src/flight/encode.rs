@@ -8,13 +8,13 @@ use super::{
     proto::FlightData,
 };
 use crate::{
-    frontend::convert::from_proto,
+    frontend::convert::{collection, from_proto},
     services::query::{
         NO_AGGREGATES, QueryFailure,
         coordinator::Notices,
         isolation::Scope,
         parse,
-        shard::{ShardRunner, Task},
+        shard::{ShardRunner, Task, entry_kind},
         wire,
     },
 };
@@ -33,7 +33,7 @@ use kvorum_analytics::{
     result::{arrow_array, arrow_type},
     schema::{self, ColumnSource, Schema},
 };
-use kvorum_api::proto;
+use kvorum_api::{Refused, proto};
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -54,6 +54,8 @@ pub struct Layout {
     pub plan: Arc<Plan>,
     outputs: Vec<Output>,
     schema: SchemaRef,
+    /// Whether a raw read accepts collections.
+    has_collections: bool,
 }
 
 struct Output {
@@ -152,9 +154,10 @@ impl Layout {
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let fields = if read.raw { raw_fields() } else { outputs.iter().map(Output::field).collect() };
+        let fields = if read.raw { raw_fields(read.collections) } else { outputs.iter().map(Output::field).collect() };
         let plan = Arc::new(plan.with_typed_selection());
-        Ok(Layout { plan, outputs, schema: Arc::new(arrow_schema::Schema::new(fields)) })
+        let schema = Arc::new(arrow_schema::Schema::new(fields));
+        Ok(Layout { plan, outputs, schema, has_collections: read.collections })
     }
 
     fn encoded_schema(&self) -> EncodedData {
@@ -210,7 +213,13 @@ impl Layout {
         let is_only_output = |name: &str| filter.plan.names().all(|other| other != name);
         let of_output = Notices::new(&self.plan, &examined.output, &kinds);
         notices.mismatches.extend(of_output.mismatches.into_iter().filter(|(name, ..)| is_only_output(name)));
-        notices.warnings.extend(of_output.warnings.into_iter().filter(|warning| is_only_output(&warning.column)));
+        for warning in of_output.warnings {
+            // The one that counts rows of no column is about large collections.
+            let is_repeated = warning.column.is_empty() && warning.count > 0 && filter.plan.reads_json();
+            if is_only_output(&warning.column) && !is_repeated {
+                notices.warnings.push(warning);
+            }
+        }
         let not_json = notices.not_json.max(of_output.not_json);
         if not_json == 0 && notices.mismatches.is_empty() && notices.warnings.is_empty() {
             return None;
@@ -227,15 +236,28 @@ impl Layout {
     }
 
     /// The batch of a page of a raw read.
-    pub fn raw_message(&self, entries: &[proto::Entry]) -> FlightData {
+    ///
+    /// # Errors
+    /// It has a collection, and the read does not accept those.
+    pub fn raw_message(&self, entries: &[proto::Entry]) -> Result<FlightData, Refused> {
+        let values = entries.iter().map(|it| if entry_kind(it).is_summary() { None } else { Some(&it.value[..]) });
         let versions = entries.iter().map(|it| from_proto::version(&it.version.unwrap_or_default()).to_string());
         let expiries = entries.iter().map(|entry| entry.expires_ms.map(u64::cast_signed));
-        self.message(vec![
+        let mut arrays: Vec<ArrayRef> = vec![
             Arc::new(BinaryArray::from_iter_values(entries.iter().map(|entry| &entry.key))),
-            Arc::new(BinaryArray::from_iter_values(entries.iter().map(|entry| &entry.value))),
+            Arc::new(values.collect::<BinaryArray>()),
             Arc::new(StringArray::from_iter_values(versions)),
             Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
-        ])
+        ];
+        if self.has_collections {
+            let kinds = entries.iter().map(|entry| Some(collection::descriptor(entry)?.kind.name()));
+            let counts = entries.iter().map(|entry| Some(collection::descriptor(entry)?.count.cast_signed()));
+            arrays.push(Arc::new(kinds.collect::<StringArray>()));
+            arrays.push(Arc::new(counts.collect::<Int64Array>()));
+        } else {
+            collection::refuse(entries)?;
+        }
+        Ok(self.message(arrays))
     }
 
     /// Checks that the undeclared columns still hold the values of `profile`.
@@ -265,13 +287,19 @@ fn warning_json(warning: &Warning) -> serde_json::Value {
     json!({ "message": warning.message, "column": warning.column, "values": warning.count, "example": warning.example })
 }
 
-fn raw_fields() -> Vec<Field> {
-    vec![
+/// The value of a large collection is null.
+fn raw_fields(has_collections: bool) -> Vec<Field> {
+    let mut fields = vec![
         Field::new("key", DataType::Binary, false),
-        Field::new("value", DataType::Binary, false),
+        Field::new("value", DataType::Binary, has_collections),
         Field::new("version", DataType::Utf8, false),
         Field::new("expires", DataType::Timestamp(TimeUnit::Millisecond, Some(UTC.into())), true),
-    ]
+    ];
+    if has_collections {
+        fields.push(Field::new("collection", DataType::Utf8, true));
+        fields.push(Field::new("count", DataType::Int64, true));
+    }
+    fields
 }
 
 /// The batches of some rows of one segment, made one at a time.

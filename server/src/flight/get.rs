@@ -18,7 +18,7 @@ use crate::services::{
         dispatch::{PreparedQuery, RoutedShards},
         isolation::Scope,
         send,
-        shard::{Job, MirrorRows, Payload, ShardOutput, Task},
+        shard::{Job, MirrorRows, Payload, ShardOutput, Task, entry_kind},
     },
     snapshot::Moment,
 };
@@ -194,7 +194,8 @@ impl Stream<'_> {
         }
         let layout = self.layout.clone();
         if self.is_raw {
-            send(&self.sender, self.pool.run(move || layout.raw_message(&entries)).await).await;
+            let message = self.pool.run(move || layout.raw_message(&entries)).await?;
+            send(&self.sender, message).await;
         } else {
             for batches in self.pool.run(move || decoded(&layout, &entries)).await? {
                 self.send_batches(batches).await;
@@ -266,7 +267,7 @@ fn decoded(layout: &Arc<Layout>, entries: &[proto::Entry]) -> Result<Vec<Batches
     let mut batch = Batch::new(&layout.plan);
     for entries in entries.chunks(PAGE_ROWS as usize) {
         for entry in entries {
-            batch.push(&entry.key, &entry.value);
+            batch.push_as(&entry.key, &entry.value, entry_kind(entry));
         }
         decoded.push(Batches::new(layout.clone(), batch.take(), (0..entries.len()).collect())?);
     }

@@ -93,7 +93,8 @@ impl FlightService {
         scheme: &'static str,
     ) -> Result<Replies<FlightInfo>, Error> {
         let (metadata, extensions, descriptor) = request.into_parts();
-        let read: Read = command::parse(&descriptor)?;
+        let mut read: Read = command::parse(&descriptor)?;
+        read.collections |= read.raw && rpc::accepts_collections(&metadata);
         let scan = read.scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;
@@ -112,7 +113,11 @@ impl FlightService {
 
     fn get(&self, request: Request<Opaque>) -> Result<Replies<FlightData>, Error> {
         let (metadata, extensions, ticket) = request.into_parts();
-        let request = GetRequest::parse(&ticket.bytes)?;
+        let mut request = GetRequest::parse(&ticket.bytes)?;
+        // The columns of a shard's ticket are those that were planned.
+        if let GetRequest::Whole(read) = &mut request {
+            read.collections |= read.raw && rpc::accepts_collections(&metadata);
+        }
         let scan = request.read().scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;

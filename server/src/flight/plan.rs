@@ -17,6 +17,7 @@ use crate::{
         coordinator::{self, FilterCursor},
         dispatch::PreparedQuery,
         isolation::Scope,
+        shard::entry_kind,
         wire,
     },
 };
@@ -376,7 +377,7 @@ async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, Q
     let fields = move || {
         let mut table = Table::new(None, 0);
         for entry in &entries {
-            table.put(&entry.key, &entry.value, None);
+            table.put_as(&entry.key, &entry.value, entry_kind(entry), None);
         }
         let is_bare = |value: &[u8]| {
             !value.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok()

@@ -6,7 +6,7 @@
 
 use super::{
     Cost, Deadline, Frontend, Intent, Pass, RequestHeader, ResolvedRequest,
-    convert::{from_proto, response, routing},
+    convert::{collection, from_proto, response, routing},
     dispatch::{Mutations, WriteCall, write_timeout_error},
     request,
     router::ShardRoute,
@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, ReadError, ReadLevel, ShardId, Stamp, WriteAck,
+    MergeRule, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck,
     frame::{Body, Call, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
@@ -41,7 +41,15 @@ pub struct AdmittedCall {
     /// When its frame was read.
     started: Instant,
     deadline: Deadline,
+    /// That of a get, for an error to name.
+    key: Option<Bytes>,
     _pass: Pass,
+}
+
+impl AdmittedCall {
+    fn key(&self) -> &[u8] {
+        self.key.as_deref().unwrap_or_default()
+    }
 }
 
 /// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
@@ -204,7 +212,7 @@ impl Frame<'_> {
     /// Admits and routes a call. Returns work for a get that runs alone or a full batch of gets; otherwise adds the
     /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
-        let admitted = self.admit(&call)?;
+        let mut admitted = self.admit(&call)?;
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
@@ -213,6 +221,7 @@ impl Frame<'_> {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
+                admitted.key = Some(key);
                 let batch_key = (routed.route.row.shard, call.epoch, routed.level);
                 let new_batch = |calls| ShardBatch::new(routed.replicator.clone(), routed.route.clone(), calls);
                 if routed.replicator.has_locks() {
@@ -258,6 +267,7 @@ impl Frame<'_> {
             bytes,
             started: self.started,
             deadline: Deadline::new(self.started, timeout, bytes, &self.frontend.limits),
+            key: None,
             _pass: self.frontend.admit(&self.authorizer, [intent], Cost::request(bytes))?,
         })
     }
@@ -412,6 +422,7 @@ impl Completion {
         self,
         frontend: &Frontend,
         caller: &Caller,
+        accepts_collections: bool,
         mut respond: impl FnMut(&AdmittedCall, Result<&Response, Error>),
     ) -> Option<Work> {
         let Frontend { telemetry, metrics, .. } = frontend;
@@ -435,15 +446,24 @@ impl Completion {
         };
         // They started together, so all that succeeded are recorded at once.
         let mut succeeded = self.calls.iter().flatten().count() as u64;
+        let mut record_failure = |call: &AdmittedCall, error: &Error| {
+            succeeded -= 1;
+            // The first failure ends the span.
+            telemetry.record(group(call, 1), &mut std::mem::take(&mut span), Some(error));
+        };
         match self.outcomes {
             Outcomes::Each(outcomes) => {
-                for (call, outcome) in unanswered(&self.calls, outcomes) {
+                for (call, mut outcome) in unanswered(&self.calls, outcomes) {
+                    if !accepts_collections
+                        && let Ok(result) = &mut outcome
+                        && let Err(refused) = collection::screen_outcome(result, call.key())
+                    {
+                        outcome = Err(refused.into());
+                    }
                     match outcome {
                         Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
                         Err(error) => {
-                            succeeded -= 1;
-                            // The first failure ends the span.
-                            telemetry.record(group(call, 1), &mut std::mem::take(&mut span), Some(&error));
+                            record_failure(call, &error);
                             respond(call, Err(error));
                         }
                     }
@@ -454,6 +474,14 @@ impl Completion {
                 let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
                 let mut response = Response { id: 0, outcome };
                 for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
+                    if let Some(Entry { collection: Some(descriptor), .. }) = &stored
+                        && !accepts_collections
+                    {
+                        let error = Error::from(Refused::collection_not_accepted(call.key(), descriptor.kind));
+                        record_failure(call, &error);
+                        respond(call, Err(error));
+                        continue;
+                    }
                     if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
                         wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
                         *entry = stored.filter(|stored| !stored.is_deleted()).map(response::entry);

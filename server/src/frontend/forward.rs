@@ -99,7 +99,7 @@ impl Forwarder {
     }
 
     /// The embedded client. Its endpoints are the nodes in `table` at the first call; it learns of later ones from
-    /// them.
+    /// them. It accepts collections, so the node that the caller reached decides whether the caller does.
     ///
     /// # Errors
     /// The routing table has no node, or an address that is not `host:port`.
@@ -111,7 +111,7 @@ impl Forwarder {
         nodes.sort_by_key(|row| row.node != self.node);
         let endpoints = nodes.iter().map(|row| row.client.clone());
         let client = Client::new_secure(endpoints, self.options.clone(), self.security.clone())?;
-        Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct)))
+        Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct).with_collections()))
     }
 
     /// Forwarded gets and writes that wait for their answer.

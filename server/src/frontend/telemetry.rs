@@ -213,7 +213,10 @@ fn is_node(caller: &Caller) -> bool {
 /// Whether an error is about its caller, although its code is that of a fault of the cluster.
 fn is_callers_own(error: &Error) -> bool {
     error.is_over_share()
-        || matches!(error.reason(), Reason::QuotaExceeded | Reason::TxnConflict | Reason::AccessChanged)
+        || matches!(
+            error.reason(),
+            Reason::QuotaExceeded | Reason::OutOfMemory | Reason::TxnConflict | Reason::AccessChanged
+        )
 }
 
 fn classify(code: Code, error: Option<&Error>, elapsed: Duration) -> Outcome {

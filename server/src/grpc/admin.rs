@@ -3,6 +3,7 @@
 use super::{Replies, Reply, parsed, snapshot_reads::versions_request};
 use crate::{
     error::Error,
+    frontend::convert::collection,
     observability::metrics::Op,
     rpc,
     services::{
@@ -114,7 +115,11 @@ serve! {
         let frontend = &self.0.frontend;
         let (metadata, extensions, request) = request.into_parts();
         let request = parsed(frontend, Op::Get, versions_request(request, &metadata))?;
-        Ok(Response::new(point_read::versions(frontend, &rpc::caller(&frontend.access, &extensions), request).await?))
+        let reply = point_read::versions(frontend, &rpc::caller(&frontend.access, &extensions), request).await?;
+        if !rpc::accepts_collections(&metadata) {
+            collection::refuse(reply.versions.iter().filter_map(|it| it.entry.as_ref())).map_err(Error::from)?;
+        }
+        Ok(Response::new(reply))
     }
 }
 

@@ -3,10 +3,16 @@
 use super::{Replies, Reply, parsed};
 use crate::{
     error::Error,
-    frontend::{Frontend, GetRequest, RequestHeader, ScanRequest, WriteRequest, convert::from_proto},
+    frontend::{
+        Frontend, GetRequest, RequestHeader, ScanRequest, WriteRequest,
+        convert::{collection, from_proto},
+    },
     observability::metrics::Op,
     rpc,
-    services::{handshake::handshake, scan},
+    services::{
+        handshake::handshake,
+        scan::{self, ScanStream},
+    },
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use kvorum_api::proto::{self, operation::Kind};
@@ -49,6 +55,19 @@ pub(super) fn scan_request(request: proto::ScanRequest, metadata: &MetadataMap) 
     Ok(request)
 }
 
+/// Ends a scan at the first collection, unless the caller accepts those.
+pub(super) fn screen_scan(pages: ScanStream, metadata: &MetadataMap) -> ScanStream {
+    if rpc::accepts_collections(metadata) {
+        return pages;
+    }
+    let screen = |page: Result<proto::ScanReply, Error>| -> Result<proto::ScanReply, Error> {
+        let page = page?;
+        collection::refuse(&page.entries)?;
+        Ok(page)
+    };
+    pages.map(screen).boxed()
+}
+
 /// Confirms that leased keys are left out, which an older node would not.
 pub(super) fn scan_response<T>(replies: Replies<T>, skips_leased: bool) -> Response<Replies<T>> {
     let mut response = Response::new(replies);
@@ -70,7 +89,11 @@ impl KvService {
     async fn write(&self, op: Op, request: Request<proto::BatchRequest>) -> Reply<proto::WriteReply> {
         let (metadata, extensions, request) = request.into_parts();
         let request = parsed(&self.0, op, write_request(op, request, &metadata))?;
-        Ok(Response::new(self.0.write(&rpc::caller(&self.0.access, &extensions), request).await?))
+        let mut reply = self.0.write(&rpc::caller(&self.0.access, &extensions), request).await?;
+        if !rpc::accepts_collections(&metadata) {
+            collection::screen_write(&mut reply);
+        }
+        Ok(Response::new(reply))
     }
 }
 
@@ -87,7 +110,11 @@ impl proto::kv_server::Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Reply<proto::GetReply> {
         let (metadata, extensions, request) = request.into_parts();
         let request = parsed(&self.0, Op::Get, get_request(request, &metadata))?;
-        Ok(Response::new(self.0.get(&rpc::caller(&self.0.access, &extensions), request).await?))
+        let reply = self.0.get(&rpc::caller(&self.0.access, &extensions), request).await?;
+        if !rpc::accepts_collections(&metadata) {
+            collection::refuse(&reply.entry).map_err(Error::from)?;
+        }
+        Ok(Response::new(reply))
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Reply<proto::WriteReply> {
@@ -117,6 +144,6 @@ impl proto::kv_server::Kv for KvService {
         let request = parsed(&self.0, Op::Scan, scan_request(request, &metadata))?;
         let skips_leased = request.skips_leased;
         let stream = scan::open(&self.0, &rpc::caller(&self.0.access, &extensions), request).await?;
-        Ok(scan_response(stream.err_into().boxed(), skips_leased))
+        Ok(scan_response(screen_scan(stream, &metadata).err_into().boxed(), skips_leased))
     }
 }

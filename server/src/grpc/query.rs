@@ -2,6 +2,8 @@
 
 use super::{Replies, Reply};
 use crate::{
+    error::Error,
+    frontend::convert::collection,
     rpc,
     services::{
         query::{self, Form, Queries, QueryOptions},
@@ -43,6 +45,14 @@ fn without_scope(reply: proto::SelectReply) -> proto::AggregateReply {
     aggregate
 }
 
+fn refuse_collections(reply: Result<proto::FilterRowsReply, Error>) -> Result<proto::FilterRowsReply, Error> {
+    let reply = reply?;
+    if let Some(filter) = &reply.filter {
+        collection::refuse(&filter.entries)?;
+    }
+    Ok(reply)
+}
+
 /// Each takes the newest request, of which the others are parts.
 impl QueryService {
     fn start_select(
@@ -64,9 +74,11 @@ impl QueryService {
     ) -> Result<query::Replies<proto::FilterRowsReply>, Status> {
         let caller = rpc::caller(&self.0.frontend.access, request.extensions());
         let timeout = rpc::timeout(request.metadata())?;
+        let accepts_collections = rpc::accepts_collections(request.metadata());
         let proto::FilterRowsRequest { filter, at, parameters } = request.into_inner();
         let options = QueryOptions { at: read_at(at.as_ref())?, parameters, form, timeout };
-        Ok(self.0.filter(&caller, filter.unwrap_or_default(), options)?)
+        let replies = self.0.filter(&caller, filter.unwrap_or_default(), options)?;
+        Ok(if accepts_collections { replies } else { replies.map(refuse_collections).boxed() })
     }
 
     fn start_shard(

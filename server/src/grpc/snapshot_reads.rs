@@ -5,7 +5,7 @@ use crate::{
     error::Error,
     frontend::{
         Frontend,
-        convert::{from_proto, malformed},
+        convert::{collection, from_proto, malformed},
     },
     observability::metrics::Op,
     rpc,
@@ -46,7 +46,13 @@ impl proto::snapshot_reads_server::SnapshotReads for SnapshotReadsService {
         let (metadata, extensions, request) = request.into_parts();
         let get = kv::get_request(request.get.unwrap_or_default(), &metadata);
         let (get, at) = parsed(&self.0, Op::Get, with_moment(get, request.at))?;
-        Ok(Response::new(point_read::get(&self.0, &rpc::caller(&self.0.access, &extensions), get, &at).await?))
+        let reply = point_read::get(&self.0, &rpc::caller(&self.0.access, &extensions), get, &at).await?;
+        if !rpc::accepts_collections(&metadata)
+            && let Some(get) = &reply.get
+        {
+            collection::refuse(&get.entry).map_err(Error::from)?;
+        }
+        Ok(Response::new(reply))
     }
 
     type ScanAtStream = Replies<proto::ScanAtReply>;
@@ -58,6 +64,7 @@ impl proto::snapshot_reads_server::SnapshotReads for SnapshotReadsService {
         let skips_leased = scan.skips_leased;
         let caller = rpc::caller(&self.0.access, &extensions);
         let (pages, moment) = scan::open_at(&self.0, &caller, scan, Some(&at)).await?;
+        let pages = kv::screen_scan(pages, &metadata);
         let mut scope = moment.map(|moment| moment.scope());
         let replies = pages.map_ok(move |page| proto::ScanAtReply { scan: Some(page), scope: scope.take() });
         Ok(kv::scan_response(replies.err_into().boxed(), skips_leased))
@@ -70,6 +77,12 @@ impl proto::snapshot_reads_server::SnapshotReads for SnapshotReadsService {
         let caller = rpc::caller(&self.0.access, &extensions);
         let timeout = rpc::timeout(&metadata)?;
         let call = TxnCall { frontend: &self.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
-        Ok(Response::new(call.transact_at(transaction, &at).await?))
+        let mut reply = call.transact_at(transaction, &at).await?;
+        if !rpc::accepts_collections(&metadata)
+            && let Some(transact) = &mut reply.transact
+        {
+            collection::screen_transaction(transact, false).map_err(Error::from)?;
+        }
+        Ok(Response::new(reply))
     }
 }

@@ -6,11 +6,11 @@ use super::{
 };
 use crate::{
     error::Error,
-    frontend::convert::to_proto,
+    frontend::convert::{collection, to_proto},
     rpc,
     services::watch::{self, Watch, WatchRequest},
 };
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_api::{Refused, proto};
 use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
 use prost::Message as _;
@@ -29,6 +29,7 @@ impl proto::transaction_watch_server::TransactionWatch for WatchService {
     ) -> Reply<Self::WatchTransactionsStream> {
         let frontend = &self.0.frontend;
         let caller = rpc::caller(&frontend.access, request.extensions());
+        let accepts_collections = rpc::accepts_collections(request.metadata());
         let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request.into_inner();
         let resolved_every = resolved_every_ms.map(Duration::from_millis);
         let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
@@ -39,6 +40,12 @@ impl proto::transaction_watch_server::TransactionWatch for WatchService {
         let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
         let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
         let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
+        let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
+            if !accepts_collections && let Some(watch) = &mut reply.watch {
+                collection::screen_events(&mut watch.events);
+            }
+            reply
+        });
         Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
     }
 }

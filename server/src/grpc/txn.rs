@@ -3,10 +3,13 @@
 use super::{Reply, parsed};
 use crate::{
     error::Error,
-    frontend::{Frontend, convert::from_proto},
+    frontend::{
+        Frontend,
+        convert::{collection, from_proto},
+    },
     observability::metrics::Op,
     rpc,
-    services::txn::{TxnCall, TxnOperation, TxnRequest},
+    services::txn::{Step, TxnCall, TxnOperation, TxnRequest},
 };
 use kvorum_api::{Refused, Stamp, proto};
 use std::sync::Arc;
@@ -43,7 +46,16 @@ pub(super) fn transaction(request: proto::TransactRequest) -> Result<TxnRequest,
 #[tonic::async_trait]
 impl proto::txn_server::Txn for TxnService {
     async fn transact(&self, request: Request<proto::TransactRequest>) -> Reply<proto::TransactReply> {
-        serve!(self, request, |call| call.transact(parsed(&self.0, Op::Txn, transaction(request))?).await?)
+        let accepts_collections = rpc::accepts_collections(request.metadata());
+        serve!(self, request, |call| {
+            let transaction = parsed(&self.0, Op::Txn, transaction(request))?;
+            let has_writes = transaction.operations.iter().any(|it| matches!(it.step, Step::Write { .. }));
+            let mut reply = call.transact(transaction).await?;
+            if !accepts_collections {
+                collection::screen_transaction(&mut reply, has_writes).map_err(Error::from)?;
+            }
+            reply
+        })
     }
 
     async fn reserve(&self, request: Request<proto::ReserveRequest>) -> Reply<proto::Reservation> {

@@ -3,7 +3,7 @@
 use super::{Replies, Reply};
 use crate::{
     error::Error,
-    frontend::convert::to_proto,
+    frontend::convert::{collection, to_proto},
     rpc,
     services::{
         ServerContext,
@@ -41,8 +41,15 @@ impl proto::shard_watch_server::ShardWatch for WatchService {
 
     async fn follow(&self, request: Request<Streaming<proto::FollowRequest>>) -> Reply<Self::FollowStream> {
         let caller = rpc::caller(&self.0.frontend.access, request.extensions());
+        let accepts_collections = rpc::accepts_collections(request.metadata());
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
         let updates = ReceiverStream::new(self.0.watches.serve(caller, requests));
+        let updates = updates.map_ok(move |mut update: proto::ShardUpdate| {
+            if !accepts_collections {
+                collection::screen_events(&mut update.events);
+            }
+            update
+        });
         Ok(Response::new(updates.err_into().boxed()))
     }
 }
@@ -54,6 +61,7 @@ impl proto::watch_server::Watch for WatchService {
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Reply<Self::WatchStream> {
         let frontend = &self.0.frontend;
         let caller = rpc::caller(&frontend.access, request.extensions());
+        let accepts_collections = rpc::accepts_collections(request.metadata());
         let request = request_from(request.into_inner());
         let watch = match watch::open(frontend, &caller, request).await {
             Ok(watch) => watch,
@@ -62,6 +70,12 @@ impl proto::watch_server::Watch for WatchService {
         let first = proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() };
         let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
         let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
+        let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
+            if !accepts_collections {
+                collection::screen_events(&mut reply.events);
+            }
+            reply
+        });
         Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
     }
 }

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     access::Need,
     error::Error,
+    frontend::convert::collection,
     services::{
         admin::history,
         snapshot::point_read::{self, VersionsRequest},
@@ -39,6 +40,9 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
         before: request.parse("continuation", read_continuation)?.unwrap_or(0),
     };
     let reply = point_read::versions(request.frontend(), &request.caller, page).await?;
+    if !request.accepts_collections()? {
+        collection::refuse(reply.versions.iter().filter_map(|version| version.entry.as_ref()))?;
+    }
     let mut versions = ArrayText::default();
     for version in &reply.versions {
         let entry = version.entry.as_ref().map(|entry| json::of_entry(entry, true));

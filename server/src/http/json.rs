@@ -5,7 +5,7 @@ use crate::frontend::convert::from_proto;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use hyper::StatusCode;
-use kvorum_api::{Version, proto, units};
+use kvorum_api::{Version, collection::Descriptor, proto, units};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 
@@ -234,12 +234,25 @@ pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
     let version = entry.version.as_ref().map(version);
     let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
     document["key"] = of_bytes(&entry.key);
+    if let Some(descriptor) = Descriptor::of(&entry.value, &entry.values) {
+        add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value);
+        return document;
+    }
     match (has_value, &entry.values[..]) {
         (false, _) => {}
         (true, []) => document["value"] = of_bytes(&entry.value),
         (true, values) => document["values"] = of_values(values),
     }
     document
+}
+
+/// Describes a collection in the first member, and gives its JSON in the second unless that is only a summary.
+pub fn add_collection(document: &mut Value, [about, content]: [&str; 2], descriptor: &Descriptor, value: &[u8]) {
+    let is_summary = descriptor.paging.is_some();
+    document[about] = json!({ "type": descriptor.kind.name(), "count": descriptor.count, "summary": is_summary });
+    if !is_summary {
+        document[content] = of_bytes(value);
+    }
 }
 
 /// One line of JSON. DEL and the C1 controls are escaped too, because a terminal acts on them.

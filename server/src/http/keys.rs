@@ -12,7 +12,7 @@ use super::{
 use crate::{
     frontend::{
         GetRequest, WriteRequest,
-        convert::{from_proto, to_proto},
+        convert::{collection, from_proto, to_proto},
     },
     services::{
         increment::TimesToLive,
@@ -27,6 +27,7 @@ use hyper::{
 };
 use kvorum_api::{
     MergeRule, Mode,
+    collection::Descriptor,
     frame::{Condition, Operation},
     proto::{self, operation_result::Status},
 };
@@ -34,6 +35,7 @@ use prost::Message as _;
 use serde_json::json;
 
 const CONTEXT: HeaderName = HeaderName::from_static("kvorum-context");
+const COLLECTION: HeaderName = HeaderName::from_static("kvorum-collection");
 const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
 const EXPIRES: HeaderName = HeaderName::from_static("kvorum-expires-ms");
 
@@ -69,6 +71,8 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
+    // HEAD shows no value.
+    let accepts_collections = request.accepts_collections()? || request.route.method == "HEAD";
     let get = GetRequest { header: request.header(&session)?, key: key(request)?, level: request.level(&session)? };
     let (reply, scope) = match request.at()? {
         None => (request.frontend().get(&request.caller, get).await?, None),
@@ -77,6 +81,9 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
             (reply.get.unwrap_or_default(), reply.scope)
         }
     };
+    if !accepts_collections {
+        collection::refuse(&reply.entry)?;
+    }
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(request, session, &receipt);
@@ -92,6 +99,11 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     };
     headers.extend(entity_tag(entry.version, rule));
     headers.extend(entry.expires_ms.map(|ms| (EXPIRES, HeaderValue::from(ms))));
+    let descriptor = collection::descriptor(&entry);
+    if let Some(Descriptor { kind, count, paging }) = &descriptor {
+        let is_summary = u8::from(paging.is_some());
+        headers.insert(COLLECTION, receipt::value(format!("type={kind}, count={count}, summary=?{is_summary}")));
+    }
     if precondition::lists(request, "If-Match", headers.get(ETAG))? == Some(false) {
         return Err(
             Problem::not_applied(Status::ConditionFailed, StatusCode::PRECONDITION_FAILED).with_headers(headers)
@@ -101,6 +113,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
         return Ok(body::empty_response(StatusCode::NOT_MODIFIED, headers));
     }
     Ok(match rule {
+        _ if descriptor.is_some() => body::response(body::JSON, entry.value, headers),
         MergeRule::Siblings | MergeRule::Set => {
             body::json_response(&json!({ "values": json::of_values(&entry.values) }), headers)
         }

@@ -159,10 +159,10 @@ fn status_of(error: &Error) -> StatusCode {
     }
     match error.reason() {
         Reason::OverLimit if error.detail("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
-        Reason::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        Reason::DiskFull | Reason::OutOfMemory => StatusCode::INSUFFICIENT_STORAGE,
         Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
         Reason::SnapshotNotFound | Reason::HistoryUnavailable => StatusCode::GONE,
-        Reason::TxnConflict => StatusCode::CONFLICT,
+        Reason::TxnConflict | Reason::WrongType => StatusCode::CONFLICT,
         _ => match error.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,

@@ -204,6 +204,11 @@ impl<'a> Request<'a> {
         Ok(self.parse(name, json::parse_flag)?.unwrap_or(false))
     }
 
+    /// Whether the caller can tell a collection from a string.
+    pub fn accepts_collections(&self) -> Result<bool, Problem> {
+        self.flag("collections")
+    }
+
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {
         Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
     }

@@ -11,7 +11,7 @@ use super::{
     token,
 };
 use crate::{
-    frontend::{KeyRange, ScanRequest},
+    frontend::{KeyRange, ScanRequest, convert::collection},
     services::{scan, snapshot::Moment},
 };
 use bytes::Bytes;
@@ -49,6 +49,7 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let session = request.session()?;
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
+    let accepts_collections = request.accepts_collections()?;
     let prefix = request.bytes("prefix")?;
     // A prefix means the same in hash order. `start` and `end` suggest key order, so they need the parameter.
     let full_scan = request.parse("full_scan", json::parse_flag)?.unwrap_or(prefix.is_some());
@@ -87,6 +88,9 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         for entry in reply.entries {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;
+            }
+            if !accepts_collections {
+                collection::refuse([&entry])?;
             }
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;

@@ -12,7 +12,7 @@ use super::{
     token,
 };
 use crate::{
-    frontend::KeyRange,
+    frontend::{KeyRange, convert::collection},
     services::{
         increment::{self, TimesToLive},
         txn::{self, Step, TxnOperation, TxnRequest},
@@ -192,7 +192,8 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
         line.finish()?;
     }
-    let (reply, scope) = match request.at()? {
+    let accepts_collections = request.accepts_collections()?;
+    let (mut reply, scope) = match request.at()? {
         None => (run(request, operations.clone(), &ttls).await?, None),
         Some(at) => {
             let id = request.request_id(Vec::new)?;
@@ -201,6 +202,10 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
             (reply.transact.unwrap_or_default(), reply.scope)
         }
     };
+    if !accepts_collections {
+        let has_writes = operations.iter().any(|operation| matches!(operation.step, Step::Write { .. }));
+        collection::screen_transaction(&mut reply, has_writes)?;
+    }
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);

@@ -74,6 +74,7 @@ struct EventWriter {
     /// The cursor of the last id.
     cursor: Option<Cursor>,
     may_compress: bool,
+    accepts_collections: bool,
 }
 
 /// Whether the client is one that reconnects by itself.
@@ -138,7 +139,9 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let frontend = request.frontend().clone();
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
-    let writer = EventWriter { may_compress: request.may_shorten_tokens(), ..EventWriter::default() };
+    let accepts_collections = request.accepts_collections()?;
+    let writer =
+        EventWriter { may_compress: request.may_shorten_tokens(), accepts_collections, ..EventWriter::default() };
     let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
     let is_persistent = reconnects(request.head) && !is_from_now;
     let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
@@ -274,10 +277,12 @@ impl EventWriter {
     }
 
     fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
+        let accepts_collections = self.accepts_collections;
+        let document = |change: &Change| change_json(change, accepts_collections);
         match event {
-            Event::Change(change) => self.event("", Some(change.cursor.clone()), &change_json(&change)),
+            Event::Change(change) => self.event("", Some(change.cursor.clone()), &document(&change)),
             Event::Transaction(transaction) => {
-                let changes: Vec<Value> = transaction.changes.iter().map(change_json).collect();
+                let changes: Vec<Value> = transaction.changes.iter().map(document).collect();
                 let mut data = json!({ "version": transaction.version.to_string(), "changes": changes });
                 if !transaction.id.is_empty() {
                     data["transaction"] = transaction.id.into();
@@ -298,7 +303,7 @@ impl EventWriter {
     }
 }
 
-fn change_json(change: &Change) -> Value {
+fn change_json(change: &Change, accepts_collections: bool) -> Value {
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": json::of_bytes(&change.key),
@@ -311,13 +316,19 @@ fn change_json(change: &Change) -> Value {
             document[name] = text.as_str().into();
         }
     }
-    for (image, [value, values, not_kept]) in [
-        (&change.entry, ["value", "values", "value_not_kept"]),
-        (&change.previous, ["previous", "previous_values", "previous_not_kept"]),
+    for (image, [value, values, not_kept, collection]) in [
+        (&change.entry, ["value", "values", "value_not_kept", "collection"]),
+        (&change.previous, ["previous", "previous_values", "previous_not_kept", "previous_collection"]),
     ] {
         match image {
             Image::Present(entry) if entry.values.is_empty() => document[value] = json::of_bytes(&entry.value),
-            Image::Present(entry) => document[values] = json::of_values(&entry.values),
+            Image::Present(entry) => match entry.descriptor() {
+                None => document[values] = json::of_values(&entry.values),
+                Some(descriptor) if accepts_collections => {
+                    json::add_collection(&mut document, [collection, value], &descriptor, &entry.value);
+                }
+                Some(_) => document[not_kept] = true.into(),
+            },
             Image::Absent => document[value] = Value::Null,
             Image::NotKept => document[not_kept] = true.into(),
             _ => {}

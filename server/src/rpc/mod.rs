@@ -11,7 +11,7 @@ use crate::{
     access::{Access, Caller},
     error::Error,
 };
-use kvorum_api::Refused;
+use kvorum_api::{Refused, collection};
 use kvorum_consensus::span::TraceContext;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tonic::{Extensions, body::Body, codegen::http, metadata::MetadataMap};
@@ -35,6 +35,12 @@ pub fn caller(access: &Arc<Access>, extensions: &Extensions) -> Arc<Caller> {
 pub fn traceparent(metadata: &MetadataMap) -> String {
     let context = metadata.get("traceparent").and_then(|value| TraceContext::parse(value.as_bytes()));
     context.map(|context| context.to_string()).unwrap_or_default()
+}
+
+/// Whether the caller can tell a collection from a string.
+#[must_use]
+pub fn accepts_collections(metadata: &MetadataMap) -> bool {
+    metadata.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1")
 }
 
 /// Parses `grpc-timeout` as gRPC defines it: at most eight digits and a unit.

@@ -13,6 +13,7 @@
 //! the field.
 
 pub mod causal_context;
+pub mod collection;
 pub mod crdt;
 pub mod from_proto;
 pub mod response;

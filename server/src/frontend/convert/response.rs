@@ -3,7 +3,7 @@
 use super::causal_context;
 use bytes::Bytes;
 use kvorum_api::{
-    MergeRule, Receipt, ShardId, WriteError,
+    MergeRule, Receipt, Refused, ShardId, WriteError,
     frame::{self, WireReceipt},
 };
 use kvorum_consensus::{WriteResult, metadata::KeyspaceRow, replicator::ReadResult};
@@ -30,18 +30,38 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
 /// Converts the result of a write.
 ///
 /// # Errors
-/// The write was not attempted: its request id has expired, or a key is outside the shard.
+/// The write was not attempted: its request id has expired, or a key is outside the shard. Or it increments a
+/// collection, for which the released replies have no status.
 pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
     let WriteResult { outcome, receipt } = written;
     match outcome {
-        Outcome::Written { applied, repeated, results } => Ok(frame::Outcome::Written {
-            results: results.into_iter().map(result).collect(),
-            applied,
-            repeated,
-            delivered: WireReceipt { keyspace, receipt },
-        }),
+        Outcome::Written { applied, repeated, results } => {
+            if !applied {
+                check_types(&results)?;
+            }
+            Ok(frame::Outcome::Written {
+                results: results.into_iter().map(result).collect(),
+                applied,
+                repeated,
+                delivered: WireReceipt { keyspace, receipt },
+            })
+        }
         other => Err(not_attempted_error(other, receipt.shard)),
     }
+}
+
+#[cold]
+fn check_types(results: &[OperationResult]) -> Result<(), Refused> {
+    let Some(index) = results.iter().position(|result| result.status == OperationStatus::WrongType) else {
+        return Ok(());
+    };
+    let key = if results.len() == 1 { "the key".to_owned() } else { format!("the key of operation {}", index + 1) };
+    let descriptor = match &results[index].previous {
+        Previous::Found(entry) => entry.collection.as_ref(),
+        _ => None,
+    };
+    let kind = descriptor.map_or("collection", |descriptor| descriptor.kind.name());
+    Err(Refused::wrong_type(format!("{key} holds a {kind}, not a number: delete it first, or use Redis commands")))
 }
 
 fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
@@ -50,6 +70,7 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
         Outcome::OutOfRange { epoch } => {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
+        Outcome::OutOfMemory => Refused::out_of_memory(shard).into(),
         Outcome::Written { .. }
         | Outcome::Expired { .. }
         | Outcome::Configured
@@ -76,7 +97,13 @@ pub fn entry(entry: Entry) -> frame::Entry {
     let version = entry.version;
     let expires_ms = entry.expires_ms;
     let Some(state) = entry.crdt() else {
-        return frame::Entry { value: entry.value.unwrap_or_default(), values: Vec::new(), version, expires_ms };
+        let value = entry.value.unwrap_or_default();
+        let values = match entry.collection {
+            // A scan of keys only has emptied the value, and the descriptor would then pass for an element of a set.
+            Some(descriptor) if !value.is_empty() => vec![descriptor.encode()],
+            _ => Vec::new(),
+        };
+        return frame::Entry { value, values, version, expires_ms };
     };
     let mut values = state.visible_values(entry.rule);
     let value = match entry.rule {
@@ -92,7 +119,7 @@ fn result(result: OperationResult) -> frame::OperationResult {
         status: match result.status {
             OperationStatus::Applied => frame::OperationStatus::Applied,
             OperationStatus::ConditionFailed => frame::OperationStatus::ConditionFailed,
-            OperationStatus::NotANumber => frame::OperationStatus::NotANumber,
+            OperationStatus::NotANumber | OperationStatus::WrongType => frame::OperationStatus::NotANumber,
             OperationStatus::Overflow => frame::OperationStatus::Overflow,
             OperationStatus::Skipped => frame::OperationStatus::Skipped,
         },

@@ -29,6 +29,7 @@ use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;
 use kvorum_api::{
+    collection,
     frame::{REPLIES, ReplyFormat},
     proto::{StreamFrame, kv_stream_server::SERVICE_NAME},
 };
@@ -79,7 +80,9 @@ impl StreamService {
         let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
         let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
         let caller = caller(&self.frontend.access, &head.extensions);
-        let exchange = Exchange::new(self.frontend.clone(), caller, sender, ReplyFormat::negotiate(replies));
+        let accepts_collections = head.headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1");
+        let format = ReplyFormat::negotiate(replies);
+        let exchange = Exchange::new(self.frontend.clone(), caller, sender, format, accepts_collections);
         let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
         self.frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
         ReplyBody::new(frames)

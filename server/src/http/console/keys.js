@@ -9,13 +9,23 @@ const CHANGES_MAX = 100;
 const LEVELS = { cp: ["linearizable", "local"], ap: ["one", "quorum", "all"] };
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-const preview = (it) =>
-  it.values
-    ? it.values
-        .slice(0, 20)
-        .map((value) => shown(value))
-        .join(" | ")
-    : shown(it.value ?? "");
+const collectionText = ({ type, count, summary }) =>
+  `${type} of ${plural(count, "element")}${summary ? ", too large to show" : ""}`;
+
+function preview({ collection, value, values }) {
+  if (collection) return `(${collectionText(collection)}) ${shown(value ?? "")}`.trimEnd();
+  if (!values) return shown(value ?? "");
+  return values
+    .slice(0, 20)
+    .map((it) => shown(it))
+    .join(" | ");
+}
+
+// The header Kvorum-Collection as the member `collection` of an entry; null without it.
+function parseCollection(header) {
+  const [, type, count, summary] = header?.match(/^type=(\w+), count=(\d+), summary=\?([01])/) ?? [];
+  return type ? { type, count: Number(count), summary: summary === "1" } : null;
+}
 
 export function keyspaceSelect(page, state, keyspace) {
   const onchange = () => (location.hash = `${page}/${encodeURIComponent(select.value)}`);
@@ -49,7 +59,7 @@ function grantedPrefix(user, name) {
 
 async function readKey(keyspace, key, level, signal) {
   const encoded = base64(bytesOf(key)).replaceAll("+", "-").replaceAll("/", "_");
-  const parameters = { encoding: "base64url", level };
+  const parameters = { encoding: "base64url", level, collections: true };
   const response = await request(`${keyspacePath(keyspace)}/keys/${encoded}`, { parameters, signal });
   const header = (name) => response.headers.get(name);
   const bytes = new Uint8Array(await response.arrayBuffer());
@@ -60,23 +70,28 @@ async function readKey(keyspace, key, level, signal) {
     value = { b64: base64(bytes.subarray(0, 1 << 17)) };
   }
   const isList = header("Content-Type") === "application/json";
+  const collection = parseCollection(header("Kvorum-Collection"));
   const expires = header("Kvorum-Expires-Ms");
   return [
     facts([
       ["Key", html("span", { class: "mono" }, shown(key, 4096))],
+      ["Type", collection && collectionText(collection)],
       ["Size", !isList && size(bytes.length)],
       ["Version", header("ETag")?.replaceAll('"', "")],
       ["Expires", expires && new Date(Number(expires)).toLocaleString()],
       ["Receipt", header("Kvorum-Receipt")],
     ]),
-    html("pre", { tabindex: 0, "aria-label": "Value" }, documentText(value)),
+    collection?.summary
+      ? muted("Read its elements with Redis commands.")
+      : html("pre", { tabindex: 0, "aria-label": "Value" }, documentText(value)),
   ];
 }
 
 // Nothing if the keyspace keeps no history, or the key is not text.
 async function readVersions({ name, history }, key, signal) {
   if (!history?.keep_ms || typeof key !== "string") return null;
-  const { versions } = await get(`${keyspacePath(name)}/versions`, { parameters: { key, limit: PAGE_KEYS }, signal });
+  const parameters = { key, limit: PAGE_KEYS, collections: true };
+  const { versions } = await get(`${keyspacePath(name)}/versions`, { parameters, signal });
   const columns = [
     ["Since", (it) => (it.from_ms ? time(it.from_ms) : "before the history")],
     ["Value", (it) => (it.entry ? preview(it.entry) : badge("muted", "absent")), "mono clip"],
@@ -88,7 +103,8 @@ async function readVersions({ name, history }, key, signal) {
 async function follow(keyspace, prefix, signal, { onChanges, onState }) {
   for (let from = ""; !signal.aborted; await sleep(1000)) {
     try {
-      const response = await request(`${keyspacePath(keyspace)}/watch`, { parameters: { prefix, from }, signal });
+      const parameters = { prefix, from, collections: true };
+      const response = await request(`${keyspacePath(keyspace)}/watch`, { parameters, signal });
       for await (const events of serverEvents(response)) {
         from = events.findLast((it) => it.id)?.id ?? from;
         onChanges(events.filter((it) => it.data && !it.event).map((it) => it.data));
@@ -208,7 +224,8 @@ class Browser {
     } = this;
     const signal = this.begin("scan");
     const full_scan = prefix !== "" && spec.shard_by === "hash";
-    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level: this.level.value, continuation: pages.at(-1) };
+    const level = this.level.value;
+    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, continuation: pages.at(-1), collections: true };
     const page = await get(`${keyspacePath(name)}/keys`, { parameters, signal }).catch((problem) => ({ problem }));
     if (signal.aborted) return;
     [this.pages, this.more] = [pages, page.continuation];

@@ -20,7 +20,7 @@ use kvorum_consensus::{
 use kvorum_storage::{
     StorageError,
     cp_shard::{Row, ScanRange},
-    index::IndexSpec,
+    index::{IndexSpec, LARGE_HASH_TERM},
 };
 use std::sync::Arc;
 
@@ -251,7 +251,9 @@ impl Paths<'_> {
         let not_built = "is not built yet on this replica";
         let Some(reader) = self.shard.replicator.index_reader() else { return unused(not_built) };
         let index = index.clone();
-        let terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
+        let mut terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
+        // The plan selects large hashes too, to warn that it cannot read them.
+        terms.push(Bytes::from_static(LARGE_HASH_TERM));
         let range = self.shard.range.clone();
         let unreadable = self.unreadable();
         let job = move || {

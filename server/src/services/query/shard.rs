@@ -18,13 +18,15 @@ use bytes::Bytes;
 use kvorum_analytics::{
     aggregate::Partial,
     executor::{Executor, KernelChoice},
-    keyspace::{BoundQuery, ColumnType, Plan, Profile, View},
+    keyspace::{BoundQuery, ColumnType, Plan, Profile, RowKind, View},
     limits::Limits,
     query::QueryError,
 };
 use kvorum_api::{
     Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId,
-    placement::HASH_BYTES, proto,
+    collection::{Descriptor, Kind},
+    placement::HASH_BYTES,
+    proto,
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, txn::snapshot::Snapshots};
 use kvorum_storage::{
@@ -452,6 +454,21 @@ pub(super) fn shown_value(entry: &Entry) -> Cow<'_, [u8]> {
         Some(state) => state.visible_values(entry.rule).pop().unwrap_or_default().to_vec().into(),
         None => entry.value.as_deref().unwrap_or_default().into(),
     }
+}
+
+/// How the value of a row with this descriptor is read.
+pub fn row_kind(descriptor: Option<&Descriptor>) -> RowKind {
+    match descriptor {
+        Some(Descriptor { kind: Kind::Hash, paging: None, .. }) => RowKind::Hash,
+        Some(Descriptor { kind: Kind::Hash, .. }) => RowKind::LargeHash,
+        Some(Descriptor { paging: Some(_), .. }) => RowKind::LargeArray,
+        _ => RowKind::Plain,
+    }
+}
+
+/// As [`row_kind`], for an entry of a page.
+pub fn entry_kind(entry: &proto::Entry) -> RowKind {
+    row_kind(Descriptor::of(&entry.value, &entry.values).as_ref())
 }
 
 /// As [`Sharding::key`], without touching a reference count for every row.

@@ -6,8 +6,8 @@ use super::{
     budget::Reservation,
     overlay::Overlay,
     shard::{
-        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, is_lock_row,
-        shown_value, user_key,
+        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, entry_kind,
+        is_lock_row, row_kind, shown_value, user_key,
     },
 };
 use crate::frontend::convert::to_proto;
@@ -162,7 +162,8 @@ impl Sink for Fold {
             }
             let is_within_bounds = self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&self.sharding.key(&row.key)));
             if is_within_bounds && !is_lock_row(&row.entry) {
-                batch.push(user_key(self.sharding, &row.key), &shown_value(&row.entry));
+                let kind = row_kind(row.entry.collection.as_deref());
+                batch.push_as(user_key(self.sharding, &row.key), &shown_value(&row.entry), kind);
                 self.stats.rows += 1;
             }
         }
@@ -220,7 +221,7 @@ impl Page {
 
     fn decode(&mut self, entries: &[proto::Entry]) -> View {
         for entry in entries {
-            self.batch.push(&entry.key, &entry.value);
+            self.batch.push_as(&entry.key, &entry.value, entry_kind(entry));
         }
         self.batch.take()
     }
@@ -249,11 +250,15 @@ impl Sink for Page {
             let entry = &entries[index];
             let value = match &mut self.projection {
                 _ if keys_only => Bytes::new(),
+                Some(projection) if entry_kind(entry).is_summary() => projection.apply(&entry.key, &[]).into(),
                 Some(projection) => projection.apply(&entry.key, &entry.value).into(),
                 None => entry.value.clone(),
             };
-            self.bytes += entry.key.len() + value.len() + size_of::<proto::Entry>();
-            self.entries.push(proto::Entry { value, ..entry.clone() });
+            // Only a whole value is still a collection.
+            let values = if keys_only || self.projection.is_some() { Vec::new() } else { entry.values.clone() };
+            let descriptor_bytes: usize = values.iter().map(Bytes::len).sum();
+            self.bytes += entry.key.len() + value.len() + descriptor_bytes + size_of::<proto::Entry>();
+            self.entries.push(proto::Entry { value, values, ..entry.clone() });
             if self.bytes >= PAGE_BYTES || self.entries.len() as u64 >= limit {
                 // The next page examines the rest, and must not count it twice.
                 examined = index + 1;
