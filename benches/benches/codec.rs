@@ -1,7 +1,7 @@
 //! Benchmarks of the write path's codecs: stored entries, and proposals as replicated and written to the journal.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use kvorum_api::{MergeRule, Version};
+use kvorum_api::Version;
 use kvorum_benches::{TIME_MS, VALUE_BYTES, payload, proposal, put};
 use kvorum_storage::{
     Entry,
@@ -10,13 +10,7 @@ use kvorum_storage::{
 use std::hint::black_box;
 
 fn entry(criterion: &mut Criterion) {
-    let entry = Entry {
-        version: Version::default(),
-        value: Some(payload(VALUE_BYTES, 1)),
-        expires_ms: Some(TIME_MS),
-        number: 0,
-        rule: MergeRule::Lww,
-    };
+    let entry = Entry::plain(Version::default(), Some(payload(VALUE_BYTES, 1)), Some(TIME_MS));
     let bytes = entry.encode();
     let mut group = criterion.benchmark_group("codec::entry");
     group.throughput(Throughput::Bytes(bytes.len() as u64));

@@ -46,6 +46,7 @@ impl Log {
             epoch: 1,
             has_leases: false,
             history: Default::default(),
+            bounds: Default::default(),
         };
         self.entry(vec![Command::Configure(settings)])
     }

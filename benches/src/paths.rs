@@ -9,8 +9,8 @@
 use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, put_with_request_id};
 use bytes::Bytes;
 use kvorum_api::{
-    Actor, ClusterId, Dot, GroupId, KeyspaceId, LogPosition, MergeRule, NodeId, PlacementRange, ReplicaId, ShardId,
-    Sharding, Stamp, StartCount, Version, VersionVector,
+    Actor, ClusterId, Dot, GroupId, KeyspaceId, LogPosition, NodeId, PlacementRange, ReplicaId, ShardId, Sharding,
+    Stamp, StartCount, Version, VersionVector,
 };
 use kvorum_consensus::{
     metadata::{BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, plan},
@@ -152,6 +152,7 @@ fn shard() -> (Arc<CpShard>, u64) {
         epoch: 1,
         has_leases: false,
         history: Default::default(),
+        bounds: Default::default(),
     };
     let config = log_entry(1, vec![Command::Configure(settings)]);
     let rows = log_entry(2, (0..ROWS).map(put).collect());
@@ -197,7 +198,7 @@ fn record(number: u64, count: u64) -> ApRecord {
     let write = |number: u64| {
         let version = Version { stamp: Stamp(Stamp::from_ms(TIME_MS).0 + number), actor };
         let value = Some(payload(VALUE_BYTES, number));
-        let entry = Entry { version, value, expires_ms: None, number, rule: MergeRule::Lww };
+        let entry = Entry { number, ..Entry::plain(version, value, None) };
         ApWrite { key: format!("row/{:012}", number % ROWS).into(), entry }
     };
     let writes = (number..number + count).map(write).collect();

@@ -180,7 +180,21 @@ impl Change {
         let old = if flags & HAS_OLD != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         reader.end()?;
         let is_last_of_batch = flags & IS_LAST_OF_BATCH != 0;
-        Ok(Change { seq, is_last_of_batch, kind, key, version, request, principal, transaction, time_ms, new, old })
+        Ok(Change {
+            seq,
+            is_last_of_batch,
+            kind,
+            key,
+            version,
+            request,
+            principal,
+            transaction,
+            time_ms,
+            new,
+            old,
+            pages: None,
+            evicted: None,
+        })
     }
 }
 
@@ -188,7 +202,7 @@ impl Change {
 pub(crate) mod tests {
     use super::*;
     use crate::{entry::tests::any_entry, mutate::raw_and_mutated};
-    use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount};
+    use kvorum_api::{Actor, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 
     pub(crate) fn any_change() -> impl Strategy<Value = Change> {
@@ -216,6 +230,8 @@ pub(crate) mod tests {
                 time_ms,
                 new,
                 old,
+                pages: None,
+                evicted: None,
             },
         )
     }
@@ -243,9 +259,7 @@ pub(crate) mod tests {
     /// A change with every optional field set.
     pub(crate) fn sample() -> Change {
         let version = Version::default();
-        let entry = |value: &'static str| {
-            Some(Entry { version, value: Some(value.into()), expires_ms: Some(3), number: 0, rule: MergeRule::Lww })
-        };
+        let entry = |value: &'static str| Some(Entry::plain(version, Some(value.into()), Some(3)));
         Change {
             seq: 9,
             is_last_of_batch: true,
@@ -258,6 +272,8 @@ pub(crate) mod tests {
             time_ms: 6,
             new: entry("new"),
             old: entry("old"),
+            pages: None,
+            evicted: None,
         }
     }
 
@@ -286,8 +302,10 @@ pub(crate) mod tests {
             request: Some((4, 5)),
             principal: Bytes::new(),
             time_ms: 6,
-            new: Some(Entry { version, value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww }),
+            new: Some(Entry::plain(version, Some("v".into()), None)),
             old: None,
+            pages: None,
+            evicted: None,
         };
         #[rustfmt::skip]
         let fixture: &[u8] = &[

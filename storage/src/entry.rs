@@ -61,7 +61,7 @@ impl Entry {
     /// An entry that holds a CRDT state.
     #[must_use]
     pub fn from_crdt(rule: MergeRule, version: Version, number: u64, state: &CrdtState) -> Self {
-        Entry { version, value: Some(state.encode()), expires_ms: None, number, rule }
+        Entry { number, rule, ..Entry::plain(version, Some(state.encode()), None) }
     }
 
     /// Resolves a conflict: the higher version wins under LWW; CRDT states are merged. Commutative, associative and
@@ -206,7 +206,7 @@ impl Entry {
             CrdtState::decode(value.clone().unwrap_or_default())?;
         }
         reader.end()?;
-        Ok(Entry { version, value, expires_ms, number, rule })
+        Ok(Entry { number, rule, ..Entry::plain(version, value, expires_ms) })
     }
 }
 
@@ -239,7 +239,7 @@ pub(crate) mod tests {
         let value = proptest::option::of(proptest::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from));
         let number = prop_oneof![Just(0), any::<u64>()];
         let plain = (version, value, any::<Option<u64>>(), number).prop_map(|(version, value, expires_ms, number)| {
-            Entry { version, value, expires_ms, number, rule: MergeRule::Lww }
+            Entry { number, ..Entry::plain(version, value, expires_ms) }
         });
         let crdt = (plain.clone(), any_crdt())
             .prop_map(|(plain, state)| Entry::from_crdt(MergeRule::Set, plain.version, plain.number, &state));
@@ -279,7 +279,7 @@ pub(crate) mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         let version = Version::default();
         let rule = MergeRule::Lww;
-        let valid = Entry { version, value: Some("value".into()), expires_ms: Some(4), number: 5, rule }.encode();
+        let valid = Entry { number: 5, rule, ..Entry::plain(version, Some("value".into()), Some(4)) }.encode();
         let crdt = Entry::from_crdt(MergeRule::Set, version, 5, &sample_set()).encode();
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
             for bytes in [raw_and_mutated(&valid, input), raw_and_mutated(&crdt, input)].concat() {
@@ -293,13 +293,11 @@ pub(crate) mod tests {
 
     #[test]
     fn format_1_golden_bytes() {
-        let entry = Entry {
-            version: Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } },
-            value: Some("v".into()),
-            expires_ms: Some(4),
-            number: 0,
-            rule: MergeRule::Lww,
-        };
+        let entry = Entry::plain(
+            Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } },
+            Some("v".into()),
+            Some(4),
+        );
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             1, 3,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,
@@ -338,8 +336,7 @@ pub(crate) mod tests {
 
     #[test]
     fn entry_expires_when_time_reaches_its_expiry() {
-        let entry =
-            Entry { version: Version::default(), value: None, expires_ms: Some(10), number: 0, rule: MergeRule::Lww };
+        let entry = Entry::plain(Version::default(), None, Some(10));
         assert!(!entry.is_expired_at(9));
         assert!(entry.is_expired_at(10));
         assert!(!Entry { expires_ms: None, ..entry }.is_expired_at(u64::MAX));

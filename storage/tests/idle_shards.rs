@@ -72,6 +72,7 @@ fn configure(shard: &CpShard, number: u64) {
         epoch: 2,
         has_leases: false,
         history: Default::default(),
+        bounds: Default::default(),
     };
     assert_eq!(apply(shard, 2, Command::Configure(settings)), Outcome::Configured);
 }

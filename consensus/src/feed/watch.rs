@@ -379,6 +379,8 @@ fn initial_event(Row { key, entry }: Row) -> WatchEvent {
         time_ms: 0,
         new: Some(entry),
         old: None,
+        pages: None,
+        evicted: None,
     };
     WatchEvent { change, is_initial: true, dot: None }
 }

@@ -42,6 +42,7 @@ fn config() -> NodeConfig {
         epoch: 1,
         has_leases: false,
         history: Default::default(),
+        bounds: Default::default(),
     };
     let shard = ShardConfig {
         shard: SHARD,

@@ -316,6 +316,8 @@ mod tests {
                 time_ms: ms,
                 new: None,
                 old: None,
+                pages: None,
+                evicted: None,
             });
             self.0.last_mut().unwrap()
         }

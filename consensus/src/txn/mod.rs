@@ -37,6 +37,7 @@ use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError,
     command::Previous,
     cp_shard::Row,
+    pages::StoredPage,
     txn::{Pending, TxnCommand, TxnOutcome},
 };
 use participant::Participant;
@@ -293,6 +294,16 @@ impl Transactions {
     /// Stores restored rows in a shard.
     pub(crate) async fn load(&self, shard: ShardId, rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
         self.propose(shard, TxnCommand::Load { rows }, time_limit).await.map(drop)
+    }
+
+    /// Stores the pages of restored collections, after their rows.
+    pub(crate) async fn load_pages(
+        &self,
+        shard: ShardId,
+        pages: Vec<StoredPage>,
+        time_limit: Duration,
+    ) -> Result<(), TxnError> {
+        self.propose(shard, TxnCommand::LoadPages { pages }, time_limit).await.map(drop)
     }
 
     async fn propose(&self, shard: ShardId, command: TxnCommand, time_limit: Duration) -> Result<Answer, TxnError> {

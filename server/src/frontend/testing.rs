@@ -9,8 +9,8 @@ use crate::{access::Access, config::Config};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    ClusterId, LogPosition, MergeRule, Mode, ReadError, ReadLevel, Receipt, ShardId, Stamp, StartCount, Version,
-    VersionVector, WriteAck, WriteError,
+    ClusterId, LogPosition, Mode, ReadError, ReadLevel, Receipt, ShardId, Stamp, StartCount, Version, VersionVector,
+    WriteAck, WriteError,
 };
 use kvorum_consensus::{
     Clock, Env, IdleProbe, Lane, Node, NodeConfig, Replicator, RequestContext, Transport, TransportError, WriteResult,
@@ -126,13 +126,7 @@ impl Replicator for FakeShard {
     fn get(&self, key: Bytes, level: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         Box::pin(async move {
             let value = self.entries.lock().get(&key).cloned();
-            let entry = value.map(|value| Entry {
-                version: Version::default(),
-                value: Some(value),
-                expires_ms: None,
-                number: 0,
-                rule: MergeRule::Lww,
-            });
+            let entry = value.map(|value| Entry::plain(Version::default(), Some(value), None));
             Ok(ReadResult { entry, receipt: self.receipt(Some(level)) })
         })
     }

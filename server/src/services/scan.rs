@@ -406,7 +406,7 @@ mod tests {
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
-    use kvorum_api::{MergeRule, PlacementRange, Receipt, ShardId, Sharding, Version, VersionVector};
+    use kvorum_api::{PlacementRange, Receipt, ShardId, Sharding, Version, VersionVector};
     use kvorum_storage::{Entry, cp_shard::Row};
 
     /// Returns one non-matching row per page, after a delay.
@@ -425,13 +425,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(600)).await;
                 let Some(left) = self.pages_left.checked_sub(1) else { return Ok(Vec::new()) };
                 self.pages_left = left;
-                let entry = Entry {
-                    version: Version::default(),
-                    value: Some(Bytes::new()),
-                    expires_ms: None,
-                    number: 0,
-                    rule: MergeRule::Lww,
-                };
+                let entry = Entry::plain(Version::default(), Some(Bytes::new()), None);
                 Ok(vec![Row { key: Sharding::Hash.placement_key(&Bytes::from_static(b"a")), entry }])
             })
         }

@@ -92,6 +92,8 @@ impl PendingChanges {
             time_ms,
             new,
             old,
+            pages: None,
+            evicted: None,
         });
     }
 }

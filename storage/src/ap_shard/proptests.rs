@@ -6,7 +6,7 @@
 use super::{ApRecord, ApShard, ApShardSpec, ApWrite, FullRepair, PeerHints, suite::SHARD};
 use crate::{engine::Engine, engine::mem::MemDisk, engine::mem::MemEngine, entry::Entry};
 use bytes::Bytes;
-use kvorum_api::{Actor, Dot, MergeRule, NodeId, PlacementRange, ReplicaId, Stamp, StartCount, Version, VersionVector};
+use kvorum_api::{Actor, Dot, NodeId, PlacementRange, ReplicaId, Stamp, StartCount, Version, VersionVector};
 use proptest::prelude::*;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,10 +44,7 @@ fn records(of_actors: &[Vec<Writes>]) -> Vec<ApRecord> {
                     version.stamp = version.stamp.next();
                 }
                 let value = (!deletes).then(|| Bytes::from(version.to_string()));
-                merge.writes.push(ApWrite {
-                    key: key(*of),
-                    entry: Entry { version, value, expires_ms: None, number: 0, rule: MergeRule::Lww },
-                });
+                merge.writes.push(ApWrite { key: key(*of), entry: Entry::plain(version, value, None) });
             }
             number += writes.len() as u64;
             records.push(merge);
@@ -212,10 +209,7 @@ impl Model {
         let writes = keys.map(|of| {
             self.stamp += 1;
             let version = Version { stamp: Stamp(self.stamp), actor: Actor::default() };
-            ApWrite {
-                key: key(of),
-                entry: Entry { version, value: None, expires_ms: None, number: 0, rule: MergeRule::Lww },
-            }
+            ApWrite { key: key(of), entry: Entry::plain(version, None, None) }
         });
         self.log.insert(self.last() + 1, ApRecord { writes: writes.to_vec(), ..ApRecord::default() });
     }

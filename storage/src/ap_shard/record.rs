@@ -320,14 +320,8 @@ pub(super) mod tests {
         let mut covered = VersionVector::new();
         covered.add_run(actor(), 1, 5);
         let writes = vec![
-            ApWrite {
-                key: "k".into(),
-                entry: Entry { version, value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww },
-            },
-            ApWrite {
-                key: "".into(),
-                entry: Entry { version, value: None, expires_ms: Some(4), number: 0, rule: MergeRule::Lww },
-            },
+            ApWrite { key: "k".into(), entry: Entry::plain(version, Some("v".into()), None) },
+            ApWrite { key: "".into(), entry: Entry::plain(version, None, Some(4)) },
         ];
         ApRecord { first: Some(Dot { actor: actor(), number: 7 }), writes, covered, ..ApRecord::default() }
     }

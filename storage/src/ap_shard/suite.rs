@@ -19,7 +19,7 @@ mod tombstone_gc;
 use super::{ApRecord, ApShard, ApShardSpec, ApWrite};
 use crate::{cp_shard::suite::Case, engine::Engine, entry::Entry};
 use bytes::Bytes;
-use kvorum_api::{Actor, Dot, KeyspaceId, MergeRule, NodeId, PlacementRange, ShardId, Stamp, StartCount, Version};
+use kvorum_api::{Actor, Dot, KeyspaceId, NodeId, PlacementRange, ShardId, Stamp, StartCount, Version};
 use std::sync::Arc;
 
 /// The shard of most cases: the lower half of its keyspace.
@@ -48,16 +48,12 @@ fn version(stamp: u64) -> Version {
 }
 
 fn put(key: &'static str, stamp: u64, value: &'static str) -> ApWrite {
-    let entry =
-        Entry { version: version(stamp), value: Some(value.into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
+    let entry = Entry::plain(version(stamp), Some(value.into()), None);
     ApWrite { key: key.into(), entry }
 }
 
 fn delete(key: &'static str, stamp: u64) -> ApWrite {
-    ApWrite {
-        key: key.into(),
-        entry: Entry { version: version(stamp), value: None, expires_ms: None, number: 0, rule: MergeRule::Lww },
-    }
+    ApWrite { key: key.into(), entry: Entry::plain(version(stamp), None, None) }
 }
 
 /// A record coordinated by node 1 whose first dot has this number.

@@ -409,6 +409,7 @@ mod tests {
                     epoch: 1,
                     has_leases: false,
                     history: Default::default(),
+                    bounds: Default::default(),
                 }),
             ],
         }

@@ -101,7 +101,7 @@ mod tests {
         mutate::raw_and_mutated,
         txn::{TxnCommand, TxnOutcome},
     };
-    use kvorum_api::{KeyspaceId, MergeRule, Stamp, Version};
+    use kvorum_api::{KeyspaceId, Stamp, Version};
     use std::fmt::Debug;
 
     fn name() -> HoldName {
@@ -153,7 +153,7 @@ mod tests {
 
     fn entry() -> Entry {
         let version = Version { stamp: Stamp(5), ..Version::default() };
-        Entry { version, value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww }
+        Entry::plain(version, Some("v".into()), None)
     }
 
     fn assert_golden<T: Field + PartialEq + Debug>(value: &T, words: &str) {

@@ -191,7 +191,7 @@ pub(super) fn previous(reader: &mut Reader) -> Result<Previous, StorageError> {
 mod tests {
     use super::*;
     use crate::{entry::tests::any_entry, mutate::raw_and_mutated};
-    use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount, Version};
+    use kvorum_api::{Actor, NodeId, Stamp, StartCount, Version};
     use proptest::prelude::*;
 
     fn any_result() -> impl Strategy<Value = OperationResult> {
@@ -255,13 +255,7 @@ mod tests {
 
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
-        let entry = |value: &'static str| Entry {
-            version: Version::default(),
-            value: Some(value.into()),
-            expires_ms: None,
-            number: 0,
-            rule: MergeRule::Lww,
-        };
+        let entry = |value: &'static str| Entry::plain(Version::default(), Some(value.into()), None);
         let result = |previous| OperationResult {
             status: OperationStatus::Applied,
             previous,
@@ -291,7 +285,7 @@ mod tests {
     #[test]
     fn format_1_golden_bytes() {
         let version = Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } };
-        let found = Entry { version, value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
+        let found = Entry::plain(version, Some("v".into()), None);
         let outcomes = vec![
             Outcome::Written {
                 applied: true,

@@ -88,6 +88,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         epoch: 1,
         has_leases: false,
         history: HistorySettings::default(),
+        bounds: Default::default(),
     };
     if number & WITH_RANGE != 0 {
         settings.epoch = reader.u64()?;
@@ -140,6 +141,7 @@ pub(super) mod tests {
                     epoch,
                     has_leases,
                     history,
+                    bounds: Default::default(),
                 }
             },
         )
@@ -196,6 +198,7 @@ pub(super) mod tests {
             epoch,
             has_leases: false,
             history: HistorySettings::default(),
+            bounds: Default::default(),
         };
         let fixture: &[u8] = &[1, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 14];
         assert_eq!(record(&short), fixture);
@@ -218,6 +221,7 @@ pub(super) mod tests {
                 epoch,
                 has_leases: true,
                 history: HistorySettings::default(),
+                bounds: Default::default(),
             }
         };
         #[rustfmt::skip]

@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");
         assert_eq!(hex(encode_row(&TxnOutcome::Frozen)), "0107");
         let rule = kvorum_api::MergeRule::Lww;
-        let entry = Entry { version: ID.0, value: Some("v".into()), expires_ms: None, number: 0, rule };
+        let entry = Entry { rule, ..Entry::plain(ID.0, Some("v".into()), None) };
         let load = TxnCommand::Load { rows: vec![Row { key: "k".into(), entry }] };
         assert_eq!(hex(encode_row(&load)), format!("010900000001000000016b0000001b0101{version}76"));
         assert_eq!(command_bytes(&load), encode_row(&load).len() - 1);

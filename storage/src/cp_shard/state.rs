@@ -136,6 +136,8 @@ impl Default for ShardState {
             change_next_seq: FIRST_SEQ,
             change_bytes: 0,
             is_installing: false,
+            usage: None,
+            pages: Default::default(),
         }
     }
 }
@@ -337,6 +339,7 @@ mod tests {
                 epoch: 1,
                 has_leases: false,
                 history: Default::default(),
+                bounds: Default::default(),
             }),
             drop_epoch: 0,
             history: None,
@@ -344,6 +347,8 @@ mod tests {
             change_next_seq: 13,
             change_bytes: 14,
             is_installing: false,
+            usage: None,
+            pages: Default::default(),
         }
     }
 

@@ -311,7 +311,7 @@ mod tests {
             let expires_ms = None;
             let number = 0;
             let rule = MergeRule::Lww;
-            let newer = known_digest.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
+            let newer = known_digest.map(|stamp| Entry { number, rule, ..Entry::plain(a_version(stamp), value, expires_ms) });
             let covers = Arc::new(a_vector(last));
             let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers };
             prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response.clone()));
@@ -400,8 +400,7 @@ mod tests {
     fn optional_parts_golden_bytes() {
         let request = ReadRequest { epoch: 5, known_digest: None, key: Bytes::from_static(&[7]) };
         assert_eq!(request.encode(), golden("2 u64:5 0 7"));
-        let entry =
-            Entry { version: a_version(1), value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
+        let entry = Entry::plain(a_version(1), Some("v".into()), None);
         let response = ReadResponse {
             header: ReplyHeader { epoch: 5, is_joint: true },
             newer: Some(entry),

@@ -90,19 +90,13 @@ impl ReadResolver {
 mod tests {
     use super::*;
     use crate::ap::codec::ReplyHeader;
-    use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount, Version};
+    use kvorum_api::{Actor, NodeId, Stamp, StartCount, Version};
     use proptest::prelude::*;
     use std::sync::Arc;
 
     fn entry(stamp: u64) -> Entry {
         let actor = Actor { node: NodeId(1), start: StartCount(1) };
-        Entry {
-            version: Version { stamp: Stamp(stamp), actor },
-            value: Some("v".into()),
-            expires_ms: None,
-            number: 0,
-            rule: MergeRule::Lww,
-        }
+        Entry::plain(Version { stamp: Stamp(stamp), actor }, Some("v".into()), None)
     }
 
     /// The response of a replica that has `theirs` to a coordinator that has `own`.

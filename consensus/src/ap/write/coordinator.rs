@@ -358,8 +358,7 @@ impl WriteCoordinator {
         }
         check_key(&self.core, &key)?;
         let version = Version::default();
-        let rule = MergeRule::Lww;
-        Ok(ApWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
+        Ok(ApWrite { key, entry: Entry::plain(version, value, expires_ms) })
     }
 
     /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for

@@ -423,5 +423,6 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(|| map.shard_count(keyspace.id)),
+        bounds: Default::default(),
     }
 }

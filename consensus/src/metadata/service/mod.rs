@@ -567,6 +567,7 @@ pub(crate) fn metadata_shard(
             epoch: 1,
             has_leases: false,
             history: Default::default(),
+            bounds: Default::default(),
         },
         ap: ApConfig::default(),
     }

@@ -178,7 +178,7 @@ impl DotChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{Actor, KeyspaceId, MergeRule, ShardId, StartCount};
+    use kvorum_api::{Actor, KeyspaceId, ShardId, StartCount};
     use kvorum_storage::{
         ap_shard::{ApShardSpec, ApWrite, DurableMarks},
         engine::mem::MemEngine,
@@ -193,7 +193,7 @@ mod tests {
 
     fn merge(number: u64, key: &'static str, stamp: u64) -> ApRecord {
         let version = Version { stamp: Stamp(stamp), actor: actor() };
-        let entry = Entry { version, value: Some(key.into()), expires_ms: None, number, rule: MergeRule::Lww };
+        let entry = Entry { number, ..Entry::plain(version, Some(key.into()), None) };
         let writes = vec![ApWrite { key: key.into(), entry }];
         ApRecord { first: Some(Dot { actor: actor(), number }), writes, ..ApRecord::default() }
     }

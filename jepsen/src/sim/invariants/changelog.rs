@@ -113,6 +113,8 @@ mod tests {
             time_ms: 0,
             new: None,
             old: None,
+            pages: None,
+            evicted: None,
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
     planted,
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, Expiry, MergeRule, Stamp, Version};
+use kvorum_api::{Actor, Expiry, Stamp, Version};
 use std::collections::BTreeMap;
 
 /// The inputs of an evaluation besides the rows.
@@ -109,13 +109,7 @@ pub(crate) fn evaluate(
             RowAction::Put { value, expires_ms, number } => (Some((value, expires_ms)), number),
         };
         let version = context.next_version();
-        let after = after.map(|(value, expires_ms)| Entry {
-            version,
-            value: Some(value),
-            expires_ms,
-            number: 0,
-            rule: MergeRule::Lww,
-        });
+        let after = after.map(|(value, expires_ms)| Entry::plain(version, Some(value), expires_ms));
         results.push(applied(previous, number, Some(version)));
         if at + 1 < count {
             staged.insert(key, after.clone());

@@ -478,6 +478,8 @@ impl<'a> ApplyContext<'a> {
             time_ms: self.state.logged_time_ms,
             new: pending.new,
             old: pending.old,
+            pages: None,
+            evicted: None,
         };
         self.state.change_next_seq += 1;
         if let Some(collected) = &mut self.collected {

@@ -21,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, MergeRule, PlacementRange, Sharding, Version,
+    Expiry, PlacementRange, Sharding, Version,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGE_ROWS_MAX},
 };
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ pub(super) fn engine_key(spec: ShardSpec, Key(table, key): &Key) -> (ColumnFamil
 /// The entry that an intent writes.
 pub(super) fn entry_of(intent: &Intent, version: Version) -> Option<Entry> {
     let value = Some(intent.value.clone()?);
-    Some(Entry { version, value, expires_ms: intent.expires_ms, number: intent.lease, rule: MergeRule::Lww })
+    Some(Entry { number: intent.lease, ..Entry::plain(version, value, intent.expires_ms) })
 }
 
 /// Whether the shard owns every key that the steps name.
@@ -143,7 +143,8 @@ pub(crate) fn evaluate_steps(
     };
     let mut results = Vec::new();
     for (at, step) in steps {
-        let mut result = StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new() };
+        let mut result =
+            StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new(), pages: Vec::new() };
         match evaluator.step(step, &mut result) {
             Ok(()) if result.found == Previous::NotRequested && result.number.is_none() && result.rows.is_empty() => {}
             Ok(()) => results.push(result),

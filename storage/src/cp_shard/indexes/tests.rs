@@ -16,7 +16,7 @@ use crate::{
     txn::{Part, Step, Table, TxnCommand, TxnId, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{MergeRule, PlacementRange, ShardId, Stamp, Version};
+use kvorum_api::{PlacementRange, ShardId, Stamp, Version};
 use std::{sync::Arc, time::Duration};
 
 const TERMS: [&str; 3] = ["a", "b", "1"];
@@ -184,7 +184,7 @@ fn write(leader: &mut TestReplica<'_>, rng: &mut Rng, prepared: &mut Vec<(TxnId,
         }
         9 => {
             let value = Some(Bytes::from(rng.value()));
-            let entry = Entry { version: Version::default(), value, expires_ms: None, number: 0, rule: MergeRule::Lww };
+            let entry = Entry::plain(Version::default(), value, None);
             Command::Txn(TxnCommand::Load { rows: vec![Row { key: rng.key().into(), entry }] }.into())
         }
         _ => {

@@ -33,6 +33,7 @@ pub fn settings() -> Settings {
         epoch: 1,
         has_leases: false,
         history: Default::default(),
+        bounds: Default::default(),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
         fingerprint, watch::marker,
     },
 };
-use kvorum_api::{Actor, Expiry, MergeRule, PlacementRange, ShardId, Stamp, Version};
+use kvorum_api::{Actor, Expiry, PlacementRange, ShardId, Stamp, Version};
 
 pub(super) const CASES: &[Case] = &[
     ("locks_block_writers_until_resolved_across_a_restart", locks_block_writers_until_resolved_across_a_restart),
@@ -321,7 +321,7 @@ fn load_keeps_versions_and_replaces_nothing(fixture: &mut dyn Fixture) {
     let version = id(&replica, 1 << 30).0;
     let now_ms = replica.time_ms;
     let load = |value, expires_ms| {
-        let entry = Entry { version, value: Some(bytes(value)), expires_ms, number: 0, rule: MergeRule::Lww };
+        let entry = Entry::plain(version, Some(bytes(value)), expires_ms);
         TxnCommand::Load { rows: vec![Row { key: bytes("a"), entry }] }
     };
     run(&mut replica, load("1", Some(now_ms + 100)));

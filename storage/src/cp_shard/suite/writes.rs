@@ -10,7 +10,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
 };
-use kvorum_api::{Actor, LogPosition, MergeRule, NodeId, Stamp, StartCount, Version};
+use kvorum_api::{Actor, LogPosition, NodeId, Stamp, StartCount, Version};
 
 pub(super) const CASES: &[Case] = &[
     ("put, get and delete", put_get_and_delete),
@@ -32,7 +32,7 @@ fn put_get_and_delete(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     assert_eq!(replica.value("a"), None);
     let version = replica.write_ok(vec![put("a", "1")])[0].version.unwrap();
-    let entry = Entry { version, value: Some(bytes("1")), expires_ms: None, number: 0, rule: MergeRule::Lww };
+    let entry = Entry::plain(version, Some(bytes("1")), None);
     assert_eq!(replica.shard.get(b"a").unwrap().entry, Some(entry.clone()));
     match replica.shard.get_cached(b"a").unwrap() {
         Lookup::Known(found) => assert_eq!(found.entry, Some(entry)),
@@ -79,8 +79,7 @@ fn a_condition_decides_whether_a_put_happens(fixture: &mut dyn Fixture) {
 fn failed_condition_returns_the_current_entry(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let version = replica.write_ok(vec![put("a", "1")])[0].version.unwrap();
-    let found =
-        Previous::Found(Entry { version, value: Some(bytes("1")), expires_ms: None, number: 0, rule: MergeRule::Lww });
+    let found = Previous::Found(Entry::plain(version, Some(bytes("1")), None));
     for (condition, key, expected) in [(Condition::Absent, "a", found), (Condition::Present, "b", Previous::Absent)] {
         let outcome = replica.write(vec![put_if(key, "2", condition)]);
         let Outcome::Written { applied: false, results, .. } = outcome else { panic!("{outcome:?}") };
@@ -191,13 +190,7 @@ fn previous_entry_is_returned_on_request(fixture: &mut dyn Fixture) {
     let first = replica.write_ok(vec![put_returning("1")]);
     assert_eq!(first[0].previous, Previous::Absent);
     let second = replica.write_ok(vec![put_returning("2"), put("b", "")]);
-    let entry = Entry {
-        version: first[0].version.unwrap(),
-        value: Some(bytes("1")),
-        expires_ms: None,
-        number: 0,
-        rule: MergeRule::Lww,
-    };
+    let entry = Entry::plain(first[0].version.unwrap(), Some(bytes("1")), None);
     assert_eq!(second[0].previous, Previous::Found(entry));
     assert_eq!(second[1].previous, Previous::NotRequested);
     let counted = replica.write_ok(vec![Operation::Increment { key: bytes("a"), delta: 1, return_previous: true }]);
