@@ -9,30 +9,35 @@
 //! **Invariant.** The pages up to a resolved time give the shard's rows at that time. In CP every later write has a
 //! larger version, so a cut at one time through several shards holds a transaction whole or not at all.
 
+mod changes;
+mod scan;
+
+pub use scan::ScanPosition;
+
 use crate::{
     Node,
-    feed::{ChangeKind, Changes, FeedError, Point, Subscription},
+    feed::{Changes, FeedError, Point, Subscription},
     replicator::{Replicator, RequestContext},
     txn::TxnError,
 };
 use bytes::Bytes;
+use changes::ChangeRecords;
 use kvorum_api::{
     Effect, MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, Version, VersionVector, WriteAck,
+    collection::{Descriptor, PageId},
 };
 use kvorum_storage::{
     Condition, Entry, Operation, WriteCommand,
-    changelog::{ChangeSource, RowSnapshot, SourceError},
+    changelog::ChangeSource,
     cp_shard::{Row, ScanRange},
+    pages::StoredPage,
 };
+use scan::Scan;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout_at};
 
 const PAGE_BYTES: usize = 256 << 10;
-const PAGE_ROWS_MAX: usize = 4_096;
-
-/// Bytes of values that one page of changes reads from the rows.
-const FILLED_BYTES_MAX: usize = 4 << 20;
 
 /// How often a reader that has caught up resolves a new time. Each is a log entry, so the interval grows with the
 /// readers on the node, up to a time that no client takes for silence.
@@ -60,8 +65,7 @@ pub struct Coverage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     pub covered: Coverage,
-    /// An unfinished scan: its last placement key, and what will be covered once it ends.
-    pub scan: Option<(Bytes, Coverage)>,
+    pub scan: Option<ScanPosition>,
     /// The change that follows the scan; `None` if a scan must come first.
     pub next_seq: Option<u64>,
 }
@@ -73,6 +77,14 @@ pub enum Record {
     Deleted(Bytes, Version),
     /// The backup has this row already.
     Unchanged(Bytes),
+    /// A page of the collection whose row has this version. It is empty if it was removed before it could be read.
+    Page(StoredPage, Version),
+    RemovedPages {
+        key: Bytes,
+        version: Version,
+        generation: u64,
+        ids: Vec<PageId>,
+    },
 }
 
 /// One step of a reader.
@@ -109,7 +121,7 @@ pub struct ShardReader {
     replica: Arc<dyn Replicator>,
     subscription: Subscription,
     position: Position,
-    snapshot: Option<Box<RowSnapshot>>,
+    scan: Option<Box<Scan>>,
     /// A barrier that is resolved once the changes up to its point are read.
     pending: Option<(Stamp, Point)>,
     next_barrier: Instant,
@@ -143,7 +155,7 @@ impl ShardReader {
             replica,
             subscription,
             position,
-            snapshot: None,
+            scan: None,
             pending: None,
             next_barrier: Instant::now(),
             barrier_interval: BARRIER_INTERVAL,
@@ -220,62 +232,49 @@ impl ShardReader {
     }
 
     /// Begins a scan, or continues one that another reader began.
-    async fn pin_rows(&mut self) -> Result<Box<RowSnapshot>, BackupError> {
+    async fn open_scan(&mut self) -> Result<Scan, BackupError> {
         let (stamp, _) = self.barrier().await?;
-        let Some((after, coverage)) = &mut self.position.scan else {
+        let covered = self.position.covered.clone();
+        let Some(mut position) = self.position.scan.clone() else {
             let snapshot = self.subscription.snapshot(ScanRange::default()).await?;
-            self.position.scan = Some((Bytes::new(), Coverage { stamp, vector: snapshot.point.vector.clone() }));
+            let coverage = Coverage { stamp, vector: snapshot.point.vector.clone() };
             self.position.next_seq = Some(snapshot.point.next_seq);
             self.pending = match self.mode {
                 Mode::Ap => Some((stamp, snapshot.point.clone())),
                 Mode::Cp => None,
             };
             self.next_barrier = Instant::now();
-            return Ok(Box::new(snapshot));
+            return Ok(Scan::new(snapshot, ScanPosition { coverage, ..ScanPosition::default() }, self.mode, covered));
         };
-        let start = [&after[..], &[0]].concat().into();
-        let snapshot = self.subscription.pin_rows(ScanRange { start, ..ScanRange::default() }).await?;
-        if !snapshot.point.vector.covers(&coverage.vector) {
-            coverage.vector = VersionVector::new();
+        let snapshot = self.subscription.pin_rows(position.rest()).await?;
+        if !snapshot.point.vector.covers(&position.coverage.vector) {
+            position.coverage.vector = VersionVector::new();
         }
-        Ok(Box::new(snapshot))
+        Ok(Scan::new(snapshot, position, self.mode, covered))
     }
 
     async fn next_of_scan(&mut self) -> Result<Page, BackupError> {
         let is_first = self.position.scan.is_none();
-        let mut snapshot = match self.snapshot.take() {
-            Some(snapshot) => snapshot,
-            None => self.pin_rows().await?,
+        let mut scan = match self.scan.take() {
+            Some(scan) => scan,
+            None => Box::new(self.open_scan().await?),
         };
-        let read = move |_: &dyn ChangeSource| Ok((snapshot.next(PAGE_BYTES, PAGE_ROWS_MAX)?, snapshot));
-        let (rows, snapshot) = self.subscription.blocking(read).await?;
-        let (_, coverage) = self.position.scan.take().expect("pinning the rows begins a scan");
-        match rows.last() {
-            Some(last) => {
-                self.position.scan = Some((last.key.clone(), coverage));
-                self.snapshot = Some(snapshot);
-            }
-            None => self.position.covered = coverage,
+        let read = move |_: &dyn ChangeSource| Ok((scan.next()?, scan));
+        let (records, scan) = self.subscription.blocking(read).await?;
+        if records.is_some() {
+            self.position.scan = Some(scan.position.clone());
+            self.scan = Some(scan);
+        } else {
+            self.position.scan = None;
+            self.position.covered = scan.position.coverage;
         }
-        let record =
-            |row: Row| if self.is_covered(&row.entry) { Record::Unchanged(row.key) } else { Record::Present(row) };
-        let records = rows.into_iter().filter(|row| !is_leased(self.mode, &row.entry)).map(record).collect();
-        Ok(Page::Scan { records, is_first })
-    }
-
-    fn is_covered(&self, entry: &Entry) -> bool {
-        let Coverage { stamp, vector } = &self.position.covered;
-        match (self.mode, entry.crdt()) {
-            (Mode::Cp, _) => entry.version.stamp <= *stamp,
-            (Mode::Ap, None) => entry.dot().is_some_and(|dot| vector.has(dot)),
-            (Mode::Ap, Some(state)) => state.latest_dots().all(|dot| vector.has(dot)),
-        }
+        Ok(Page::Scan { records: records.unwrap_or_default(), is_first })
     }
 
     async fn page_of(&mut self, changes: Changes) -> Result<Page, BackupError> {
         let mode = self.mode;
-        let (records, has_gaps, next_seq) =
-            self.subscription.blocking(move |source| records_of(source, mode, &changes)).await?;
+        let ChangeRecords { records, has_gaps, next_seq, .. } =
+            self.subscription.blocking(move |source| Ok(ChangeRecords::read(source, mode, &changes)?)).await?;
         self.subscription.seek(next_seq);
         self.position.next_seq = Some(next_seq);
         if has_gaps {
@@ -291,43 +290,6 @@ fn is_leased(mode: Mode, entry: &Entry) -> bool {
     mode == Mode::Cp && entry.number != 0
 }
 
-/// The records of some or all of `changes`, whether values are missing, and the seq that follows them. A value that the
-/// changelog did not keep is read from its row.
-fn records_of(
-    source: &dyn ChangeSource,
-    mode: Mode,
-    changes: &Changes,
-) -> Result<(Vec<Record>, bool, u64), SourceError> {
-    let mut records = Vec::new();
-    let mut has_gaps = false;
-    let mut filled_bytes = 0;
-    for change in changes.iter() {
-        if filled_bytes > FILLED_BYTES_MAX {
-            return Ok((records, has_gaps, change.seq));
-        }
-        let entry = match (change.kind, &change.new) {
-            // The stored row has its expiry.
-            (ChangeKind::Expire, _) => continue,
-            (ChangeKind::Remove | ChangeKind::RemoveAbsent, _) => None,
-            (ChangeKind::Insert | ChangeKind::Modify, Some(new)) => Some(new.clone()),
-            (ChangeKind::Insert | ChangeKind::Modify, None) => {
-                let row = source.current_row(&change.key)?;
-                has_gaps |= row.as_ref().is_none_or(|row| row.version != change.version);
-                if row.as_ref().is_some_and(|row| row.version != change.version) {
-                    continue;
-                }
-                filled_bytes += row.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
-                row
-            }
-        };
-        records.push(match entry.filter(|entry| !entry.is_deleted() && !is_leased(mode, entry)) {
-            Some(entry) => Record::Present(Row { key: change.key.clone(), entry }),
-            None => Record::Deleted(change.key.clone(), change.version),
-        });
-    }
-    Ok((records, has_gaps, changes.end.next_seq))
-}
-
 fn no_replica(shard: ShardId) -> ReadError {
     ReadError::Stopped { shard, why: "this node has no replica of it".to_owned() }
 }
@@ -341,6 +303,10 @@ pub struct RestoredRow {
     /// As a read returns them.
     pub values: Vec<Bytes>,
     pub expires_ms: Option<u64>,
+    /// CP only.
+    pub collection: Option<Arc<Descriptor>>,
+    /// From eviction. CP only.
+    pub is_protected: bool,
 }
 
 /// Stores rows in a shard that is being restored, without those that have expired. A CP shard keeps their versions.
@@ -364,9 +330,9 @@ pub async fn load(
         return Err(malformed(format!("has a number of values that the merge rule {rule} does not allow")).into());
     }
     if mode == Mode::Cp {
-        let row = |RestoredRow { key, version, mut values, expires_ms }| Row {
+        let row = |RestoredRow { key, version, mut values, expires_ms, collection, is_protected }| Row {
             key,
-            entry: Entry { rule, ..Entry::plain(version, values.pop(), expires_ms) },
+            entry: Entry { version, value: values.pop(), expires_ms, number: 0, rule, collection, is_protected },
         };
         return node.transactions().load(shard, rows.into_iter().map(row).collect(), timeout).await;
     }
@@ -382,6 +348,19 @@ pub async fn load(
         Some(error) if had_no_effect => Err(error.clone().into()),
         Some(error) => Err(unavailable(error.to_string(), Effect::Unknown)),
     }
+}
+
+/// Stores pages in a CP shard that is being restored. Those whose collection it does not have are skipped.
+///
+/// # Errors
+/// The shard did not take them in time.
+pub async fn load_pages(
+    node: &Node,
+    shard: ShardId,
+    pages: Vec<StoredPage>,
+    timeout: Duration,
+) -> Result<(), TxnError> {
+    node.transactions().load_pages(shard, pages, timeout).await
 }
 
 fn malformed(problem: String) -> Refused {

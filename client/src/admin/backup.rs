@@ -9,7 +9,7 @@ use crate::{
     retry::RetryPolicy,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::proto::{self, backup_client::BackupClient};
+use kvorum_api::proto::{self, backup_client::BackupClient, restores_client::RestoresClient};
 use std::{
     collections::BTreeMap,
     time::{Duration, SystemTime},
@@ -59,7 +59,7 @@ impl Backups {
     }
 }
 
-/// For `kvctl` only: the methods of `kv.v1.Backup`.
+/// For `kvctl` only: the methods of `kv.v1.Backup` and `kv.v1.Restores`.
 #[doc(hidden)]
 impl Backups {
     pub async fn catalog(&self) -> Result<proto::BackupCatalog, ClientError> {
@@ -124,6 +124,15 @@ impl Backups {
         let limit = self.0.timeout();
         let connection = pool.connect(node, None, limit).await.map_err(Failure::without_effect)?;
         answer(node, limit, stub(connection.channel()).load(with_timeout(request, limit))).await.map(drop)
+    }
+
+    /// One attempt, at one node.
+    pub async fn load_records(&self, node: &str, request: proto::LoadRecordsRequest) -> Result<(), Failure> {
+        let pool = &self.0.inner().pool;
+        let limit = self.0.timeout();
+        let connection = pool.connect(node, None, limit).await.map_err(Failure::without_effect)?;
+        let mut stub = RestoresClient::new(connection.channel());
+        answer(node, limit, stub.load_records(with_timeout(request, limit))).await.map(drop)
     }
 }
 

@@ -164,6 +164,12 @@ serve! {
 }
 
 serve! {
+    proto::restores_server::Restores {
+        load_records(LoadRecordsRequest) -> RestoreReply = backup::load_records;
+    }
+}
+
+serve! {
     proto::backup_server::Backup {
         catalog(BackupCatalogRequest) -> BackupCatalog = backup::catalog;
         record(BackupTimes) -> BackupTimes = backup::record;

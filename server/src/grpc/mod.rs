@@ -25,10 +25,10 @@ use kvorum_api::proto::{
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
     history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
     kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
-    query_server::QueryServer, recoveries_server::RecoveriesServer, shard_watch_server::ShardWatchServer,
-    snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer,
-    txn_server::TxnServer, watch_server::WatchServer,
+    query_server::QueryServer, recoveries_server::RecoveriesServer, restores_server::RestoresServer,
+    shard_watch_server::ShardWatchServer, snapshot_queries_server::SnapshotQueriesServer,
+    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, sql_server::SqlServer,
+    transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -55,6 +55,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(QueryServer::new(query.clone()))
         .add_service(SqlServer::new(query.clone()))
         .add_service(SnapshotQueriesServer::new(query))
+        .add_service(RestoresServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotsServer::new(admin.clone()))

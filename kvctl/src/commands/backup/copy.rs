@@ -10,11 +10,12 @@ use super::{
     check::KnownFiles,
     connections::Connections,
     destination::{Destination, FileSummary},
+    envelope::Format,
     manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
     progress::Progress,
 };
 use bytes::Bytes;
-use kvorum_api::proto::{self, backup_page::Kind};
+use kvorum_api::proto::{self, BackupPageFlag, backup_page::Kind};
 use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -114,6 +115,7 @@ struct Buffer {
     kind: FileKind,
     after_ms: u64,
     rows: u64,
+    has_collections: bool,
     /// Protobuf messages that follow each other are one message with all their rows.
     pages: Vec<Bytes>,
     bytes: usize,
@@ -290,7 +292,10 @@ async fn read_ahead<'a>(
 }
 
 impl State {
-    async fn add(&mut self, page: proto::BackupPage, shared: &CopyContext) -> anyhow::Result<()> {
+    async fn add(&mut self, mut page: proto::BackupPage, shared: &CopyContext) -> anyhow::Result<()> {
+        let flag = i32::from(BackupPageFlag::Collections);
+        let has_collections = page.kind & flag != 0;
+        page.kind &= !flag;
         let kind = match Kind::try_from(page.kind) {
             Ok(Kind::ScanStart) => FileKind::ScanStart,
             Ok(Kind::Scan) => FileKind::Scan,
@@ -311,9 +316,11 @@ impl State {
             self.flush(shared).await?;
         }
         // A scan without rows has a file too: it says that the earlier rows are gone.
-        if kind == FileKind::ScanStart || page.row_count > 0 {
+        if kind == FileKind::ScanStart || !page.rows.is_empty() {
             let after_ms = self.backup.resolved_ms();
-            let buffer = self.buffer.get_or_insert(Buffer { kind, after_ms, rows: 0, pages: Vec::new(), bytes: 0 });
+            let empty = Buffer { kind, after_ms, rows: 0, has_collections: false, pages: Vec::new(), bytes: 0 };
+            let buffer = self.buffer.get_or_insert(empty);
+            buffer.has_collections |= has_collections;
             buffer.bytes += page.rows.len();
             buffer.pages.push(page.rows.clone());
             buffer.rows += u64::from(page.row_count);
@@ -338,11 +345,12 @@ impl State {
     async fn flush(&mut self, shared: &CopyContext) -> anyhow::Result<()> {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
         let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
+        let Buffer { kind, after_ms, rows, has_collections, .. } = *buffer;
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let FileSummary { bytes, checksum, tag } = shared.destination.put(&path, buffer.pages.clone()).await?;
+        let stored = shared.destination.put_as(&path, Format::of(has_collections), buffer.pages.clone());
+        let FileSummary { bytes, checksum, tag } = stored.await?;
         shared.files.add_written(path.clone(), tag);
-        let Buffer { kind, after_ms, rows, .. } = *buffer;
-        self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum });
+        self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum, has_collections });
         self.buffer = None;
         Ok(())
     }

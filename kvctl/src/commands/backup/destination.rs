@@ -3,7 +3,7 @@
 //! **Invariant.** No attempt to write or delete in S3 begins while the lock may have run out.
 
 use super::{
-    envelope::{self, Envelope, EnvelopeError, FILE_BYTES_MAX},
+    envelope::{self, Envelope, EnvelopeError, FILE_BYTES_MAX, Format},
     manifest::{DataFile, Manifest},
     s3,
     store_error::{Action, StoreError},
@@ -15,7 +15,10 @@ use crate::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kvorum_api::{backoff::Backoff, proto::BackupRows};
+use kvorum_api::{
+    backoff::Backoff,
+    proto::{BackupRecord, BackupRecords, backup_record::Kind},
+};
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -152,9 +155,13 @@ impl Destination {
 
     /// Writes a file whole or not at all. Its content is the parts, one after the other.
     pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
+        self.put_as(path, Format::Rows, parts).await
+    }
+
+    pub async fn put_as(&self, path: &str, format: Format, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
         let envelope = self.envelope.clone();
         let name = path.to_owned();
-        let file = spawn_blocking(move || envelope.pack(&name, &parts)).await??;
+        let file = spawn_blocking(move || envelope.pack(&name, format, &parts)).await??;
         let bytes = file.len() as u64;
         let checksum = envelope::checksum(&file);
         let tag = self.put_stored(path, file.into()).await?;
@@ -202,7 +209,8 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        self.put(path, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
+        let format = Format::of(manifest.has_collections());
+        self.put_as(path, format, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 
     pub async fn get_manifest(&self, path: &str) -> anyhow::Result<Option<Manifest>> {
@@ -230,12 +238,12 @@ impl Destination {
     }
 
     /// Reads a data file, and checks it against its manifest.
-    pub async fn get_rows(&self, file: &DataFile) -> anyhow::Result<BackupRows> {
+    pub async fn get_records(&self, file: &DataFile) -> anyhow::Result<Vec<BackupRecord>> {
         let stored = self.get_data(file).await?;
         let content = Bytes::from(self.unpack(&file.path, stored).await?);
-        let rows = spawn_blocking(move || BackupRows::decode(content)).await?.ok();
-        let rows = rows.filter(|rows| rows.rows.len() as u64 == file.rows);
-        Ok(rows.ok_or_else(|| self.damage(&file.path, "is damaged: its rows cannot be read"))?)
+        let decoded = spawn_blocking(move || BackupRecords::decode(content)).await?.ok();
+        let records = decoded.map(|decoded| decoded.records).filter(|records| count_rows(records) == Some(file.rows));
+        Ok(records.ok_or_else(|| self.damage(&file.path, "is damaged: its rows cannot be read"))?)
     }
 
     /// The names of the directories at the top.
@@ -263,6 +271,17 @@ impl Destination {
         };
         self.retried(Action::Delete, path.as_ref(), delete).await
     }
+}
+
+/// The records that are not about pages; `None` if one is of an unknown kind.
+fn count_rows(records: &[BackupRecord]) -> Option<u64> {
+    let mut rows = 0;
+    for record in records {
+        if !matches!(Kind::try_from(record.kind).ok()?, Kind::Page | Kind::RemovedPages) {
+            rows += 1;
+        }
+    }
+    Some(rows)
 }
 
 fn open_directory(name: &str, may_create: bool) -> anyhow::Result<Arc<dyn ObjectStore>> {

@@ -1,7 +1,7 @@
 //! The envelope of every file of a backup: compression, encryption and checksum.
 //!
 //! ```text
-//!   │ "KVBK" │ format 1 │ 0 plain, 1 encrypted │ nonce (24)? │ zstd frame, encrypted or not │ XXH3-128 of all before │
+//!   │ "KVBK" │  format  │ 0 plain, 1 encrypted │ nonce (24)? │ zstd frame, encrypted or not │ XXH3-128 of all before │
 //! ```
 //!
 //! The checksum tells damage from a wrong key. The cipher, XChaCha20-Poly1305, binds a file to its path.
@@ -21,7 +21,6 @@ use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: &[u8; 4] = b"KVBK";
-const FORMAT: u8 = 1;
 const NONCE_BYTES: usize = 24;
 const CHECKSUM_BYTES: usize = 16;
 const KEY_FILE_BYTES: std::ops::RangeInclusive<usize> = 32..=4_096;
@@ -30,12 +29,25 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// Of a file, packed or not. The largest is a manifest, or a data file that ends with rows of the largest size.
 pub const FILE_BYTES_MAX: usize = 512 << 20;
 
+/// The formats differ only in their content, so that a kvctl that does not know collections opens no file about them.
+#[derive(Clone, Copy)]
+pub enum Format {
+    Rows = 1,
+    Collections = 2,
+}
+
+impl Format {
+    pub fn of(has_collections: bool) -> Format {
+        if has_collections { Format::Collections } else { Format::Rows }
+    }
+}
+
 /// Why a file cannot be opened. Reads as the end of a sentence about it.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum EnvelopeError {
     #[error("is damaged: its checksum does not match")]
     Damaged,
-    #[error("has format {0}, and this kvctl knows format {FORMAT}: use a newer kvctl")]
+    #[error("has format {0}, and this kvctl knows formats 1 and 2: use a newer kvctl")]
     Format(u8),
     #[error("is encrypted: pass its key with --backup-key-file")]
     NoKey,
@@ -67,10 +79,10 @@ impl Envelope {
     }
 
     /// The content is the parts, one after the other.
-    pub fn pack(&self, path: &str, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
+    pub fn pack(&self, path: &str, format: Format, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
         let content_bytes: usize = parts.iter().map(Bytes::len).sum();
         let mut file = Vec::with_capacity(zstd::zstd_safe::compress_bound(content_bytes) + 64);
-        file.extend(MAGIC.iter().chain(&[FORMAT, self.0.is_some().into()]));
+        file.extend(MAGIC.iter().chain(&[format as u8, self.0.is_some().into()]));
         let mut nonce = XNonce::default();
         if self.0.is_some() {
             rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
@@ -95,17 +107,17 @@ impl Envelope {
     pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
         let mut decrypted;
         let body = match (checked(file).ok_or(EnvelopeError::Damaged)?, &self.0) {
-            ([FORMAT, 0, body @ ..], None) => body,
-            ([FORMAT, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
-            ([FORMAT, 1, ..], None) => return Err(EnvelopeError::NoKey),
-            ([FORMAT, 1, rest @ ..], Some(cipher)) => {
+            ([1 | 2, 0, body @ ..], None) => body,
+            ([1 | 2, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
+            ([1 | 2, 1, ..], None) => return Err(EnvelopeError::NoKey),
+            ([1 | 2, 1, rest @ ..], Some(cipher)) => {
                 let (nonce, body) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(EnvelopeError::Damaged)?;
                 decrypted = body.to_vec();
                 let opened = cipher.decrypt_in_place(&XNonce::from(*nonce), path.as_bytes(), &mut decrypted);
                 opened.map_err(|_| EnvelopeError::WrongKey)?;
                 &decrypted[..]
             }
-            ([] | [FORMAT, ..], _) => return Err(EnvelopeError::Damaged),
+            ([] | [1 | 2, ..], _) => return Err(EnvelopeError::Damaged),
             ([format, ..], _) => return Err(EnvelopeError::Format(*format)),
         };
         let size = zstd::zstd_safe::get_frame_content_size(body).ok().flatten();
@@ -137,7 +149,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_and_every_truncation_is_damage() {
         for envelope in [Envelope::default(), keyed(1)] {
-            let file = envelope.pack("a/1-0.rows", &["some ".into(), "rows".into()]).unwrap();
+            let file = envelope.pack("a/1-0.rows", Format::Rows, &["some ".into(), "rows".into()]).unwrap();
             assert_eq!(envelope.open("a/1-0.rows", &file).unwrap(), b"some rows");
             for at in 0..file.len() {
                 let mut flipped = file.clone();
@@ -152,17 +164,18 @@ mod tests {
     fn empty_and_large_contents_come_back() {
         let large: Vec<Bytes> = (0..9).map(|byte| vec![byte; 300_000].into()).collect();
         for parts in [Vec::new(), large] {
-            let file = keyed(1).pack("a", &parts).unwrap();
+            let file = keyed(1).pack("a", Format::Collections, &parts).unwrap();
             assert!(keyed(1).open("a", &file).unwrap() == parts.concat());
         }
     }
 
     #[test]
     fn encrypted_file_needs_its_key_and_its_path() {
-        let file = keyed(1).pack("a", &["some rows".into()]).unwrap();
+        let file = keyed(1).pack("a", Format::Rows, &["some rows".into()]).unwrap();
         assert_eq!(keyed(2).open("a", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(keyed(1).open("b", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(Envelope::default().open("a", &file), Err(EnvelopeError::NoKey));
-        assert_eq!(keyed(1).open("a", &Envelope::default().pack("a", &[]).unwrap()), Err(EnvelopeError::NotEncrypted));
+        let plain = Envelope::default().pack("a", Format::Rows, &[]).unwrap();
+        assert_eq!(keyed(1).open("a", &plain), Err(EnvelopeError::NotEncrypted));
     }
 }

@@ -5,7 +5,7 @@ use super::{
     inventory::{Inventory, State},
     manifest::{Manifest, Window},
     progress::Progress,
-    time_text,
+    replay, time_text,
 };
 use crate::{
     args::{OutputFormat, parse},
@@ -51,6 +51,7 @@ pub fn backup_json(manifest: &Manifest) -> Value {
         "whole_cluster": manifest.only.is_none(),
         "times": times(manifest.windows(None)),
         "keyspaces": keyspaces.collect::<Vec<_>>(),
+        "collections": manifest.has_collections(),
         "files": manifest.files().count(),
         "rows": manifest.files().map(|file| file.rows).sum::<u64>(),
         "bytes": manifest.files().map(|file| file.bytes).sum::<u64>(),
@@ -101,6 +102,22 @@ pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<
     Ok(ExitCode::SUCCESS)
 }
 
+/// Replays the shards that have collections up to the chain's last moment, and returns what is wrong with them.
+async fn check_collections(destination: &Destination, chain: &[&Manifest]) -> anyhow::Result<Vec<String>> {
+    let mut problems = Vec::new();
+    for keyspace in &chain[0].keyspaces {
+        let Some(time_ms) = keyspace.newest_ms() else { continue };
+        for files in keyspace.files_in(chain) {
+            if files.iter().any(|file| file.has_collections)
+                && let Err(error) = replay::read(destination, &files, time_ms, |_| async { Ok(()) }).await
+            {
+                problems.push(error.downcast::<Damage>()?.to_string());
+            }
+        }
+    }
+    Ok(problems)
+}
+
 pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>) -> anyhow::Result<ExitCode> {
     let inventory = Inventory::read(destination).await?;
     let mut problems = BTreeSet::new();
@@ -123,12 +140,18 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
     }
     let progress = Progress::new(output, "checked", None);
     let files = || manifests.iter().flat_map(|it| it.files());
-    let check = |file| async move { (file, destination.get_rows(file).await.map(drop)) };
+    let check = |file| async move { (file, destination.get_records(file).await.map(drop)) };
     let mut checks = stream::iter(files()).map(check).buffer_unordered(FILES_AT_ONCE);
     while let Some((file, checked)) = checks.next().await {
         match checked {
             Ok(()) => progress.add(file.rows, file.bytes as usize).await,
             Err(error) => drop(problems.insert(error.downcast::<Damage>()?.to_string())),
+        }
+    }
+    if problems.is_empty() {
+        let heads = if id.is_some() { manifests[..1].to_vec() } else { inventory.heads() };
+        for head in heads {
+            problems.extend(Box::pin(check_collections(destination, &inventory.chain(destination, head)?)).await?);
         }
     }
     progress.hide();

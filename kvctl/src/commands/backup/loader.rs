@@ -1,15 +1,17 @@
 //! Fills a keyspace that is being restored: replays the files of each old shard, and sends batches to the new shards.
 //!
-//! **Invariant.** A replay gives the same rows in the same order every time, so a count of rows is a position in it.
+//! **Invariant.** A replay gives the same records in the same order every time, so their count is a position in it.
+//! A page is sent only once the row of its collection is stored, since a shard skips it otherwise.
 
-use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::DataFile, progress::Progress, replay::Replay};
+use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::DataFile, progress::Progress, replay};
 use crate::{exit::print_stderr, output::escaped};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use kvorum_api::{
     Effect, Sharding,
-    proto::{self, BackupRow},
+    collection::Descriptor,
+    proto::{self, BackupRecord, BackupRow, backup_record::Kind},
 };
-use kvorum_client::{ClientError, FailureKind};
+use kvorum_client::{ClientError, Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -59,7 +61,36 @@ impl Pace {
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
 pub struct ShardPosition {
     pub rows: u64,
+    #[serde(default)]
+    pub pages: u64,
     pub is_loaded: bool,
+}
+
+/// Consecutive records of a replay.
+#[derive(Default)]
+struct Batch {
+    /// The rows of paged collections.
+    roots: Vec<BackupRecord>,
+    others: Vec<BackupRecord>,
+    rows: u64,
+    pages: u64,
+    bytes: usize,
+}
+
+impl Batch {
+    fn add(&mut self, record: BackupRecord) {
+        self.bytes += bytes_of(&record) + ROW_OVERHEAD_BYTES;
+        if record.kind() == Kind::Page {
+            self.pages += 1;
+        } else {
+            self.rows += 1;
+        }
+        if Descriptor::decode(record.collection.clone()).is_some_and(|descriptor| descriptor.paging.is_some()) {
+            self.roots.push(record);
+        } else {
+            self.others.push(record);
+        }
+    }
 }
 
 pub struct Loader<'a> {
@@ -70,6 +101,7 @@ pub struct Loader<'a> {
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
+    keeps_protection: bool,
     /// For each shard, how many of its nodes have failed.
     failures: Vec<AtomicUsize>,
     /// One permit for each batch in flight.
@@ -93,10 +125,16 @@ impl<'a> Loader<'a> {
             pace,
             sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
             has_counters: spec.merge == "counter",
+            keeps_protection: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
             routes,
         }
+    }
+
+    /// Says whether the cluster can store that a row is protected from eviction.
+    pub fn keeping_protection(self, keeps_protection: bool) -> Self {
+        Loader { keeps_protection, ..self }
     }
 
     /// Loads the rows as of `time_ms`. Each old shard has its files, newest first, and the position to continue from.
@@ -124,12 +162,17 @@ impl<'a> Loader<'a> {
         advance: impl Fn(ShardPosition),
     ) -> anyhow::Result<()> {
         let (sender, mut receiver) = mpsc::channel(1);
-        let read = self.replay(files, time_ms, position.rows, sender);
+        let read = self.replay(files, time_ms, position.rows + position.pages, sender);
         let write = async {
             let batches = stream::poll_fn(|context| receiver.poll_recv(context));
-            let mut acknowledged = batches.map(|rows| self.send_all(rows)).buffered(self.pace.batches);
-            while let Some(rows) = acknowledged.try_next().await? {
-                position.rows += rows;
+            let send = |mut batch: Batch| async move {
+                self.send_all(std::mem::take(&mut batch.others)).await?;
+                anyhow::Ok(batch)
+            };
+            let mut acknowledged = batches.map(send).buffered(self.pace.batches);
+            while let Some(batch) = acknowledged.try_next().await? {
+                position.rows += batch.rows;
+                position.pages += batch.pages;
                 advance(position);
             }
             anyhow::Ok(())
@@ -139,71 +182,71 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Sends on the rows in batches, without the first `rows_to_skip`.
+    /// Sends on the records in batches, without the first `to_skip`.
     async fn replay(
         &self,
         files: Vec<&DataFile>,
         time_ms: u64,
-        mut rows_to_skip: u64,
-        sender: mpsc::Sender<Vec<BackupRow>>,
+        mut to_skip: u64,
+        sender: mpsc::Sender<Batch>,
     ) -> anyhow::Result<()> {
-        let mut replay = Replay::new(time_ms);
-        let read = |file| async move { self.destination.get_rows(file).await.map(|stored| (file, stored.rows)) };
-        let mut files = stream::iter(files).map(read).buffered(2);
-        while let Some((file, rows)) = files.try_next().await? {
-            let mut batch = Vec::new();
-            let mut batch_bytes = 0;
-            for mut row in replay.rows_of(file, rows) {
-                if rows_to_skip > 0 {
-                    rows_to_skip -= 1;
-                    continue;
-                }
-                if self.has_counters {
-                    clamp_counter(&mut row);
-                }
-                batch_bytes += bytes_of(&row) + ROW_OVERHEAD_BYTES;
-                batch.push(row);
-                if batch_bytes >= self.pace.batch_bytes {
-                    sender.send(std::mem::take(&mut batch)).await?;
-                    batch_bytes = 0;
-                }
-            }
-            // A row keeps its whole file in memory.
-            if !batch.is_empty() {
-                sender.send(batch).await?;
-            }
-        }
-        if replay.missing() > 0 {
-            let count = replay.missing();
-            print_stderr(&format!("warning: {count} keys are left out, since replicas disagreed on their existence"));
+        let take = |mut records: Vec<BackupRecord>| {
+            let skipped = to_skip.min(records.len() as u64);
+            to_skip -= skipped;
+            records.drain(..skipped as usize);
+            self.pass_on(records, &sender)
+        };
+        let missing = replay::read(self.destination, &files, time_ms, take).await?;
+        if missing > 0 {
+            print_stderr(&format!("warning: {missing} keys are left out, since replicas disagreed on their existence"));
         }
         Ok(())
     }
 
-    /// Sends each row to its shard, and returns how many there were.
-    async fn send_all(&self, rows: Vec<BackupRow>) -> anyhow::Result<u64> {
-        let count = rows.len() as u64;
-        let _permit = self.in_flight.acquire().await?;
-        self.progress.add(count, rows.iter().map(bytes_of).sum()).await;
-        let mut by_shard: BTreeMap<usize, Vec<BackupRow>> = BTreeMap::new();
-        for row in rows {
-            let placement = self.sharding.placement_key(&row.key);
-            let shard = self.routes.partition_point(|shard| shard.start <= placement).saturating_sub(1);
-            by_shard.entry(shard).or_default().push(row);
+    /// Passes on the records of one file in batches, each once its roots are stored.
+    async fn pass_on(&self, records: Vec<BackupRecord>, sender: &mpsc::Sender<Batch>) -> anyhow::Result<()> {
+        let mut batch = Batch::default();
+        let count = records.len();
+        for (at, mut record) in records.into_iter().enumerate() {
+            if self.has_counters {
+                clamp_counter(&mut record);
+            }
+            batch.add(record);
+            // A record keeps its whole file in memory, so no batch waits for the next file.
+            if batch.bytes >= self.pace.batch_bytes || at + 1 == count {
+                Box::pin(self.send_all(std::mem::take(&mut batch.roots))).await?;
+                sender.send(std::mem::take(&mut batch)).await?;
+            }
         }
-        try_join_all(by_shard.into_iter().map(|(shard, rows)| self.send(shard, rows))).await?;
-        Ok(count)
+        Ok(())
     }
 
-    async fn send(&self, shard: usize, rows: Vec<BackupRow>) -> anyhow::Result<()> {
+    /// Sends each record to its shard.
+    async fn send_all(&self, records: Vec<BackupRecord>) -> anyhow::Result<()> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let rows = records.iter().filter(|record| record.kind() != Kind::Page).count();
+        let _permit = self.in_flight.acquire().await?;
+        self.progress.add(rows as u64, records.iter().map(bytes_of).sum()).await;
+        let mut by_shard: BTreeMap<usize, Vec<BackupRecord>> = BTreeMap::new();
+        for record in records {
+            let placement = self.sharding.placement_key(&record.key);
+            let shard = self.routes.partition_point(|shard| shard.start <= placement).saturating_sub(1);
+            by_shard.entry(shard).or_default().push(record);
+        }
+        try_join_all(by_shard.into_iter().map(|(shard, records)| self.send(shard, records))).await?;
+        Ok(())
+    }
+
+    async fn send(&self, shard: usize, records: Vec<BackupRecord>) -> anyhow::Result<()> {
         let route = &self.routes[shard];
         let failures = &self.failures[shard];
         let nodes = self.cluster.nodes_for(route, true);
-        let request = proto::LoadRequest { shard: route.id, rows };
         let deadline = Instant::now() + self.cluster.timeout;
         loop {
             let turn = failures.load(Ordering::Relaxed);
-            let Err(failure) = self.cluster.backups.load(&nodes[turn % nodes.len()], request.clone()).await else {
+            let Err(failure) = self.send_once(&nodes[turn % nodes.len()], route.id, records.clone()).await else {
                 return Ok(());
             };
             let is_final =
@@ -217,14 +260,27 @@ impl<'a> Loader<'a> {
             sleep(RETRY_PAUSE).await;
         }
     }
+
+    async fn send_once(&self, node: &str, shard: u64, records: Vec<BackupRecord>) -> Result<(), Failure> {
+        let backups = &self.cluster.backups;
+        let is_protected = |record: &BackupRecord| record.is_protected && self.keeps_protection;
+        if records.iter().any(|record| record.kind() != Kind::Present || is_protected(record)) {
+            return Box::pin(backups.load_records(node, proto::LoadRecordsRequest { shard, records })).await;
+        }
+        let row = |record: BackupRecord| {
+            let BackupRecord { kind, key, version, values, expires_ms, .. } = record;
+            BackupRow { kind, key, version, values, expires_ms }
+        };
+        Box::pin(backups.load(node, proto::LoadRequest { shard, rows: records.into_iter().map(row).collect() })).await
+    }
 }
 
-fn bytes_of(row: &BackupRow) -> usize {
-    row.key.len() + row.values.iter().map(|value| value.len()).sum::<usize>()
+fn bytes_of(record: &BackupRecord) -> usize {
+    record.key.len() + record.collection.len() + record.values.iter().map(|value| value.len()).sum::<usize>()
 }
 
 /// Concurrent increments can take a counter beyond what one write can set.
-fn clamp_counter(row: &mut BackupRow) {
+fn clamp_counter(row: &mut BackupRecord) {
     let Some(value) = row.values.first_mut() else { return };
     let number = str::from_utf8(value).ok().and_then(|text| text.parse::<i128>().ok());
     if let Some(number) = number.filter(|number| i64::try_from(*number).is_err()) {

@@ -6,6 +6,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kvorum_api::proto::BackupCatalog;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// How far the clocks of two metadata leaders may differ.
 const SKEW_MS: u64 = 60_000;
@@ -67,6 +68,11 @@ pub struct KeyspaceBackup {
     pub history_keep_ms: u64,
     #[serde(default)]
     pub history_bytes_max: u64,
+    /// Its `max_bytes` and its default time to live; 0 if it has none.
+    #[serde(default)]
+    pub max_bytes: u64,
+    #[serde(default)]
+    pub default_ttl_ms: u64,
     /// The definitions of its indexes. A restore builds them again.
     #[serde(default)]
     pub indexes: Vec<IndexBackup>,
@@ -103,9 +109,12 @@ pub struct DataFile {
     pub kind: FileKind,
     /// The shard's last resolved time when the file began. A restore up to then does not use the file.
     pub after_ms: u64,
+    /// Without the records of pages.
     pub rows: u64,
     pub bytes: u64,
     pub checksum: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_collections: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -181,6 +190,17 @@ impl KeyspaceBackup {
         intersection(self.shards.iter().map(|shard| shard.windows.clone()))
     }
 
+    /// For each shard, its files in the whole chain, newest first.
+    pub fn files_in<'a>(&self, chain: &[&'a Manifest]) -> Vec<Vec<&'a DataFile>> {
+        let mut files: BTreeMap<u64, Vec<&DataFile>> = BTreeMap::new();
+        for manifest in chain.iter().copied() {
+            for shard in manifest.keyspaces.iter().filter(|it| it.id == self.id).flat_map(|it| &it.shards) {
+                files.entry(shard.id).or_default().extend(shard.files.iter().rev());
+            }
+        }
+        self.shards.iter().map(|shard| files.remove(&shard.id).unwrap_or_default()).collect()
+    }
+
     pub fn newest_ms(&self) -> Option<u64> {
         self.windows().last().map(|window| window.1)
     }
@@ -189,6 +209,11 @@ impl KeyspaceBackup {
 impl Manifest {
     pub fn files(&self) -> impl Iterator<Item = &DataFile> {
         self.keyspaces.iter().flat_map(|keyspace| &keyspace.shards).flat_map(|shard| &shard.files)
+    }
+
+    /// In its own files.
+    pub fn has_collections(&self) -> bool {
+        self.files().any(|file| file.has_collections)
     }
 
     pub fn kind(&self) -> &'static str {

@@ -19,6 +19,7 @@ mod inventory;
 mod loader;
 mod lock;
 mod manifest;
+mod pages;
 mod progress;
 mod prune;
 mod replay;

@@ -12,8 +12,9 @@ use crate::{
     exit::{NotFound, print_stderr},
 };
 use anyhow::Context as _;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use kvorum_api::proto;
+use kvorum_client::admin::Admin;
 use prost::Message as _;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
@@ -32,10 +33,11 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 /// A continuous backup goes on in a new manifest after this many files, since each is rewritten whole.
 const MANIFEST_FILES_MAX: usize = 1_024;
 
-/// The history's settings take a request for each keyspace, so they are read again after this time per keyspace.
+/// History and bounds take requests for each keyspace, so they are read again after this time per keyspace.
 const HISTORY_INTERVAL_PER_KEYSPACE: Duration = Duration::from_millis(50);
 
 const SAVES_AT_ONCE: usize = 16;
+const LOOKUPS_AT_ONCE: usize = 16;
 
 /// Further copies that may catch up at once after the scans, since a paused one has little to read.
 const RESUMES_AT_ONCE: usize = 12;
@@ -270,7 +272,7 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, history. After a failure the last answer stays.
+    /// Notes the settings that the catalog lacks: protection, indexes, history, bounds. A failure changes nothing.
     async fn follow_settings(&mut self) {
         let admin = self.shared.connections.cluster().client.admin();
         let Ok(drops) = admin.drops().await else { return };
@@ -292,12 +294,15 @@ impl Run {
             return;
         }
         self.next_history = Instant::now() + HISTORY_INTERVAL_PER_KEYSPACE * names.len() as u32;
-        let Ok(histories) = Box::pin(history::settings_of(&admin, &names)).await else { return };
+        let histories = Box::pin(history::settings_of(&admin, &names)).await.unwrap_or_default();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             if let Some(settings) = histories.get(&keyspace.name) {
                 keyspace.history_keep_ms = settings.keep.as_millis() as u64;
                 keyspace.history_bytes_max = settings.bytes_max;
             }
+        }
+        for keyspaces in self.manifest.keyspaces.chunks_mut(LOOKUPS_AT_ONCE) {
+            join_all(keyspaces.iter_mut().map(|keyspace| follow_bound(&admin, keyspace))).await;
         }
     }
 
@@ -397,6 +402,15 @@ impl Run {
         if !matches!(timeout(limit, cluster.backups.record(times)).await, Ok(Ok(_))) {
             print_stderr("warning: the backup is stored, but the cluster could not note its time for the metrics");
         }
+    }
+}
+
+async fn follow_bound(admin: &Admin, keyspace: &mut KeyspaceBackup) {
+    if keyspace.dropped_ms.is_none()
+        && let Ok(bound) = admin.bound_settings(&keyspace.name).await
+    {
+        keyspace.max_bytes = bound.max_bytes;
+        keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
     }
 }
 

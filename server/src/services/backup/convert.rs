@@ -1,17 +1,24 @@
-//! Converts between a shard's backup pages and the rows, pages and cursors of `backup.proto`.
+//! Converts between a shard's backup pages and the records, pages and cursors of the backup protocol.
 
 use crate::frontend::router::{Keyspace, ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{
-    MergeRule, Refused, Sharding, Stamp, Version, VersionVector,
+    MergeRule, Mode, Refused, Sharding, Stamp, Version, VersionVector,
+    collection::Descriptor,
     limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING},
-    proto::{self, backup_page, backup_row::Kind},
+    proto::{self, BackupPageFlag, BackupRecord, backup_page, backup_record::Kind},
 };
-use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow};
+use kvorum_collections::Collection;
+use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow, ScanPosition};
+use kvorum_storage::{cp_shard::Row, pages::StoredPage};
 use prost::Message as _;
+use std::sync::Arc;
 
 /// A restored version that is more than a hundred years ahead is damaged.
 const STAMP_AHEAD_MS_MAX: u64 = 100 * 365 * 24 * 3_600 * 1_000;
+
+/// A restored collection that claims more bytes of pages is damaged, and could overflow a shard's count.
+const COLLECTION_BYTES_MAX: u64 = 1 << 44;
 
 /// A reader's position. Backups store it, so fields may be added and never change.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -29,6 +36,11 @@ struct Cursor {
     next_seq: Option<u64>,
     #[prost(uint64, tag = 6)]
     created_ms: u64,
+    /// Set while the scan is within the pages of `scan_after`.
+    #[prost(fixed64, optional, tag = 7)]
+    scan_generation: Option<u64>,
+    #[prost(fixed64, optional, tag = 8)]
+    scan_page: Option<u64>,
 }
 
 /// What a cursor belongs to.
@@ -54,11 +66,19 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
         coverage.vector.encode_into(&mut vector);
         CursorCoverage { stamp: coverage.stamp.0, vector }
     };
-    let (scan_after, scan_covers) = position.scan.as_ref().map(|(after, it)| (after.clone(), covered(it))).unzip();
-    let scan_after = scan_after.unwrap_or_default();
-    let next_seq = position.next_seq;
-    let covered = covered(&position.covered);
-    Cursor { incarnation, covered, scan_after, scan_covers, next_seq, created_ms }.encode_to_vec().into()
+    let mut cursor = Cursor {
+        incarnation,
+        covered: covered(&position.covered),
+        next_seq: position.next_seq,
+        created_ms,
+        ..Cursor::default()
+    };
+    if let Some(scan) = &position.scan {
+        cursor.scan_after = scan.key.clone();
+        cursor.scan_covers = Some(covered(&scan.coverage));
+        (cursor.scan_generation, cursor.scan_page) = scan.page.unzip();
+    }
+    cursor.encode_to_vec().into()
 }
 
 /// The position of a cursor; the start if it is empty or of another incarnation.
@@ -71,8 +91,9 @@ pub fn position(cursor: Bytes, origin: Origin) -> Result<Position, Refused> {
         if cursor.incarnation != origin.incarnation {
             return Some(Position::default());
         }
+        let page = cursor.scan_generation.zip(cursor.scan_page);
         let scan = match cursor.scan_covers {
-            Some(covered) => Some((cursor.scan_after, coverage(covered)?)),
+            Some(covered) => Some(ScanPosition { key: cursor.scan_after, page, coverage: coverage(covered)? }),
             None => None,
         };
         Some(Position { covered: coverage(cursor.covered)?, scan, next_seq: cursor.next_seq })
@@ -90,58 +111,135 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
         Page::Changes { records, has_gaps: true } => (backup_page::Kind::ChangesWithGaps, records, 0),
         Page::Resolved(stamp) => (backup_page::Kind::Resolved, Vec::new(), stamp.ms()),
     };
-    let rows = proto::BackupRows { rows: records.into_iter().map(|record| row(record, origin.sharding)).collect() };
-    proto::BackupPage {
-        kind: kind.into(),
-        row_count: rows.rows.len() as u32,
-        rows: rows.encode_to_vec().into(),
-        resolved_ms,
-        cursor: encode_cursor(position, origin),
+    let mut kind = i32::from(kind);
+    let mut row_count = 0;
+    let mut encoded = proto::BackupRecords::default();
+    for record in records {
+        let mut record = record_of(record);
+        record.key = origin.sharding.key(&record.key);
+        if matches!(record.kind(), Kind::Collection | Kind::Page | Kind::RemovedPages) {
+            kind |= i32::from(BackupPageFlag::Collections);
+        }
+        if !matches!(record.kind(), Kind::Page | Kind::RemovedPages) {
+            row_count += 1;
+        }
+        encoded.records.push(record);
+    }
+    let rows = encoded.encode_to_vec().into();
+    proto::BackupPage { kind, row_count, rows, resolved_ms, cursor: encode_cursor(position, origin) }
+}
+
+/// Its key is still the placement key.
+fn record_of(record: Record) -> BackupRecord {
+    let new = |kind: Kind, key: Bytes, version: Version| {
+        let version = Bytes::copy_from_slice(&version.to_bytes());
+        BackupRecord { kind: kind.into(), key, version, ..BackupRecord::default() }
+    };
+    match record {
+        Record::Unchanged(key) => BackupRecord { kind: Kind::Unchanged.into(), key, ..BackupRecord::default() },
+        Record::Deleted(key, version) => new(Kind::Deleted, key, version),
+        Record::Present(Row { key, entry }) => {
+            let mut record = new(Kind::Present, key, entry.version);
+            record.expires_ms = entry.expires_ms;
+            record.is_protected = entry.is_protected;
+            if let Some(descriptor) = &entry.collection {
+                record.set_kind(Kind::Collection);
+                record.collection = descriptor.encode();
+            }
+            record.values = match entry.crdt() {
+                Some(state) => state.visible_values(entry.rule),
+                None => entry.value.into_iter().collect(),
+            };
+            record
+        }
+        Record::Page(StoredPage { key, generation, id, bytes }, version) => {
+            let values = if bytes.is_empty() { Vec::new() } else { vec![bytes] };
+            BackupRecord { generation, page: id, values, ..new(Kind::Page, key, version) }
+        }
+        Record::RemovedPages { key, version, generation, ids } => {
+            BackupRecord { generation, removed: ids, ..new(Kind::RemovedPages, key, version) }
+        }
     }
 }
 
-fn row(record: Record, sharding: Sharding) -> proto::BackupRow {
-    let (kind, key, version, values, expires_ms) = match record {
-        Record::Unchanged(key) => (Kind::Unchanged, key, None, Vec::new(), None),
-        Record::Deleted(key, version) => (Kind::Deleted, key, Some(version), Vec::new(), None),
-        Record::Present(row) => {
-            let entry = row.entry;
-            let values = entry.crdt().map(|state| state.visible_values(entry.rule));
-            let values = values.unwrap_or_else(|| entry.value.into_iter().collect());
-            (Kind::Present, row.key, Some(entry.version), values, entry.expires_ms)
-        }
-    };
-    let version = version.map_or_else(Bytes::new, |version| Bytes::copy_from_slice(&version.to_bytes()));
-    proto::BackupRow { kind: kind.into(), key: sharding.key(&key), version, values, expires_ms }
+/// A row of the released `Load`, which has no collections.
+pub fn record_of_row(row: proto::BackupRow) -> Result<BackupRecord, Refused> {
+    let proto::BackupRow { kind, key, version, values, expires_ms } = row;
+    if kind != Kind::Present as i32 {
+        return Err(malformed("that is not present"));
+    }
+    Ok(BackupRecord { kind, key, version, values, expires_ms, ..BackupRecord::default() })
 }
 
-/// Checks a row of a `Load` request.
-pub fn restored_row(
-    row: proto::BackupRow,
-    keyspace: &Keyspace,
-    route: &ShardRoute,
-    now_ms: u64,
-) -> Result<RestoredRow, Refused> {
-    let malformed = |problem: &str| Refused::Malformed { field: "rows", problem: format!("has a row {problem}") };
-    let version = <[u8; Version::BYTES]>::try_from(&row.version[..]).map(Version::from_bytes).ok();
+/// What one request loads.
+#[derive(Default)]
+pub struct Load {
+    pub rows: Vec<RestoredRow>,
+    pub pages: Vec<StoredPage>,
+}
+
+/// Checks the records of a request to load a shard.
+pub fn load(records: Vec<BackupRecord>, keyspace: &Keyspace, route: &ShardRoute, now_ms: u64) -> Result<Load, Refused> {
+    let mut load = Load::default();
+    for record in records {
+        if !(1..=KEY_BYTES_MAX).contains(&record.key.len()) {
+            return Err(malformed("whose key is empty or too long"));
+        }
+        if record.values.iter().any(|value| value.len() > VALUE_BYTES_CEILING) {
+            return Err(malformed("whose value is too long"));
+        }
+        let key = keyspace.row.sharding.placement_key(&record.key);
+        if !route.row.range.contains(&key) {
+            return Err(malformed("of another shard"));
+        }
+        let is_cp = keyspace.row.mode == Mode::Cp;
+        match Kind::try_from(record.kind) {
+            Ok(Kind::Present) => load.rows.push(restored_row(key, record, keyspace.row.merge, now_ms)?),
+            Ok(Kind::Collection) if is_cp => {
+                let collection = Some(Arc::new(descriptor_of(&record)?));
+                load.rows.push(RestoredRow { collection, ..restored_row(key, record, keyspace.row.merge, now_ms)? });
+            }
+            Ok(Kind::Page) if is_cp => {
+                let bytes = match &record.values[..] {
+                    [bytes] if !bytes.is_empty() => bytes.clone(),
+                    _ => return Err(malformed("that is a page without exactly one value")),
+                };
+                load.pages.push(StoredPage { key, generation: record.generation, id: record.page, bytes });
+            }
+            Ok(Kind::Collection | Kind::Page) => return Err(malformed("of a collection, which needs a CP keyspace")),
+            _ => return Err(malformed("that is not present")),
+        }
+    }
+    Ok(load)
+}
+
+fn restored_row(key: Bytes, record: BackupRecord, rule: MergeRule, now_ms: u64) -> Result<RestoredRow, Refused> {
+    let BackupRecord { version, mut values, expires_ms, is_protected, .. } = record;
+    let version = <[u8; Version::BYTES]>::try_from(&version[..]).map(Version::from_bytes).ok();
     let version = version.filter(|version| version.stamp.ms() < now_ms + STAMP_AHEAD_MS_MAX);
     let version = version.ok_or_else(|| malformed("without a valid version"))?;
-    if row.kind != Kind::Present as i32 || !(1..=KEY_BYTES_MAX).contains(&row.key.len()) {
-        return Err(malformed("that is not present, or whose key is empty or too long"));
-    }
-    if row.values.iter().any(|value| value.len() > VALUE_BYTES_CEILING) {
-        return Err(malformed("whose value is too long"));
-    }
-    let key = keyspace.row.sharding.placement_key(&row.key);
-    if !route.row.range.contains(&key) {
-        return Err(malformed("of another shard"));
-    }
-    let mut values = row.values;
     // Several siblings are loaded by one operation that replaces equal values, so that a batch can be repeated.
     if let [only] = &values[..]
-        && keyspace.row.merge == MergeRule::Siblings
+        && rule == MergeRule::Siblings
     {
         values.push(only.clone());
     }
-    Ok(RestoredRow { key, version, values, expires_ms: row.expires_ms })
+    Ok(RestoredRow { key, version, values, expires_ms, collection: None, is_protected })
+}
+
+fn descriptor_of(record: &BackupRecord) -> Result<Descriptor, Refused> {
+    let invalid = || malformed("that is not a valid collection");
+    let descriptor = Descriptor::decode(record.collection.clone()).ok_or_else(invalid)?;
+    let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
+    if descriptor.count == 0 || page_bytes > COLLECTION_BYTES_MAX || record.collection.len() > VALUE_BYTES_CEILING {
+        return Err(invalid());
+    }
+    match &record.values[..] {
+        [value] if !value.is_empty() && Collection::open(value, &descriptor).is_ok() => Ok(descriptor),
+        _ => Err(invalid()),
+    }
+}
+
+fn malformed(problem: &str) -> Refused {
+    Refused::Malformed { field: "rows", problem: format!("has a row {problem}") }
 }

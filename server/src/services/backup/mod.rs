@@ -21,7 +21,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, proto};
+use kvorum_api::{AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection, proto};
 use kvorum_consensus::{
     backup::{self, BackupError, ShardReader},
     feed::FeedError,
@@ -196,6 +196,21 @@ pub async fn begin_restore(
 }
 
 pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto::RestoreReply, Error> {
+    let records = request.rows.into_iter().map(convert::record_of_row).collect::<Result<_, _>>()?;
+    store(call, proto::LoadRecordsRequest { shard: request.shard, records }).await
+}
+
+pub async fn load_records(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
+    if call.frontend().node.map().feature_version.0 < collection::FEATURE_VERSION {
+        let version = newest_table(call).await?.map.feature_version.0;
+        if version < collection::FEATURE_VERSION {
+            return Err(Refused::collections_not_finalized(version).into());
+        }
+    }
+    store(call, request).await
+}
+
+async fn store(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
     let frontend = call.frontend();
     let shard = ShardId(request.shard);
     let bytes = request.encoded_len();
@@ -207,10 +222,14 @@ pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto
         let problem = "is not of a keyspace that is being restored".to_owned();
         return Err(Refused::Malformed { field: "shard", problem }.into());
     }
-    let rows = request.rows.into_iter().map(|row| convert::restored_row(row, &keyspace, &route, now_ms));
-    let rows = rows.collect::<Result<_, _>>()?;
+    let convert::Load { rows, pages } = convert::load(request.records, &keyspace, &route, now_ms)?;
     let timeout = Deadline::new(Instant::now(), call.timeout, bytes, &frontend.limits).shard_timeout;
-    backup::load(&frontend.node, shard, row.mode, row.merge, rows, timeout).await?;
+    if !rows.is_empty() {
+        Box::pin(backup::load(&frontend.node, shard, row.mode, row.merge, rows, timeout)).await?;
+    }
+    if !pages.is_empty() {
+        Box::pin(backup::load_pages(&frontend.node, shard, pages, timeout)).await?;
+    }
     Ok(proto::RestoreReply {})
 }
 

@@ -6,7 +6,7 @@ use crate::{
         destination::Destination,
         inspect::window_text,
         inventory::{Inventory, State},
-        manifest::{DataFile, KeyspaceBackup, LAG_MS_MAX, Manifest},
+        manifest::{KeyspaceBackup, LAG_MS_MAX, Manifest},
         run::SAVE_INTERVAL,
         time_text,
     },
@@ -217,15 +217,15 @@ fn listed(times: &BTreeMap<&str, u64>) -> String {
     shown.join(", ")
 }
 
-impl<'a> Choice<'a> {
-    /// For each shard of a keyspace, its files in the whole chain, newest first.
-    pub fn files_of(&self, keyspace: &KeyspaceBackup) -> Vec<Vec<&'a DataFile>> {
-        let mut files: BTreeMap<u64, Vec<&DataFile>> = BTreeMap::new();
-        for manifest in self.chain.iter().copied() {
-            for shard in manifest.keyspaces.iter().filter(|it| it.id == keyspace.id).flat_map(|it| &it.shards) {
-                files.entry(shard.id).or_default().extend(shard.files.iter().rev());
+impl Choice<'_> {
+    /// The first keyspace that is restored from a file with collections.
+    pub fn keyspace_with_collections(&self) -> Option<&str> {
+        for (keyspace, _) in &self.keyspaces {
+            let mut files = keyspace.files_in(&self.chain).into_iter().flatten();
+            if files.any(|file| file.has_collections && file.after_ms < self.time_ms) {
+                return Some(&keyspace.name);
             }
         }
-        keyspace.shards.iter().map(|shard| files.remove(&shard.id).unwrap_or_default()).collect()
+        None
     }
 }

@@ -33,8 +33,11 @@ use crate::{
 use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
-use kvorum_api::proto::{self, KeyspaceDescription};
-use kvorum_client::{ClientError, FailureKind, snapshot::HistoryOptions};
+use kvorum_api::{
+    collection,
+    proto::{self, KeyspaceDescription},
+};
+use kvorum_client::{ClientError, FailureKind, admin::BoundOptions, snapshot::HistoryOptions};
 use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
@@ -52,6 +55,8 @@ struct Restore<'a> {
     choice: Choice<'a>,
     checkpoint: Checkpoint<'a>,
     active_nodes: u32,
+    /// Whether the cluster has feature version 5, which brought both collections and undoable drops.
+    is_finalized: bool,
 }
 
 pub async fn restore(
@@ -91,6 +96,7 @@ impl<'a> Restore<'a> {
             Err(error) => return Err(chosen.err().unwrap_or_else(|| error.into())),
         };
         let active_nodes = catalog.active_nodes;
+        let is_finalized = cluster.client.admin().drops().await?.is_enabled;
         let mut earlier = Checkpoint::find(cluster, request).await?;
         let saved = earlier.as_ref().map(|checkpoint| checkpoint.saved.lock().clone()).unwrap_or_default();
         let is_chosen = chosen.as_ref().is_ok_and(|it| it.chain[0].id == saved.backup && it.time_ms == saved.time_ms);
@@ -100,7 +106,7 @@ impl<'a> Restore<'a> {
             && let Ok(choice) = request.choice(inventory, &saved.backup, saved.time_ms)
             && let Some(checkpoint) = earlier.take()
         {
-            let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes };
+            let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes, is_finalized };
             names::check(cluster, &catalog.keyspaces, &restore.names()).await?;
             let time = time_text(saved.time_ms);
             let rows = HumanCount(saved.rows());
@@ -109,6 +115,12 @@ impl<'a> Restore<'a> {
             return Ok(restore);
         }
         let chosen = chosen?;
+        if !is_finalized && let Some(name) = chosen.keyspace_with_collections() {
+            let name = escaped(name.as_bytes());
+            let version = collection::FEATURE_VERSION;
+            let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
+            anyhow::bail!(Usage(format!("{name} has collections, which need feature version {version}: {fix}")));
+        }
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
         if let Some(earlier) = earlier {
@@ -124,7 +136,7 @@ impl<'a> Restore<'a> {
             ..RestoreState::default()
         };
         let checkpoint = Checkpoint::create(cluster, request, saved).await?;
-        Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes })
+        Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes, is_finalized })
     }
 
     fn names(&self) -> names::Names<'a> {
@@ -223,8 +235,9 @@ impl<'a> Restore<'a> {
     ) -> anyhow::Result<()> {
         let routes = temporary::routes(self.cluster, keyspace).await?;
         let loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
+        let loader = loader.keeping_protection(self.is_finalized);
         let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
-        let shards = self.choice.files_of(backup).into_iter().zip(positions).collect();
+        let shards = backup.files_in(&self.choice.chain).into_iter().zip(positions).collect();
         let advance = |shard: usize, position: ShardPosition| {
             if let Some(saved) = self.checkpoint.saved.lock().keyspaces.get_mut(name) {
                 saved.shards[shard] = position;
@@ -254,6 +267,7 @@ impl<'a> Restore<'a> {
             {
                 print_stderr(&format!("warning: keyspace {name} kept a history, and does not now: {error}"));
             }
+            self.set_bound(backup, name).await;
             self.create_indexes(backup, name).await;
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
@@ -264,6 +278,22 @@ impl<'a> Restore<'a> {
             }
         }
         Ok(restored)
+    }
+
+    /// After the rows, so that none of them is evicted while its pages are loaded.
+    async fn set_bound(&self, backup: &KeyspaceBackup, name: &str) {
+        if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
+            return;
+        }
+        let default_ttl = Duration::from_millis(backup.default_ttl_ms);
+        let options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
+        if let Err(error) = self.cluster.client.admin().configure_bound(name, options).await {
+            print_stderr(&format!(
+                "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms, and may not now: set them with \
+                 `kvctl keyspace update` ({error})",
+                backup.max_bytes, backup.default_ttl_ms
+            ));
+        }
     }
 
     /// Does not wait for their builds: until then queries scan.
