@@ -25,7 +25,7 @@ use std::{
 };
 
 const FIRST: &str = "6dbf6f1";
-const SECOND: &str = "b1764067";
+pub(crate) const SECOND: &str = "b1764067";
 
 fn released(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{release}.{extension}"))
@@ -141,7 +141,7 @@ async fn released_program_compiles_and_runs() {
 }
 
 /// Starts a cluster on a release's archive: the directories of three nodes, two of which were killed.
-fn start_on_released_data(release: &str) -> Cluster {
+pub(crate) fn start_on_released_data(release: &str) -> Cluster {
     let root = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
     assert!(tar.arg("-xzf").arg(released(release, "tar.gz")).current_dir(root.path()).status().unwrap().success());
@@ -159,7 +159,7 @@ fn start_on_released_data(release: &str) -> Cluster {
 }
 
 /// Repeats a command until it succeeds, with the archive's administrator token if it has one.
-async fn read_with(cluster: &Cluster, arguments: &[&str]) -> Run {
+pub(crate) async fn read_with(cluster: &Cluster, arguments: &[&str]) -> Run {
     let token = cluster.root().join("admin.token");
     let mut arguments = arguments.to_vec();
     if token.exists() {

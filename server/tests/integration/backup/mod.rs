@@ -6,7 +6,7 @@ mod failures;
 mod mock_s3;
 mod moments;
 mod restoring;
-mod resuming;
+pub(crate) mod resuming;
 mod s3;
 mod schedules;
 mod tokens;
@@ -36,7 +36,7 @@ async fn start(nodes: u64) -> (Cluster, Client) {
     (cluster, client)
 }
 
-fn connect(cluster: &Cluster) -> Client {
+pub(crate) fn connect(cluster: &Cluster) -> Client {
     Client::new(cluster.endpoints(), Options { timeout: Duration::from_secs(30), ..Options::default() }).unwrap()
 }
 
@@ -45,7 +45,7 @@ fn ap(merge: &str) -> KeyspaceSpec {
 }
 
 /// A directory for backups, as an argument.
-fn destination(cluster: &Cluster) -> String {
+pub(crate) fn destination(cluster: &Cluster) -> String {
     cluster.root().join("backups").display().to_string()
 }
 
@@ -83,16 +83,16 @@ async fn keyspace_names(client: &Client) -> Vec<String> {
     client.admin().keyspaces(&[]).await.unwrap().into_iter().map(|keyspace| keyspace.name).collect()
 }
 
-fn files_of(destination: &str, backup: &Value) -> Vec<PathBuf> {
+pub(crate) fn files_of(destination: &str, backup: &Value) -> Vec<PathBuf> {
     let files = fs::read_dir(Path::new(destination).join(backup["id"].as_str().unwrap())).unwrap();
     files.map(|file| file.unwrap().path()).collect()
 }
 
 /// A `kvctl` that runs beside the test, and is killed when it is dropped.
-struct Background(Child);
+pub(crate) struct Background(Child);
 
 impl Background {
-    fn start(cluster: &Cluster, arguments: &[&str], environment: &[(&str, &str)]) -> Self {
+    pub(crate) fn start(cluster: &Cluster, arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut command = Command::new(program());
         command.env_clear().envs(environment.iter().copied()).env("KVCTL_ENDPOINTS", cluster.endpoints().join(","));
         Background(command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap())
@@ -103,7 +103,7 @@ impl Background {
         status.code().unwrap()
     }
 
-    async fn terminate(mut self) -> i32 {
+    pub(crate) async fn terminate(mut self) -> i32 {
         rustix::process::kill_process(rustix::process::Pid::from_child(&self.0), rustix::process::Signal::TERM)
             .unwrap();
         self.exit_code().await
@@ -117,7 +117,7 @@ impl Drop for Background {
 }
 
 /// Waits until `backup list` shows this many finished backups, and returns them.
-async fn finished(destination: &str, count: usize) -> Vec<Value> {
+pub(crate) async fn finished(destination: &str, count: usize) -> Vec<Value> {
     wait_until("a finished backup", || async {
         let listed = kvctl_with(&[], &["backup", "list", destination, "-o", "json"]).await;
         let listed: Value = serde_json::from_str(&listed.out).ok()?;
@@ -128,14 +128,14 @@ async fn finished(destination: &str, count: usize) -> Vec<Value> {
 }
 
 #[track_caller]
-fn assert_fails(run: Run, code: i32, parts: &[&str]) {
+pub(crate) fn assert_fails(run: Run, code: i32, parts: &[&str]) {
     assert_eq!(run.code, code, "{run:?}");
     for part in parts {
         assert!(run.err.contains(part), "{part} is not named: {run:?}");
     }
 }
 
-fn time_text(unix_ms: u64) -> String {
+pub(crate) fn time_text(unix_ms: u64) -> String {
     let time = time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000).unwrap();
     time.format(&time::format_description::well_known::Rfc3339).unwrap()
 }

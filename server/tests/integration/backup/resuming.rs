@@ -4,7 +4,7 @@ use super::*;
 use kvorum_api::proto;
 
 /// The saved checkpoint of the only restore, once `is_reached` holds for it.
-async fn checkpoint(client: &Client, is_reached: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn checkpoint(client: &Client, is_reached: impl Fn(&Value) -> bool) -> Value {
     wait_until("the restore to get on", || async {
         let name = keyspace_names(client).await.into_iter().find(|name| name.starts_with("restoring-checkpoint-"))?;
         let entry = client.keyspace(&name).get("checkpoint").await.ok()?.entry?;
