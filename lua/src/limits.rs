@@ -1,10 +1,12 @@
 //! What ends a run from outside the script.
 //!
-//! **Invariant.** Once a run is aborted, every call, return, loop and step of a pattern match raises an error. So
+//! **Invariant.** Once a run is aborted, every instruction and every step of a pattern match raises an error. So
 //! `pcall` cannot keep it alive.
 
+use mlua::{Lua, VmState, ffi};
 use std::{
     cell::{Cell, RefCell},
+    rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -61,5 +63,29 @@ impl Limits {
             return Err(self.abort(Abort::Stopped));
         }
         Ok(())
+    }
+}
+
+/// Has the state check `limits` before each instruction. Luau by itself checks only at calls, returns and loops, and
+/// thousands of operators on long strings can take minutes without any of them.
+#[expect(unsafe_code, reason = "mlua has no interface to Luau's single-step hook")]
+pub fn enforce(lua: &Lua, limits: Rc<Limits>) -> mlua::Result<()> {
+    unsafe extern "C-unwind" fn interrupt_step(state: *mut ffi::lua_State, _: *mut ffi::lua_Debug) {
+        // SAFETY: Luau calls this between two instructions, with its program counter saved and room on its stack. That
+        // is how it calls the interrupt itself, whose -1 means "not in a collection". No destructor is skipped.
+        unsafe {
+            if let Some(interrupt) = (*ffi::lua_callbacks(state)).interrupt {
+                interrupt(state, -1);
+            }
+        }
+    }
+
+    lua.set_interrupt(move |_| limits.check().map(|()| VmState::Continue));
+    // SAFETY: `state` is the state's only thread, and mlua uses neither of these two settings.
+    unsafe {
+        lua.exec_raw((), |state| {
+            (*ffi::lua_callbacks(state)).debugstep = Some(interrupt_step);
+            ffi::lua_singlestep(state, 1);
+        })
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::{
     json,
-    limits::{Abort, Limits},
+    limits::{self, Abort, Limits},
     script::{Digest, Script, digest},
     value::{self, ReplyReader, Value},
 };
 use bytes::Bytes;
 use mlua::{
-    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState,
+    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue,
     chunk::{ChunkMode, Compiler},
 };
 use std::{
@@ -109,8 +109,7 @@ impl State {
         // Without line numbers, so that no error message points into the prelude.
         let prelude = lua.load(include_str!("prelude.lua")).set_compiler(Compiler::new().set_debug_level(0));
         let runner = prelude.set_name("=prelude").call(native_functions(&lua, limits, &log)?)?;
-        let limits = limits.clone();
-        lua.set_interrupt(move |_| limits.check().map(|()| VmState::Continue));
+        limits::enforce(&lua, limits.clone())?;
         Ok(State { runner, loaded: BTreeMap::new(), log, lua })
     }
 

@@ -232,6 +232,16 @@ fn stop_flag_ends_every_kind_of_loop() {
 }
 
 #[test]
+fn stop_flag_ends_code_without_calls_or_loops() {
+    with_sandbox(|lua| {
+        // Each sum parses two strings of 4 MiB, so all of them would take minutes.
+        let sums = "n=s+s ".repeat(30_000);
+        let body = format!("local n local s = ('0'):rep(2^22) redis.call('stop-soon') {sums} return n");
+        lua.aborts(&body, Abort::Stopped);
+    });
+}
+
+#[test]
 fn memory_is_bounded() {
     with_sandbox(|lua| {
         let large = "local s = ('a'):rep(2^20) local t = {} for i = 1, 100 do t[i] = s end";
