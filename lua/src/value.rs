@@ -38,6 +38,8 @@ pub enum Value {
     Set(Vec<Value>),
     /// Keys and values in turn.
     Map(Vec<Value>),
+    /// The first and second of each pair in turn.
+    Pairs(Vec<Value>),
 }
 
 /// The arguments of `redis.call`; `None` if one is neither a string nor a number.
@@ -80,7 +82,11 @@ pub fn to_lua(lua: &Lua, value: Value, is_resp3: bool) -> Result<LuaValue> {
         }
         (Value::Status(text), _) => tagged("ok", string(text.as_bytes())?),
         (Value::Error(text), _) => tagged("err", string(text.as_bytes())?),
-        (Value::Array(items), _) | (Value::Set(items) | Value::Map(items), false) => {
+        (Value::Pairs(items), true) => {
+            let pairs = items.chunks(2).map(|pair| Value::Array(pair.to_vec()));
+            to_lua(lua, Value::Array(pairs.collect()), true)
+        }
+        (Value::Array(items), _) | (Value::Set(items) | Value::Map(items) | Value::Pairs(items), false) => {
             let table = lua.create_table_with_capacity(items.len(), 0)?;
             for (index, item) in items.into_iter().enumerate() {
                 table.raw_seti(index + 1, to_lua(lua, item, is_resp3)?)?;
