@@ -78,7 +78,7 @@ test_all() {
   fi
   local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
   if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries); fi
-  if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential); fi
+  if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential resp::import_redis); fi
   if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
   # This builds the programs that tests start, too. A separate `cargo build` would compile them with other features.
   say "building every program and test"

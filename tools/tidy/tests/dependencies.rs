@@ -49,7 +49,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "kvctl",
-        may_import: &["api", "analytics", "client"],
+        may_import: &["api", "analytics", "collections", "client"],
         forbidden: &["openraft", "rocksdb", "librocksdb-sys", "chitchat"],
     },
     CrateRule {
