@@ -33,11 +33,16 @@ use tokio::time::Instant;
 pub(crate) struct ClientIdPool(Mutex<Vec<RequestId>>);
 
 impl ClientIdPool {
-    fn take(&self, inner: &Inner) -> RequestId {
+    pub(crate) fn take(&self, inner: &Inner) -> RequestId {
         let idle = self.0.lock().pop();
         let fresh = || (inner.rng.lock().random::<[u8; CLIENT_BYTES]>(), 1);
         let (client, sequence) = idle.map_or_else(fresh, |last| (last.client, last.sequence + 1));
         RequestId { client, sequence, first_sent: inner.pool.stamp() }
+    }
+
+    /// Returns an id whose outcome is known.
+    pub(crate) fn put_back(&self, id: RequestId) {
+        self.0.lock().push(id);
     }
 }
 
@@ -117,7 +122,7 @@ impl CommitCall {
         if let Some(id) = id
             && self.has_own_id()
         {
-            self.transaction.inner.txn_ids.0.lock().push(id);
+            self.transaction.inner.txn_ids.put_back(id);
         }
     }
 

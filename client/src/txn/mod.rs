@@ -39,7 +39,7 @@ mod lock;
 mod lock_queue;
 mod one_shot;
 mod reply;
-mod rpc;
+pub(crate) mod rpc;
 
 pub(crate) use commit::ClientIdPool;
 pub use commit::UnknownCommit;

@@ -31,18 +31,18 @@ pub(super) fn leases(channel: Channel) -> LeasesClient<Channel> {
 
 /// Counts the attempts of one call whose coordinator ran out of time, waiting for locks or for a shard.
 #[derive(Debug, Default)]
-pub(super) struct Stalls(AtomicU32);
+pub(crate) struct Stalls(AtomicU32);
 
 impl Stalls {
     /// An attempt that ends gives up its locks and its place in their queues. So the next gets more time, or a
     /// transaction over many busy shards would starve.
-    pub(super) fn attempt_scale(&self) -> u32 {
+    pub(crate) fn attempt_scale(&self) -> u32 {
         4_u32.saturating_pow(self.0.load(Ordering::Relaxed))
     }
 
     /// Decodes an attempt's error. A coordinator that ran out of time may be cut off from the others, and never
     /// redirects: the next node is tried, and its handshake refreshes the leaders.
-    pub(super) fn failure(&self, inner: &Inner, status: &tonic::Status, node: &str) -> Failure {
+    pub(crate) fn failure(&self, inner: &Inner, status: &tonic::Status, node: &str) -> Failure {
         let failure = Failure::from_status(status, node);
         if !failure.is("TXN_UNAVAILABLE") {
             return failure;
