@@ -61,6 +61,7 @@ async fn python_package_and_flight_clients_pass_their_tests() {
         .env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
         .env("KVORUM_TEST_KVCTL", program())
         .env("KVORUM_TEST_ENDPOINTS", cluster.endpoints().join(","))
+        .env("KVORUM_TEST_REDIS", cluster.nodes[0].redis_address())
         .env("KVORUM_TEST_LAST_NODE_PID", cluster.nodes[2].pid().to_string())
         .env("KVORUM_TEST_SECURED", secured.nodes[0].address())
         .env("KVORUM_TEST_CERTIFICATES", files.path());

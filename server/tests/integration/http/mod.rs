@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod clients;
+mod collections;
 mod console;
 mod data;
 mod drops;

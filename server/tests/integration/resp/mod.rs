@@ -12,6 +12,7 @@ mod guarantees;
 mod large;
 mod libraries;
 mod pubsub;
+pub mod readers;
 mod scripts;
 mod tracking;
 mod valkey;

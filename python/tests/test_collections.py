@@ -1,0 +1,60 @@
+"""Collections, written through the Redis port, as the package and Arrow Flight see them."""
+
+import json
+import os
+import pickle
+
+import pytest
+import redis
+
+import kvorum
+from kvorum import Client, Collection, Keyspace
+
+PREFIX = "collections/"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _written(client: Client) -> None:
+    # The Redis client does not wait for the shard to elect a leader.
+    client.keyspace("default").get(PREFIX)
+    with redis.Redis.from_url(f"redis://{os.environ['KVORUM_TEST_REDIS']}", socket_timeout=30) as port:
+        port.hset(PREFIX + "a", "price", "1.50")
+        port.hset(PREFIX + "b", "price", "10")
+        port.hset(PREFIX + "wide", mapping={f"field-{field}": f"{field:020}" for field in range(1_500)})
+
+
+@pytest.fixture(scope="module")
+def accepting(endpoints: list[str]) -> Keyspace:
+    return kvorum.connect(endpoints, timeout=30, collections=True).keyspace("default")
+
+
+def test_reads_fail_without_the_option(client: Client) -> None:
+    keyspace = client.keyspace("default")
+    with pytest.raises(kvorum.InvalidRequest, match="collections/a.*collections=True"):
+        keyspace.get(PREFIX + "a")
+    with pytest.raises(kvorum.InvalidRequest, match="collections/a.*collections=True"):
+        keyspace.to_arrow(prefix=PREFIX, raw=True)
+    assert len(list(keyspace.scan(PREFIX, keys_only=True))) == 3
+    entry = client.transaction().get("default", PREFIX + "a").delete("default", PREFIX).commit().results[0].entry
+    assert entry is not None
+    assert not entry.has_value
+
+
+def test_entries_have_their_type_and_a_summary_is_no_value(accepting: Keyspace) -> None:
+    small, _, large = accepting.scan(PREFIX)
+    assert (json.loads(small.value), small.values) == ({"price": "1.50"}, [])
+    assert small.collection == Collection("hash", 1, False)
+    assert pickle.loads(pickle.dumps(large)).collection == Collection("hash", 1_500, True)
+    assert accepting.get(PREFIX + "a") == small.value
+    with pytest.raises(kvorum.InvalidRequest, match="1500 elements"):
+        accepting.get(PREFIX + "wide")
+
+
+def test_flight_has_fields_as_columns_and_raw_rows_with_their_type(client: Client, accepting: Keyspace) -> None:
+    with pytest.warns(kvorum.DataWarning, match="1 value left out.*collections/wide"):
+        table = client.keyspace("default").to_arrow(prefix=PREFIX)
+    assert table.column_names == ["_key", "price"]
+    assert table.sort_by("_key")["price"].to_pylist() == [1.5, 10.0, None]
+    raw = accepting.to_arrow(prefix=PREFIX, raw=True).sort_by("key")
+    assert raw["value"].to_pylist()[1:] == [b'{"price":"10"}', None]
+    assert (raw["collection"].to_pylist(), raw["count"].to_pylist()) == (["hash"] * 3, [1, 1, 1_500])

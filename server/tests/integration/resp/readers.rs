@@ -1,0 +1,224 @@
+//! Collections as the Rust library, plain gRPC, `kvctl` and SQL see them.
+
+use super::Redis;
+use crate::{
+    cluster::{Cluster, Kvd, calls, wait_until},
+    query::Fixture,
+};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kvorum_api::proto::{self, watch_client::WatchClient};
+use kvorum_client::{
+    Client, ClientError, CollectionKind, Condition, Entry, Options, ReadAt, Transport,
+    cache::CacheOptions,
+    txn::TxnError,
+    watch::{Event, Image},
+};
+use serde_json::{Value, json};
+use std::{fmt::Debug, fs, time::Duration};
+
+const WIDE_FIELDS: u64 = 1_500;
+const ITEM: &str = r#"{"price":"1.50"}"#;
+
+/// Writes two small hashes, a document, a small list and a large hash into `default`, in the order of their keys.
+pub fn fill(node: &Kvd) {
+    let mut redis = Redis::connect(node, 0);
+    // Each command can be repeated, should the shard not have a leader yet.
+    redis.wait_for("HSET a-item price 1.50", ":");
+    redis.wait_for("HSET b-item price 10 zip 00501", ":");
+    redis.wait_for(r#"SET c-document {"price":4}"#, "+OK");
+    redis.expect("RPUSH d-list x y", ":2");
+    let fields: Vec<String> = (1..WIDE_FIELDS).map(|field| format!("field-{field} {field:020}")).collect();
+    redis.wait_for(&format!("HSET e-wide price 1000 {}", fields.join(" ")), ":");
+}
+
+fn connect(cluster: &Cluster, transport: Transport) -> Client {
+    let options = Options { timeout: Duration::from_secs(30), transport, ..Options::default() };
+    Client::new(cluster.endpoints(), options).unwrap()
+}
+
+#[track_caller]
+fn assert_refused<T: Debug>(result: Result<T, ClientError>, key: &str) {
+    let error = result.unwrap_err();
+    let failure = error.failure().unwrap();
+    assert_eq!(failure.reason, "COLLECTION_NOT_ACCEPTED", "{error}");
+    assert!(failure.message.contains(key) && failure.message.contains("kv-collections"), "{error}");
+}
+
+async fn collect(scan: kvorum_client::Scan) -> Result<Vec<Entry>, ClientError> {
+    scan.await?.into_stream().try_collect().await
+}
+
+async fn check_reads_fail(client: &Client) {
+    let keyspace = client.keyspace("default");
+    let mut replies = keyspace.get_many(["c-document", "a-item"]).await;
+    assert_refused(replies.remove(1), "a-item");
+    assert_eq!(replies.remove(0).unwrap().entry.unwrap().collection(), None);
+    assert_refused(keyspace.get("e-wide").await, "e-wide");
+    assert_refused(keyspace.get("d-list").at(ReadAt::NewSnapshot).await, "d-list");
+    assert_refused(keyspace.history("d-list").await, "d-list");
+    assert_refused(collect(keyspace.scan()).await, "a-item");
+    assert_refused(collect(keyspace.scan().at(ReadAt::NewSnapshot)).await, "a-item");
+    let filtered = async { keyspace.scan().filter("price < 2").await?.into_stream().try_collect::<Vec<_>>().await };
+    assert_refused(Box::pin(filtered).await, "a-item");
+    let keys = collect(keyspace.scan().keys_only()).await.unwrap();
+    assert!(keys.len() == 5 && keys.iter().all(|entry| entry.values.is_empty()), "{keys:?}");
+    let read = client.transaction().get("default", "a-item");
+    let past = client.transaction().get("default", "a-item").at(ReadAt::NewSnapshot);
+    for transaction in [read, past] {
+        let Err(TxnError::Client(error)) = transaction.await else { panic!("a transaction read a collection") };
+        assert_refused::<()>(Err(error), "a-item");
+    }
+}
+
+async fn check_writes_omit_values(client: &Client, redis: &mut Redis) {
+    let keyspace = client.keyspace("default");
+    let error = keyspace.compare_and_set("a-item", ITEM, "text").await.unwrap_err();
+    let result = &error.not_applied().unwrap().answer.results[0];
+    assert!(result.previous_forgotten && result.previous.as_ref().is_none_or(|it| it.value.is_empty()), "{result:?}");
+    let error = keyspace.increment("a-item", 1).await.unwrap_err();
+    assert!(error.to_string().contains("holds a hash"), "{error}");
+    let checked = client.transaction().check("default", "a-item", Condition::Absent).await;
+    let Err(TxnError::NotCommitted(failed)) = checked else { panic!("{checked:?}") };
+    assert!(failed.value_forgotten && failed.current.as_ref().unwrap().value.is_empty(), "{failed:?}");
+
+    redis.wait_for("SADD f-set x", ":");
+    let committed = client.transaction().get("default", "f-set").delete("default", "f-set").await.unwrap();
+    assert!(committed.results[0].value_forgotten, "{committed:?}");
+    redis.wait_for("SADD f-set x", ":");
+    let written = keyspace.delete("f-set").return_previous().await.unwrap();
+    assert!(written.results[0].previous_forgotten, "{written:?}");
+}
+
+/// Two of the nodes forward the get.
+async fn check_plain_grpc(node: &Kvd) {
+    assert_eq!(calls::refusal(node.kv().get(calls::get("a-item")).await).reason, "COLLECTION_NOT_ACCEPTED");
+    let mut request = tonic::Request::new(calls::get("a-item"));
+    request.metadata_mut().insert("kv-collections", "1".parse().unwrap());
+    assert_eq!(node.kv().get(request).await.unwrap().into_inner().entry.unwrap().value, ITEM);
+
+    let keyspace = "default".to_owned();
+    let request = proto::WatchRequest { keyspace, key: "a-item".into(), initial: true, ..Default::default() };
+    let mut replies = WatchClient::new(node.channel()).watch(request).await.unwrap().into_inner();
+    let event = loop {
+        if let Some(event) = replies.message().await.unwrap().unwrap().events.pop() {
+            break event;
+        }
+    };
+    assert!(!event.has_value && event.entry.as_ref().unwrap().value.is_empty(), "{event:?}");
+}
+
+async fn first_image(client: &Client, key: &str) -> Image {
+    let mut events = client.keyspace("default").watch(key).initial().await.unwrap();
+    loop {
+        if let Event::Change(change) = events.next().await.unwrap().unwrap() {
+            return change.entry;
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_callers_that_opt_in_read_collections() {
+    let cluster = super::start(3).await;
+    fill(&cluster.nodes[0]);
+    let mut redis = Redis::connect(&cluster.nodes[1], 0);
+    for transport in [Transport::Stream, Transport::Unary] {
+        let client = connect(&cluster, transport);
+        Box::pin(check_reads_fail(&client)).await;
+        Box::pin(check_writes_omit_values(&client, &mut redis)).await;
+        assert_eq!(first_image(&client, "a-item").await, Image::NotKept);
+
+        let client = client.with_collections();
+        let reply = client.keyspace("default").get("a-item").await.unwrap();
+        assert_eq!(reply.values(), [ITEM]);
+        let small = reply.entry.unwrap().collection().unwrap();
+        assert_eq!((small.kind, small.count, small.is_summary), (CollectionKind::Hash, 1, false));
+        let entries = collect(client.keyspace("default").scan()).await.unwrap();
+        let large = entries[4].collection().unwrap();
+        assert_eq!((large.count, large.is_summary), (WIDE_FIELDS, true));
+        assert!(entries[4].whole_value().is_err());
+        assert_eq!(first_image(&client, "a-item").await.entry().unwrap().collection(), Some(small));
+    }
+    for node in &cluster.nodes {
+        check_plain_grpc(node).await;
+    }
+
+    // A cached string that becomes a collection is neither served on nor replaced by JSON.
+    let keyspace = connect(&cluster, Transport::Stream).with_collections().keyspace("default");
+    let cache = keyspace.near_cache(CacheOptions::default()).await.unwrap();
+    assert!(cache.get("c-document").await.unwrap().value.is_some());
+    redis.wait_for("RENAME d-list c-document", "+OK");
+    let is_refused = async || cache.get("c-document").await.is_err_and(|it| it.to_string().contains("holds a list"));
+    wait_until("the invalidation", async || is_refused().await.then_some(())).await;
+}
+
+#[tokio::test]
+async fn kvctl_shows_the_type_and_no_summary_as_a_value() {
+    let fixture = Fixture::start(1, "").await;
+    fill(&fixture.cluster.nodes[0]);
+    let small = fixture.run("get|a-item").await.ok();
+    assert!(small.out.trim() == ITEM && small.err.contains("hash of 1 element"), "{small:?}");
+    for line in ["get|e-wide", "get|e-wide|-o|raw", "scan|--prefix|e|-o|raw"] {
+        let run = fixture.run(line).await;
+        assert!(run.code == 5 && run.out.is_empty() && run.err.contains("hash of 1500 elements"), "{run:?}");
+    }
+    let table = fixture.run("scan").await.ok().out;
+    assert!(table.contains("d-list\t(list) [\"x\",\"y\"]\ne-wide\t(hash of 1500 elements, too large"), "{table}");
+
+    let file = fixture.cluster.root().join("get.jsonl");
+    fs::write(&file, r#"{"op":"get","key":"e-wide"}"#).unwrap();
+    let txn = format!("txn|{}", file.display());
+    let expected = json!({ "type": "hash", "count": WIDE_FIELDS, "summary": true });
+    for (line, pointer) in [
+        ("get|e-wide", ""),
+        ("scan|--prefix|e", ""),
+        ("watch|e-wide|--initial|--count|1", ""),
+        ("history|e-wide", "/versions/0"),
+        (txn.as_str(), "/results/0"),
+    ] {
+        let out = fixture.run(&format!("{line}|-o|json")).await.ok().out;
+        let document: Value = serde_json::from_str(out.lines().next().unwrap()).unwrap();
+        let entry = document.pointer(pointer).unwrap();
+        assert!(entry["collection"] == expected && entry["value"].is_null() && entry["values"].is_null(), "{out}");
+    }
+
+    fixture.run("del|--start|a|--end|f").await.ok();
+    assert_eq!(fixture.run("scan").await.ok().out, "");
+}
+
+/// Checks one query, and returns the source that answered it.
+async fn check_sum(client: &Client, filter: &str, at: Option<ReadAt>, expected: f64) -> String {
+    let mut query = client.keyspace("default").query(format!("SELECT sum(price) {filter}"));
+    if let Some(at) = at {
+        query = query.at(at);
+    }
+    let answer = query.await.unwrap();
+    assert_eq!(answer.rows[0][0].as_f64(), Some(expected), "{answer:?}");
+    let warnings: Vec<_> = answer.warnings.iter().map(|it| (it.values, it.example.as_str())).collect();
+    assert_eq!(warnings, [(1, "e-wide")], "{answer:?}");
+    answer.shards[0].source.clone()
+}
+
+#[tokio::test]
+async fn queries_see_the_fields_of_small_hashes_and_warn_of_large_ones() {
+    let fixture = Fixture::start(1, "").await;
+    let client = &fixture.client;
+    fill(&fixture.cluster.nodes[0]);
+    assert_eq!(check_sum(client, "", None, 15.5).await, "scan");
+    let rows = fixture.run("query|SELECT * WHERE _key < 'c' ORDER BY price DESC|--as|csv").await.ok();
+    assert_eq!(rows.out.lines().skip(1).collect::<Vec<_>>(), ["10.0,00501", "1.5,"], "{rows:?}");
+    let list = client.keyspace("default").query("SELECT len(_value) WHERE _key = 'd-list'").await.unwrap();
+    assert_eq!(list.rows[0][0].as_i64(), Some(2));
+
+    fixture.run("keyspace|alter|default|--columnar").await.ok();
+    fixture.mirrors_are("default", 1, "ready").await;
+    let before = client.create_snapshot(["default"]).await.unwrap().id;
+    let mut redis = Redis::connect(&fixture.cluster.nodes[0], 0);
+    redis.expect("HSET b-item price 20", ":0");
+    redis.expect("HSET e-wide price 2000", ":0");
+    assert_eq!(check_sum(client, "", None, 25.5).await, "mirror");
+    check_sum(client, "", Some(before.into()), 15.5).await;
+
+    fixture.run("index|create|default|price:f64").await.ok();
+    let is_from_index = async || check_sum(client, "WHERE price IN (1.5, 2000)", None, 1.5).await == "index";
+    wait_until("an answer from the index", async || is_from_index().await.then_some(())).await;
+}
