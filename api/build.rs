@@ -9,6 +9,7 @@ const FILES: &[&str] = &[
     "auth.proto",
     "backup.proto",
     "backup_records.proto",
+    "bounds.proto",
     "collections.proto",
     "diagnostics.proto",
     "drops.proto",

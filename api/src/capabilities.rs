@@ -95,6 +95,8 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("leases and locks", Yes, Refused),
         Capability::of("snapshots and history", Yes, Refused),
         Capability::of("indexes", Yes, Refused),
+        Capability::of("hashes, sets, sorted sets and lists", Yes, Refused),
+        Capability::of("bounds and a default time to live", Yes, Refused),
         Capability::of("merge rule lww", Refused, Default),
         Capability::of("merge rule siblings", Refused, Yes),
         Capability::of("merge rule counter", Refused, Yes),

@@ -12,6 +12,8 @@ pub use version_vector as vector;
 #[doc(hidden)]
 pub mod backoff;
 #[doc(hidden)]
+pub mod bound;
+#[doc(hidden)]
 pub mod byte_reader;
 pub mod capabilities;
 pub mod collection;

@@ -113,6 +113,9 @@ pub const HISTORY_KEEP_DAYS_MAX: u64 = 366;
 /// The lowest limit in bytes that a keyspace's history can have.
 pub const HISTORY_BYTES_MIN: u64 = 4 << 10;
 
+/// The least that a bound must leave for each shard of its keyspace, in bytes.
+pub const BOUND_SHARD_BYTES_MIN: u64 = 64 << 10;
+
 /// Indexes of one keyspace.
 pub const INDEXES_MAX: usize = 8;
 

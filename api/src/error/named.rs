@@ -34,8 +34,9 @@ impl Refused {
     pub fn collection_not_accepted(key: &[u8], kind: collection::Kind) -> Self {
         let shown = key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii();
         let problem = format!(
-            "key \"{shown}\" holds a {kind}, which this client cannot tell from a string: upgrade the client, or set \
-             the gRPC metadata {} to 1",
+            "key \"{shown}\" holds a {kind}, which this client would take for a string: opt in to collections (Rust: \
+             with_collections(); Python: collections=True; HTTP: ?collections=true; gRPC: the metadata {} set to 1), \
+             or upgrade kvctl",
             collection::HEADER
         );
         Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, problem }

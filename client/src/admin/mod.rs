@@ -9,6 +9,7 @@
 //! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
 
 mod backup;
+mod bounds;
 mod drops;
 pub mod events;
 pub mod gossip;
@@ -38,6 +39,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 pub use backup::{BackupPages, Backups};
+pub use bounds::{BoundDescription, BoundOptions, BoundSettings, ShardBound};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};

@@ -1,11 +1,36 @@
 //! Metrics of the Raft groups. None has labels.
 
+use kvorum_storage::{
+    Outcome,
+    txn::{Cause, TxnOutcome},
+};
 use metrics::counter;
 
 /// A log entry with `commands` commands was proposed.
 pub(crate) fn proposed(commands: usize) {
     counter!("kv_consensus_proposals_total").increment(1);
     counter!("kv_consensus_commands_total").increment(commands as u64);
+}
+
+/// A command that was proposed here had this outcome.
+pub(crate) fn evaluated(outcome: &Outcome) {
+    let is_out_of_memory = match outcome {
+        Outcome::OutOfMemory => true,
+        Outcome::Txn(outcome) => failure_cause(outcome) == Some(Cause::OutOfMemory),
+        _ => false,
+    };
+    if is_out_of_memory {
+        counter!("kv_consensus_out_of_memory_total").increment(1);
+    }
+}
+
+fn failure_cause(outcome: &TxnOutcome) -> Option<Cause> {
+    let verdict = match outcome {
+        TxnOutcome::Prepared { verdict, .. } => verdict,
+        TxnOutcome::Finished(finished) => &finished.verdict,
+        _ => return None,
+    };
+    verdict.as_ref().err().map(|failure| failure.cause)
 }
 
 /// A cross-shard batch was released.

@@ -18,7 +18,8 @@ use crate::replicator::{
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{
-    LogPosition, Mode, PlacementRange, ReadError, ReadLevel, Receipt, ShardId, Version, VersionVector, WriteError,
+    LogPosition, Mode, PlacementRange, ReadError, ReadLevel, Receipt, Refused, ShardId, Version, VersionVector,
+    WriteError,
 };
 use kvorum_storage::{
     CpShard, Outcome, StorageError, WriteCommand,
@@ -71,7 +72,7 @@ fn to_write_result(
     Ok(WriteResult { outcome, receipt })
 }
 
-/// The error for a write or a transaction command that was not evaluated.
+/// The error for a write or a transaction command that was not evaluated, or for which there is no room.
 pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
     let shard = group.core.shard_id();
     if matches!(outcome, Outcome::RequestIdExpired { why: RequestExpiry::TooOld })
@@ -88,6 +89,7 @@ pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
             let why = "a key of the write is outside this shard's range".to_owned();
             return WriteError::StaleEpoch { shard, epoch: *epoch, why };
         }
+        Outcome::OutOfMemory => return Refused::out_of_memory(shard).into(),
         Outcome::Written { .. } | Outcome::Txn(_) => "it was used for another kind of request",
         Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } | Outcome::Locked(_) => {
             unreachable!("not the final outcome of a request")

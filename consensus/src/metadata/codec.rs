@@ -9,8 +9,9 @@
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
-//!            │                                   the drop state, format 6 the history settings (3 × 8), and
-//!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type
+//!            │                                   the drop state, format 6 the history settings (3 × 8),
+//!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type, and
+//!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
@@ -33,7 +34,7 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    DropState, HistoryOptions, KeyspaceOptions,
+    BoundOptions, DropState, HistoryOptions, KeyspaceOptions,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -62,7 +63,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 7;
+const ROW_FORMAT_MAX: u8 = 8;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -195,6 +196,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.bound != BoundOptions::default() => 8,
             Row::Keyspace(row) if !row.options.indexes.is_empty() => 7,
             Row::Keyspace(row) if row.options.history != HistoryOptions::default() => 6,
             Row::Keyspace(row) if row.options.drop != DropState::default() => 5,
@@ -328,11 +330,15 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 7 {
         row.options.indexes.put(writer);
     }
+    if format >= 8 {
+        row.options.bound.put(writer);
+        row.options.bound_shares.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6 | 7) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -353,6 +359,10 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 7 {
         row.options.indexes = Field::get(reader)?;
+    }
+    if format >= 8 {
+        row.options.bound = Field::get(reader)?;
+        row.options.bound_shares = Field::get(reader)?;
     }
     Ok(row)
 }
@@ -898,7 +908,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn drop_state_and_history_golden_bytes() {
+    fn drop_state_history_and_bound_golden_bytes() {
         let dropped = crate::metadata::UndoableDrop { at_ms: 7, left_ms: 9, is_forced: true, is_name_reused: false };
         let state = DropState { is_protected: false, epoch: 3, dropped: Some(dropped) };
         let state_bytes = [0, 0, 0, 0, 0, 0, 0, 0, 3, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0];
@@ -918,9 +928,18 @@ pub(super) mod tests {
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
 
         with_history.options.history = HistoryOptions { keep_ms: 1, bytes_max: 2, changed_ms: 3 };
+        let mut with_bound = with_history.clone();
         let row = Row::Keyspace(with_history);
         let expected =
             [&[6], &format_4[1..], &state_bytes, [1_u64, 2, 3].map(u64::to_be_bytes).as_flattened()].concat();
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
+
+        with_bound.options.bound = BoundOptions { bytes_max: 4, default_ttl_ms: 5, changed_ms: 6 };
+        with_bound.options.bound_shares.insert(ShardId(7), 3);
+        let tail = kvorum_storage::golden::golden("u32:0 u64:4 u64:5 u64:6 u32:1 u64:7 u64:3");
+        let expected = [&[8][..], &row.encode()[1..], &tail[..]].concat();
+        let row = Row::Keyspace(with_bound);
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
     }

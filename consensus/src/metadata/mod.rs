@@ -7,6 +7,7 @@
 //! **Invariant.** The revision only grows, and two nodes at the same revision have the same map. A node acts on the
 //! newest map it has; no acknowledged write depends on that being the latest.
 
+mod bound;
 pub mod codec;
 pub mod model;
 mod options;
@@ -16,6 +17,7 @@ pub mod service;
 mod wire;
 
 pub use crate::config::METADATA_SHARD;
+pub use bound::{BoundOptions, ShardFill, check_bound, divide};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
@@ -37,6 +39,7 @@ pub(crate) use service::report_operator_result;
 pub use service::{MetadataError, MetadataService};
 
 use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
+use std::collections::BTreeMap;
 
 /// The keyspace of the metadata.
 pub const METADATA_KEYSPACE: KeyspaceId = KeyspaceId(0);
@@ -69,6 +72,24 @@ pub enum MetadataCommand {
         keep_ms: Option<u64>,
         /// See [`HistoryOptions::bytes_max`].
         bytes_max: Option<u64>,
+    },
+    /// Changes the bound or the default time to live of a CP keyspace. `None` keeps a value, and 0 removes it.
+    ConfigureBound {
+        /// Its name.
+        name: String,
+        /// See [`BoundOptions::bytes_max`].
+        bytes_max: Option<u64>,
+        /// See [`BoundOptions::default_ttl_ms`].
+        default_ttl_ms: Option<u64>,
+    },
+    /// Divides a keyspace's bound among its shards.
+    ShareBound {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// The [`BoundOptions::changed_ms`] of the bound that is divided. If that has changed, nothing happens.
+        changed_ms: u64,
+        /// The bytes of every shard.
+        shares: BTreeMap<ShardId, u64>,
     },
     /// Adds an index to a CP keyspace.
     CreateIndex {

@@ -1,9 +1,11 @@
 //! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! and history and indexes, which need version 5.
+//! and history, indexes and the bound, which need version 5.
 
-use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid};
+use super::{
+    BoundOptions, ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid,
+};
 use kvorum_api::{
-    AdminError, Mode, RowCachePolicy,
+    AdminError, Mode, RowCachePolicy, ShardId,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
     snapshot::HISTORY_BYTES_DEFAULT,
@@ -18,6 +20,7 @@ use kvorum_storage::{
     index::{self, IndexSpec},
     record,
 };
+use std::collections::BTreeMap;
 
 /// The first feature version in which every node knows these options.
 const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
@@ -53,6 +56,10 @@ pub struct KeyspaceOptions {
     pub history: HistoryOptions,
     /// In order of creation. Encoded as `drop` is.
     pub indexes: Vec<IndexSpec>,
+    /// As `drop`.
+    pub bound: BoundOptions,
+    /// Each shard's part of the bound in bytes; empty = equal parts. Encoded as `drop` is.
+    pub bound_shares: BTreeMap<ShardId, u64>,
 }
 
 /// How much of its past a CP keyspace keeps.
@@ -157,8 +164,7 @@ impl KeyspaceOptions {
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
         let row_cache = options.row_cache.unwrap_or(self.row_cache);
         let is_restoring = self.is_restoring || options.is_restoring;
-        let indexes = self.indexes.clone();
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, indexes, ..*self })
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..self.clone() })
     }
 }
 
@@ -182,9 +188,7 @@ impl Field for KeyspaceOptions {
             schema: Field::get(reader)?,
             is_restoring: flags & IS_RESTORING != 0,
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
-            drop: DropState::default(),
-            history: HistoryOptions::default(),
-            indexes: Vec::new(),
+            ..KeyspaceOptions::default()
         };
         if flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
             return Err(reader.format_error("a backup at time 0"));
@@ -248,7 +252,7 @@ pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> 
     require_version(map, FEATURE_VERSION_MIN, field)
 }
 
-fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
+pub(super) fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
     if map.feature_version >= needed {
         return Ok(());
     }

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 34] = [
+const FIELDS: [&str; 36] = [
     "name",
     "mode",
     "shard_by",
@@ -72,6 +72,8 @@ const FIELDS: [&str; 34] = [
     "history",
     "history_bytes_max",
     "index",
+    "max_bytes",
+    "default_ttl",
 ];
 
 /// A request to a metadata replica.
@@ -204,6 +206,8 @@ tagged!(MetadataCommand {
     23 => ConfigureHistory { name, keep_ms, bytes_max },
     24 => CreateIndex { keyspace, field, kind },
     25 => DropIndex { keyspace, field },
+    26 => ConfigureBound { name, bytes_max, default_ttl_ms },
+    27 => ShareBound { keyspace, changed_ms, shares },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -712,6 +716,10 @@ mod tests {
         let create = Command::CreateIndex { keyspace: "k".into(), field: "f".into(), kind: "t".into() };
         assert_command_bytes(create, "24 text:k text:f text:t");
         assert_command_bytes(Command::DropIndex { keyspace: "k".into(), field: "f".into() }, "25 text:k text:f");
+        let bound = Command::ConfigureBound { name: "k".into(), bytes_max: Some(5), default_ttl_ms: None };
+        assert_command_bytes(bound, "26 text:k 1 u64:5 0");
+        let shares = Command::ShareBound { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };
+        assert_command_bytes(shares, "27 u32:2 u64:3 u32:1 u64:4 u64:5");
     }
 
     #[test]

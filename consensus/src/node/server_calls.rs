@@ -28,6 +28,8 @@ pub enum Topic {
     IndexProgress = 2,
     /// The body is a request of Redis Pub/Sub: published messages, the end of an idle lease, or a listing.
     RedisPubSub = 3,
+    /// The body lists keyspaces. The answer is what the node's replicas hold of their bound.
+    BoundUsage = 4,
 }
 
 type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;

@@ -67,8 +67,10 @@ impl Trace {
 
     fn add_writes(&mut self, part: &Part) {
         for (_, step) in &part.steps {
-            if let Step::Write(Table::Data, operation) = step {
-                self.add_key(operation.key());
+            match step {
+                Step::Write(Table::Data, operation) => self.add_key(operation.key()),
+                Step::PutCollection(put) => self.add_key(&put.key),
+                _ => {}
             }
         }
     }

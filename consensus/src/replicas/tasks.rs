@@ -110,7 +110,7 @@ impl ReplicaRegistry {
             let is_idle = replica.hibernation.is_due(idle_after);
             let may_hibernate =
                 !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
-            is_ours && may_hibernate && is_idle && !replica.shard.needs_leader()
+            is_ours && may_hibernate && is_idle && !replica.shard.needs_leader() && !replica.shard.state().has_cleanup()
         });
         for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
             let instances = self.instances.clone();
@@ -264,11 +264,14 @@ impl CpReplica {
     }
 }
 
-/// The settings to log, if any. An older map must roll back neither the feature version nor the history.
+/// The settings to log, if any. An older map must not roll back the feature version, the history or the bound.
 fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> {
     let mut desired = desired.clone();
     if desired.history.changed_ms < applied.history.changed_ms {
         desired.history = applied.history;
+    }
+    if desired.bounds.changed_ms < applied.bounds.changed_ms {
+        desired.bounds = applied.bounds;
     }
     if desired.feature_version < applied.feature_version || desired == *applied { None } else { Some(desired) }
 }

@@ -10,6 +10,7 @@ pub enum Keyspace {
     /// Create a keyspace and wait until its shards are ready
     Create(Create),
     /// Change a keyspace's settings; omitted ones stay unchanged
+    #[command(visible_alias = "update")]
     Alter(Alter),
     /// Show a keyspace's settings and shards
     Describe(Name),
@@ -61,6 +62,8 @@ pub struct KeyspaceFlags {
     pub options: crate::commands::keyspace::options::OptionFlags,
     #[command(flatten)]
     pub history: crate::commands::keyspace::history::HistoryFlags,
+    #[command(flatten)]
+    pub bound: crate::commands::keyspace::bound::BoundFlags,
 }
 
 #[derive(Debug, Args)]

@@ -74,17 +74,17 @@ impl KeyspaceStats {
 }
 
 /// The series of one metric in the Prometheus text format.
-struct Family {
+pub(crate) struct Family {
     name: &'static str,
-    text: String,
+    pub(crate) text: String,
 }
 
 impl Family {
-    fn new(name: &'static str, kind: &str) -> Family {
+    pub(crate) fn new(name: &'static str, kind: &str) -> Family {
         Family { name, text: format!("# TYPE {name} {kind}\n") }
     }
 
-    fn add(&mut self, suffix: &str, labels: impl std::fmt::Display, value: impl std::fmt::Display) {
+    pub(crate) fn add(&mut self, suffix: &str, labels: impl std::fmt::Display, value: impl std::fmt::Display) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "{}{suffix}{{{labels}}} {value}", self.name);
     }

@@ -9,8 +9,8 @@ use crate::{
     services::{
         ServerContext,
         admin::{
-            AdminCall, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery, repair,
-            snapshots, upgrade,
+            AdminCall, bounds, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery,
+            repair, snapshots, upgrade,
         },
         auth, backup,
         snapshot::point_read,
@@ -120,6 +120,14 @@ serve! {
             collection::refuse(reply.versions.iter().filter_map(|it| it.entry.as_ref())).map_err(Error::from)?;
         }
         Ok(Response::new(reply))
+    }
+}
+
+serve! {
+    proto::bounds_server::Bounds {
+        configure_bound(ConfigureBoundRequest) -> BoundSettings = bounds::configure;
+        describe_bound(DescribeBoundRequest) -> BoundDescription = bounds::describe;
+        list_bounds(ListBoundsRequest) -> ListBoundsReply = bounds::list;
     }
 }
 

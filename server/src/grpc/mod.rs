@@ -21,7 +21,7 @@ use crate::{
 };
 use futures::stream::BoxStream;
 use kvorum_api::proto::{
-    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer,
+    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
     history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
     kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
@@ -61,6 +61,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(SnapshotsServer::new(admin.clone()))
         .add_service(HistoryServer::new(admin.clone()))
         .add_service(IndexesServer::new(admin.clone()))
+        .add_service(BoundsServer::new(admin.clone()))
         .add_service(AuthServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(DropsServer::new(admin.clone()))

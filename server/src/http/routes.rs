@@ -116,6 +116,7 @@ const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
 pub const KEY_IN_QUERY: &str = "/v1/keyspaces/{keyspace}/key";
 const VERSIONS: &str = "/v1/keyspaces/{keyspace}/versions";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
+const BOUND: &str = "/v1/keyspaces/{keyspace}/bound";
 const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
@@ -205,6 +206,9 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/drops", "Drops/ListDrops", "", "List the dropped and the protected keyspaces"),
     admin("POST", "/v1/drops/purge", "Drops/Purge", "", "Free the space of a dropped keyspace"),
     admin("GET", "/v1/keyspaces/{keyspace}/history", "History/DescribeHistory", "keyspace", "How much history is kept"),
+    admin("GET", BOUND, "Bounds/DescribeBound", "keyspace", "A keyspace's bound, used bytes and evictions"),
+    admin("POST", BOUND, "Bounds/ConfigureBound", "keyspace", "Change the bound or the default time to live"),
+    admin("GET", "/v1/bounds", "Bounds/ListBounds", "", "List the bounds and default times to live"),
     admin("GET", INDEXES, "Indexes/ListIndexes", "keyspace", "List a keyspace's indexes and their progress"),
     admin("POST", INDEXES, "Indexes/CreateIndex", "keyspace", "Create an index on a JSON field"),
     admin("POST", "/v1/keyspaces/{keyspace}/indexes/drop", "Indexes/DropIndex", "keyspace", "Drop an index"),

@@ -27,7 +27,7 @@ use crate::{
     },
     run::startup::{Fatal, StartupInfo, node_config::node_config, random_number},
     services::{
-        ServerContext,
+        ServerContext, bounds,
         events::{self, NodeObserver},
         hints, index,
         query::Queries,
@@ -110,6 +110,7 @@ impl Server {
         let indexing = index::indexing(random_number()?);
         let node = Node::start_with_indexing(env.clone(), node_config, indexing).await.map_err(Fatal::of)?;
         index::serve_progress(&node);
+        bounds::serve_usage(&node);
         let env = Env { clock: node.clock(), ..env };
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
@@ -258,6 +259,7 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     tasks.spawn(follow_map(frontend.clone(), peer_tls.clone()));
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
+    tasks.spawn(bounds::divide_bounds(frontend.clone()));
     tasks.spawn(crate::services::row_cache::follow_policies(
         env.engine.clone(),
         env.blocking.clone(),

@@ -7,13 +7,14 @@
 //!   answer   │ 1 │ count (4) │ (shard (8) │ index (8) │ ready (1) │ rows (8) │ indexed (8) │ left out (8)) …
 //! ```
 
+use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_analytics::{
     LogicalType,
     keyspace::{self, Extractor},
 };
 use kvorum_api::{KeyspaceId, NodeId, ShardId};
-use kvorum_consensus::{Node, metadata::ClusterMap, node::Topic};
+use kvorum_consensus::{Node, node::Topic};
 use kvorum_storage::{
     codec::field,
     index::{Extracted, IndexProgress, IndexSpec, Indexing, TermExtractor},
@@ -88,28 +89,38 @@ fn local_progress(node: &Node, keyspaces: &BTreeSet<KeyspaceId>) -> NodeProgress
     all
 }
 
-/// Asks the nodes that hold replicas of these keyspaces. Those that do not answer within `timeout` are left out.
-pub async fn cluster_progress(
+/// Sends the keyspaces' ids to the other nodes that hold replicas of them. Returns the answers that came in time.
+pub(super) async fn ask_holders(
     node: &Node,
     me: NodeId,
-    map: &ClusterMap,
+    topic: Topic,
     keyspaces: &BTreeSet<KeyspaceId>,
     timeout: Duration,
-) -> BTreeMap<NodeId, NodeProgress> {
+) -> BTreeMap<NodeId, Bytes> {
+    let map = node.map();
     let shards = map.shards.values().filter(|row| keyspaces.contains(&row.keyspace));
     let mut others: BTreeSet<NodeId> = shards.flat_map(|row| &row.replicas).map(|replica| replica.node).collect();
     others.retain(|other| *other != me && !node.liveness().is_lost(*other));
     let request = field::encode(FORMAT, keyspaces);
     let mut calls = Vec::with_capacity(others.len());
     for other in &others {
-        calls.push(node.server_calls().call(*other, Topic::IndexProgress, &request, timeout));
+        calls.push(node.server_calls().call(*other, topic, &request, timeout));
     }
     let answers = join_all(calls).await;
+    others.into_iter().zip(answers).filter_map(|(other, answer)| Some((other, answer.ok()?))).collect()
+}
+
+/// Asks the nodes that hold replicas of these keyspaces. Those that do not answer within `timeout` are left out.
+pub async fn cluster_progress(
+    node: &Node,
+    me: NodeId,
+    keyspaces: &BTreeSet<KeyspaceId>,
+    timeout: Duration,
+) -> BTreeMap<NodeId, NodeProgress> {
+    let answers = ask_holders(node, me, Topic::IndexProgress, keyspaces, timeout).await;
     let mut all = BTreeMap::from([(me, local_progress(node, keyspaces))]);
-    for (other, answer) in others.into_iter().zip(answers) {
-        if let Ok(answer) = answer
-            && let Ok(progress) = field::decode::<NodeProgress, _>("index progress", answer, FORMAT)
-        {
+    for (other, answer) in answers {
+        if let Ok(progress) = field::decode::<NodeProgress, _>("index progress", answer, FORMAT) {
             all.insert(other, progress);
         }
     }

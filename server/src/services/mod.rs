@@ -4,6 +4,7 @@
 pub mod admin;
 pub mod auth;
 pub mod backup;
+pub mod bounds;
 mod context;
 mod describe;
 pub mod events;

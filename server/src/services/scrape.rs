@@ -1,6 +1,7 @@
 //! The metrics page. The statistics that the journal, the engine and the replicas keep are read at scrape time.
 
 use super::{
+    bounds,
     context::ServerContext,
     describe::{self, role_name},
     index, query, row_cache,
@@ -16,9 +17,10 @@ use metrics::{counter, gauge};
 use std::collections::BTreeMap;
 
 /// Exported from 0 on, since Prometheus sees no increase in the first sample of a series.
-const ALERTING_COUNTERS: [&str; 5] = [
+const ALERTING_COUNTERS: [&str; 6] = [
     "kv_consensus_elections_won_total",
     "kv_consensus_hash_mismatches_total",
+    "kv_consensus_out_of_memory_total",
     "kv_server_audit_dropped_total",
     "kv_server_log_dropped_total",
     "kv_server_slow_requests_total",
@@ -31,7 +33,8 @@ pub fn page(context: &ServerContext, sizes: &BTreeMap<ShardId, u64>) -> String {
     collect(context);
     row_cache::record_metrics(engine);
     let keyspaces = keyspace_stats::render(&frontend.router.table(), engine, sizes, frontend.access.now_ms());
-    with_aliases(with_help(&[context.recorder.render(), keyspaces].concat()))
+    let bounds = bounds::render_metrics(&frontend.node);
+    with_aliases(with_help(&[context.recorder.render(), keyspaces, "\n".to_owned(), bounds].concat()))
 }
 
 /// Copies the statistics that other components keep into the recorder.

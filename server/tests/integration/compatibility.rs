@@ -279,6 +279,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
         query(rest).await.refused(&["kvctl cluster upgrade finalize"]);
     }
     run("index|create|notes|n:i64").await.refused(&["kvctl cluster upgrade finalize"]);
+    run("keyspace|alter|notes|--max-bytes|1GiB").await.refused(&["kvctl cluster upgrade finalize"]);
     let file = cluster.root().join("large.jsonl");
     fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();
     let large_txn = format!("-k|notes|txn|{}", file.display());

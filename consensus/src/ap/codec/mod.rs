@@ -311,7 +311,8 @@ mod tests {
             let expires_ms = None;
             let number = 0;
             let rule = MergeRule::Lww;
-            let newer = known_digest.map(|stamp| Entry { number, rule, ..Entry::plain(a_version(stamp), value, expires_ms) });
+            let plain = |stamp| Entry::plain(a_version(stamp), value, expires_ms);
+            let newer = known_digest.map(|stamp| Entry { number, rule, ..plain(stamp) });
             let covers = Arc::new(a_vector(last));
             let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers };
             prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response.clone()));

@@ -7,7 +7,10 @@ use super::{
     queue::{AppliedCommand, ProposalQueue, ProposalResult},
     reply_handle::ProposalOutcome,
 };
-use crate::cp::state::{GroupState, RaftRole};
+use crate::cp::{
+    replication::full_follower::is_recording,
+    state::{GroupState, RaftRole},
+};
 use bytes::Bytes;
 use kvorum_api::{Effect, WriteError};
 use kvorum_storage::{
@@ -82,9 +85,13 @@ impl WritePath {
         }
     }
 
-    /// One round of TTL expiry: the leader proposes `expire` if a key, a hold or some history is due.
+    /// One round of TTL expiry: the leader proposes `expire` if a key, a hold or some history is due. The same command
+    /// takes a step of cleanup: it sweeps garbage pages, counts rows for a new bound, and evicts down to a lower one.
     pub(crate) async fn expire_due(&self) {
-        if !self.core.is_leading() || !self.core.is_electable.load(Ordering::Relaxed) {
+        if !self.core.is_leading() {
+            return;
+        }
+        if !self.core.is_electable.load(Ordering::Relaxed) && !self.can_free_full_disk() {
             return;
         }
         if self.core.store.shard.state().settings.is_none() {
@@ -110,6 +117,12 @@ impl WritePath {
                 }
             }
         }
+    }
+
+    /// Deleting a large collection or lowering a bound frees its space only in later steps of cleanup.
+    fn can_free_full_disk(&self) -> bool {
+        let is_full = self.core.context.health.causes().disk_full.is_some();
+        is_full && self.core.store.shard.state().has_cleanup() && !is_recording(&self.core)
     }
 
     /// Proposes new settings. Does nothing until the initial settings are applied.

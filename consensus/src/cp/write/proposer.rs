@@ -182,7 +182,7 @@ impl Proposer {
                 && matches!(self.core.role(), RaftRole::Leader { .. })
                 && let Some(why) = causes.disk_full.or_else(|| self.core.no_space_reason())
             {
-                if needs_disk_space(command) && !self.changes_history(command) {
+                if needs_disk_space(command) && !self.changes_retention(command) {
                     return Some(WriteError::DiskFull { why });
                 }
                 if deletes_keys(command) && is_recording_by_request(&self.core) {
@@ -204,10 +204,11 @@ impl Proposer {
         }
     }
 
-    /// Deletes free no space while history keeps their rows, so it must be possible to shorten that on a full disk.
-    fn changes_history(&self, command: &Command) -> bool {
+    /// Shortening the history and lowering the bound free space, so they must be possible on a full disk.
+    fn changes_retention(&self, command: &Command) -> bool {
         let Command::Configure(settings) = command else { return false };
-        self.core.store.shard.state().settings.is_some_and(|applied| applied.history != settings.history)
+        let Some(applied) = self.core.store.shard.state().settings else { return false };
+        applied.history != settings.history || applied.bounds != settings.bounds
     }
 
     /// Proposes a batch and delivers each command's result. Returns the number of commands.
@@ -275,6 +276,7 @@ impl Proposer {
         if has_deletes {
             self.core.pending_deletes.record(log_id.index);
         }
+        applied_result.outcomes.iter().for_each(metrics::evaluated);
         let position = position(&log_id);
         let outcomes = applied_result.outcomes.into_iter().skip(usize::from(ends_holds));
         Ok(outcomes.map(|outcome| AppliedCommand { outcome, position }).collect())
@@ -362,12 +364,16 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Expire { .. } => false,
         Command::Configure(_) => true,
         Command::Txn(command) => match &**command {
-            TxnCommand::Load { .. } => true,
+            TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } => true,
             // A hold would keep the rows that deletes are meant to free.
             TxnCommand::History(HistoryCommand::Keep { .. }) => true,
             // Ending a transaction or a lease must be possible on a full disk.
             other => other.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
-                matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))
+                matches!(
+                    step,
+                    Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. })
+                        | Step::PutCollection(_)
+                )
             }),
         },
     }

@@ -7,7 +7,7 @@ pub mod drop_state;
 pub mod operator;
 pub mod recovery;
 
-use super::METADATA_SHARD;
+use super::{METADATA_SHARD, bound};
 use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
@@ -394,7 +394,7 @@ impl ClusterMap {
         shards
     }
 
-    fn shard_count(&self, keyspace: KeyspaceId) -> usize {
+    pub(super) fn shard_count(&self, keyspace: KeyspaceId) -> usize {
         self.shards.values().filter(|row| row.keyspace == keyspace).count()
     }
 
@@ -423,6 +423,6 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(|| map.shard_count(keyspace.id)),
-        bounds: Default::default(),
+        bounds: bound::shard_settings(map, keyspace, shard.shard),
     }
 }

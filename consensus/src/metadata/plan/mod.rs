@@ -10,6 +10,7 @@ pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
 mod backup;
+mod bound;
 mod history;
 mod index;
 mod keyspace_drop;
@@ -69,6 +70,12 @@ pub fn plan(
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
         MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
             builder.configure_history(name, *keep_ms, *bytes_max, now_ms)?;
+        }
+        MetadataCommand::ConfigureBound { name, bytes_max, default_ttl_ms } => {
+            builder.configure_bound(name, *bytes_max, *default_ttl_ms, now_ms)?;
+        }
+        MetadataCommand::ShareBound { keyspace, changed_ms, shares } => {
+            builder.share_bound(*keyspace, *changed_ms, shares, now_ms)?;
         }
         MetadataCommand::CreateIndex { keyspace, field, kind } => builder.create_index(keyspace, field, kind)?,
         MetadataCommand::DropIndex { keyspace, field } => builder.drop_index(keyspace, field)?,

@@ -72,6 +72,8 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::Recover(_)
         | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::ConfigureHistory { .. }
+        | MetadataCommand::ConfigureBound { .. }
+        | MetadataCommand::ShareBound { .. }
         | MetadataCommand::CreateIndex { .. }
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::RecordBackup(_)

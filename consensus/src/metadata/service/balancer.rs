@@ -97,9 +97,11 @@ impl MetadataService {
             let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
             let rows: Vec<_> = held.clone().map(|row| keys::data_range(row.keyspace, &row.range)).collect();
             let undo_rows: Vec<_> = held.clone().map(|row| keys::history_range(row.keyspace, &row.range)).collect();
+            let pages: Vec<_> = held.clone().map(|row| keys::pages_range(row.keyspace, &row.range)).collect();
             let rows = engine.estimate(ColumnFamily::Data, &rows);
             let undo_rows = engine.estimate(ColumnFamily::History, &undo_rows);
-            held.zip(rows).zip(undo_rows).map(|((row, rows), undo_rows)| (row.shard, rows + undo_rows)).collect()
+            let pages = engine.estimate(ColumnFamily::Locks, &pages);
+            held.enumerate().map(|(at, row)| (row.shard, rows[at] + undo_rows[at] + pages[at])).collect()
         };
         self.env.blocking.run(local_shard_sizes).await
     }

@@ -509,6 +509,8 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::Recover(_)
         | MetadataCommand::Drop(_)
         | MetadataCommand::ConfigureHistory { .. }
+        | MetadataCommand::ConfigureBound { .. }
+        | MetadataCommand::ShareBound { .. }
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => true,

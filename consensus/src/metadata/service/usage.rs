@@ -1,7 +1,7 @@
 //! Counts the bytes of keyspaces that have a quota.
 //!
 //! The engine's estimates include overwritten and deleted rows until a compaction, so deleting would not make room.
-//! Each node therefore counts the rows of its own replicas, and a shard's size is that of its largest replica.
+//! Each node therefore counts the rows and pages of its own replicas, and a shard's size is that of its largest.
 
 use super::MetadataService;
 use crate::metadata::wire::{MetadataRequest, MetadataResponse};
@@ -40,7 +40,9 @@ impl MetadataService {
         let shards = || map.shards.values().filter(|row| keyspaces.contains(&row.keyspace));
         let mut local = BTreeMap::new();
         for row in shards().filter(|row| map.replica_on(row.shard, self.me).is_some()) {
-            local.insert(row.shard, self.count_range(keys::data_range(row.keyspace, &row.range)).await?);
+            let rows = self.count_range(ColumnFamily::Data, keys::data_range(row.keyspace, &row.range)).await?;
+            let pages = self.count_range(ColumnFamily::Locks, keys::pages_range(row.keyspace, &row.range)).await?;
+            local.insert(row.shard, rows + pages);
         }
         self.counted_bytes.lock().clone_from(&local);
         let holders: BTreeSet<_> = shards().flat_map(|row| &row.replicas).map(|replica| replica.node).collect();
@@ -60,14 +62,14 @@ impl MetadataService {
         Ok(usage)
     }
 
-    async fn count_range(&self, range: KeyRange) -> Result<u64, StorageError> {
+    async fn count_range(&self, column: ColumnFamily, range: KeyRange) -> Result<u64, StorageError> {
         let mut total = 0;
         let mut rest = Some(range);
         while let Some(range) = rest {
             let engine = Arc::clone(&self.env.engine);
             let started = Instant::now();
             let page = move || {
-                let mut cursor = engine.view().cursor(ColumnFamily::Data, range.clone(), Direction::Forward);
+                let mut cursor = engine.view().cursor(column, range.clone(), Direction::Forward);
                 let mut bytes = 0;
                 while let Some((key, value)) = cursor.next()? {
                     if bytes >= PAGE_BYTES {

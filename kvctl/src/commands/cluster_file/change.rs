@@ -11,7 +11,7 @@ use crate::{
 };
 use kvorum_client::{
     Client, ClientError,
-    admin::{DropOptions, KeyspaceDescription},
+    admin::{BoundOptions, DropOptions, KeyspaceDescription},
     auth::Grant,
     snapshot::HistoryOptions,
 };
@@ -31,6 +31,7 @@ pub enum Action {
     CreateKeyspace(Box<Settings>, Vec<(&'static str, Value)>),
     AlterKeyspace(Box<Settings>, Vec<Difference>),
     ConfigureHistory(HistoryOptions, Vec<Difference>),
+    ConfigureBound(BoundOptions, Vec<Difference>),
     CreateIndex(Definition),
     DropIndex(Definition),
     Protect(bool),
@@ -87,7 +88,9 @@ impl Change {
                 let values: Vec<String> = values.iter().map(|(key, value)| format!("{key} {}", flow(value))).collect();
                 format!("+ create keyspace {name}: {}", values.join(", "))
             }
-            Action::AlterKeyspace(_, differences) | Action::ConfigureHistory(_, differences) => {
+            Action::AlterKeyspace(_, differences)
+            | Action::ConfigureHistory(_, differences)
+            | Action::ConfigureBound(_, differences) => {
                 let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
                 format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
             }
@@ -119,7 +122,9 @@ impl Change {
             Action::CreateKeyspace(_, values) => {
                 ("create_keyspace", json!({ "settings": Value::from_iter(values.clone()) }))
             }
-            Action::AlterKeyspace(_, differences) | Action::ConfigureHistory(_, differences) => {
+            Action::AlterKeyspace(_, differences)
+            | Action::ConfigureHistory(_, differences)
+            | Action::ConfigureBound(_, differences) => {
                 let settings = differences.iter().map(|it| (it.setting, json!({ "from": it.from, "to": it.to })));
                 ("alter_keyspace", json!({ "settings": Value::from_iter(settings) }))
             }
@@ -160,6 +165,7 @@ impl Change {
             Action::CreateKeyspace(..)
                 | Action::AlterKeyspace(..)
                 | Action::ConfigureHistory(..)
+                | Action::ConfigureBound(..)
                 | Action::CreateIndex(_)
                 | Action::DropIndex(_)
                 | Action::Protect(_)
@@ -183,6 +189,10 @@ impl Change {
             }
             Action::ConfigureHistory(options, _) => {
                 admin.configure_history(name, *options).await?;
+                return Ok(());
+            }
+            Action::ConfigureBound(options, _) => {
+                admin.configure_bound(name, *options).await?;
                 return Ok(());
             }
             Action::CreateIndex(index) => {

@@ -5,12 +5,12 @@
 
 use crate::{
     args::{Alter, Create},
-    commands::keyspace::{history, level_text, spec},
+    commands::keyspace::{bound, history, level_text, spec},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
 use kvorum_client::{
-    admin::{KeyspaceOptions, KeyspaceSpec},
+    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -33,6 +33,15 @@ pub fn names() -> Vec<&'static str> {
 /// Whether the setting is one of the history's, which have a request of their own.
 pub fn is_of_history(name: &str) -> bool {
     matches!(name, "history" | "history-bytes-max")
+}
+
+/// Whether the setting is the bound or the default time to live, which have a request of their own too.
+pub fn is_of_bound(name: &str) -> bool {
+    matches!(name, "max-bytes" | "default-ttl")
+}
+
+pub fn has_own_request(name: &str) -> bool {
+    is_of_history(name) || is_of_bound(name)
 }
 
 pub fn is_alterable(name: &str) -> bool {
@@ -92,6 +101,7 @@ pub struct Settings {
     pub options: KeyspaceOptions,
     pub protect: Option<bool>,
     pub history: HistoryOptions,
+    pub bound: BoundOptions,
 }
 
 impl Settings {
@@ -101,7 +111,8 @@ impl Settings {
         let options = create.flags.options.to_options();
         let protect = create.flags.protect;
         let history = create.flags.history.to_options();
-        Ok(Settings { spec: spec::of_create(create)?, options, protect, history })
+        let bound = create.flags.bound.to_options();
+        Ok(Settings { spec: spec::of_create(create)?, options, protect, history, bound })
     }
 
     /// The request that alters a keyspace.
@@ -110,12 +121,14 @@ impl Settings {
         let options = flags.options.to_options();
         let protect = flags.protect;
         let history = flags.history.to_options();
-        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history })
+        let bound = flags.bound.to_options();
+        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history, bound })
     }
 
     /// Every setting in one spelling, so that equal settings have equal values.
     pub fn values(&self) -> Vec<(&'static str, Value)> {
-        let Settings { spec, options, protect, history } = self;
+        let Settings { spec, options, protect, history, bound } = self;
+        let max_bytes = bound.max_bytes.filter(|bytes| *bytes > 0).map(size_text);
         let or = |text: &str, default: &str| json!(if text.is_empty() { default } else { text });
         let is_hash = spec.shard_by == "hash";
         let durability = match spec.interval_ms {
@@ -140,6 +153,8 @@ impl Settings {
             ("row-cache", json!(options.row_cache.unwrap_or_default().as_str())),
             ("history", json!(history::keep_text(*history))),
             ("history-bytes-max", json!(size_text(history::bytes_limit(*history)))),
+            ("max-bytes", json!(max_bytes.as_deref().unwrap_or("off"))),
+            ("default-ttl", json!(bound::ttl_text(*bound))),
             ("protect", json!(protect.unwrap_or(false))),
         ]
     }
@@ -148,7 +163,7 @@ impl Settings {
     pub fn is_dumped(&self, name: &str) -> bool {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
-            "leases" | "history" | "history-bytes-max" => self.spec.mode == "cp",
+            "leases" | "history" | "history-bytes-max" | "max-bytes" | "default-ttl" => self.spec.mode == "cp",
             "split-at" => self.spec.shard_by == "range",
             "schema" => self.options.columnar == Some(true),
             "shards" => false,

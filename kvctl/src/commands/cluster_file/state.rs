@@ -121,6 +121,7 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
     let admin = client.admin();
     let drops = admin.drops().await?;
     let mut options = admin.keyspace_options().await?;
+    let mut bounds = admin.bounds().await?;
     let mut state = State {
         dropped: drops.dropped.into_iter().map(|keyspace| keyspace.name).collect(),
         active_nodes: admin.nodes().await?.iter().filter(|node| node.state == "active").count(),
@@ -137,6 +138,7 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
             options: options.remove(&description.name).unwrap_or_default(),
             protect: Some(drops.protected.contains(&description.name)),
             history: history::options_of(histories.remove(&description.name).unwrap_or_default()),
+            bound: bounds.remove(&description.name).unwrap_or_default().to_options(),
         };
         state.keyspaces.insert(description.name.clone(), Keyspace { settings, description, indexes: Vec::new() });
     }

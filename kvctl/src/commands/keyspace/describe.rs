@@ -1,7 +1,7 @@
 //! `kvctl keyspace describe`: a keyspace's settings, and the observed state of each shard.
 
 use super::{
-    find,
+    bound, find,
     history::{self, HistoryReport},
     is_leaderless, merge_rule,
 };
@@ -35,10 +35,12 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let is_protected = admin.drops().await?.protected.contains(&keyspace.name);
     let history = Box::pin(HistoryReport::of(&admin, &keyspace)).await?;
     let indexes = admin.indexes(Some(name)).await?;
+    let usage = admin.describe_bound(name).await?;
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
         document["indexes"] = index::list_json(&indexes);
+        document["bound"] = bound::description_json(&usage);
         document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
@@ -46,6 +48,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let mut spec = spec_text(&keyspace) + &super::options::text(&options);
     if let Some(report) = history.as_ref().filter(|report| !history::is_default(report.options)) {
         spec += &history::settings_text(report.options);
+    }
+    if usage.settings.is_set() {
+        spec += &bound::settings_text(usage.settings.to_options());
     }
     if is_protected {
         spec += ", protected";
@@ -61,6 +66,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     }
     if let Some(line) = history.as_ref().and_then(HistoryReport::state_text) {
         output.line(&format!("\n{line}"))?;
+    }
+    if usage.settings.max_bytes > 0 {
+        output.line(&format!("\n{}", bound::usage_text(&usage)))?;
     }
     if is_last_writer_wins(&keyspace) {
         let lost = statuses.lost_updates(&keyspace);

@@ -77,19 +77,24 @@ pub fn bytes_limit(options: HistoryOptions) -> u64 {
 
 /// The time as `--history` takes it, without rounding.
 pub fn keep_text(options: HistoryOptions) -> String {
-    let keep_ms = options.keep.unwrap_or_default().as_millis() as u64;
-    if keep_ms == 0 {
+    time_or_off(options.keep.unwrap_or_default())
+}
+
+/// A time as flags take it, without rounding; zero is `off`.
+pub(super) fn time_or_off(time: Duration) -> String {
+    let ms = time.as_millis() as u64;
+    if ms == 0 {
         return "off".to_owned();
     }
-    if keep_ms > DAY_MS && keep_ms.is_multiple_of(DAY_MS) {
-        return format!("{}d", keep_ms / DAY_MS);
+    if ms > DAY_MS && ms.is_multiple_of(DAY_MS) {
+        return format!("{}d", ms / DAY_MS);
     }
     for (unit, unit_ms) in [("h", 3_600_000), ("m", 60_000), ("s", 1_000)] {
-        if keep_ms.is_multiple_of(unit_ms) {
-            return format!("{}{unit}", keep_ms / unit_ms);
+        if ms.is_multiple_of(unit_ms) {
+            return format!("{}{unit}", ms / unit_ms);
         }
     }
-    format!("{keep_ms}ms")
+    format!("{ms}ms")
 }
 
 /// The settings of these CP keyspaces, without those that the caller may not see or that are gone.

@@ -1,5 +1,6 @@
 //! `kvctl keyspace`: create, alter, describe, list, drop and undrop keyspaces.
 
+pub mod bound;
 mod describe;
 pub(super) mod drops;
 pub mod history;
@@ -20,7 +21,7 @@ pub use describe::{keyspace_json, level_text, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,
-    admin::{Admin, KeyspaceOptions, KeyspaceSpec},
+    admin::{Admin, BoundOptions, KeyspaceOptions, KeyspaceSpec},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -87,11 +88,16 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     let protect = create.flags.protect == Some(true);
     let history = create.flags.history.to_options();
     let has_history = !history::is_default(history);
+    let bound = create.flags.bound.to_options();
+    let bound_flag = bound::flag_in_use(bound);
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
     if protect || has_history {
         require_version_5(&admin, if protect { "--protect" } else { "--history" }).await?;
+    }
+    if let Some(flag) = bound_flag {
+        require_version_5(&admin, flag).await?;
     }
     let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
     if protect {
@@ -106,11 +112,18 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
         admin.configure_history(&name, history).await.with_context(without)?;
     }
     let ready = ready::wait(&admin, created, timeout, output).await?;
+    if let Some(flag) = bound_flag {
+        let without = || format!("{name} was created, but may lack {flag}: set it with `kvctl keyspace alter {name}`");
+        admin.configure_bound(&name, bound).await.with_context(without)?;
+    }
     match output.format {
         OutputFormat::Json => {
             let mut document = options::add_to(keyspace_json(&ready, None), &options);
             if has_history {
                 document["history"] = history::settings_json(history);
+            }
+            if bound_flag.is_some() {
+                document["bound"] = bound::settings_json(bound);
             }
             output.json(&document)?;
         }
@@ -138,6 +151,8 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     let protect = alter.flags.protect;
     let history = alter.flags.history.to_options();
     let changes_history = history != HistoryOptions::default();
+    let bound = alter.flags.bound.to_options();
+    let changes_bound = bound != BoundOptions::default();
     let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let name = &alter.keyspace.name;
@@ -146,6 +161,12 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
             return Err(Usage(format!("--history: {}", history::NEEDS_CP)).into());
         }
         require_version_5(&admin, "--history").await?;
+    }
+    if changes_bound {
+        let keyspace = find(&admin, name).await?;
+        let mode = keyspace.wish.unwrap_or_default().mode;
+        bound::check(bound, &mode, keyspace.shards.len()).map_err(Usage)?;
+        require_version_5(&admin, bound::flag_in_use(bound).unwrap_or("--max-bytes")).await?;
     }
     // Protection is set first and lifted last, so that a failure in between leaves the keyspace protected.
     if protect == Some(true) {
@@ -156,7 +177,12 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     } else {
         admin.alter_keyspace_with(name, spec, options.clone()).await?
     };
-    // After the changes that may be refused, because a shorter history cannot be undone.
+    // After the changes that may be refused, because evictions and a shorter history cannot be undone.
+    let mut new_bound = None;
+    if changes_bound {
+        let admin = admin.clone().with_timeout(globals.timeout.unwrap_or(TIMEOUT_LONG));
+        new_bound = Some(admin.configure_bound(name, bound).await?.to_options());
+    }
     let mut new_history = None;
     if changes_history {
         new_history = Some(history::options_of(admin.configure_history(name, history).await?));
@@ -172,6 +198,9 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
             if let Some(history) = new_history {
                 document["history"] = history::settings_json(history);
             }
+            if let Some(bound) = new_bound {
+                document["bound"] = bound::settings_json(bound);
+            }
             output.json(&document)?;
         }
         OutputFormat::Table | OutputFormat::Raw => {
@@ -181,7 +210,8 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
                 None => "",
             };
             let history = new_history.map(history::settings_text).unwrap_or_default();
-            let settings = describe::spec_text(&altered) + &options::text(&options) + &history + protection;
+            let bound = new_bound.map(bound::settings_text).unwrap_or_default();
+            let settings = describe::spec_text(&altered) + &options::text(&options) + &history + &bound + protection;
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }

@@ -3,7 +3,7 @@
 //! Unsupported combinations are rejected before anything is sent, with the nearest valid alternative. The server checks
 //! what depends on the cluster.
 
-use super::history;
+use super::{bound, history};
 use crate::args::{Create, KeyspaceFlags};
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceSpec};
 use kvorum_client::ReadLevel;
@@ -31,6 +31,8 @@ pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
     } else {
         check_splits(&split_at, shards)?;
     }
+    let shard_count = shards.map_or(split_at.len() + 1, |shards| shards as usize);
+    bound::check(create.flags.bound.to_options(), &create.mode, shard_count)?;
     let mut spec = common(create.flags)?;
     spec.replicas = create.replicas.unwrap_or(0);
     spec.mode = create.mode;
@@ -45,11 +47,12 @@ pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
 pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceSpec, String> {
     let has_options = flags.options.to_options() != Default::default()
         || flags.history.to_options() != Default::default()
+        || flags.bound.to_options() != Default::default()
         || flags.protect.is_some();
     let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
-             --row-cache or --history";
+             --row-cache, --history, --max-bytes or --default-ttl";
         return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
     }
     Ok(flags)
@@ -216,6 +219,8 @@ mod tests {
             ("--split-at g --split-at g", "must ascend"),
             ("--shards 3", "2 split points"),
             ("--mode ap --history 1h", "mode cp"),
+            ("--mode ap --max-bytes 1MiB", "mode cp"),
+            ("--shard-by hash:8 --max-bytes 100KiB", "at least 512KiB"),
             ("--changes old", "new_and_old"),
         ];
         for (line, nearest) in refusals {

@@ -1,6 +1,9 @@
 //! `INFO`, with the fields that monitoring tools read.
 
-use super::{keyword, server::REDIS_VERSION};
+use super::{
+    keyword,
+    server::{REDIS_VERSION, eviction_policy},
+};
 use crate::{
     access::Need,
     os::process,
@@ -11,38 +14,58 @@ use crate::{
         reply::{Reply, Result},
         store::Store,
     },
+    services::bounds,
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use kvorum_api::proto::BoundDescription;
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 const SECTIONS: [&str; 10] =
     ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Cluster", "Kvorum", "Keyspace"];
 
+/// How long other nodes have to report what a bounded keyspace holds. Client libraries send `INFO` when they connect.
+const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
+
 pub async fn info(client: &mut Client, args: &[Bytes]) -> Result {
     let wanted: BTreeSet<String> = args[1..].iter().map(keyword).collect();
     let wants_all = wanted.is_empty() || ["all", "default", "everything"].iter().any(|word| wanted.contains(*word));
+    let needs_bound = wants_all || wanted.contains("memory") || wanted.contains("stats");
+    let bound = if needs_bound { bound_of(&client.store, client.db).await? } else { None };
     let mut sections = Vec::new();
     for name in SECTIONS {
         if wants_all || wanted.contains(&name.to_lowercase()) {
-            sections.push(format!("# {name}\n{}", section(&client.store, name).await?));
+            sections.push(format!("# {name}\n{}", section(&client.store, name, bound.as_ref()).await?));
         }
     }
     Ok(Reply::Verbatim(sections.join("\n").replace('\n', "\r\n")))
 }
 
-async fn section(store: &Store, name: &str) -> Result<String> {
+/// What the database holds, if it has a bound and the caller may list it.
+async fn bound_of(store: &Store, db: usize) -> Result<Option<BoundDescription>> {
+    let frontend = &store.server.frontend;
+    let name = &store.server.databases[db];
+    let table = frontend.router.table();
+    let Ok(keyspace) = table.keyspace(name) else { return Ok(None) };
+    if keyspace.row.options.bound.bytes_max == 0 || !store.caller.authorizer()?.lists(name) {
+        return Ok(None);
+    }
+    Ok(Some(bounds::describe(frontend, &keyspace.row, USAGE_TIMEOUT).await))
+}
+
+async fn section(store: &Store, name: &str, bound: Option<&BoundDescription>) -> Result<String> {
     let server = &*store.server;
     Ok(match name {
         "Server" => identity(server),
         "Clients" => format!(
-            "connected_clients:{}\nblocked_clients:0\npubsub_clients:{}\n",
+            "connected_clients:{}\nblocked_clients:{}\npubsub_clients:{}\n",
             server.connections.load(Ordering::Relaxed),
+            server.blocking.count(),
             server.broker.registry.subscriber_count(),
         ),
-        "Memory" => memory(),
+        "Memory" => memory(bound),
         "Persistence" => "loading:0\nrdb_bgsave_in_progress:0\naof_enabled:1\naof_rewrite_in_progress:0\n".to_owned(),
-        "Stats" => statistics(server),
+        "Stats" => statistics(server, bound.map_or(0, |bound| bound.evictions)),
         "Replication" => "role:master\nconnected_slaves:0\n".to_owned(),
         "CPU" => {
             let times = process::cpu_times();
@@ -66,17 +89,27 @@ fn identity(server: &Server) -> String {
     )
 }
 
-/// The data is on disk, so this is the memory of the whole process.
-fn memory() -> String {
-    let bytes = process::resident_bytes();
-    format!(
-        "used_memory:{bytes}\nused_memory_human:{:.2}M\nused_memory_rss:{bytes}\nmaxmemory:0\n\
-         maxmemory_policy:noeviction\n",
-        bytes as f64 / f64::from(1_u32 << 20),
-    )
+/// With a bound, `used_memory` is what counts towards it. Otherwise it is the memory of the whole process.
+fn memory(bound: Option<&BoundDescription>) -> String {
+    let resident = process::resident_bytes();
+    let used = bound.map_or(resident, |bound| bound.used_bytes);
+    let max_bytes = bound.and_then(|bound| bound.settings).map_or(0, |settings| settings.max_bytes);
+    let mebibytes = |bytes: u64| bytes as f64 / f64::from(1_u32 << 20);
+    let mut text = format!(
+        "used_memory:{used}\nused_memory_human:{:.2}M\nused_memory_rss:{resident}\nmaxmemory:{max_bytes}\n\
+         maxmemory_human:{:.2}M\nmaxmemory_policy:{}\n",
+        mebibytes(used),
+        mebibytes(max_bytes),
+        eviction_policy(max_bytes),
+    );
+    if let Some(bound) = bound {
+        let uncounted = bound.unreachable_shards.len() + bound.shards.iter().filter(|shard| shard.counting).count();
+        text += &format!("uncounted_shards:{uncounted}\n");
+    }
+    text
 }
 
-fn statistics(server: &Server) -> String {
+fn statistics(server: &Server, evictions: u64) -> String {
     let statistics = &server.statistics;
     let registry = &server.broker.registry;
     let fields = [
@@ -85,7 +118,7 @@ fn statistics(server: &Server) -> String {
         ("instantaneous_ops_per_sec", statistics.commands_per_second(server.started)),
         ("total_net_input_bytes", statistics.input_bytes.get()),
         ("total_net_output_bytes", statistics.output_bytes.get()),
-        ("evicted_keys", 0),
+        ("evicted_keys", evictions),
         ("keyspace_hits", statistics.hits.get()),
         ("keyspace_misses", statistics.misses.get()),
         ("pubsub_channels", registry.name_count(Kind::Channel) as u64),

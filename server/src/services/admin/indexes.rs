@@ -130,8 +130,7 @@ pub async fn list(call: &AdminCall, request: proto::ListIndexesRequest) -> Resul
     if !request.definitions_only && !rows.is_empty() {
         let keyspaces = rows.iter().map(|row| row.id).collect();
         let timeout = NODE_TIMEOUT.min(deadline.time_left() / 2);
-        reports =
-            Some(Reports::of(index::cluster_progress(&frontend.node, frontend.id, &map, &keyspaces, timeout).await));
+        reports = Some(Reports::of(index::cluster_progress(&frontend.node, frontend.id, &keyspaces, timeout).await));
     }
     let mut indexes = Vec::new();
     for row in rows {

@@ -12,6 +12,7 @@
 //!
 //! **Invariant.** The response to a change describes the resulting map, not the request.
 
+pub mod bounds;
 pub mod cluster;
 pub mod diagnostics;
 pub mod drops;

@@ -15,7 +15,8 @@ use tonic_reflection::pb::v1::{
 };
 
 /// What any user may call. The replies name only keyspaces that it has a grant on.
-const FOR_ANY_USER: [&str; 8] = [
+const FOR_ANY_USER: [&str; 9] = [
+    "Bounds/ListBounds",
     "Kv/Handshake",
     "Admin/ListKeyspaces",
     "Admin/ListNodes",
@@ -37,7 +38,8 @@ const FOR_ANY_WRITER: [&str; 6] = [
 ];
 
 /// What a user may call that can read some key of the keyspace.
-const FOR_ANY_READER: [&str; 6] = [
+const FOR_ANY_READER: [&str; 7] = [
+    "Bounds/DescribeBound",
     "Indexes/ListIndexes",
     "Snapshots/CreateSnapshot",
     "Snapshots/RenewSnapshot",
@@ -87,6 +89,8 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Indexes/ListIndexes",
     "History/ConfigureHistory",
     "History/DescribeHistory",
+    "Bounds/ConfigureBound",
+    "Bounds/DescribeBound",
     "Admin/CreateKeyspace",
     "Admin/AlterKeyspace",
     "Admin/DropKeyspace",

@@ -1,6 +1,7 @@
 //! The HTTP/JSON API, driven by the real `curl` and by schemathesis.
 
 mod bad_input;
+mod bounds;
 mod clients;
 mod collections;
 mod console;

@@ -17,6 +17,10 @@ include-operation-id = "AdminDropKeyspace"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]
+include-operation-id = "BoundsConfigureBound"
+parameters = { "path.keyspace" = "spare" }
+
+[[operations]]
 include-operation-id = "WatchWatch"
 parameters = { "query.timeout" = "5ms" }
 "#;

@@ -3,6 +3,7 @@
 mod access;
 mod backups;
 mod bad_input;
+mod bounded;
 mod clients;
 mod differential;
 mod differential_pubsub;

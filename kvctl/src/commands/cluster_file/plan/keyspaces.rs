@@ -4,7 +4,7 @@ use super::{Input, Plan, rules};
 use crate::commands::cluster_file::{
     change::{Action, Change, Difference},
     file::{END_MARK, Ending, KeyspaceEntry},
-    settings::{Setting, Settings, is_alterable, is_of_history},
+    settings::{Setting, Settings, has_own_request, is_alterable, is_of_bound, is_of_history},
     state::State,
     yaml::{flow, quoted},
 };
@@ -57,12 +57,12 @@ impl FileKeyspace<'_> {
         let Some(wanted) = self.parse(&mut given, plan) else { return };
         let mut values = wanted.values();
         self.check_rules(&wanted, &given, values.iter().cloned().collect(), plan);
-        let history_change = self.history_change(&Settings::default(), &wanted, &given);
-        values.retain(|(name, _)| *name != "protect" && !is_of_history(name));
+        let own_changes = self.own_changes(&Settings::default(), &wanted, &given);
+        values.retain(|(name, _)| *name != "protect" && !has_own_request(name));
         values.retain(|(name, _)| given.iter().any(|setting| setting.name == *name));
         let is_protected = wanted.protect == Some(true);
         plan.changes.push(Change::new(self.name, Action::CreateKeyspace(Box::new(wanted), values)));
-        plan.changes.extend(history_change);
+        plan.changes.extend(own_changes);
         if is_protected {
             plan.changes.push(Change::new(self.name, Action::Protect(true)));
         }
@@ -98,7 +98,7 @@ impl FileKeyspace<'_> {
                     // These are invalid in one mode or the other, which would only repeat that problem.
                     setting.values = vec![mode.to_vec()];
                     let of_mode = ["merge", "durability", "read-level", "write-ack", "changes", "leases"];
-                    given.retain(|setting| !of_mode.contains(&setting.name) && !is_of_history(setting.name));
+                    given.retain(|setting| !of_mode.contains(&setting.name) && !has_own_request(setting.name));
                 }
             }
         }
@@ -131,8 +131,8 @@ impl FileKeyspace<'_> {
         if let Some(protect) = differences.extract_if(.., |difference| difference.setting == "protect").next() {
             plan.changes.push(Change::new(self.name, Action::Protect(protect.to == true)));
         }
-        plan.changes.extend(self.history_change(current, &wanted, &given));
-        differences.retain(|difference| !is_of_history(difference.setting));
+        plan.changes.extend(self.own_changes(current, &wanted, &given));
+        differences.retain(|difference| !has_own_request(difference.setting));
         if differences.is_empty() {
             return;
         }
@@ -144,18 +144,28 @@ impl FileKeyspace<'_> {
         }
     }
 
-    /// The change to the history's settings, if those that are `given` differ.
-    fn history_change(&self, current: &Settings, wanted: &Settings, given: &[Setting]) -> Option<Change> {
-        let mut differences = Vec::new();
+    /// The changes to the history and to the bound, if the settings that are `given` differ.
+    fn own_changes(&self, current: &Settings, wanted: &Settings, given: &[Setting]) -> Vec<Change> {
+        let mut of_history = Vec::new();
+        let mut of_bound = Vec::new();
         for ((setting, from), (_, to)) in current.values().into_iter().zip(wanted.values()) {
-            if is_of_history(setting) && from != to && given.iter().any(|it| it.name == setting) {
-                differences.push(Difference { setting, from, to });
+            if from == to || !given.iter().any(|it| it.name == setting) {
+                continue;
+            }
+            if is_of_history(setting) {
+                of_history.push(Difference { setting, from, to });
+            } else if is_of_bound(setting) {
+                of_bound.push(Difference { setting, from, to });
             }
         }
-        if differences.is_empty() {
-            return None;
+        let mut changes = Vec::new();
+        if !of_history.is_empty() {
+            changes.push(Change::new(self.name, Action::ConfigureHistory(wanted.history, of_history)));
         }
-        Some(Change::new(self.name, Action::ConfigureHistory(wanted.history, differences)))
+        if !of_bound.is_empty() {
+            changes.push(Change::new(self.name, Action::ConfigureBound(wanted.bound, of_bound)));
+        }
+        changes
     }
 
     /// Parses the settings together. One that is refused is taken out of `given`, so that the others are checked too.

@@ -5,7 +5,7 @@
 
 use crate::commands::{
     cluster_file::settings::{Settings, size_text},
-    keyspace::history,
+    keyspace::{bound, history},
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
@@ -37,6 +37,10 @@ impl Keyspace<'_> {
         let problem = match setting {
             "replicas" => return self.replicas_problem(),
             "split-at" => return self.split_problem(),
+            "max-bytes" => {
+                let shards = self.after["shards"].as_u64().unwrap_or(1) as usize;
+                return kvorum_api::bound::size_problem(self.wanted.bound.max_bytes.unwrap_or(0), shards);
+            }
             "schema" if is_columnar => return self.schema_problem(),
             "schema" if !self.is("schema", &[""]) => {
                 "it describes the columnar mirror: remove it, or write columnar: true"
@@ -72,6 +76,7 @@ impl Keyspace<'_> {
             "columnar" | "schema" | "row-cache" => 4,
             "protect" if self.after["protect"] == true => 5,
             "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => 5,
+            "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => 5,
             _ => 0,
         }
     }

@@ -1,0 +1,180 @@
+//! Bounded keyspaces: a limit in bytes with eviction, and a default time to live, through [`Admin`].
+
+use super::keyspace_options::needs_upgrade;
+use crate::{admin::Admin, error::ClientError, kv::write::with_timeout, retry::RetryPolicy};
+use kvorum_api::{
+    ShardId,
+    proto::{self, bounds_client::BoundsClient},
+};
+use std::{collections::BTreeMap, time::Duration};
+
+/// A change to a keyspace's bound. `None` keeps the current value, and zero removes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BoundOptions {
+    /// As [`BoundSettings::max_bytes`].
+    pub max_bytes: Option<u64>,
+    /// As [`BoundSettings::default_ttl`].
+    pub default_ttl: Option<Duration>,
+}
+
+impl BoundOptions {
+    /// Sets the bound in bytes; 0 removes it.
+    #[must_use]
+    pub fn max_bytes(self, max_bytes: u64) -> Self {
+        BoundOptions { max_bytes: Some(max_bytes), ..self }
+    }
+
+    /// Sets the default time to live; zero removes it.
+    #[must_use]
+    pub fn default_ttl(self, default_ttl: Duration) -> Self {
+        BoundOptions { default_ttl: Some(default_ttl), ..self }
+    }
+}
+
+/// A keyspace's bound and default time to live.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BoundSettings {
+    /// The size of one copy, beyond which the rows that expire soonest are evicted; 0 is no bound.
+    pub max_bytes: u64,
+    /// For strings that are written without one. Zero means 365 days with a bound, and none without.
+    pub default_ttl: Duration,
+}
+
+impl BoundSettings {
+    fn read(settings: proto::BoundSettings) -> Self {
+        BoundSettings { max_bytes: settings.max_bytes, default_ttl: Duration::from_millis(settings.default_ttl_ms) }
+    }
+
+    /// Whether there is a bound or a default time to live.
+    #[must_use]
+    pub fn is_set(&self) -> bool {
+        *self != BoundSettings::default()
+    }
+
+    /// The change that gives a keyspace these settings.
+    #[must_use]
+    pub fn to_options(&self) -> BoundOptions {
+        BoundOptions::default().max_bytes(self.max_bytes).default_ttl(self.default_ttl)
+    }
+}
+
+/// What a bounded keyspace holds now. Without [`BoundSettings::max_bytes`] nothing is counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BoundDescription {
+    /// The keyspace's settings.
+    pub settings: BoundSettings,
+    /// The size of one copy.
+    pub used_bytes: u64,
+    /// The rows that were evicted since the bound was set.
+    pub evictions: u64,
+    /// The shards that answered.
+    pub shards: Vec<ShardBound>,
+    /// The shards that did not, and that the other fields leave out.
+    pub unreachable_shards: Vec<ShardId>,
+}
+
+/// One shard's part of a [`BoundDescription`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardBound {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its share of the bound.
+    pub max_bytes: u64,
+    /// What it holds.
+    pub used_bytes: u64,
+    /// The rows that it has evicted.
+    pub evictions: u64,
+    /// Whether `used_bytes` still lacks rows that are older than the bound. Until then it evicts nothing.
+    pub is_counting: bool,
+}
+
+impl ShardBound {
+    fn read(shard: proto::ShardBound) -> Self {
+        ShardBound {
+            shard: ShardId(shard.shard),
+            max_bytes: shard.max_bytes,
+            used_bytes: shard.used_bytes,
+            evictions: shard.evictions,
+            is_counting: shard.counting,
+        }
+    }
+}
+
+impl Admin {
+    /// Changes the bound or the default time to live of a CP keyspace. It returns once every shard has the change.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::admin::BoundOptions;
+    ///
+    /// client.admin().configure_bound("cache", BoundOptions::default().max_bytes(64 << 20)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Admin::alter_keyspace`]. It is refused in AP, in a keyspace with leases, below 64 KiB for each shard, and
+    /// until the cluster's upgrade is finalized.
+    pub async fn configure_bound(&self, keyspace: &str, options: BoundOptions) -> Result<BoundSettings, ClientError> {
+        // Rounded up, because zero would remove it.
+        let millis = |time: Duration| u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        let request = proto::ConfigureBoundRequest {
+            keyspace: keyspace.to_owned(),
+            max_bytes: options.max_bytes,
+            default_ttl_ms: options.default_ttl.map(millis),
+        };
+        let send = async |channel, budget| {
+            BoundsClient::new(channel).configure_bound(with_timeout(request.clone(), budget)).await
+        };
+        Ok(BoundSettings::read(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?))
+    }
+
+    /// A keyspace's settings, size and evictions. A node of an older build reports no bound.
+    ///
+    /// # Errors
+    /// No node responded, or the keyspace is unknown.
+    pub async fn describe_bound(&self, keyspace: &str) -> Result<BoundDescription, ClientError> {
+        let request = proto::DescribeBoundRequest { keyspace: keyspace.to_owned() };
+        let send = async |channel, budget| {
+            BoundsClient::new(channel).describe_bound(with_timeout(request.clone(), budget)).await
+        };
+        let reply = match self.call(RetryPolicy::Always, send).await {
+            Ok(reply) => reply,
+            Err(failure) if failure.is_unknown_method() => return Ok(BoundDescription::default()),
+            Err(failure) => return Err(failure.without_effect().into()),
+        };
+        Ok(BoundDescription {
+            settings: BoundSettings::read(reply.settings.unwrap_or_default()),
+            used_bytes: reply.used_bytes,
+            evictions: reply.evictions,
+            shards: reply.shards.into_iter().map(ShardBound::read).collect(),
+            unreachable_shards: reply.unreachable_shards.into_iter().map(ShardId).collect(),
+        })
+    }
+
+    /// Only the settings of [`Admin::describe_bound`].
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn bound_settings(&self, keyspace: &str) -> Result<BoundSettings, ClientError> {
+        Ok(self.describe_bound(keyspace).await?.settings)
+    }
+
+    /// The settings of the keyspaces that have any and that the caller may list, from the responding node's map.
+    ///
+    /// # Errors
+    /// No node responded.
+    pub async fn bounds(&self) -> Result<BTreeMap<String, BoundSettings>, ClientError> {
+        let request = proto::ListBoundsRequest {};
+        let send = async |channel, budget| BoundsClient::new(channel).list_bounds(with_timeout(request, budget)).await;
+        match self.call(RetryPolicy::Always, send).await {
+            Ok(reply) => Ok(reply.keyspaces.into_iter().map(|(name, it)| (name, BoundSettings::read(it))).collect()),
+            Err(failure) if failure.is_unknown_method() => Ok(BTreeMap::new()),
+            Err(failure) => Err(failure.without_effect().into()),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The admin API for bounded keyspaces: their settings, and what their shards hold.
+
+use super::AdminCall;
+use crate::{
+    error::{Error, Reason},
+    frontend::{Cost, Deadline, Frontend},
+    services::{bounds, snapshot::moment::refresh_map},
+};
+use kvorum_api::{AdminError, Retry, ShardId, proto, text};
+use kvorum_consensus::metadata::{KeyspaceRow, MetadataCommand, check_bound};
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::sleep;
+
+/// How long one round of questions waits for another node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns once every shard has the settings, so that they hold for every later write.
+pub async fn configure(call: &AdminCall, request: proto::ConfigureBoundRequest) -> Result<proto::BoundSettings, Error> {
+    call.authorize(&request, &request.keyspace).await?;
+    let proto::ConfigureBoundRequest { keyspace: name, max_bytes, default_ttl_ms } = request;
+    let frontend = call.frontend();
+    let deadline = call.deadline();
+    refresh_map(frontend, deadline.time_left()).await;
+    let keyspace = frontend.keyspace(&name).await?;
+    let before = keyspace.row.options.bound;
+    let after = before.with(max_bytes, default_ttl_ms);
+    // The metadata leader checks this too, but one of an older build could not even decode the command.
+    check_bound(&frontend.node.map(), &keyspace.row, after)?;
+    if after.is_set() && !before.is_set() {
+        Box::pin(refuse_leases(frontend, &keyspace.row, deadline)).await?;
+    }
+    let command = MetadataCommand::ConfigureBound { name: name.clone(), bytes_max: max_bytes, default_ttl_ms };
+    let (_, table) = call.change(command).await?;
+    let row = &table.keyspace(&name)?.row;
+    let shards = table.map.shards_of(row.id).iter().map(|row| row.shard).collect();
+    Box::pin(wait_for_shards(frontend, row, shards, deadline)).await?;
+    Ok(bounds::settings(row))
+}
+
+/// The keys of a lease would get the default time to live, and could end before it.
+async fn refuse_leases(frontend: &Frontend, row: &KeyspaceRow, deadline: Deadline) -> Result<(), Error> {
+    let leases = frontend.node.transactions().leases(row.id, deadline.time_left()).list().await?;
+    if leases.is_empty() {
+        return Ok(());
+    }
+    let problem = format!(
+        "a keyspace with leases or native locks cannot have max_bytes or a default time to live, and {0} has {1} now: \
+         end those that `kvctl lease list -k {0}` shows, or use another keyspace",
+        row.name,
+        leases.len()
+    );
+    Err(AdminError::Invalid { field: "keyspace", problem }.into())
+}
+
+/// Settings that one replica has applied are committed, so every later write follows them in the log.
+async fn wait_for_shards(
+    frontend: &Frontend,
+    row: &KeyspaceRow,
+    mut waiting: Vec<ShardId>,
+    deadline: Deadline,
+) -> Result<(), Error> {
+    // Only the last leader of a hibernated shard would wake it for new settings, and that node may be down.
+    for replica in waiting.iter().filter_map(|shard| frontend.node.replica(*shard)) {
+        replica.wake_group();
+    }
+    let keyspaces = BTreeSet::from([row.id]);
+    let changed_ms = row.options.bound.changed_ms;
+    loop {
+        let usages = bounds::cluster_usage(frontend, &keyspaces, NODE_TIMEOUT.min(deadline.time_left())).await;
+        waiting.retain(|shard| usages.get(shard).is_none_or(|usage| usage.changed_ms < changed_ms));
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        if deadline.time_left() <= POLL_INTERVAL {
+            let message = format!(
+                "the settings of {} are saved, but {} did not apply them in time, and will when there is a leader: see \
+                 `kvctl cluster status`",
+                row.name,
+                text::named("shard", &waiting)
+            );
+            return Err(Error::new(Reason::DeadlineExceeded, message, Retry::SameRequestId).with_unknown_effect());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// For a caller that may list the keyspace: it shows no key or value.
+pub async fn describe(
+    call: &AdminCall,
+    request: proto::DescribeBoundRequest,
+) -> Result<proto::BoundDescription, Error> {
+    let frontend = call.frontend();
+    let authorizer = call.caller.authorizer()?;
+    let name = &request.keyspace;
+    if !authorizer.lists(name) {
+        authorizer.require_visible(name)?;
+    }
+    let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
+    let keyspace = frontend.keyspace(name).await?;
+    Ok(bounds::describe(frontend, &keyspace.row, NODE_TIMEOUT.min(call.deadline().time_left() / 2)).await)
+}
+
+pub async fn list(call: &AdminCall, _: proto::ListBoundsRequest) -> Result<proto::ListBoundsReply, Error> {
+    let table = call.frontend().router.table();
+    let authorizer = call.caller.authorizer()?;
+    let mut reply = proto::ListBoundsReply::default();
+    for keyspace in table.keyspaces() {
+        let row = &keyspace.row;
+        if row.options.bound.is_set() && authorizer.lists(&row.name) {
+            reply.keyspaces.insert(row.name.clone(), bounds::settings(row));
+        }
+    }
+    Ok(reply)
+}

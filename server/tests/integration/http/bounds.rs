@@ -1,0 +1,34 @@
+//! The routes of bounded keyspaces, and what a bound does to writes.
+
+use super::*;
+use crate::cluster::Cluster;
+use serde_json::json;
+
+#[tokio::test]
+async fn bound_is_set_described_and_removed() {
+    const BOUND: &str = "/v1/keyspaces/default/bound";
+    let cluster = Cluster::start(1).await;
+    let curl = Curl::of(&cluster.nodes[0]);
+    curl.json("POST", BOUND, r#"{"max_bytes": 1000}"#).fails(400, "INVALID");
+    curl.json("POST", BOUND, r#"{"default_ttl_ms": 18446744073709551615}"#).fails(400, "INVALID");
+    curl.json("POST", BOUND, r#"{"max_bytes": "64MiB"}"#).is(400);
+    curl.get("/v1/keyspaces/nowhere/bound").is(404);
+    let settings = json!({ "max_bytes": 65_536, "default_ttl_ms": 3_600_000 });
+    assert_eq!(curl.json("POST", &format!("{BOUND}?timeout=30s"), &settings).json(), settings);
+    assert_eq!(curl.get("/v1/bounds").json()["keyspaces"]["default"], settings);
+
+    for key in ["a", "b", "c"] {
+        curl.put(&format!("{KEYS}/{key}"), &"v".repeat(30_000)).is(204);
+    }
+    curl.get(&format!("{KEYS}/a")).is(404);
+    let rows = curl.get(&format!("{KEYS}?keys_only=true")).json();
+    assert!(rows["entries"][0]["expires_ms"].is_u64(), "{rows}");
+    curl.put(&format!("{KEYS}/large"), &"v".repeat(70_000)).fails(507, "OUT_OF_MEMORY");
+    let description = curl.get(BOUND).json();
+    assert_eq!(description["evictions"], 1);
+    assert!((60_000..=65_536).contains(&description["used_bytes"].as_u64().unwrap()), "{description}");
+
+    curl.json("POST", &format!("{BOUND}?timeout=30s"), r#"{"max_bytes": 0, "default_ttl_ms": 0}"#).is(200);
+    curl.put(&format!("{KEYS}/large"), &"v".repeat(70_000)).is(204);
+    assert_eq!(curl.get("/v1/bounds").json()["keyspaces"], json!({}));
+}
