@@ -1,6 +1,6 @@
 //! What ends a run from outside the script.
 //!
-//! **Invariant.** Once a run is aborted, every instruction and every step of a pattern match raises an error. So
+//! **Invariant.** Once a run is aborted, every call, return, loop and step of a pattern match raises an error. So
 //! `pcall` cannot keep it alive.
 
 use mlua::{Lua, VmState, ffi};
@@ -12,6 +12,13 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
 };
+
+/// A check costs several times as much as an instruction.
+const STEPS_PER_CHECK: u8 = 16;
+
+thread_local! {
+    static STEPS: Cell<u8> = const { Cell::new(0) };
+}
 
 /// Why a run has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,11 +73,15 @@ impl Limits {
     }
 }
 
-/// Has the state check `limits` before each instruction. Luau by itself checks only at calls, returns and loops, and
+/// Has the state check `limits` every few instructions. Luau by itself checks only at calls, returns and loops, and
 /// thousands of operators on long strings can take minutes without any of them.
 #[expect(unsafe_code, reason = "mlua has no interface to Luau's single-step hook")]
 pub fn enforce(lua: &Lua, limits: Rc<Limits>) -> mlua::Result<()> {
     unsafe extern "C-unwind" fn interrupt_step(state: *mut ffi::lua_State, _: *mut ffi::lua_Debug) {
+        STEPS.set((STEPS.get() + 1) % STEPS_PER_CHECK);
+        if STEPS.get() != 0 {
+            return;
+        }
         // SAFETY: Luau calls this between two instructions, with its program counter saved and room on its stack. That
         // is how it calls the interrupt itself, whose -1 means "not in a collection". No destructor is skipped.
         unsafe {
