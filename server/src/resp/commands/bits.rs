@@ -76,7 +76,7 @@ fn edit(
 
 pub fn getbit(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let offset = offset(parse::integer(&args[2]))?;
-    Ok(bit_at(&view.bytes(&args[1]).unwrap_or_default(), offset).into())
+    Ok(bit_at(&view.bytes(&args[1])?.unwrap_or_default(), offset).into())
 }
 
 pub fn setbit(view: &mut View<'_>, args: &[Bytes]) -> Result {
@@ -87,7 +87,7 @@ pub fn setbit(view: &mut View<'_>, args: &[Bytes]) -> Result {
         _ => return Err(Error::fixed("bit is not an integer or out of range")),
     };
     let length = length_for(offset + 1)?;
-    let value = view.get(&args[1]).unwrap_or_default();
+    let value = view.get(&args[1])?.unwrap_or_default();
     let was_set = bit_at(&value.bytes, offset);
     if was_set != is_set || length > value.bytes.len() {
         edit(view, &args[1], value, length, |bytes| set_bit_at(bytes, offset, is_set))?;
@@ -137,7 +137,7 @@ fn split_at_bytes(bits: &Range<u64>) -> (Range<u64>, Range<usize>, Range<u64>) {
 
 pub fn bitcount(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let bounds = Bounds::parse(&args[2..])?;
-    let bytes = view.bytes(&args[1]).unwrap_or_default();
+    let bytes = view.bytes(&args[1])?.unwrap_or_default();
     if bounds.first < 0 && bounds.last.is_some_and(|last| last < bounds.first) {
         return Ok(Reply::Integer(0));
     }
@@ -155,7 +155,7 @@ pub fn bitpos(view: &mut View<'_>, args: &[Bytes]) -> Result {
         _ => return Err(Error::fixed("The bit argument must be 1 or 0.")),
     };
     let bounds = Bounds::parse(&args[3..])?;
-    let Some(bytes) = view.bytes(&args[1]) else { return Ok(Reply::Integer(if wanted { -1 } else { 0 })) };
+    let Some(bytes) = view.bytes(&args[1])? else { return Ok(Reply::Integer(if wanted { -1 } else { 0 })) };
     let bits = bounds.bits(bytes.len());
     let (head, whole, _) = split_at_bytes(&bits);
     let other_byte = if wanted { 0 } else { 0xff };
@@ -179,10 +179,13 @@ pub fn bitop(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if operator == "not" && args.len() != 4 {
         return Err(Error::fixed("BITOP NOT must be called with a single source key."));
     }
-    let sources: Vec<Bytes> = args[3..].iter().map(|key| view.bytes(key).unwrap_or_default()).collect();
+    let mut sources = Vec::with_capacity(args.len() - 3);
+    for key in &args[3..] {
+        sources.push(view.bytes(key)?.unwrap_or_default());
+    }
     let length = sources.iter().map(Bytes::len).max().unwrap_or(0);
     if length == 0 {
-        view.take(&args[2]);
+        view.remove(&args[2]);
         return Ok(Reply::Integer(0));
     }
     view.charge(length + sources.iter().map(Bytes::len).sum::<usize>() / READ_BYTES_PER_CHARGE)?;
@@ -347,7 +350,7 @@ pub fn bitfield(view: &mut View<'_>, args: &[Bytes]) -> Result {
         return Err(Error::fixed("BITFIELD_RO only supports the GET subcommand"));
     }
     let length = length_for(end)?;
-    let mut value = view.get(&args[1]).unwrap_or_default();
+    let mut value = view.get(&args[1])?.unwrap_or_default();
     let mut replies = Vec::with_capacity(actions.len());
     // The string grows to the last field that may be written, even if that write fails.
     let mut must_grow = length > value.bytes.len();
@@ -363,7 +366,7 @@ pub fn bitfield(view: &mut View<'_>, args: &[Bytes]) -> Result {
                 }
             };
             edit(view, &args[1], value, length, change)?;
-            value = view.get(&args[1]).unwrap_or_default();
+            value = view.get(&args[1])?.unwrap_or_default();
         }
     }
     Ok(Reply::Array(replies))

@@ -3,7 +3,7 @@
 use super::{integer, keyword};
 use crate::resp::{
     reply::{Error, Reply, Result, shown},
-    view::{Value, View},
+    view::View,
 };
 use bytes::Bytes;
 use kvorum_api::{Expiry, limits::EXPIRES_MS_MAX};
@@ -57,28 +57,30 @@ pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
     }
     let command = keyword(&args[0]);
     let expiry = parse(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;
-    let Some(value) = view.get(&args[1]) else { return Ok(false.into()) };
+    let Some(head) = view.head(&args[1]) else { return Ok(false.into()) };
     let new = view.unix_ms(expiry);
-    let is_refused = match value.expiry.map(|old| view.unix_ms(old)) {
+    let is_refused = match head.expiry.map(|old| view.unix_ms(old)) {
         None => if_some || if_later,
         Some(old) => if_none || (if_later && new <= old) || (if_earlier && new >= old),
     };
     if !is_refused {
-        view.put(&args[1], Value { expiry: Some(expiry), ..value });
+        view.set_expiry(&args[1], Some(expiry))?;
     }
     Ok((!is_refused).into())
 }
 
 pub fn persist(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let Some(value) = view.get(&args[1]).filter(|value| value.expiry.is_some()) else { return Ok(false.into()) };
-    view.put(&args[1], Value { expiry: None, ..value });
-    Ok(true.into())
+    let has_expiry = view.head(&args[1]).is_some_and(|head| head.expiry.is_some());
+    if has_expiry {
+        view.set_expiry(&args[1], None)?;
+    }
+    Ok(has_expiry.into())
 }
 
 /// Also `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
 pub fn ttl(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let Some(value) = view.get(&args[1]) else { return Ok(Reply::Integer(-2)) };
-    let Some(expiry) = value.expiry else { return Ok(Reply::Integer(-1)) };
+    let Some(head) = view.head(&args[1]) else { return Ok(Reply::Integer(-2)) };
+    let Some(expiry) = head.expiry else { return Ok(Reply::Integer(-1)) };
     let expires_ms = view.unix_ms(expiry);
     let command = keyword(&args[0]);
     let ms = if command.ends_with("ttl") { (expires_ms - view.now_ms).max(0) } else { expires_ms };

@@ -2,13 +2,25 @@
 
 mod bits;
 mod connection;
+mod doubles;
+mod element_scan;
+mod elements;
 mod expiry;
+mod hashes;
 mod info;
 pub mod keys;
+mod lists;
 mod multi;
 pub mod numbers;
+mod pops;
+mod random;
+mod ranges;
 mod scan;
 mod server;
+mod set_algebra;
+mod sets;
+mod sort;
+mod sorted_sets;
 mod strings;
 
 pub use expiry::uses_unix_time;
@@ -25,6 +37,7 @@ use super::{
 use Handler::{Control, Local, Read, Script, Session, Waiting, Write};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::{sync::LazyLock, time::Duration};
 
 /// Arguments include the command's name.
 type Pure = fn(&mut View<'_>, &[Bytes]) -> Result;
@@ -53,9 +66,19 @@ pub struct Spec {
     pub name: &'static str,
     /// The number of arguments with the name; if negative, the least number.
     pub arity: i64,
-    /// The first key, the last (-1: the last argument), and the step between keys. Zero if they have no fixed places.
+    /// The first key, the last (-1: the last argument), and the step, of the keys with fixed places. Zero if none has.
     pub keys: [i64; 3],
     pub handler: Handler,
+    is_collection: bool,
+}
+
+/// What a blocking pop waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Blocking<'a> {
+    /// The keys that it pops from.
+    pub keys: &'a [Bytes],
+    /// `None` is for ever.
+    pub timeout: Option<Duration>,
 }
 
 /// A call of a command.
@@ -71,9 +94,14 @@ const ONE: [i64; 3] = [1, 1, 1];
 const TWO: [i64; 3] = [1, 2, 1];
 const ALL: [i64; 3] = [1, -1, 1];
 const PAIRS: [i64; 3] = [1, -1, 2];
+const BEFORE_TIMEOUT: [i64; 3] = [1, -2, 1];
 
 const fn spec(name: &'static str, arity: i64, keys: [i64; 3], handler: Handler) -> Spec {
-    Spec { name, arity, keys, handler }
+    Spec { name, arity, keys, handler, is_collection: false }
+}
+
+const fn collection(name: &'static str, arity: i64, keys: [i64; 3], handler: Handler) -> Spec {
+    Spec { name, arity, keys, handler, is_collection: true }
 }
 
 macro_rules! boxed {
@@ -82,7 +110,6 @@ macro_rules! boxed {
     };
 }
 
-/// The most frequent first.
 pub static COMMANDS: &[Spec] = &[
     spec("get", 2, ONE, Read(strings::get)),
     spec("set", -3, ONE, Write(strings::set)),
@@ -135,6 +162,99 @@ pub static COMMANDS: &[Spec] = &[
     spec("pttl", 2, ONE, Read(expiry::ttl)),
     spec("expiretime", 2, ONE, Read(expiry::ttl)),
     spec("pexpiretime", 2, ONE, Read(expiry::ttl)),
+    collection("hset", -4, ONE, Write(hashes::hset)),
+    collection("hmset", -4, ONE, Write(hashes::hset)),
+    collection("hsetnx", 4, ONE, Write(hashes::hsetnx)),
+    collection("hget", 3, ONE, Read(hashes::hget)),
+    collection("hmget", -3, ONE, Read(hashes::hmget)),
+    collection("hexists", 3, ONE, Read(hashes::hexists)),
+    collection("hstrlen", 3, ONE, Read(hashes::hstrlen)),
+    collection("hlen", 2, ONE, Read(hashes::hlen)),
+    collection("hgetall", 2, ONE, Read(hashes::hgetall)),
+    collection("hkeys", 2, ONE, Read(hashes::hkeys)),
+    collection("hvals", 2, ONE, Read(hashes::hvals)),
+    collection("hdel", -3, ONE, Write(hashes::hdel)),
+    collection("hgetdel", -5, ONE, Write(hashes::hgetdel)),
+    collection("hincrby", 4, ONE, Write(hashes::hincrby)),
+    collection("hincrbyfloat", 4, ONE, Write(hashes::hincrbyfloat)),
+    collection("hrandfield", -2, ONE, Read(random::hrandfield)),
+    collection("hscan", -3, ONE, Read(element_scan::hscan)),
+    collection("sadd", -3, ONE, Write(sets::sadd)),
+    collection("srem", -3, ONE, Write(sets::srem)),
+    collection("scard", 2, ONE, Read(sets::scard)),
+    collection("sismember", 3, ONE, Read(sets::sismember)),
+    collection("smismember", -3, ONE, Read(sets::smismember)),
+    collection("smembers", 2, ONE, Read(sets::smembers)),
+    collection("smove", 4, TWO, Write(sets::smove)),
+    collection("spop", -2, ONE, Write(random::spop)),
+    collection("srandmember", -2, ONE, Read(random::srandmember)),
+    collection("sscan", -3, ONE, Read(element_scan::sscan)),
+    collection("sunion", -2, ALL, Read(set_algebra::of_sets)),
+    collection("sinter", -2, ALL, Read(set_algebra::of_sets)),
+    collection("sdiff", -2, ALL, Read(set_algebra::of_sets)),
+    collection("sunionstore", -3, ALL, Write(set_algebra::store_set)),
+    collection("sinterstore", -3, ALL, Write(set_algebra::store_set)),
+    collection("sdiffstore", -3, ALL, Write(set_algebra::store_set)),
+    collection("sintercard", -3, NONE, Read(set_algebra::sintercard)),
+    collection("zadd", -4, ONE, Write(sorted_sets::zadd)),
+    collection("zincrby", 4, ONE, Write(sorted_sets::zadd)),
+    collection("zrem", -3, ONE, Write(sorted_sets::zrem)),
+    collection("zcard", 2, ONE, Read(sorted_sets::zcard)),
+    collection("zscore", 3, ONE, Read(sorted_sets::zscore)),
+    collection("zmscore", -3, ONE, Read(sorted_sets::zmscore)),
+    collection("zrank", -3, ONE, Read(sorted_sets::zrank)),
+    collection("zrevrank", -3, ONE, Read(sorted_sets::zrank)),
+    collection("zpopmin", -2, ONE, Write(sorted_sets::zpop)),
+    collection("zpopmax", -2, ONE, Write(sorted_sets::zpop)),
+    collection("zmpop", -4, NONE, Write(pops::zmpop)),
+    collection("bzpopmin", -3, BEFORE_TIMEOUT, Write(pops::bzpop)),
+    collection("bzpopmax", -3, BEFORE_TIMEOUT, Write(pops::bzpop)),
+    collection("bzmpop", -5, NONE, Write(pops::zmpop)),
+    collection("zrandmember", -2, ONE, Read(random::zrandmember)),
+    collection("zscan", -3, ONE, Read(element_scan::zscan)),
+    collection("zrange", -4, ONE, Read(ranges::zrange)),
+    collection("zrangebyscore", -4, ONE, Read(ranges::zrange)),
+    collection("zrangebylex", -4, ONE, Read(ranges::zrange)),
+    collection("zrevrange", -4, ONE, Read(ranges::zrange)),
+    collection("zrevrangebyscore", -4, ONE, Read(ranges::zrange)),
+    collection("zrevrangebylex", -4, ONE, Read(ranges::zrange)),
+    collection("zrangestore", -5, TWO, Write(ranges::zrangestore)),
+    collection("zcount", 4, ONE, Read(ranges::zcount)),
+    collection("zlexcount", 4, ONE, Read(ranges::zcount)),
+    collection("zremrangebyrank", 4, ONE, Write(ranges::zremrange)),
+    collection("zremrangebyscore", 4, ONE, Write(ranges::zremrange)),
+    collection("zremrangebylex", 4, ONE, Write(ranges::zremrange)),
+    collection("zunion", -3, NONE, Read(set_algebra::of_sorted_sets)),
+    collection("zinter", -3, NONE, Read(set_algebra::of_sorted_sets)),
+    collection("zdiff", -3, NONE, Read(set_algebra::of_sorted_sets)),
+    collection("zunionstore", -4, ONE, Write(set_algebra::store_sorted_set)),
+    collection("zinterstore", -4, ONE, Write(set_algebra::store_sorted_set)),
+    collection("zdiffstore", -4, ONE, Write(set_algebra::store_sorted_set)),
+    collection("zintercard", -3, NONE, Read(set_algebra::zintercard)),
+    collection("lpush", -3, ONE, Write(lists::push)),
+    collection("rpush", -3, ONE, Write(lists::push)),
+    collection("lpushx", -3, ONE, Write(lists::push)),
+    collection("rpushx", -3, ONE, Write(lists::push)),
+    collection("lpop", -2, ONE, Write(lists::pop)),
+    collection("rpop", -2, ONE, Write(lists::pop)),
+    collection("lmove", 5, TWO, Write(lists::lmove)),
+    collection("rpoplpush", 3, TWO, Write(lists::rpoplpush)),
+    collection("lmpop", -4, NONE, Write(pops::lmpop)),
+    collection("blpop", -3, BEFORE_TIMEOUT, Write(pops::blpop)),
+    collection("brpop", -3, BEFORE_TIMEOUT, Write(pops::blpop)),
+    collection("blmove", 6, TWO, Write(pops::blmove)),
+    collection("brpoplpush", 4, TWO, Write(pops::brpoplpush)),
+    collection("blmpop", -5, NONE, Write(pops::lmpop)),
+    collection("llen", 2, ONE, Read(lists::llen)),
+    collection("lindex", 3, ONE, Read(lists::lindex)),
+    collection("lset", 4, ONE, Write(lists::lset)),
+    collection("lrange", 4, ONE, Read(lists::lrange)),
+    collection("ltrim", 4, ONE, Write(lists::ltrim)),
+    collection("lpos", -3, ONE, Read(lists::lpos)),
+    collection("lrem", 4, ONE, Write(lists::lrem)),
+    collection("linsert", 5, ONE, Write(lists::linsert)),
+    collection("sort", -2, ONE, Write(sort::sort)),
+    collection("sort_ro", -2, ONE, Read(sort::sort)),
     spec("multi", 1, NONE, Session(multi::multi)),
     spec("exec", 1, NONE, Control(boxed!(multi::exec))),
     spec("discard", 1, NONE, Control(boxed!(multi::discard))),
@@ -198,32 +318,36 @@ pub static COMMANDS: &[Spec] = &[
     spec("command|info", -2, NONE, Local(server::command_info)),
     spec("command|count", 2, NONE, Local(|_, _| Ok(server::top_level().len().into()))),
     spec("command|list", 2, NONE, Local(server::command_list)),
-    spec("command|getkeys", -3, NONE, Local(server::command_getkeys)),
+    spec("command|getkeys", -3, NONE, Local(keys::command_getkeys)),
 ];
+
+const BUCKETS: usize = 512;
+/// The start of a name that its hash covers.
+const HASHED_BYTES_MAX: usize = 16;
+
+/// A hash table of `COMMANDS` without the subcommands.
+static BY_NAME: LazyLock<Vec<Vec<&'static Spec>>> = LazyLock::new(|| {
+    let mut buckets = vec![Vec::new(); BUCKETS];
+    for spec in COMMANDS.iter().filter(|spec| !spec.name.contains('|')) {
+        buckets[bucket_of(spec.name.as_bytes())].push(spec);
+    }
+    buckets
+});
+
+/// The same in upper and lower case.
+fn bucket_of(name: &[u8]) -> usize {
+    let mut hash = 0_usize;
+    for byte in name.iter().take(HASHED_BYTES_MAX) {
+        hash = hash.wrapping_mul(31).wrapping_add(usize::from(byte.to_ascii_lowercase()));
+    }
+    hash % BUCKETS
+}
 
 /// What Kvorum lacks, and the commands for it.
 const UNSUPPORTED: &[(&str, &str)] = &[
     (
-        "hashes",
-        "hdel hexists hexpire hexpireat hexpiretime hget hgetall hgetdel hgetex hincrby hincrbyfloat hkeys hlen hmget \
-         hmset hpersist hpexpire hpexpireat hpexpiretime hpttl hrandfield hscan hset hsetex hsetnx hstrlen httl hvals",
-    ),
-    (
-        "lists",
-        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset \
-         ltrim rpop rpoplpush rpush rpushx sort sort_ro",
-    ),
-    (
-        "Redis sets",
-        "sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember smove spop \
-         srandmember srem sscan sunion sunionstore",
-    ),
-    (
-        "sorted sets",
-        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount \
-         zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem \
-         zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan \
-         zscore zunion zunionstore",
+        "the expiry of hash fields (use EXPIRE on the key)",
+        "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
     (
         "streams",
@@ -254,21 +378,47 @@ impl Spec {
         matches!(self.handler, Script) && self.name.starts_with("eval")
     }
 
+    /// Whether it is a command of hashes, sets, sorted sets or lists.
+    pub fn is_collection(&self) -> bool {
+        self.is_collection
+    }
+
+    /// `None` unless it is a blocking pop.
+    pub fn blocking<'a>(&self, args: &'a [Bytes]) -> Option<Result<Blocking<'a>>> {
+        pops::blocking(self.name, args)
+    }
+
     /// The keys among arguments of the right number.
     pub fn keys_in<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-        if self.is_eval() {
-            return scripts::declared_keys(args).unwrap_or_default().iter().step_by(1);
-        }
         let [first, last, step] = self.keys;
-        let end = if last < 0 { args.len() } else { (last + first.min(1)) as usize };
-        args[first as usize..end].iter().step_by(step.max(1) as usize)
+        let end = if last < 0 { args.len() as i64 + last + 1 } else { last + first.min(1) };
+        let fixed = args[first as usize..end as usize].iter().step_by(step.max(1) as usize);
+        let movable = self.movable_keys(args).unwrap_or_default();
+        fixed.chain(movable.iter().step_by(if self.name == "msetex" { 2 } else { 1 }))
+    }
+
+    /// The keys whose places depend on other arguments; in `MSETEX`, with their values. `None` if their number is bad.
+    fn movable_keys<'a>(&self, args: &'a [Bytes]) -> Option<&'a [Bytes]> {
+        let counted = |at: usize, step: usize| -> Option<&'a [Bytes]> {
+            let count = usize::try_from(parse::integer(&args[at])?).ok().filter(|count| *count > 0)?;
+            args[at + 1..].get(..count.checked_mul(step)?)
+        };
+        match self.name {
+            "sintercard" | "zunion" | "zinter" | "zdiff" | "zintercard" | "lmpop" | "zmpop" => counted(1, 1),
+            "zunionstore" | "zinterstore" | "zdiffstore" | "blmpop" | "bzmpop" => counted(2, 1),
+            "msetex" => counted(1, 2),
+            "sort" => Some(sort::target(args)),
+            _ if self.is_eval() => Some(scripts::declared_keys(args).unwrap_or_default()),
+            _ => Some(&[]),
+        }
     }
 }
 
 /// Finds a command, and checks the number of its arguments.
 pub fn look_up(args: &[Bytes]) -> Result<&'static Spec> {
-    let plain = COMMANDS.iter().find(|spec| args[0].eq_ignore_ascii_case(spec.name.as_bytes()));
-    let spec = match plain.filter(|spec| !args[0].contains(&b'|') && (spec.name != "command" || args.len() == 1)) {
+    let bucket = &BY_NAME[bucket_of(&args[0])];
+    let plain = bucket.iter().copied().find(|spec| args[0].eq_ignore_ascii_case(spec.name.as_bytes()));
+    let spec = match plain.filter(|spec| spec.name != "command" || args.len() == 1) {
         Some(spec) => spec,
         None => look_up_subcommand(args)?,
     };

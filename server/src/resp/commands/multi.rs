@@ -4,11 +4,11 @@ use crate::{
     resp::{
         client::{Client, Queue},
         commands::Command,
+        group_commit,
         pipeline::{self, Write},
         reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
-        scripts,
         store::Store,
-        transaction::{Transaction, Watch, needs_cp},
+        transaction::{Watch, needs_cp},
         view::can_exist,
     },
     services::txn::check_count_in,
@@ -39,10 +39,6 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
             tracking.note_read(client.db, command);
         }
     }
-    if scripts::is_among(&queue.commands) {
-        return scripts::exec(client, &queue.commands, &watches).await;
-    }
-    client.store.caller.authorizer()?;
     if watches.is_empty()
         && is_large_delete(&client.store, &queue.commands)
         && client.store.keyspace(client.db).await?.row.mode == Mode::Cp
@@ -50,11 +46,7 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
         let writes: Vec<Write> = queue.commands.iter().map(|command| Write::delete(&command.args[1..])).collect();
         return Ok(Reply::Array(pipeline::write(&mut client.store, client.db, &writes).await?));
     }
-    let transaction =
-        Transaction { store: &mut client.store, db: client.db, commands: &queue.commands, watches: Some(&watches) };
-    let Some(evaluation) = transaction.run().await? else { return Ok(Reply::NullArray) };
-    client.db = evaluation.db;
-    Ok(Reply::Array(evaluation.replies))
+    group_commit::exec(client, &queue.commands, &watches).await
 }
 
 /// Whether the commands only delete, as when a cache is cleared by a pattern. The shards then count the keys, so the

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A complete iteration returns every key that existed throughout it.
 
-use super::{integer, keyword};
+use super::{integer, keys::type_name, keyword};
 use crate::{
     access::Need,
     frontend::{KeyRange, ScanRequest},
@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
     Permission, ReadLevel,
+    collection::Descriptor,
     frame::{Condition, Operation},
     limits::TXN_OPERATIONS_MAX,
     proto,
@@ -32,6 +33,7 @@ const COUNT_DEFAULT: u64 = 100;
 const COUNT_MAX: u64 = 10_000;
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 const RANDOM_KEY_CANDIDATES: u64 = 1_000;
+const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 
 pub fn check_pattern(pattern: &[u8]) -> Result<()> {
     if pattern.len() > PATTERN_BYTES_MAX {
@@ -40,12 +42,56 @@ pub fn check_pattern(pattern: &[u8]) -> Result<()> {
     Ok(())
 }
 
+pub fn parse_cursor(argument: &Bytes) -> Result<u64> {
+    shown(argument).parse().map_err(|_| Error::fixed("invalid cursor"))
+}
+
+/// The options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
+pub struct Options<'a> {
+    pub pattern: &'a [u8],
+    pub count: u64,
+    /// `NOVALUES` or `NOSCORES`.
+    pub is_names_only: bool,
+    wanted_type: Option<&'static str>,
+}
+
+impl<'a> Options<'a> {
+    pub fn parse(command: &Bytes, arguments: &'a [Bytes]) -> Result<Self> {
+        let command = keyword(command);
+        let mut options = Options { pattern: b"*", count: COUNT_DEFAULT, is_names_only: false, wanted_type: None };
+        let mut arguments = arguments.iter();
+        while let Some(option) = arguments.next() {
+            match (keyword(option).as_str(), command.as_str()) {
+                ("match", _) => options.pattern = &arguments.next().ok_or(SYNTAX)?[..],
+                ("count", _) => match integer(arguments.next().ok_or(SYNTAX)?)? {
+                    count @ 1.. => options.count = COUNT_MAX.min(count as u64),
+                    _ => return Err(SYNTAX),
+                },
+                ("type", "scan") => {
+                    let name = arguments.next().ok_or(SYNTAX)?;
+                    let known = TYPES.into_iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+                    if known.is_none() {
+                        return Err(Error::new(format!("unknown type name '{}'", shown(name))));
+                    }
+                    options.wanted_type = known;
+                }
+                ("novalues", "hscan") | ("noscores", "zscan") => options.is_names_only = true,
+                ("novalues", _) => return Err(Error::fixed("NOVALUES option can only be used in HSCAN")),
+                ("noscores", _) => return Err(Error::fixed("NOSCORES option can only be used in ZSCAN")),
+                _ => return Err(SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+}
+
 /// The keys of one scan.
 struct Keys {
     pages: ScanStream,
     page: std::vec::IntoIter<proto::Entry>,
     now_ms: u64,
-    /// How many rows it has read, and the last one's key; both count expired rows.
+    wanted_type: Option<&'static str>,
+    /// How many rows it has read, and the last one's key; both count rows that it has left out.
     rows: u64,
     last: Bytes,
 }
@@ -53,14 +99,25 @@ struct Keys {
 impl Keys {
     /// Scans the rows of `request` that could match `pattern`.
     async fn open(store: &Store, db: usize, pattern: &[u8], request: ScanRequest) -> Result<Self> {
+        Keys::open_typed(store, db, pattern, request, None).await
+    }
+
+    /// The same, for the keys of one type. Only a scan with values tells the types.
+    async fn open_typed(
+        store: &Store,
+        db: usize,
+        pattern: &[u8],
+        request: ScanRequest,
+        wanted_type: Option<&'static str>,
+    ) -> Result<Self> {
         check_pattern(pattern)?;
         let keyspace = store.keyspace(db).await?;
         let header = store.session.header(&keyspace);
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
-        let request = ScanRequest { header, range, keys_only: true, full_scan: true, ..request };
+        let request = ScanRequest { header, range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
         let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
         let now_ms = expired_until_ms(&store.server.frontend);
-        Ok(Keys { pages, page: Vec::new().into_iter(), now_ms, rows: 0, last: Bytes::new() })
+        Ok(Keys { pages, page: Vec::new().into_iter(), now_ms, wanted_type, rows: 0, last: Bytes::new() })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
@@ -72,8 +129,10 @@ impl Keys {
                 continue;
             };
             self.rows += 1;
+            let kind = Descriptor::of(&entry.value, &entry.values).map(|descriptor| descriptor.kind);
+            let is_wanted = self.wanted_type.is_none_or(|wanted| wanted == type_name(kind));
             self.last = entry.key;
-            if entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
+            if is_wanted && entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
                 return Ok(Some(self.last.clone()));
             }
         }
@@ -96,30 +155,15 @@ impl Keys {
 }
 
 pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
-    let cursor: u64 = shown(&args[1]).parse().map_err(|_| Error::fixed("invalid cursor"))?;
-    let mut pattern = &b"*"[..];
-    let mut count = COUNT_DEFAULT;
-    let mut wants_strings = true;
-    for option in args[2..].chunks(2) {
-        let [name, value] = option else { return Err(SYNTAX) };
-        match (keyword(name).as_str(), keyword(value).as_str()) {
-            ("match", _) => pattern = value,
-            ("count", _) => count = u64::try_from(integer(value)?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?,
-            ("type", kind @ ("string" | "list" | "set" | "zset" | "hash" | "stream")) => {
-                wants_strings = kind == "string";
-            }
-            ("type", _) => return Err(Error::new(format!("unknown type name '{}'", shown(value)))),
-            _ => return Err(SYNTAX),
-        }
-    }
+    let cursor = parse_cursor(&args[1])?;
+    let Options { pattern, count, wanted_type, .. } = Options::parse(&args[0], &args[2..])?;
     let store = &client.store;
-    let count = count.min(COUNT_MAX);
     let mut next = 0;
     let mut found = Vec::new();
-    if wants_strings {
+    if wanted_type != Some("stream") {
         let after = key_of_cursor(store, client.db, pattern, cursor).await?;
         let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
-        let mut keys = Keys::open(store, client.db, pattern, request).await?;
+        let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
         found = keys.matching(pattern).await?;
         if keys.rows == count {
             next = store.server.cursors.insert(&keys.last);

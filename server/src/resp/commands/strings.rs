@@ -9,6 +9,8 @@ use crate::resp::{
 use bytes::Bytes;
 use kvorum_api::{Expiry, limits::VALUE_BYTES_CEILING};
 
+const NOT_STRINGS: Error = Error::fixed("The specified keys must contain string values");
+
 /// What a write does to its key's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpiryChange {
@@ -27,13 +29,13 @@ enum Condition<'a> {
 }
 
 impl Condition<'_> {
-    fn holds(self, view: &mut View<'_>, key: &Bytes) -> bool {
-        match self {
+    fn holds(self, view: &mut View<'_>, key: &Bytes) -> Result<bool> {
+        Ok(match self {
             Condition::Always => true,
-            Condition::Absent => view.get(key).is_none(),
-            Condition::Present => view.get(key).is_some(),
-            Condition::Equal(expected) => view.bytes(key).as_ref() == Some(expected),
-        }
+            Condition::Absent => view.head(key).is_none(),
+            Condition::Present => view.head(key).is_some(),
+            Condition::Equal(expected) => view.bytes(key)?.as_ref() == Some(expected),
+        })
     }
 }
 
@@ -78,45 +80,54 @@ impl<'a> Options<'a> {
 fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<ExpiryChange>) {
     let expiry = match expiry {
         None | Some(ExpiryChange::Remove) => None,
-        Some(ExpiryChange::Keep) => view.get(key).and_then(|value| value.expiry),
+        Some(ExpiryChange::Keep) => view.head(key).and_then(|head| head.expiry),
         Some(ExpiryChange::Set(expiry)) => Some(expiry),
     };
     view.put(key, Value { bytes: bytes.clone(), expiry });
 }
 
 /// Stores all of the keys and values in `pairs` if the condition holds for every key.
-fn store_all(view: &mut View<'_>, pairs: &[Bytes], condition: Condition<'_>, expiry: Option<ExpiryChange>) -> bool {
+fn store_all(
+    view: &mut View<'_>,
+    pairs: &[Bytes],
+    condition: Condition<'_>,
+    expiry: Option<ExpiryChange>,
+) -> Result<bool> {
     // Every key is read, so that all are fetched together.
-    let failed = pairs.iter().step_by(2).filter(|key| !condition.holds(view, key)).count();
-    if failed == 0 {
+    let mut holds = true;
+    for key in pairs.iter().step_by(2) {
+        holds &= condition.holds(view, key)?;
+    }
+    if holds {
         for pair in pairs.chunks_exact(2) {
             store(view, &pair[0], &pair[1], expiry);
         }
     }
-    failed == 0
+    Ok(holds)
 }
 
 pub fn get(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok(view.bytes(&args[1]).into())
+    Ok(view.bytes(&args[1])?.into())
 }
 
 pub fn mget(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok(Reply::Array(args[1..].iter().map(|key| view.bytes(key).into()).collect()))
+    // A key of another type reads as absent.
+    Ok(Reply::Array(args[1..].iter().map(|key| view.bytes(key).unwrap_or(None).into()).collect()))
 }
 
 pub fn set(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("set", &["nx", "xx", "ifeq", "get", "keepttl"], &args[3..], view.now_ms)?;
     if options.returns_previous {
-        let previous = view.bytes(&args[1]);
-        store_all(view, &args[1..3], options.condition, options.expiry);
+        let previous = view.bytes(&args[1])?;
+        store_all(view, &args[1..3], options.condition, options.expiry)?;
         return Ok(previous.into());
     }
-    let is_stored = store_all(view, &args[1..3], options.condition, options.expiry);
+    let is_stored = store_all(view, &args[1..3], options.condition, options.expiry)?;
     Ok(if is_stored { OK } else { Reply::Null })
 }
 
 pub fn setnx(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok(store_all(view, &args[1..], Condition::Absent, None).into())
+    Ok(store_all(view, &args[1..], Condition::Absent, None)?.into())
 }
 
 /// Also `PSETEX`.
@@ -133,9 +144,9 @@ pub fn mset(view: &mut View<'_>, args: &[Bytes]) -> Result {
         return Err(Error::arity(&keyword(&args[0])));
     }
     if args[0].eq_ignore_ascii_case(b"msetnx") {
-        return Ok(store_all(view, &args[1..], Condition::Absent, None).into());
+        return Ok(store_all(view, &args[1..], Condition::Absent, None)?.into());
     }
-    store_all(view, &args[1..], Condition::Always, None);
+    store_all(view, &args[1..], Condition::Always, None)?;
     Ok(OK)
 }
 
@@ -144,30 +155,32 @@ pub fn msetex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let count = count.ok_or(Error::fixed("invalid numkeys value or out of range"))?;
     let (pairs, options) = args[2..].split_at_checked(count as usize * 2).ok_or(SYNTAX)?;
     let options = Options::parse("msetex", &["nx", "xx", "keepttl"], options, view.now_ms)?;
-    Ok(store_all(view, pairs, options.condition, options.expiry).into())
+    Ok(store_all(view, pairs, options.condition, options.expiry)?.into())
 }
 
 pub fn getset(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let previous = view.bytes(&args[1]);
+    let previous = view.bytes(&args[1])?;
     store(view, &args[1], &args[2], None);
     Ok(previous.into())
 }
 
 pub fn getdel(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok(view.take(&args[1]).map(|value| value.bytes).into())
+    let bytes = view.bytes(&args[1])?;
+    view.remove(&args[1]);
+    Ok(bytes.into())
 }
 
 pub fn delifeq(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let is_equal = Condition::Equal(&args[2]).holds(view, &args[1]);
+    let is_equal = Condition::Equal(&args[2]).holds(view, &args[1])?;
     if is_equal {
-        view.take(&args[1]);
+        view.remove(&args[1]);
     }
     Ok(is_equal.into())
 }
 
 pub fn getex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("getex", &["persist"], &args[2..], view.now_ms)?;
-    let Some(value) = view.get(&args[1]) else { return Ok(Reply::Null) };
+    let Some(value) = view.get(&args[1])? else { return Ok(Reply::Null) };
     if options.expiry.is_some_and(|expiry| expiry != ExpiryChange::Remove || value.expiry.is_some()) {
         store(view, &args[1], &value.bytes, options.expiry);
     }
@@ -175,13 +188,13 @@ pub fn getex(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn strlen(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Ok(view.bytes(&args[1]).unwrap_or_default().len().into())
+    Ok(view.bytes(&args[1])?.unwrap_or_default().len().into())
 }
 
 pub fn getrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let first = integer(&args[2])?;
     let last = integer(&args[3])?;
-    let bytes = view.bytes(&args[1]).unwrap_or_default();
+    let bytes = view.bytes(&args[1])?.unwrap_or_default();
     let index = |offset: i64| (if offset < 0 { offset + bytes.len() as i64 } else { offset }).max(0) as usize;
     let range = index(first)..bytes.len().min(index(last) + 1);
     let is_empty = range.is_empty() || (first < 0 && last < first);
@@ -189,13 +202,13 @@ pub fn getrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn append(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let value = view.get(&args[1]).unwrap_or_default();
+    let value = view.get(&args[1])?.unwrap_or_default();
     overwrite(view, &args[1], value.bytes.len(), &args[2], value)
 }
 
 pub fn setrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let offset = usize::try_from(integer(&args[2])?).map_err(|_| Error::fixed("offset is out of range"))?;
-    let value = view.get(&args[1]).unwrap_or_default();
+    let value = view.get(&args[1])?.unwrap_or_default();
     if args[3].is_empty() { Ok(value.bytes.len().into()) } else { overwrite(view, &args[1], offset, &args[3], value) }
 }
 
@@ -213,6 +226,8 @@ fn overwrite(view: &mut View<'_>, key: &Bytes, offset: usize, part: &Bytes, valu
 }
 
 pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let left = view.bytes(&args[1]).map_err(|_| NOT_STRINGS)?.unwrap_or_default();
+    let right = view.bytes(&args[2]).map_err(|_| NOT_STRINGS)?.unwrap_or_default();
     let mut wants_length = false;
     let mut wants_ranges = false;
     let mut with_lengths = false;
@@ -230,8 +245,6 @@ pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if wants_length && wants_ranges {
         return Err(Error::fixed("If you want both the length and indexes, please just use IDX."));
     }
-    let left = view.bytes(&args[1]).unwrap_or_default();
-    let right = view.bytes(&args[2]).unwrap_or_default();
     view.charge((left.len() + 1) * (right.len() + 1) * size_of::<u32>())?;
     let pairs = common_subsequence(&left, &right);
     if wants_length {
