@@ -64,8 +64,8 @@ impl<'a> Options<'a> {
             _ => view.len::<List>(key)?,
         };
         let selected = limited(self.offset, self.count, length);
-        // A set has no order of its own, so it is sorted by its members where the reply is stored.
-        if self.is_unsorted && (kind != Some(Kind::Set) || self.target.is_none()) {
+        // A set has no order of its own, so it is sorted by its members.
+        if self.is_unsorted && kind != Some(Kind::Set) {
             let mut elements = read(view, key, kind, within(0..length, selected, self.is_descending))?;
             if self.is_descending {
                 elements.reverse();

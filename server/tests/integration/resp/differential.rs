@@ -64,33 +64,48 @@ const CHOICES: &[(&str, &str)] = &[
     ("name", "GET,SET,MSET,INCR,DEL,TTL,APPEND,RENAME,GETRANGE,EXISTS,ECHO,PING,TYPE,COPY"),
 ];
 
-struct Generator {
-    rng: SmallRng,
+/// The commands of a text, between bars and line ends.
+pub fn split_commands(text: &str) -> Vec<&str> {
+    text.split(['|', '\n']).map(str::trim).filter(|command| !command.is_empty()).collect()
+}
+
+/// A few hundred of these do not fit into the row of a collection.
+pub fn long_element(number: u64) -> String {
+    format!("e{number:_<60}")
+}
+
+pub struct Generator {
+    pub rng: SmallRng,
+    choices: &'static [(&'static str, &'static str)],
     /// Times to live in days. Each is used once, so that no comparison of two depends on a millisecond.
     days: BTreeSet<u64>,
     now_s: u64,
 }
 
 impl Generator {
+    pub fn new(seed: u64, choices: &'static [(&'static str, &'static str)], now_s: u64) -> Self {
+        Generator { rng: SmallRng::seed_from_u64(seed), choices, days: BTreeSet::new(), now_s }
+    }
+
     fn command(&mut self, templates: &str) -> String {
-        let templates: Vec<&str> = templates.split(['|', '\n']).map(str::trim).filter(|it| !it.is_empty()).collect();
-        let template = *templates.choose(&mut self.rng).unwrap();
+        let template = *split_commands(templates).choose(&mut self.rng).unwrap();
         self.expand(template)
     }
 
-    fn expand(&mut self, template: &str) -> String {
+    pub fn expand(&mut self, template: &str) -> String {
         let words: Vec<String> = template.split(' ').filter_map(|word| self.word(word)).collect();
         words.join(" ")
     }
 
     fn word(&mut self, word: &str) -> Option<String> {
         let name = word.trim_end_matches('?');
-        let Some((_, choices)) = CHOICES.iter().find(|(known, _)| *known == name) else {
+        let Some((_, choices)) = self.choices.iter().find(|(known, _)| *known == name) else {
             return Some(match word {
                 "seconds" => self.seconds().to_string(),
                 "ms" => (self.seconds() * 1_000).to_string(),
                 "unix" => (self.now_s + self.seconds()).to_string(),
                 "unixms" => ((self.now_s + self.seconds()) * 1_000).to_string(),
+                "long" => long_element(self.rng.random_range(0..700)),
                 literal => literal.to_owned(),
             });
         };
@@ -154,7 +169,7 @@ fn is_same(command: &str, ours: &str, theirs: &str) -> bool {
     ours == theirs || (may_have_times && has_same_shape && words.all(|pair| pair.0 == pair.1 || is_close(pair)))
 }
 
-fn setting(variable: &str, default: u64) -> u64 {
+pub fn setting(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 
@@ -172,8 +187,7 @@ async fn random_commands_get_the_replies_of_valkey() {
             redis.expect(&format!("HELLO {protocol}"), if protocol == 2 { "*14" } else { "%7" });
         }
         let now_s = strings(&theirs.call("TIME"))[0].parse().unwrap();
-        let rng = SmallRng::seed_from_u64(seed * 10 + protocol);
-        let mut generator = Generator { rng, days: BTreeSet::new(), now_s };
+        let mut generator = Generator::new(seed * 10 + protocol, CHOICES, now_s);
         for round in 0..rounds + rounds / 3 {
             let commands = if round < rounds { generator.round() } else { generator.bit_round() };
             let replies = ours.pipeline(&commands).into_iter().zip(theirs.pipeline(&commands));

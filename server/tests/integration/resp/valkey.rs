@@ -18,7 +18,9 @@ impl Valkey {
     pub fn start(cluster: &Cluster) -> Valkey {
         let socket = cluster.root().join("valkey.sock");
         let mut command = Command::new(prerequisite("KVORUM_TEST_VALKEY").join("valkey-server"));
-        command.args(["--port", "0", "--save", "", "--databases", "6", "--unixsocket"]).arg(&socket);
+        command
+            .args(["--port", "0", "--save", "", "--databases", "6", "--locale-collate", "C", "--unixsocket"])
+            .arg(&socket);
         let process = command.current_dir(cluster.root()).stdout(Stdio::null()).spawn().unwrap();
         Valkey { process, socket }
     }
