@@ -615,7 +615,9 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
             *condition != Condition::Always
         }
         Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
+        Step::PutCollection(put) => put.condition != Condition::Always,
         Step::Get(_)
+        | Step::ReadPages(_)
         | Step::DeleteVersion(..)
         | Step::Scan(..)
         | Step::Attach(..)

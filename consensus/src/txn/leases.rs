@@ -72,6 +72,11 @@ impl Leases {
             let problem = format!("is {} ms: a lease lives for 1 second to 1 day between keep-alives", lease.ttl_ms);
             return Err(Refused::Malformed { field: "ttl_ms", problem }.into());
         }
+        // Eviction or a default time to live would take a lock's keys from its holder.
+        let map = self.coordinator.router.map();
+        if map.keyspaces.get(&self.keyspace).is_some_and(|row| row.options.bound.is_set()) {
+            return Err(Refused::lease_in_bounded_keyspace().into());
+        }
         // The stamp is unique on this node, and the node's id changes only bits that stay the same for centuries.
         let Version { stamp, actor } = self.coordinator.new_id().0;
         let id = LeaseId((stamp.0 ^ actor.node.0.reverse_bits()).max(1));
@@ -229,7 +234,7 @@ impl Leases {
         match finished.verdict {
             Ok(results) => Ok((finished.version.unwrap_or_default(), results)),
             Err(failure) => {
-                check_failure(&failure)?;
+                check_failure(&failure, shards.lease_home())?;
                 Err(TxnError::NoLease)
             }
         }

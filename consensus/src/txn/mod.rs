@@ -19,6 +19,7 @@ pub mod snapshot;
 mod wire;
 
 pub use keyspace_drop::{DropOutcome, DropRequest};
+pub use kvorum_storage::pages::{CollectionPut, PageRead};
 pub use kvorum_storage::txn::{
     Cause, Failure, PendingState, TxnId,
     lease::{Lease, LeaseId},
@@ -69,6 +70,10 @@ pub enum Action {
     CheckWatch(Bytes, Version),
     /// Fails the key's watchers as a write would. The transaction must also delete the key, which locks it.
     BreakWatches(Bytes),
+    /// Writes a collection's row and edits its pages. It and the next need the feature version of collections.
+    PutCollection(CollectionPut),
+    /// Only in a read-only transaction. It waits for no lock, since a page never changes.
+    ReadPages(PageRead),
 }
 
 /// What a scan has seen.
@@ -101,6 +106,8 @@ pub struct ActionResult {
     /// Scans: the rows by the user's key, and the check that they are unchanged.
     pub rows: Vec<(Bytes, Entry)>,
     pub range_check: Option<RangeCheck>,
+    /// Page reads: the first of the pages asked for; `None` for one that does not exist.
+    pub pages: Vec<Option<Bytes>>,
 }
 
 /// The outcome of a transaction.

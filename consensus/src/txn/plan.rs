@@ -7,7 +7,7 @@ use super::{
 use crate::metadata::{ClusterMap, ShardRow};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
-    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
+    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, collection,
     limits::{
         LARGE_TXN_FEATURE_VERSION, LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX,
         TXN_SHARDS_MAX,
@@ -18,9 +18,13 @@ use kvorum_storage::{
     Condition, Operation,
     command::Previous,
     cp_shard::Row,
+    pages::{CollectionPut, PageRead},
     txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Part, Span, Step, Table, fingerprint, watch},
 };
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::Arc,
+};
 
 /// Bytes of one shard's share of a range fingerprint: its id and the fingerprint of its rows.
 const FINGERPRINT_BYTES: usize = 8 + 16;
@@ -128,6 +132,14 @@ impl<'a> Shards<'a> {
                     ],
                 }
             }
+            Action::PutCollection(put) => {
+                let (shard, Key(_, key)) = self.place(&put.key);
+                vec![(shard, Step::PutCollection(Arc::new(CollectionPut { key, ..put.clone() })))]
+            }
+            Action::ReadPages(read) => {
+                let (shard, Key(_, key)) = self.place(&read.key);
+                vec![(shard, Step::ReadPages(PageRead { key, ..read.clone() }))]
+            }
             Action::Scan(range, limit) => {
                 self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()
             }
@@ -198,6 +210,7 @@ impl<'a> Plan<'a> {
     pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
         check_watches_supported(map, request)?;
+        check_collections_supported(map, request)?;
         let mut parts = Parts::new();
         let mut keyspaces = BTreeMap::new();
         let mut range_bytes = 0;
@@ -233,8 +246,12 @@ impl<'a> Plan<'a> {
 fn last_writes(actions: &[(KeyspaceId, Action)]) -> BTreeMap<(KeyspaceId, Bytes), u32> {
     let mut last = BTreeMap::new();
     for (at, (keyspace, action)) in (0u32..).zip(actions) {
-        let Action::Write(operation, lease) = action else { continue };
-        let key = (*keyspace, operation.key().clone());
+        let (key, lease) = match action {
+            Action::Write(operation, lease) => (operation.key(), *lease),
+            Action::PutCollection(put) => (&put.key, None),
+            _ => continue,
+        };
+        let key = (*keyspace, key.clone());
         if lease.is_some() || last.contains_key(&key) {
             last.insert(key, at);
         }
@@ -253,14 +270,29 @@ fn check_watches_supported(map: &ClusterMap, request: &Request) -> Result<(), Re
     Err(Refused::Malformed { field: "cluster", problem })
 }
 
+/// An older replica could not decode their steps.
+fn check_collections_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
+    let version = map.feature_version.0;
+    let is_new = |action: &Action| matches!(action, Action::PutCollection(_) | Action::ReadPages(_));
+    if version < collection::FEATURE_VERSION && request.actions.iter().any(|(_, action)| is_new(action)) {
+        return Err(Refused::collections_not_finalized(version));
+    }
+    Ok(())
+}
+
 fn check_shape(request: &Request) -> Result<(), Refused> {
     let has = |wanted: fn(&Action) -> bool| request.actions.iter().any(|(_, action)| wanted(action));
-    let writes = has(|action| matches!(action, Action::Write(..) | Action::Watch(_) | Action::BreakWatches(_)));
+    let writes = has(|action| {
+        matches!(action, Action::Write(..) | Action::PutCollection(_) | Action::Watch(_) | Action::BreakWatches(_))
+    });
     let (field, problem) = match request.id {
         _ if request.actions.is_empty() => ("operations", "is empty: a transaction has at least one"),
         Some(_) if !writes => ("request_id", "a read-only transaction is safe to repeat without one: leave it out"),
         _ if writes && has(|action| matches!(action, Action::Scan(..))) => {
             ("operations", "a transaction that writes cannot scan: scan in a read-only one, and pass its range check")
+        }
+        _ if writes && has(|action| matches!(action, Action::ReadPages(_))) => {
+            ("operations", "a transaction that writes cannot read pages: read them in a read-only one")
         }
         _ => return Ok(()),
     };
@@ -271,12 +303,20 @@ fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usiz
     Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
 }
 
-/// The error for a failure that is not the outcome of a condition or an increment.
-pub(super) fn check_failure(failure: &Failure) -> Result<(), TxnError> {
+/// The error for a failure in `shard` that is not the outcome of a condition or an increment.
+pub(super) fn check_failure(failure: &Failure, shard: ShardId) -> Result<(), TxnError> {
     let exceeded = |field, limit, max: usize, fix| Err(over_limit(field, max + 1, limit, max, fix).into());
     match failure.cause {
         Cause::Condition | Cause::NotANumber | Cause::Overflow => Ok(()),
         Cause::NoLease => Err(TxnError::NoLease),
+        Cause::OutOfMemory => Err(Refused::out_of_memory(shard).into()),
+        Cause::WrongType => {
+            let problem = format!(
+                "operation {} needs a plain value, and its key holds a collection: use another key, or delete this one",
+                failure.at
+            );
+            Err(Refused::wrong_type(problem).into())
+        }
         Cause::TooManyBytes => exceeded("what was read so far", "txn_bytes_max", TXN_BYTES_MAX, "read fewer values"),
         Cause::TooManyRows => exceeded(
             "the count of rows read in one shard so far",
@@ -295,6 +335,15 @@ pub(super) fn check_failure(failure: &Failure) -> Result<(), TxnError> {
 }
 
 impl Layout<'_> {
+    /// The shard that an action writes; 0 for one that writes nothing.
+    fn shard_written_by(&self, action: Option<&(KeyspaceId, Action)>) -> ShardId {
+        match action {
+            Some((keyspace, Action::Write(operation, _))) => self.0[keyspace].place(operation.key()).0,
+            Some((keyspace, Action::PutCollection(put))) => self.0[keyspace].place(&put.key).0,
+            _ => ShardId(0),
+        }
+    }
+
     pub(super) fn reply(
         &self,
         actions: &[(KeyspaceId, Action)],
@@ -313,12 +362,17 @@ impl Layout<'_> {
         };
         let results = match finished.verdict {
             Err(failure) => {
-                check_failure(&failure)?;
+                check_failure(&failure, self.shard_written_by(actions.get(failure.at as usize)))?;
                 Err(failure)
             }
             Ok(steps) => {
-                let none =
-                    ActionResult { found: Previous::NotRequested, number: None, rows: vec![], range_check: None };
+                let none = ActionResult {
+                    found: Previous::NotRequested,
+                    number: None,
+                    rows: vec![],
+                    range_check: None,
+                    pages: vec![],
+                };
                 let mut results = vec![none; actions.len()];
                 let mut rows = BTreeMap::<usize, Vec<Row>>::new();
                 for step in steps {
@@ -326,6 +380,7 @@ impl Layout<'_> {
                     let Some(result) = results.get_mut(step.at as usize) else { continue };
                     result.found = with_version(step.found, finished.version);
                     result.number = step.number;
+                    result.pages = step.pages;
                     if !step.rows.is_empty() {
                         rows.entry(step.at as usize).or_default().extend(step.rows);
                     }

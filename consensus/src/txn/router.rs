@@ -179,5 +179,9 @@ fn timed_bytes(part: &Part) -> usize {
 }
 
 fn value_bytes(step: &Step) -> usize {
-    if let Step::Write(_, kvorum_storage::Operation::Put { value, .. }) = step { value.len() } else { 0 }
+    match step {
+        Step::Write(_, kvorum_storage::Operation::Put { value, .. }) => value.len(),
+        Step::PutCollection(put) => put.bytes(),
+        _ => 0,
+    }
 }

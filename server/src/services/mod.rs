@@ -12,6 +12,7 @@ pub mod handshake;
 pub(crate) mod hints;
 pub mod increment;
 pub mod index;
+pub mod pages;
 pub mod query;
 pub mod readiness;
 pub(crate) mod row_cache;

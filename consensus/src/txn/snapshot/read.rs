@@ -122,8 +122,12 @@ pub(super) async fn transact(
     keyspaces.dedup();
     check_id(router, id, &keyspaces)?;
     let only_reads = |action: &Action| match action {
-        Action::Get(_) | Action::Check(..) | Action::Scan(..) | Action::CheckRange(_) => true,
-        Action::Write(..) | Action::Watch(_) | Action::CheckWatch(..) | Action::BreakWatches(_) => false,
+        Action::Get(_) | Action::Check(..) | Action::Scan(..) | Action::CheckRange(_) | Action::ReadPages(_) => true,
+        Action::Write(..)
+        | Action::PutCollection(_)
+        | Action::Watch(_)
+        | Action::CheckWatch(..)
+        | Action::BreakWatches(_) => false,
     };
     if !actions.iter().all(|(_, action)| only_reads(action)) {
         let problem = "a transaction at a snapshot can only read: write in one of the present".to_owned();

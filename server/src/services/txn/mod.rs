@@ -3,10 +3,12 @@
 //! **Invariant.** Every operation is authorized before any keyspace is looked up, and all are validated before any
 //! runs.
 
+mod collection;
 mod convert;
 pub mod optimistic;
 mod request;
 
+pub use collection::CollectionWrite;
 pub use convert::encode;
 pub use request::{Step, TxnOperation, TxnRequest, check_count, check_count_in, cost_bytes};
 
@@ -26,8 +28,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{
-    Action, Lease, LeaseId, LeaseInfo, Leases, PendingPart, PendingState, Reply, Request, Reservation, Transactions,
-    TxnError, yield_if_large,
+    Action, Lease, LeaseId, LeaseInfo, Leases, PageRead, PendingPart, PendingState, Reply, Request, Reservation,
+    Transactions, TxnError, yield_if_large,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -80,7 +82,7 @@ impl<'a> TxnCall<'a> {
             request::check_size(&self.frontend.node.map(), operations)?;
             let token_bytes = request.reservation.as_ref().map_or(0, Bytes::len);
             let bytes = cost_bytes(operations) + token_bytes;
-            let call = self.admit(operations.iter().map(TxnOperation::intent), bytes)?;
+            let call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
             call.transact(request, &self.trace).await
         };
         self.counted(Op::Txn, work).await
@@ -91,8 +93,23 @@ impl<'a> TxnCall<'a> {
         let work = async {
             let operations = &request.operations;
             request::check_size(&self.frontend.node.map(), operations)?;
-            let call = self.admit(operations.iter().map(TxnOperation::intent), cost_bytes(operations))?;
+            let call = self.admit(operations.iter().flat_map(TxnOperation::intents), cost_bytes(operations))?;
             call.transact_at(request, at, &self.trace).await
+        };
+        self.counted(Op::Txn, work).await
+    }
+
+    /// Reads pages at the shard's leader, or at a moment. The read of their row is what the audit log names.
+    pub(super) async fn read_pages(
+        &self,
+        keyspace: &str,
+        read: PageRead,
+        at: Option<&ReadAt>,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
+        let work = async {
+            let bytes = read.key.len() + size_of_val(read.ids.as_slice());
+            let call = self.admit([Intent::Grant(Need::read(keyspace, &read.key))], bytes)?;
+            call.read_pages(keyspace, read, at).await
         };
         self.counted(Op::Txn, work).await
     }
@@ -253,6 +270,28 @@ impl<'a> OpenCall<'a> {
         let work = Box::pin(frontend.node.snapshots().transact(&moment.id, actions, time_left()));
         let reply = self.run(&header, &keys, work).await?;
         Ok(proto::TransactAtReply { transact: Some(reply), scope: Some(moment.scope()) })
+    }
+
+    async fn read_pages(
+        &self,
+        keyspace: &str,
+        read: PageRead,
+        at: Option<&ReadAt>,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
+        let keyspaces = [self.cp_keyspace(keyspace).await?];
+        let actions = vec![(keyspaces[0].row.id, Action::ReadPages(read))];
+        let reply = match at {
+            Some(at) => {
+                let moment = Moment::resolve(self.frontend, at, &keyspaces, self.timeout).await?;
+                Box::pin(self.frontend.node.snapshots().transact(&moment.id, actions, self.timeout)).await?
+            }
+            None => {
+                let request = Request { actions, ..Request::default() };
+                Box::pin(self.transactions().transact(request, self.timeout)).await?
+            }
+        };
+        let mut results = reply.results.expect("a page read has no condition");
+        Ok(results.remove(0).pages)
     }
 
     /// Observes the coordinator's `work` on the actions on `keys`, and converts its reply.

@@ -1,5 +1,6 @@
 //! The typed operations of a transaction: what each needs from its caller, and its validation.
 
+use super::CollectionWrite;
 use crate::{
     access::{Need, reveals_value},
     frontend::{
@@ -10,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    PlacementRange, Refused, Stamp, Version,
+    Permission, PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
     limits::{
         KEY_BYTES_MAX, LARGE_TXN_FEATURE_VERSION, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX,
@@ -19,9 +20,9 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     metadata::{ClusterMap, KeyspaceRow},
-    txn::{Action, LeaseId, RangeCheck},
+    txn::{Action, LeaseId, PageRead, RangeCheck},
 };
-use std::slice;
+use std::{iter, slice};
 
 const SPLIT: &str = "split the transaction";
 
@@ -73,6 +74,7 @@ pub enum Step {
         marker: Version,
     },
     BreakWatches(Bytes),
+    PutCollection(Box<CollectionWrite>),
 }
 
 impl Step {
@@ -87,6 +89,7 @@ impl Step {
     fn data_bytes(&self) -> usize {
         match self {
             Step::Write { operation, .. } => operation_bytes(operation),
+            Step::PutCollection(write) => write.bytes(),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
             Step::Get(key)
             | Step::Check { key, .. }
@@ -110,24 +113,33 @@ impl Step {
     pub(super) fn reveals_value(&self) -> bool {
         match self {
             Step::Write { operation, .. } => reveals_value(operation),
+            Step::PutCollection(write) => reveals_value(&write.operation),
             _ => true,
         }
     }
 }
 
 impl TxnOperation {
-    pub(super) fn intent(&self) -> Intent<'_> {
-        match &self.step {
-            Step::Write { operation, .. } => {
-                Intent::Write { keyspace: &self.keyspace, operations: slice::from_ref(operation) }
+    pub(super) fn intents(&self) -> impl Iterator<Item = Intent<'_>> + Clone {
+        let keyspace = &self.keyspace;
+        let mut second = None;
+        let first = match &self.step {
+            Step::Write { operation, .. } => Intent::Write { keyspace, operations: slice::from_ref(operation) },
+            // The grants of a conditional put, without its quota.
+            Step::PutCollection(write) if write.is_shrinking => {
+                second = Some(Intent::Grant(self.need_to_read()));
+                Intent::Data(Need { action: Permission::Write, ..self.need_to_read() })
             }
+            Step::PutCollection(write) => Intent::Write { keyspace, operations: slice::from_ref(&write.operation) },
             _ => Intent::Data(self.need_to_read()),
-        }
+        };
+        iter::once(first).chain(second)
     }
 
     pub(super) fn need_to_read(&self) -> Need<'_> {
         match &self.step {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
+            Step::PutCollection(write) => Need::read(&self.keyspace, write.operation.key()),
             Step::Get(key)
             | Step::Check { key, .. }
             | Step::Watch(key)
@@ -234,6 +246,7 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
     *bytes += step.data_bytes();
     let action = match step {
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
+        Step::PutCollection(write) => Action::PutCollection(write.validate(keyspace)?),
         Step::Get(wanted) => Action::Get(key(wanted)?),
         Step::Check { key: wanted, condition } => Action::Check(key(wanted)?, validate::condition(condition, limits)?),
         Step::Watch(wanted) => Action::Watch(key(wanted)?),
@@ -270,7 +283,9 @@ fn range(range: KeyRange) -> Result<PlacementRange, Refused> {
 pub(super) fn key_of(action: &Action) -> Bytes {
     match action {
         Action::Write(operation, _) => operation.key().clone(),
+        Action::PutCollection(put) => put.key.clone(),
         Action::Get(key)
+        | Action::ReadPages(PageRead { key, .. })
         | Action::Check(key, _)
         | Action::Watch(key)
         | Action::BreakWatches(key)
