@@ -4,12 +4,13 @@
 
 use super::{
     Server,
+    blocking::{self, Blocked},
     commands::{self, Command, Handler, Spec, numbers},
+    group_commit::{self, Pipelined},
     many_keys,
     pipeline::{Answer, Run, Write},
     pubsub::{self, Subscriptions},
     reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
-    scripts::{self, Pipelined},
     store::Store,
     tracking::{self, Tracking, redirect::Inbox},
     transaction::{self, Watches},
@@ -63,8 +64,10 @@ pub struct Client {
     pub library: Library,
     /// Whether the connection ends once its replies are sent.
     pub is_closing: bool,
+    /// Set while a blocking pop waits. No further command runs meanwhile.
+    pub blocked: Option<Blocked>,
     /// At most one of these two has commands.
-    pub scripts: Pipelined,
+    pub pipelined: Pipelined,
     run: Run,
 }
 
@@ -72,7 +75,9 @@ pub struct Client {
 enum Step {
     Get(Bytes),
     Write(Write),
-    Script(Command),
+    /// It may share a transaction with others.
+    Shared(Command),
+    Blocking(Command),
     /// It needs no read and no write.
     Done(Result),
     /// It runs alone.
@@ -94,7 +99,8 @@ impl Client {
             name: String::new(),
             library: Library::default(),
             is_closing: false,
-            scripts: Pipelined::default(),
+            blocked: None,
+            pipelined: Pipelined::default(),
             run: Run::default(),
         }
     }
@@ -113,7 +119,8 @@ impl Client {
     pub fn bytes(&self) -> usize {
         let watched = if self.watches.is_empty() { 0 } else { self.watched_bytes };
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
-        self.output.buffer.len() + watched + queued + self.tracking.as_ref().map_or(0, Tracking::bytes)
+        let blocked = self.blocked.as_ref().map_or(0, |blocked| blocked.bytes);
+        self.output.buffer.len() + watched + queued + blocked + self.tracking.as_ref().map_or(0, Tracking::bytes)
     }
 
     pub fn change_caller(&mut self, caller: Caller) {
@@ -149,8 +156,8 @@ impl Client {
         let joins_run = match &step {
             Step::Get(_) => !self.run.is_empty() && self.run.takes_get(),
             Step::Write(write) => !self.run.is_empty() && self.run.takes(write),
-            Step::Script(_) => !self.scripts.is_empty() && self.scripts.has_room(),
-            Step::Done(_) | Step::Alone(_) => false,
+            Step::Shared(command) => self.pipelined.takes(command),
+            Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
         };
         if !joins_run {
             self.finish_run().await;
@@ -161,14 +168,19 @@ impl Client {
         if let Some(tracking) = &mut self.tracking {
             match &step {
                 Step::Get(key) => tracking.note_key(self.db, key),
-                Step::Alone(command) => tracking.note_read(self.db, command),
-                Step::Write(_) | Step::Script(_) | Step::Done(_) => {}
+                Step::Shared(command) | Step::Alone(command) => tracking.note_read(self.db, command),
+                Step::Write(_) | Step::Blocking(_) | Step::Done(_) => {}
             }
         }
         match step {
             Step::Get(key) => self.run.gets.push(key),
             Step::Write(write) => self.run.add(write),
-            Step::Script(command) => self.scripts.add(command),
+            Step::Shared(command) => self.pipelined.add(command),
+            Step::Blocking(command) => {
+                if let Some(result) = Box::pin(blocking::start(self, command)).await.transpose() {
+                    self.output.reply(&result.into());
+                }
+            }
             Step::Done(result) => self.output.reply(&result.into()),
             Step::Alone(command) => {
                 let reply = Box::pin(self.run_alone(command)).await.into();
@@ -191,8 +203,8 @@ impl Client {
         if !self.run.is_empty() {
             self.run.finish(&mut self.store, self.db, &mut self.output).await;
         }
-        if !self.scripts.is_empty() {
-            Box::pin(scripts::finish_pipelined(self)).await;
+        if !self.pipelined.is_empty() {
+            Box::pin(group_commit::finish_pipelined(self)).await;
         }
         tracking::deliver_waiting(self);
         if !self.subscriptions.is_empty() {
@@ -242,11 +254,16 @@ impl Client {
                     return Step::Alone(Command { spec, args });
                 }
                 let Ok(reply) = result else { return Step::Done(result) };
-                let writes =
-                    view.writes.into_iter().map(|((_, key), value)| view::operation(key, value, Condition::None));
+                let writes = view.writes.into_iter();
+                let writes = writes.map(|((_, key), item)| view::operation(key, item.as_ref(), Condition::None));
                 Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
             }
-            _ if spec.is_eval() && self.tracking.is_none() => Step::Script(Command { spec, args }),
+            ("expire" | "pexpire" | "expireat" | "pexpireat", _) if self.pipelined.has_collections() => {
+                Step::Shared(Command { spec, args })
+            }
+            _ if spec.is_eval() && self.tracking.is_none() => Step::Shared(Command { spec, args }),
+            _ if spec.blocking(&args).is_some() => Step::Blocking(Command { spec, args }),
+            _ if spec.is_collection() => Step::Shared(Command { spec, args }),
             _ => Step::Alone(Command { spec, args }),
         }
     }
@@ -296,7 +313,7 @@ impl Client {
         let spec = command.spec;
         let args = &command.args;
         if let Handler::Script = spec.handler {
-            return Box::pin(scripts::run_alone(self, &command)).await;
+            return Box::pin(group_commit::run_alone(self, &command)).await;
         }
         if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
             match self.store.caller.authorizer() {

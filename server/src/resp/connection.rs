@@ -3,13 +3,14 @@
 //! A client may send a long pipeline before it reads any reply, so input is still read while replies wait.
 //!
 //! A stopping node finishes the commands that have arrived, and closes the connection. It sends no error about the
-//! stop, because clients hand errors to the application but reconnect by themselves.
+//! stop, because clients hand errors to the application but reconnect by themselves. A blocked client gets no reply.
 //!
 //! **Invariant.** A connection holds at most its own limits, and all together hold at most `SHARED_BYTES_MAX` beyond
 //! their free allowances.
 
 use super::{
     Server,
+    blocking::{self, Wake},
     client::Client,
     parse::{COMMAND_BYTES_MAX, Parser},
     pubsub::{Subscriptions, subscribe},
@@ -26,7 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::watch,
     task::yield_now,
     time::{Instant, sleep_until, timeout},
@@ -129,11 +130,13 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         let takes_messages = client.output.buffer.len() < subscribe::OUTPUT_BYTES_MAX;
         let is_sent_away = server.frontend.is_draining() || (is_stopping && input.is_empty());
         let is_done = !peer.has_commands && (is_sent_away || (is_at_end && !is_sending));
-        if client.is_closing || is_done {
+        let is_blocked = client.blocked.is_some();
+        if client.is_closing || is_done || (is_blocked && (is_at_end || is_stopping)) {
             break;
         }
         let can_read = !can_run && !is_at_end && input.len() < INPUT_BYTES_MAX;
-        let may_stall = is_sending || !input.is_empty();
+        // A blocked client that is no longer read could leave unnoticed.
+        let may_stall = is_sending || if is_blocked { !can_read } else { !input.is_empty() };
         if input.capacity() - input.len() < READ_BYTES / 4 {
             input.reserve(READ_BYTES);
         }
@@ -157,8 +160,17 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 event => tracking::deliver(client, event),
             },
             () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(),
+            wake = blocking::wait(&mut client.blocked) => {
+                // Nothing is popped for a client whose departure has arrived at the same time.
+                match reader.read_buf(input).now_or_never() {
+                    Some(Ok(0) | Err(_)) => break,
+                    Some(Ok(count)) => server.statistics.input_bytes.add(count),
+                    None => {}
+                }
+                peer.resume(wake).await;
+            }
             () = yield_now(), if can_run => {}
-            () = &mut drained, if is_stopping => break,
+            () = &mut drained, if is_stopping || is_blocked => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
                 peer.close("stalled", Error::fixed(why));
@@ -173,14 +185,22 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         }
     }
     peer.client.subscriptions = Subscriptions::default();
-    let linger = async {
-        writer.write_all(&peer.client.output.buffer).await?;
-        writer.shutdown().await?;
-        // Closing with unread input resets the connection, which can destroy the replies on their way.
-        let limit = if is_stopping || server.frontend.is_draining() { STOP_LINGER_MAX } else { LINGER_MAX };
-        timeout(limit, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await?
-    };
-    drop(timeout(LINGER_MAX, linger).await);
+    blocking::end(&mut peer.client).await;
+    let limit = if is_stopping || server.frontend.is_draining() { STOP_LINGER_MAX } else { LINGER_MAX };
+    drop(timeout(LINGER_MAX, linger(reader, writer, &peer.client.output.buffer, limit)).await);
+}
+
+/// Sends the last replies, and waits up to `limit` for the client to close its side.
+async fn linger(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    output: &[u8],
+    limit: Duration,
+) -> io::Result<u64> {
+    writer.write_all(output).await?;
+    writer.shutdown().await?;
+    // Closing with unread input resets the connection, which can destroy the replies on their way.
+    timeout(limit, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await?
 }
 
 /// Sends some of `output`. Cancel-safe.
@@ -199,7 +219,7 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_
 
 impl Peer {
     fn can_run(&self) -> bool {
-        self.has_commands && self.client.output.buffer.len() < OUTPUT_BYTES_MAX
+        self.has_commands && self.client.blocked.is_none() && self.client.output.buffer.len() < OUTPUT_BYTES_MAX
     }
 
     async fn run_commands(&mut self) {
@@ -219,9 +239,24 @@ impl Peer {
                 }
             }
             count += 1;
+            if self.client.blocked.is_some() {
+                break;
+            }
         }
         self.client.finish_run().await;
         tracking::trim(&mut self.client);
+        self.end_turn(count, output_before);
+    }
+
+    async fn resume(&mut self, wake: Wake) {
+        let output_before = self.client.output.buffer.len();
+        Box::pin(blocking::resume(&mut self.client, wake)).await;
+        self.has_commands = true;
+        self.end_turn(0, output_before);
+    }
+
+    /// Follows the run of `count` commands, whose replies start at `output_before`.
+    fn end_turn(&mut self, count: usize, output_before: usize) {
         if let Some(start) = self.client.output.first_outage.take()
             && self.share.server.frontend.is_draining()
         {

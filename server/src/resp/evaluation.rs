@@ -1,15 +1,24 @@
-//! Evaluates commands against a view, and turns the result into a commit that checks every read. Pure.
+//! Evaluates commands against a view, and turns the result into a commit that checks every read.
 
 use super::{
+    Server,
     commands::{Command, Handler, uses_unix_time},
     pubsub::Publication,
     reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     statistics::Lookups,
     store::Commit,
-    view::{self, Entries, Fetched, Key, Value, View},
+    view::{self, Content, Entries, Fetched, Item, Key, View, descriptor_of},
 };
-use crate::{frontend::KeyRange, services::txn::Step};
-use kvorum_api::{Version, frame::Condition};
+use crate::{
+    frontend::KeyRange,
+    services::txn::{CollectionWrite, Step},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Expiry, Version,
+    collection::{Descriptor, Kind},
+    frame::{Condition, Entry},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What commands do, given the state that was fetched.
@@ -22,8 +31,19 @@ pub struct Evaluation {
     pub tracked: BTreeSet<Key>,
     pub publications: Vec<Publication>,
     pub lookups: Lookups,
-    writes: BTreeMap<Key, Option<Value>>,
+    /// Set if a command is one of a collection.
+    pub collection_kind: Option<Kind>,
+    tested: BTreeSet<Key>,
+    writes: BTreeMap<Key, Option<Item>>,
     discarded: BTreeSet<Key>,
+}
+
+/// The replies to the commands that have run so far.
+#[derive(Default)]
+pub struct Replies {
+    replies: Vec<Reply>,
+    bytes: usize,
+    publications: usize,
 }
 
 /// Runs a command whose handler is a function over the view.
@@ -32,11 +52,17 @@ pub fn run_pure(view: &mut View<'_>, Command { spec, args }: &Command) -> Reply 
         unreachable!("{} is not a function over the view", spec.name)
     };
     let lookups_before = view.lookups;
+    view.argument_bytes = args.iter().skip(2).map(Bytes::len).max().unwrap_or(0);
     let reply = Reply::from(run(view, args));
     if spec.is_write() {
         view.lookups = lookups_before;
     }
     reply
+}
+
+/// Whether a command needs no fetch, and changes a buffered string in place unless a savepoint holds that too.
+pub fn edits_in_place(view: &View<'_>, command: &Command) -> bool {
+    matches!(command.spec.name, "setbit" | "bitfield") && view.writes.contains_key(&(view.db, command.args[1].clone()))
 }
 
 /// Whether only a node that knows the time can run a command. `has_expiry` says that a fetched key expires.
@@ -62,33 +88,67 @@ fn unchanged(stored: &Entries, key: &Key) -> Condition {
     }
 }
 
-impl Evaluation {
-    /// `run` gives the reply to each command. Its error fails all of them.
-    pub fn of<'a>(
-        mut view: View<'a>,
-        commands: &[Command],
-        mut run: impl FnMut(&mut View<'a>, &Command) -> Result,
-    ) -> Result<Evaluation> {
-        let mut replies = Vec::with_capacity(commands.len());
-        let mut bytes = 0;
-        for command in commands {
-            let published = view.publications.len();
-            let reply = run(&mut view, command)?;
-            if let Some(publication) = view.publications.get_mut(published)
-                && !command.spec.is_eval()
-            {
-                publication.reply = Some(replies.len());
-            }
-            bytes += reply.bytes();
-            if bytes > REPLY_BYTES_MAX {
-                return Err(REPLY_TOO_LARGE);
-            }
-            replies.push(reply);
+/// The size of a collection's row and pages.
+fn stored_bytes(value: &[u8], descriptor: &Descriptor) -> u64 {
+    let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
+    (value.len() + descriptor.encoded_bytes()) as u64 + page_bytes
+}
+
+/// The write of an item, if that is a collection. `old` is the row that it replaces.
+fn collection_write(
+    key: &Bytes,
+    item: &Item,
+    old: Option<&Entry>,
+    condition: Condition,
+    server: &Server,
+) -> Option<CollectionWrite> {
+    let new = item.collection()?.finish(server.random())?;
+    let mut is_shrinking = false;
+    if let Some(old) = old
+        && let Some(descriptor) = descriptor_of(old)
+    {
+        // Removals can add bytes, as when pages become JSON again.
+        let only_removes = item.element_bytes == 0 && new.descriptor.count < descriptor.count;
+        is_shrinking =
+            only_removes || stored_bytes(&new.value, &new.descriptor) <= stored_bytes(&old.value, &descriptor);
+    }
+    let write = CollectionWrite::new(key.clone(), new, item.expiry.map(Expiry::ttl_ms), condition);
+    Some(CollectionWrite { element_bytes: item.element_bytes, is_shrinking, ..write })
+}
+
+impl Replies {
+    /// Adds the reply to the command that has just run. Its error fails all commands.
+    pub fn add(&mut self, view: &mut View<'_>, command: &Command, reply: Reply) -> Result<()> {
+        if let Some(publication) = view.publications.get_mut(self.publications)
+            && !command.spec.is_eval()
+        {
+            publication.reply = Some(self.replies.len());
         }
+        self.publications = view.publications.len();
+        self.bytes += reply.bytes();
+        if self.bytes > REPLY_BYTES_MAX {
+            return Err(REPLY_TOO_LARGE);
+        }
+        self.replies.push(reply);
         // A transaction that ran out of working memory fails as a whole.
-        view.charge(0)?;
-        let View { db, reads, writes, discarded, publications, lookups, .. } = view;
-        Ok(Evaluation { replies, db, reads, tracked: BTreeSet::new(), publications, lookups, writes, discarded })
+        view.charge(0)
+    }
+}
+
+impl Evaluation {
+    pub fn new(view: View<'_>, replies: Replies) -> Evaluation {
+        let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, .. } = view;
+        let replies = replies.replies;
+        let tracked = BTreeSet::new();
+        Evaluation { replies, db, reads, tracked, publications, lookups, collection_kind, tested, writes, discarded }
+    }
+
+    /// A watch is a read, and a test that an absent key stays so.
+    pub fn add_watches(&mut self, keys: impl Iterator<Item = Key>) {
+        for key in keys {
+            self.reads.insert(key.clone());
+            self.tested.insert(key);
+        }
     }
 
     pub fn has_writes(&self) -> bool {
@@ -100,20 +160,36 @@ impl Evaluation {
         self.writes.keys().chain(self.reads.iter().filter(|key| !self.writes.contains_key(*key)))
     }
 
-    pub fn commit(&self, fetched: &Fetched) -> Commit {
+    pub fn commit(&self, fetched: &Fetched, server: &Server) -> Commit {
         let stored = &fetched.entries;
         let mut commit = Commit::default();
         if self.writes.is_empty() {
             // The reads were a snapshot.
             return commit;
         }
-        for (key, value) in &self.writes {
-            let condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
+        for (key, write) in &self.writes {
+            let mut condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
             let (db, name) = key;
-            if value.is_none() && self.discarded.contains(key) && version_of(stored, key).is_none() {
-                commit.discarded.push(key.clone());
+            let old = stored.get(key).and_then(Option::as_ref);
+            match write {
+                None if self.discarded.contains(key) && old.is_none() => commit.discarded.push(key.clone()),
+                None => {}
+                Some(Item { content: Content::String(_), expiry, .. }) => {
+                    // A bounded keyspace takes a put on condition of absence for a lock, and never evicts it.
+                    let looks_like_lock = condition == Condition::Absent && expiry.is_some();
+                    if looks_like_lock && !self.tested.contains(key) && server.max_bytes(*db) > 0 {
+                        commit.checks.push((key.clone(), Condition::Absent));
+                        condition = Condition::None;
+                    }
+                }
+                Some(item) => {
+                    if let Some(write) = collection_write(name, item, old, condition.clone(), server) {
+                        commit.collections.push((*db, write));
+                        continue;
+                    }
+                }
             }
-            commit.writes.push((*db, view::operation(name.clone(), value.clone(), condition)));
+            commit.writes.push((*db, view::operation(name.clone(), write.as_ref(), condition)));
         }
         for key in &self.reads {
             if !self.writes.contains_key(key) {

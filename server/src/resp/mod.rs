@@ -3,19 +3,24 @@
 //! ```text
 //!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
+//!                                  ├─ group_commit one transaction for the collections and scripts of many clients
+//!                                  ├─ blocking     pops that wait for an element
 //!                                  ├─ scripts      Lua, as one more command of a transaction
 //!                                  ├─ pubsub       messages between connections and nodes
 //!                                  └─ tracking     invalidations from a watch
 //! ```
 
+mod blocking;
 mod client;
 mod commands;
 mod connection;
 mod cursors;
 mod evaluation;
 mod glob;
+mod group_commit;
 mod key_counts;
 mod many_keys;
+mod pages;
 mod parse;
 mod pipeline;
 mod pubsub;
@@ -31,7 +36,7 @@ use crate::{
     access::Caller,
     connection::Connection,
     frontend::Frontend,
-    services::{ServerContext, readiness::Readiness, session::RequestIds},
+    services::{ServerContext, pages::PageCache, readiness::Readiness, session::RequestIds},
     tls::ClientConnection,
 };
 use cursors::Cursors;
@@ -46,7 +51,11 @@ use std::{
     pin::pin,
     sync::{Arc, atomic::AtomicUsize},
 };
-use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::Instant,
+};
 
 /// What the connections of the port share.
 struct Server {
@@ -63,6 +72,11 @@ struct Server {
     inboxes: tracking::redirect::Inboxes,
     broker: Arc<pubsub::Broker>,
     scripts: scripts::Scripts,
+    queues: group_commit::Queues,
+    blocking: blocking::BlockedClients,
+    pages: PageCache,
+    /// One permit for each transaction that holds many pages.
+    large_reads: Arc<Semaphore>,
     request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
     commands: metrics::Counter,
@@ -87,6 +101,11 @@ impl Server {
         Err(reply::Error::coded(Code::Loading, "this node is not ready: /readyz on its admin port says why"))
     }
 
+    /// The bound of a database in bytes; 0 if it has none.
+    fn max_bytes(&self, db: usize) -> u64 {
+        self.frontend.router.table().keyspace(&self.databases[db]).map_or(0, |it| it.row.options.bound.bytes_max)
+    }
+
     fn random(&self) -> u64 {
         self.rng.lock().random()
     }
@@ -108,6 +127,8 @@ pub async fn serve(
     let broker = pubsub::Broker::serve(&context, databases.clone());
     let mut background = JoinSet::new();
     background.spawn(broker.clone().watch_isolation());
+    let feeds = tracking::feed::Feeds::default();
+    let blocking = blocking::BlockedClients::new(feeds.announcer.lines.clone());
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
         readiness: context.readiness.clone(),
@@ -116,16 +137,21 @@ pub async fn serve(
         connections: AtomicUsize::new(0),
         shared_bytes: AtomicUsize::new(0),
         cursors: Cursors::serve(&context.frontend),
-        feeds: Default::default(),
+        feeds,
         inboxes: Default::default(),
         broker,
         scripts: scripts::Scripts::new(&context.config),
+        queues: group_commit::Queues::default(),
+        blocking,
+        pages: PageCache::default(),
+        large_reads: Arc::new(Semaphore::new(pages::LARGE_READS_MAX)),
         request_ids: Arc::default(),
         rng: Mutex::new(SmallRng::from_os_rng()),
         commands: metrics::counter!("kv_server_redis_commands_total"),
         statistics: Statistics::default(),
         key_counts: KeyCounts::default(),
     });
+    background.spawn(blocking::close_idle_feeds(server.clone()));
     let mut connections = JoinSet::new();
     let mut incoming = pin!(incoming);
     loop {

@@ -7,23 +7,23 @@
 
 use super::{
     parse,
-    reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result},
+    reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
     store::{Commit, GETS_MAX, Outcome, Store, WriteResult, level_of_deletes, only_shard},
-    view::can_exist,
+    view::{can_exist, descriptor_of},
 };
 use crate::frontend::{operation_bytes, router::Keyspace};
 use bytes::Bytes;
 use kvorum_api::{
     Mode, ReadLevel,
-    frame::{Condition, Operation},
+    frame::{Condition, Entry, Operation},
     limits::TXN_OPERATIONS_MAX,
 };
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A snapshot across shards is logged. It costs about as much as this many reads, one after the other.
-const SEQUENTIAL_GETS_MAX: usize = 8;
+pub const SEQUENTIAL_GETS_MAX: usize = 8;
 
 /// How the reply to a write follows from its results.
 #[derive(Debug)]
@@ -147,7 +147,12 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
     };
     let hits = entries.iter().flatten().count();
     store.server.statistics.add_lookups(Lookups { hits, misses: entries.len() - hits });
-    Ok(entries.into_iter().map(|entry| entry.map(|entry| entry.value).into()).collect())
+    let reply = |entry: Option<Entry>| match entry {
+        Some(entry) if descriptor_of(&entry).is_some() => Reply::Error(WRONG_TYPE),
+        Some(entry) => Reply::Bulk(entry.value),
+        None => Reply::Null,
+    };
+    Ok(entries.into_iter().map(reply).collect())
 }
 
 /// Returns one reply for each command.
@@ -184,6 +189,9 @@ async fn check_numbers(store: &mut Store, db: usize, operations: &[Operation]) -
     }
     let keys: Vec<Bytes> = counters.iter().cloned().collect();
     let stored = store.read_each(db, &keys, Some(ReadLevel::Linearizable)).await?;
+    if stored.iter().flatten().any(|entry| descriptor_of(entry).is_some()) {
+        return Err(WRONG_TYPE);
+    }
     let written = operations.iter().filter_map(|operation| match operation {
         Operation::Put { key, value, .. } if counters.contains(key) => Some(value),
         _ => None,

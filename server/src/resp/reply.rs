@@ -12,14 +12,19 @@ use std::borrow::Cow;
 
 /// The largest reply.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
-/// What an element of a reply costs besides its contents.
+/// What an argument or a key costs in memory besides its contents.
 pub const ELEMENT_BYTES: usize = 64;
+/// What an element of a reply counts besides its contents.
+const FRAMING_BYTES: usize = 16;
 
 pub const OK: Reply = Reply::Status("OK");
 pub const SYNTAX: Error = Error::fixed("syntax error");
 pub const NOT_AN_INTEGER: Error = Error::fixed("value is not an integer or out of range");
 pub const OVERFLOW: Error = Error::fixed("increment or decrement would overflow");
-pub const REPLY_TOO_LARGE: Error = Error::fixed("the reply would exceed 64 MiB: request fewer keys at a time");
+pub const REPLY_TOO_LARGE: Error =
+    Error::fixed("the reply would exceed 64 MiB: request fewer keys or elements at a time");
+pub const WRONG_TYPE: Error = Error::coded(Code::WrongType, "Operation against a key holding the wrong kind of value");
+const OUT_OF_MEMORY: Error = Error::coded(Code::Oom, "command not allowed when used memory > 'maxmemory'.");
 
 pub type Result<T = Reply> = std::result::Result<T, Error>;
 
@@ -37,12 +42,14 @@ pub enum Reply {
     Set(Vec<Reply>),
     /// Keys and values in turn.
     Map(Vec<Reply>),
+    /// The first and second of each pair in turn. Only RESP3 nests them.
+    Pairs(Vec<Reply>),
     Push(Vec<Reply>),
+    /// In decimal.
+    Double(String),
     /// This and the following come only from scripts.
     ScriptStatus(String),
     Boolean(bool),
-    /// In decimal.
-    Double(String),
     BigNumber(String),
     /// Verbatim text, with the name of its format.
     Formatted([u8; 3], Bytes),
@@ -62,6 +69,8 @@ pub enum Code {
     NoProto,
     NoScript,
     NotBusy,
+    WrongType,
+    Oom,
     /// A script made the error, and its message starts with its own code. It says nothing about the node.
     Script,
 }
@@ -80,6 +89,8 @@ impl Code {
             Code::NoProto => "NOPROTO",
             Code::NoScript => "NOSCRIPT",
             Code::NotBusy => "NOTBUSY",
+            Code::WrongType => "WRONGTYPE",
+            Code::Oom => "OOM",
             Code::Script => "",
         }
     }
@@ -109,6 +120,10 @@ impl Error {
         Error::new(format!("wrong number of arguments for '{command}' command"))
     }
 
+    pub fn damaged(why: &str) -> Self {
+        Error::new(format!("the stored collection is damaged ({why}): delete the key, or restore it from a backup"))
+    }
+
     /// The message after its code.
     pub fn line(&self) -> String {
         match self.code {
@@ -122,9 +137,14 @@ impl Error {
         Error { code: Code::Unknown, ..self }
     }
 
+    /// The same error for a read, which is safe to repeat even if it has timed out.
+    pub fn without_effect(self) -> Self {
+        if self.code == Code::Unknown { Error { code: Code::TryAgain, ..self } } else { self }
+    }
+
     /// Whether the request itself is at fault, so that a part of it alone may succeed.
     pub fn is_refusal(&self) -> bool {
-        matches!(self.code, Code::Err | Code::NoPerm)
+        matches!(self.code, Code::Err | Code::NoPerm | Code::WrongType | Code::Oom)
     }
 }
 
@@ -135,6 +155,8 @@ impl From<error::Error> for Error {
         }
         let code = match (error.effect(), error.reason(), error.retry()) {
             (Effect::Unknown, _, _) => Code::Unknown,
+            (Effect::None, Reason::WrongType, _) => return WRONG_TYPE,
+            (Effect::None, Reason::OutOfMemory, _) => return OUT_OF_MEMORY,
             (Effect::None, Reason::Unauthenticated, _) => Code::NoAuth,
             (Effect::None, Reason::Denied, _) => Code::NoPerm,
             (Effect::None, _, Retry::Never) => Code::Err,
@@ -153,6 +175,21 @@ impl From<Denial> for Error {
 impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
         error::Error::from(refused).into()
+    }
+}
+
+impl From<kvorum_collections::Error> for Error {
+    fn from(error: kvorum_collections::Error) -> Self {
+        match error {
+            // No client gets it: the command runs again once the page is fetched.
+            kvorum_collections::Error::Missing => Error::fixed("a page of the collection has not been fetched"),
+            kvorum_collections::Error::Corrupt(why) => Error::damaged(why),
+            kvorum_collections::Error::NotANumber => Error::fixed("resulting score is not a number (NaN)"),
+            kvorum_collections::Error::TooLarge { bytes, bytes_max } => Error::new(format!(
+                "the collection has {bytes} bytes, and a command writes at most {bytes_max} (txn_bytes_max): copy its \
+                 elements in parts"
+            )),
+        }
     }
 }
 
@@ -185,6 +222,12 @@ impl From<usize> for Reply {
     }
 }
 
+impl From<u64> for Reply {
+    fn from(count: u64) -> Self {
+        Reply::Integer(count as i64)
+    }
+}
+
 impl Reply {
     pub fn text(text: impl ToString) -> Self {
         Reply::Bulk(text.to_string().into())
@@ -194,14 +237,16 @@ impl Reply {
         Reply::Map(fields.into_iter().flat_map(|(name, value)| [Reply::text(name), value]).collect())
     }
 
-    /// About its size, in memory and encoded.
+    /// About its encoded size.
     pub fn bytes(&self) -> usize {
-        ELEMENT_BYTES
+        FRAMING_BYTES
             + match self {
                 Reply::Bulk(bytes) | Reply::Formatted(_, bytes) => bytes.len(),
-                Reply::ScriptStatus(text) | Reply::BigNumber(text) => text.len(),
+                Reply::ScriptStatus(text) | Reply::Double(text) | Reply::BigNumber(text) => text.len(),
                 Reply::Error(error) => error.message.len(),
-                Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => items.iter().map(Reply::bytes).sum(),
+                Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Pairs(items) => {
+                    items.iter().map(Reply::bytes).sum()
+                }
                 _ => 0,
             }
     }
@@ -257,7 +302,16 @@ impl Output {
             (Reply::Map(items), true) => self.aggregate(b'%', items.len() / 2, items),
             (Reply::Set(items), true) => self.aggregate(b'~', items.len(), items),
             (Reply::Push(items), true) => self.aggregate(b'>', items.len(), items),
-            (Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Push(items), _) => {
+            (Reply::Pairs(items), true) => {
+                self.number(b'*', items.chunks(2).len() as i64);
+                for pair in items.chunks(2) {
+                    self.aggregate(b'*', pair.len(), pair);
+                }
+            }
+            (
+                Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Pairs(items) | Reply::Push(items),
+                _,
+            ) => {
                 self.aggregate(b'*', items.len(), items);
             }
         }

@@ -12,7 +12,7 @@ use crate::{
     frontend::{convert::from_proto, router::Keyspace},
     services::{
         session::Session,
-        txn::{Step, TxnOperation, TxnRequest},
+        txn::{CollectionWrite, Step, TxnOperation, TxnRequest},
     },
     tls::ClientConnection,
 };
@@ -51,6 +51,8 @@ pub struct WriteResult {
 pub struct Commit {
     /// With their database numbers.
     pub writes: Vec<(usize, Operation)>,
+    pub collections: Vec<(usize, CollectionWrite)>,
+    /// They see none of the writes.
     pub checks: Vec<(Key, Condition)>,
     /// [`Step::CheckRange`]s, with their database numbers.
     pub range_checks: Vec<(usize, Step)>,
@@ -137,6 +139,13 @@ impl Store {
         let caller = server.caller(&link);
         let session = Session::new(server.frontend.clone(), server.request_ids.clone());
         Store { server, link, caller, session, is_tracking: false, own_versions: None }
+    }
+
+    /// A caller with the present credential, which can hold grants of its own and is not replaced by `AUTH`.
+    pub fn new_caller(&self) -> Arc<Caller> {
+        let mut caller = self.server.caller(&self.link);
+        caller.credential = self.caller.credential.clone();
+        Arc::new(caller)
     }
 
     /// Unix milliseconds.
@@ -264,6 +273,7 @@ impl Store {
     pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
         let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
+            && commit.collections.is_empty()
             && commit.range_checks.is_empty()
             && commit.writes.len() <= BATCH_OPERATIONS_MAX
             && commit.reservation.is_none()
@@ -308,9 +318,9 @@ impl Store {
     }
 
     async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
-        yield_if_large(commit.writes.len() + commit.checks.len()).await;
-        let targets = self.targets(&commit.writes);
-        // The watches and ranges come first, because a step sees the writes of those before it.
+        yield_if_large(commit.writes.len() + commit.collections.len() + commit.checks.len()).await;
+        let mut targets = self.targets(&commit.writes);
+        // The watches and checks come first, because a step sees the writes of those before it.
         let watch_count = commit.watches.len();
         let mut operations = Vec::new();
         for ((db, key), marker) in commit.watches {
@@ -319,12 +329,18 @@ impl Store {
         for (db, check) in commit.range_checks {
             operations.push(self.operation(db, check));
         }
+        for ((db, key), condition) in commit.checks {
+            operations.push(self.operation(db, Step::Check { key, condition }));
+        }
         let first_write = operations.len();
         for (db, operation) in commit.writes {
             operations.push(self.operation(db, Step::Write { operation, lease: None }));
         }
-        for ((db, key), condition) in commit.checks {
-            operations.push(self.operation(db, Step::Check { key, condition }));
+        for (db, write) in &commit.collections {
+            if self.server.feeds.follows(*db) {
+                targets.push(Target { db: *db, key: write.operation.key().clone(), is_counted_delete: false });
+            }
+            operations.push(self.operation(*db, Step::PutCollection(Box::new(write.clone()))));
         }
         for (db, key) in commit.discarded {
             operations.push(self.operation(db, Step::BreakWatches(key)));
@@ -342,6 +358,7 @@ impl Store {
             return outcome_of_failure(failure.status());
         }
         self.note_own(reply.version);
+        self.cache_pages(&commit.collections);
         let mut results = Vec::with_capacity(reply.results.len());
         for result in reply.results.iter().skip(first_write) {
             results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
@@ -355,6 +372,16 @@ impl Store {
         self.announce(&changes);
         let_others_deliver(&targets).await;
         Ok(Outcome::Committed(results))
+    }
+
+    fn cache_pages(&self, written: &[(usize, CollectionWrite)]) {
+        for (db, write) in written {
+            if !write.edits.added.is_empty()
+                && let Ok(keyspace) = self.server.frontend.router.table().keyspace(&self.server.databases[*db])
+            {
+                self.server.pages.add_written(keyspace.row.id, write);
+            }
+        }
     }
 
     /// Whether the cluster supports [`Store::watch_absent`].
@@ -417,7 +444,7 @@ impl Store {
         TxnOperation { keyspace: self.server.databases[db].clone(), step }
     }
 
-    /// Empty unless a connection of this node tracks one of their databases.
+    /// Empty unless this node follows one of their databases.
     fn targets(&self, writes: &[(usize, Operation)]) -> Vec<Target> {
         let mut targets = Vec::new();
         let mut databases = writes.chunk_by(|left, right| left.0 == right.0);

@@ -5,12 +5,13 @@
 
 use super::{
     commands::Command,
-    evaluation::{Evaluation, has_expiry, needs_time, run_pure, version_of},
+    evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
+    pages::PageReads,
     pubsub,
     reply::{Code, Error, Result},
     scripts,
     store::{Commit, Outcome, Store},
-    view::{Entries, Fetched, Key, View},
+    view::{Entries, Fetched, Key, View, descriptor_of},
 };
 use crate::{
     frontend::KeyRange,
@@ -20,9 +21,20 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, Version};
+use kvorum_api::{Mode, ReadLevel, Refused, Version, collection};
 use kvorum_consensus::txn::yield_if_large;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::{task::yield_now, time::Instant};
+
+/// How long the commands of one attempt may take, if they use collections.
+const COLLECTIONS_TIME_MAX: Duration = Duration::from_secs(60);
+/// After this long, such commands let other tasks run.
+const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
+
+const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split the transaction");
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +53,7 @@ pub struct Transaction<'a> {
     pub store: &'a mut Store,
     pub db: usize,
     pub commands: &'a [Command],
-    /// `None` outside `MULTI`: for one command, or for scripts that are committed together.
+    /// `None` outside `MULTI`: for one command, or for those that are committed together.
     pub watches: Option<&'a Watches>,
 }
 
@@ -65,10 +77,14 @@ impl Optimistic for Transaction<'_> {
     }
 
     async fn attempt(&mut self, reservation: &mut Option<Bytes>) -> Attempt<Self::Output> {
-        match self.read_and_commit(reservation).await {
+        let mut pages = PageReads::new();
+        match self.read_and_commit(&mut pages, reservation).await {
             Ok(Attempt::Done(evaluation)) => Attempt::Done(Ok(evaluation)),
             Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
-            Err(error) => Attempt::Done(Err(error)),
+            Err(error) => match pages.changed {
+                Some((db, key)) => Attempt::Conflict(vec![self.store.operation(db, Step::Get(key))]),
+                None => Attempt::Done(Err(error)),
+            },
         }
     }
 }
@@ -90,13 +106,17 @@ impl Transaction<'_> {
         output
     }
 
-    async fn read_and_commit(&mut self, reservation: &mut Option<Bytes>) -> Result<Attempt<Option<Evaluation>>> {
+    async fn read_and_commit(
+        &mut self,
+        pages: &mut PageReads,
+        reservation: &mut Option<Bytes>,
+    ) -> Result<Attempt<Option<Evaluation>>> {
         let (mut evaluation, fetched) = if scripts::is_among(self.commands) {
-            let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, reservation)).await?;
+            let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation)).await?;
             self.check_keyspaces(&evaluation, true).await?;
             (evaluation, fetched)
         } else {
-            self.read_and_evaluate(reservation).await?
+            self.read_and_evaluate(pages, reservation).await?
         };
         if self.has_watched_change(&fetched.entries) {
             return Ok(Attempt::Done(None));
@@ -106,7 +126,8 @@ impl Transaction<'_> {
         if !evaluation.has_writes() && watches.is_empty() {
             return Ok(Attempt::Done(Some(evaluation)));
         }
-        let mut commit = Commit { watches, reservation: reservation.clone(), ..evaluation.commit(&fetched) };
+        let writes = evaluation.commit(&fetched, &self.store.server);
+        let mut commit = Commit { watches, reservation: reservation.clone(), ..writes };
         if !self.store.can_watch_absent() {
             commit.discarded.clear();
         }
@@ -122,20 +143,34 @@ impl Transaction<'_> {
     }
 
     /// Which keys the commands read may depend on values, so they are evaluated until every key is fetched.
-    async fn read_and_evaluate(&mut self, reservation: &mut Option<Bytes>) -> Result<(Evaluation, Fetched)> {
+    async fn read_and_evaluate(
+        &mut self,
+        pages: &mut PageReads,
+        reservation: &mut Option<Bytes>,
+    ) -> Result<(Evaluation, Fetched)> {
         let may_write = self.commands.iter().any(|command| command.spec.is_write());
         let mut stored = Entries::new();
         let mut is_snapshot = true;
+        let deadline = Instant::now() + COLLECTIONS_TIME_MAX;
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
-            let evaluation = self.evaluate(&stored)?;
+            let evaluation = self.evaluate(&stored, pages, reservation.as_ref(), deadline).await?;
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
-            let level = self.check_keyspaces(&evaluation, may_write).await?;
+            let mut level = self.check_keyspaces(&evaluation, may_write).await?;
+            if reservation.is_some() {
+                // Only the current rows are reserved.
+                level = Some(ReadLevel::Linearizable);
+            }
             if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
+                // `SORT` names keys by the elements of a collection, which may keep changing.
+                if evaluation.collection_kind.is_some() && Instant::now() > deadline {
+                    return Err(TOO_SLOW);
+                }
                 // Keys of earlier passes stay, so that the passes end however the values change.
                 let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
-                is_snapshot = keys.len() == 1 || !may_write;
-                stored = if keys.len() > 1 && !may_write && level.is_some() {
+                // A snapshot would wait for the reservation, under which a large read gets its pages first.
+                is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
+                stored = if keys.len() > 1 && is_snapshot && level.is_some() {
                     fetch_together(self.store, keys).await?
                 } else {
                     fetch_each(self.store, keys, level).await?
@@ -184,26 +219,78 @@ impl Transaction<'_> {
         absent
     }
 
-    fn evaluate(&self, stored: &Entries) -> Result<Evaluation> {
+    /// One pass over the commands. One that lacks a page is repeated on its own, so that a pass takes linear time.
+    async fn evaluate(
+        &mut self,
+        stored: &Entries,
+        pages: &mut PageReads,
+        reservation: Option<&Bytes>,
+        deadline: Instant,
+    ) -> Result<Evaluation> {
+        let commands = self.commands;
         self.store.check_time(|| {
             let has_expiry = has_expiry(stored);
-            self.commands.iter().any(|command| needs_time(command, has_expiry))
+            commands.iter().any(|command| needs_time(command, has_expiry))
         })?;
-        let view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), stored);
-        let mut evaluation = Evaluation::of(view, self.commands, |view, command| Ok(run_pure(view, command)))?;
-        evaluation.reads.extend(self.watched_keys());
+        let server = &self.store.server;
+        let mut view = View::new(self.db, server.databases.len(), self.store.now_ms(), stored);
+        if commands.iter().any(|command| command.spec.name == "config|get") {
+            view.bounds = (0..view.databases).map(|db| server.max_bytes(db)).collect();
+        }
+        view.seed = server.random();
+        view.add_pages(pages.fetched.clone());
+        let has_pages = stored.values().flatten().filter_map(descriptor_of).any(|it| it.paging.is_some());
+        let mut replies = Replies::default();
+        let mut yielded = Instant::now();
+        for command in commands {
+            let reply = loop {
+                if !has_pages || edits_in_place(&view, command) {
+                    break run_pure(&mut view, command);
+                }
+                view.begin();
+                let reply = run_pure(&mut view, command);
+                if view.missing_pages.is_empty() {
+                    view.end_command(&reply);
+                    break reply;
+                }
+                view.rewind();
+                let wanted = std::mem::take(&mut view.missing_pages);
+                if !view.missing.is_empty() {
+                    // The whole pass is repeated.
+                    break reply;
+                }
+                view.add_pages(Box::pin(pages.fetch(self.store, stored, wanted, reservation)).await?);
+            };
+            replies.add(&mut view, command, reply)?;
+            if view.collection_kind.is_some() && yielded.elapsed() > SLICE_TIME_MAX {
+                if Instant::now() > deadline {
+                    return Err(TOO_SLOW);
+                }
+                yield_now().await;
+                pages.renew(self.store, reservation).await;
+                yielded = Instant::now();
+            }
+        }
+        let mut evaluation = Evaluation::new(view, replies);
+        evaluation.add_watches(self.watched_keys());
         Ok(evaluation)
     }
 
     /// Refuses what the keyspaces that it uses cannot do, and returns the level of the reads; `None` for the default.
     async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
         check_count(evaluation.keys().count())?;
+        if evaluation.collection_kind.is_some() {
+            let version = self.store.server.frontend.node.map().feature_version.0;
+            if version < collection::FEATURE_VERSION {
+                return Err(Refused::collections_not_finalized(version).into());
+            }
+        }
         let needs_consensus = may_write || self.watches.is_some();
         let mut level = None;
         let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
         for db in databases {
             let keyspace = self.store.keyspace(db).await?;
-            if needs_consensus && keyspace.row.mode == Mode::Ap {
+            if (needs_consensus || evaluation.collection_kind.is_some()) && keyspace.row.mode == Mode::Ap {
                 return Err(needs_cp(&self.name(), &keyspace.row.name));
             }
             if needs_consensus || self.store.is_strict(&keyspace) {

@@ -1,10 +1,11 @@
-//! Group commit for scripts with the same first key, which would only conflict if they ran at once.
+//! The queues of hot keys, whose commands would only conflict if they ran at once.
 //!
-//! They wait in turn. The connection whose turn it is runs the waiting scripts of its user after its own, and commits
+//! They wait in turn. The connection whose turn it is runs the waiting commands of its user after its own, and commits
 //! them as one transaction. The queue only saves work: the commit still checks every read.
 //!
-//! **Invariant.** Scripts are combined only if their callers have the same grants, and only before their reads.
+//! **Invariant.** Commands are combined only if their callers have the same grants, and only before their reads.
 
+use super::weight;
 use crate::resp::{
     commands::Command,
     evaluation::Evaluation,
@@ -13,27 +14,33 @@ use crate::resp::{
     transaction::Transaction,
     view::Key,
 };
+use bytes::Bytes;
 use kvorum_api::SessionToken;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::{self, MutexGuard, oneshot},
     time::{Instant, timeout, timeout_at},
 };
 
-/// No further connection is added to a commit that has this many scripts.
-const COMBINED_MAX: usize = 256;
+/// The [`weight`] of the commands of several connections in one commit.
+const COMBINED_WEIGHT_MAX: usize = 1_024;
 /// A transaction that takes longer goes on beside the next one.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 
-const NO_TURN: Error = Error::coded(Code::TryAgain, "other scripts on its first key took too long: send it again");
+const NO_TURN: Error = Error::coded(Code::TryAgain, "other commands on its key took too long: send it again");
 
-/// Callers whose scripts may run under the credential of any one of them.
+/// Callers whose commands may run under the credential of any one of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Group {
     /// The user, with the scope of its token.
     id_space: u128,
-    /// Set if the audit log must name the connection of each access.
+    /// Set if the audit log must name the connection of each access, or if it tracks keys and must know its own writes.
     connection: Option<u64>,
 }
 
@@ -41,16 +48,17 @@ impl Group {
     /// Fails unless the caller's credential is valid now.
     pub fn of(store: &Store) -> Result<Group> {
         let authorizer = store.caller.authorizer()?;
-        let connection = if authorizer.audits_data() { Some(store.link.id) } else { None };
+        let connection = if authorizer.audits_data() || store.is_tracking { Some(store.link.id) } else { None };
         Ok(Group { id_space: authorizer.id_space(), connection })
     }
 }
 
-/// The scripts of one connection.
+/// The commands of one connection.
 struct Waiter {
     connection: u64,
     group: Group,
     commands: Vec<Command>,
+    weight: usize,
     answer: oneshot::Sender<Answer>,
 }
 
@@ -67,32 +75,60 @@ struct Queue {
     waiters: Mutex<Vec<Waiter>>,
 }
 
-/// The queues that are in use, each with the number of its places.
-#[derive(Default)]
-pub struct Queues(Mutex<BTreeMap<Key, (Arc<Queue>, usize)>>);
+pub struct Queues {
+    /// Those that are in use, each with the number of its places.
+    by_key: Mutex<BTreeMap<Key, (Arc<Queue>, usize)>>,
+    combined_scripts: metrics::Counter,
+    combined_commands: metrics::Counter,
+}
 
-/// Keeps a key's queue in existence.
+/// Keeps the queues of some keys in existence, and waits in one of them.
 pub struct Place<'a> {
     queues: &'a Queues,
-    key: Key,
+    db: usize,
+    keys: BTreeSet<Bytes>,
     queue: Arc<Queue>,
 }
 
+impl Default for Queues {
+    fn default() -> Self {
+        Queues {
+            by_key: Mutex::default(),
+            combined_scripts: metrics::counter!("kv_server_redis_scripts_combined_total"),
+            combined_commands: metrics::counter!("kv_server_redis_commands_combined_total"),
+        }
+    }
+}
+
 impl Queues {
-    pub fn enter(&self, key: Key) -> Place<'_> {
-        let mut queues = self.0.lock();
-        let (queue, places) = queues.entry(key.clone()).or_default();
-        *places += 1;
-        Place { queues: self, key, queue: queue.clone() }
+    /// Chooses the key that most connections want, so that a job's own key does not hide the list that all jobs share.
+    /// `None` if there are no keys.
+    pub fn enter(&self, db: usize, keys: BTreeSet<Bytes>) -> Option<Place<'_>> {
+        let mut queues = self.by_key.lock();
+        let mut busiest = None;
+        let mut most_places = 0;
+        for key in &keys {
+            let (queue, places) = queues.entry((db, key.clone())).or_default();
+            *places += 1;
+            if *places > most_places {
+                most_places = *places;
+                busiest = Some(queue.clone());
+            }
+        }
+        let queue = busiest?;
+        Some(Place { queues: self, db, keys, queue })
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut queues = self.queues.0.lock();
-        match queues.get_mut(&self.key) {
-            Some((_, places @ 2..)) => *places -= 1,
-            _ => drop(queues.remove(&self.key)),
+        let mut queues = self.queues.by_key.lock();
+        for key in std::mem::take(&mut self.keys) {
+            let key = (self.db, key);
+            match queues.get_mut(&key) {
+                Some((_, places @ 2..)) => *places -= 1,
+                _ => drop(queues.remove(&key)),
+            }
         }
     }
 }
@@ -104,7 +140,7 @@ impl Place<'_> {
         during_turn(turn, Box::pin(transaction.run())).await
     }
 
-    /// As [`run_together`], but in one transaction with the waiting scripts of the same group.
+    /// As [`run_together`], but in one transaction with the waiting commands of the same group.
     pub async fn combine(
         self,
         store: &mut Store,
@@ -114,7 +150,8 @@ impl Place<'_> {
     ) -> Result<Option<Vec<Reply>>> {
         let connection = store.link.id;
         let (answer, mut answered) = oneshot::channel();
-        self.queue.waiters.lock().push(Waiter { connection, group, commands: commands.to_vec(), answer });
+        let weight = commands.iter().map(weight).sum();
+        self.queue.waiters.lock().push(Waiter { connection, group, commands: commands.to_vec(), weight, answer });
         let answer = tokio::select! {
             biased;
             answer = &mut answered => answer,
@@ -128,7 +165,8 @@ impl Place<'_> {
                 answered.await
             }
         };
-        let answer = answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the script has ended"))?;
+        let answer =
+            answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the command has ended"))?;
         store.session.adopt(answer.tokens);
         answer.result
     }
@@ -142,11 +180,11 @@ impl Place<'_> {
     /// `own`, and the waiters that join it.
     fn take_group(&self, own: Waiter) -> Vec<Waiter> {
         let group = own.group;
-        let mut count = own.commands.len();
+        let mut weight = own.weight;
         let joins = |waiter: &mut Waiter| {
-            let is_taken = waiter.group == group && count < COMBINED_MAX;
+            let is_taken = waiter.group == group && weight + waiter.weight <= COMBINED_WEIGHT_MAX;
             if is_taken {
-                count += waiter.commands.len();
+                weight += waiter.weight;
             }
             is_taken
         };
@@ -155,7 +193,7 @@ impl Place<'_> {
         members
     }
 
-    /// Runs the scripts of a group, and answers each of its members.
+    /// Runs the commands of a group, and answers each of its members.
     async fn lead(&self, store: &mut Store, own: Waiter) {
         let mut commands = Vec::new();
         let mut members = Vec::new();
@@ -163,7 +201,7 @@ impl Place<'_> {
             members.push((waiter.answer, waiter.commands.len()));
             commands.extend(waiter.commands);
         }
-        let mut result = run_together(store, self.key.0, &commands).await.map(|replies| replies.map(Vec::into_iter));
+        let mut result = run_together(store, self.db, &commands).await.map(|replies| replies.map(Vec::into_iter));
         for (answer, count) in members {
             let result = match &mut result {
                 Ok(Some(replies)) => Ok(Some(replies.take(count).collect())),
@@ -184,7 +222,7 @@ async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>)
     work.await
 }
 
-/// Runs scripts as one transaction, and returns their replies. `None` if it was refused, which may be the fault of one
+/// Runs commands as one transaction, and returns their replies. `None` if it was refused, which may be the fault of one
 /// of them: nothing is written, and each must run alone.
 pub async fn run_together(store: &mut Store, db: usize, commands: &[Command]) -> Result<Option<Vec<Reply>>> {
     let is_combined = commands.len() > 1;
@@ -192,7 +230,9 @@ pub async fn run_together(store: &mut Store, db: usize, commands: &[Command]) ->
     match Box::pin(transaction.run()).await {
         Ok(evaluation) => {
             if is_combined {
-                store.server.scripts.combined.increment(commands.len() as u64);
+                let scripts = commands.iter().filter(|command| command.spec.is_eval()).count();
+                store.server.queues.combined_scripts.increment(scripts as u64);
+                store.server.queues.combined_commands.increment((commands.len() - scripts) as u64);
             }
             Ok(Some(evaluation.expect("no key is watched").replies))
         }

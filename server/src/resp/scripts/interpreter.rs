@@ -9,10 +9,10 @@ use super::{cache::Cache, count_failure, declared_keys};
 use crate::{
     resp::{
         commands::{self, Command, Handler, check_pattern, keyword},
-        evaluation::{Evaluation, has_expiry, needs_time, run_pure},
+        evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
         glob,
         reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
-        view::{Entries, Fetch, Fetched, Key, View},
+        view::{Entries, Fetch, Fetched, Key, MissingPages, View},
     },
     services::txn::check_count,
 };
@@ -34,8 +34,13 @@ const NOT_ALLOWED: Error = Error::fixed("This Redis command is not allowed from 
 
 /// From a run to its supervisor.
 pub enum Event {
-    Fetch(Vec<Fetch>, oneshot::Sender<Fetched>),
+    Fetch(Wanted, oneshot::Sender<Fetched>),
     Done(Box<Result<Evaluation>>),
+}
+
+pub enum Wanted {
+    Rows(Vec<Fetch>),
+    Pages(MissingPages),
 }
 
 /// One run of a transaction's commands.
@@ -49,7 +54,7 @@ pub struct Job {
     pub is_tracking: bool,
     /// The caller's id space.
     pub user: u128,
-    pub seed: i32,
+    pub seed: u64,
     pub fetched: Fetched,
     pub cache: Arc<Cache>,
     pub has_started: Arc<AtomicBool>,
@@ -64,12 +69,10 @@ impl Job {
         let fetched = std::mem::take(&mut self.fetched);
         let nothing = Entries::new();
         let mut view = View::new(self.db, self.databases, self.now_ms, &nothing);
+        view.seed = self.seed;
         let mut interpreter = Interpreter { job: self, has_expiry: false, tracked: BTreeSet::new() };
         interpreter.add(&mut view, fetched);
-        let mut result = Evaluation::of(view, &commands, |view, command| interpreter.run(sandbox, view, command));
-        if let Ok(evaluation) = &mut result {
-            evaluation.tracked = interpreter.tracked;
-        }
+        let result = interpreter.evaluate(sandbox, view, &commands);
         drop(interpreter.job.events.blocking_send(Event::Done(Box::new(result))));
     }
 }
@@ -83,6 +86,17 @@ struct Interpreter {
 }
 
 impl Interpreter {
+    fn evaluate(&mut self, sandbox: &mut Sandbox, mut view: View<'_>, commands: &[Command]) -> Result<Evaluation> {
+        let mut replies = Replies::default();
+        for command in commands {
+            let reply = self.run(sandbox, &mut view, command)?;
+            replies.add(&mut view, command, reply)?;
+        }
+        let mut evaluation = Evaluation::new(view, replies);
+        evaluation.tracked = std::mem::take(&mut self.tracked);
+        Ok(evaluation)
+    }
+
     fn run(&mut self, sandbox: &mut Sandbox, view: &mut View<'_>, command: &Command) -> Result {
         self.check_running()?;
         let args = &command.args;
@@ -139,10 +153,9 @@ impl Interpreter {
             Ok(found) => found,
             Err(error) => return Ok(Reply::Error(error)),
         };
-        self.job.seed = self.job.seed.wrapping_add(1);
         let stop = self.job.stop.clone();
         let arguments = &command.args[3 + keys.len()..];
-        let call = Call { script: &script, keys, arguments, seed: self.job.seed, stop: &stop };
+        let call = Call { script: &script, keys, arguments, seed: view.random() as i32, stop: &stop };
         let is_read_only = script.is_read_only || command.spec.name.ends_with("_ro");
         let db = view.db;
         view.begin();
@@ -172,10 +185,7 @@ impl Interpreter {
             {
                 return Err(doubt.clone());
             }
-            // These change a buffered value in place, unless a savepoint holds it too.
-            if matches!(command.spec.name, "setbit" | "bitfield")
-                && view.writes.contains_key(&(view.db, command.args[1].clone()))
-            {
+            if edits_in_place(view, command) {
                 return Ok(run_pure(view, command));
             }
             view.begin();
@@ -183,13 +193,15 @@ impl Interpreter {
                 "keys" => self.matching_keys(view, &command.args[1])?,
                 _ => run_pure(view, command),
             };
-            if view.missing.is_empty() {
-                view.keep();
+            if view.missing.is_empty() && view.missing_pages.is_empty() {
+                view.end_command(&reply);
                 return Ok(reply);
             }
-            view.roll_back();
+            view.rewind();
             let (answer, answered) = oneshot::channel();
-            let wanted = std::mem::take(&mut view.missing);
+            let rows = std::mem::take(&mut view.missing);
+            let pages = std::mem::take(&mut view.missing_pages);
+            let wanted = if rows.is_empty() { Wanted::Pages(pages) } else { Wanted::Rows(rows) };
             self.job.events.blocking_send(Event::Fetch(wanted, answer)).map_err(|_| KILLED)?;
             self.add(view, answered.blocking_recv().map_err(|_| KILLED)?);
         }
@@ -336,6 +348,7 @@ fn value_of(reply: Reply) -> Value {
         Reply::Array(items) | Reply::Push(items) => Value::Array(values(items)),
         Reply::Set(items) => Value::Set(values(items)),
         Reply::Map(items) => Value::Map(values(items)),
+        Reply::Pairs(items) => Value::Pairs(values(items)),
     }
 }
 
@@ -354,5 +367,6 @@ fn reply_of(value: Value) -> Reply {
         Value::Array(items) => Reply::Array(replies(items)),
         Value::Set(items) => Reply::Set(replies(items)),
         Value::Map(items) => Reply::Map(replies(items)),
+        Value::Pairs(items) => Reply::Pairs(replies(items)),
     }
 }

@@ -7,7 +7,7 @@ use crate::{
         commands::{Command, Handler},
         evaluation::{Evaluation, run_pure, version_of},
         expired_until_ms,
-        reply::{Code, Error, REPLY_BYTES_MAX, Result},
+        reply::{Error, REPLY_BYTES_MAX, Result},
         store::Store,
         transaction::{fetch_each, needs_cp},
         view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
@@ -82,7 +82,7 @@ impl Reads {
         for db in databases {
             require_cp(store, db).await?;
         }
-        let entries = fetch_each(store, keys, Some(ReadLevel::Linearizable)).await.map_err(without_effect)?;
+        let entries = fetch_each(store, keys, Some(ReadLevel::Linearizable)).await.map_err(Error::without_effect)?;
         let mut more = Fetched { entries, ..Fetched::default() };
         if !prefixes.is_empty() {
             more.extend(read_together(store, prefixes, reservation).await?);
@@ -140,11 +140,6 @@ fn drop_expired(store: &Store, entries: &mut Entries) {
     }
 }
 
-/// A read that has timed out is safe to repeat.
-fn without_effect(error: Error) -> Error {
-    if error.code == Code::Unknown { Error { code: Code::TryAgain, ..error } } else { error }
-}
-
 /// Reads at one point in time. Only a read of prefixes alone leaves its reservation in place.
 async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Option<Bytes>) -> Result<Fetched> {
     let mut operations = Vec::with_capacity(wanted.len());
@@ -155,7 +150,8 @@ async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Optio
         });
     }
     let request = TxnRequest { operations, reservation, ..TxnRequest::default() };
-    let reply = store.session.transact(&store.caller, request).await.map_err(|error| without_effect(error.into()))?;
+    let reply = store.session.transact(&store.caller, request).await;
+    let reply = reply.map_err(|error| Error::from(error).without_effect())?;
     let mut fetched = Fetched::default();
     for (fetch, result) in wanted.into_iter().zip(reply.results) {
         match fetch {

@@ -4,7 +4,7 @@
 
 use super::{
     count_failure,
-    interpreter::{Event, Job, KILLED},
+    interpreter::{Event, Job, KILLED, Wanted},
     pool::{BUSY, THREADS_MAX},
     reads::{Reads, likely_keys},
 };
@@ -12,7 +12,9 @@ use crate::{
     frontend::Cost,
     resp::{
         evaluation::Evaluation,
+        pages::PageReads,
         reply::{Code, Error, Result},
+        store::Store,
         transaction::Transaction,
         view::{Fetch, Fetched},
     },
@@ -22,7 +24,6 @@ use bytes::Bytes;
 use kvorum_consensus::txn::yield_if_large;
 use parking_lot::Mutex;
 use std::{
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -84,6 +85,7 @@ impl Drop for StopOnDrop {
 /// Returns what the commands do, and the state that they have seen.
 pub async fn read_and_evaluate(
     transaction: &mut Transaction<'_>,
+    pages: &mut PageReads,
     reservation: &mut Option<Bytes>,
 ) -> Result<(Evaluation, Fetched)> {
     if !transaction.store.server.scripts.is_enabled {
@@ -101,7 +103,7 @@ pub async fn read_and_evaluate(
     let mut reads = Reads::default();
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
     loop {
-        let result = run(transaction, &mut reads, reservation.clone(), deadline).await;
+        let result = run(transaction, &mut reads, pages, reservation.clone(), deadline).await;
         if let Some(result) = result.transpose() {
             let mut is_valid = match &result {
                 Ok(evaluation) => evaluation.has_writes() || reads.is_consistent(Some(evaluation)),
@@ -126,15 +128,32 @@ pub async fn read_and_evaluate(
     }
 }
 
-/// Whether the commands are independent scripts, which run one by one after an error.
+/// Whether the commands are independent of each other, and so run one by one after an error.
 fn is_combined(transaction: &Transaction<'_>) -> bool {
     transaction.watches.is_none() && transaction.commands.len() > 1
+}
+
+async fn fetch(
+    store: &mut Store,
+    reads: &mut Reads,
+    pages: &mut PageReads,
+    wanted: Wanted,
+    reservation: Option<Bytes>,
+) -> Result<Fetched> {
+    match wanted {
+        Wanted::Rows(rows) => reads.fetch(store, rows, reservation).await,
+        Wanted::Pages(wanted) => {
+            let pages = pages.fetch(store, &reads.fetched.entries, wanted, reservation.as_ref()).await?;
+            Ok(Fetched { pages, ..Fetched::default() })
+        }
+    }
 }
 
 /// Runs the commands once. `None` if the run was given up because of its fetches, and must be repeated.
 async fn run(
     transaction: &mut Transaction<'_>,
     reads: &mut Reads,
+    pages: &mut PageReads,
     reservation: Option<Bytes>,
     deadline: Instant,
 ) -> Result<Option<Evaluation>> {
@@ -156,8 +175,8 @@ async fn run(
         time_doubt: store.check_time(|| true).err(),
         is_tracking: store.is_tracking,
         user,
-        seed: server.random() as i32,
-        fetched: reads.fetched.clone(),
+        seed: server.random(),
+        fetched: Fetched { pages: pages.fetched.clone(), ..reads.fetched.clone() },
         cache: scripts.cache.clone(),
         has_started: has_started.clone(),
         stop: stop.0.clone(),
@@ -177,11 +196,11 @@ async fn run(
         match event {
             Some(Event::Done(result)) => {
                 let mut evaluation = (*result)?;
-                evaluation.reads.extend(transaction.watched_keys());
+                evaluation.add_watches(transaction.watched_keys());
                 return Ok(Some(evaluation));
             }
             Some(Event::Fetch(wanted, answer)) => {
-                let mut fetch = pin!(reads.fetch(transaction.store, wanted, reservation.clone()));
+                let mut fetch = Box::pin(fetch(transaction.store, reads, pages, wanted, reservation.clone()));
                 let Ok(fetched) = timeout(FETCH_WAIT_MAX, &mut fetch).await else {
                     drop((stop, answer));
                     fetch.await?;

@@ -1,4 +1,4 @@
-//! One keys-only watch of each tracked keyspace, shared by all connections of the node.
+//! One keys-only watch of each keyspace with tracking or blocked clients, shared by all connections of the node.
 //!
 //! A write through this port is announced before its reply, so that its invalidation precedes the next reply
 //! on every connection. The watch then skips that change.
@@ -7,7 +7,10 @@
 
 use crate::{
     frontend::Frontend,
-    resp::reply::{Code, ELEMENT_BYTES, Error, Result},
+    resp::{
+        blocking::Lines,
+        reply::{Code, ELEMENT_BYTES, Error, Result},
+    },
     services::watch::{WatchFailure, WatchRequest, open_as_node},
 };
 use bytes::Bytes;
@@ -51,17 +54,17 @@ pub struct Feed {
     _task: JoinSet<()>,
 }
 
-/// Sends notices to all tracking connections of the node.
-#[derive(Debug)]
+/// Sends notices to all tracking connections of the node, and to its blocked clients.
 pub struct Announcer {
     pub notices: broadcast::Sender<Notice>,
+    pub lines: Arc<Lines>,
     /// Versions, each with a hash of its database and key.
     recent: Mutex<BTreeSet<(Version, u64)>>,
 }
 
 impl Default for Announcer {
     fn default() -> Self {
-        Announcer { notices: broadcast::Sender::new(NOTICES_MAX), recent: Mutex::default() }
+        Announcer { notices: broadcast::Sender::new(NOTICES_MAX), lines: Arc::default(), recent: Mutex::default() }
     }
 }
 
@@ -96,19 +99,23 @@ impl Announcer {
     }
 
     fn send(&self, notice: Notice) {
+        match &notice {
+            Notice::Changes(db, changes) => self.lines.note_changes(*db, changes.iter().map(|change| &change.key)),
+            Notice::Gap(db) => self.lines.note_gap(*db),
+        }
         // It fails if no connection tracks.
         drop(self.notices.send(notice));
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Feeds {
     pub announcer: Arc<Announcer>,
     open: Mutex<BTreeMap<usize, Weak<Feed>>>,
 }
 
 impl Feeds {
-    /// Whether any connection tracks keys of a database.
+    /// Whether the feed of a database is open.
     pub fn follows(&self, db: usize) -> bool {
         self.open.lock().get(&db).is_some_and(|feed| feed.strong_count() > 0)
     }
@@ -118,8 +125,10 @@ impl Feeds {
         if let Some(feed) = self.open.lock().get(&db).and_then(Weak::upgrade) {
             return Ok(feed);
         }
-        let unavailable =
-            |error| Error { code: Code::TryAgain, message: format!("cannot track {keyspace}: {error}").into() };
+        let unavailable = |error| Error {
+            code: Code::TryAgain,
+            message: format!("cannot follow the changes of {keyspace}: {error}").into(),
+        };
         let watch = open(frontend, keyspace).await.map_err(unavailable)?;
         let mut feeds = self.open.lock();
         let feed = feeds.get(&db).and_then(Weak::upgrade).unwrap_or_else(|| {

@@ -127,10 +127,7 @@ impl Tracking {
     }
 
     fn rights_in<'a>(&self, store: &Store, databases: impl Iterator<Item = &'a usize>) -> Result<Rights> {
-        // The connection's own caller is replaced by `AUTH`.
-        let mut caller = store.server.caller(&store.link);
-        caller.credential = store.caller.credential.clone();
-        let caller = Arc::new(caller);
+        let caller = store.new_caller();
         let mut passes = Vec::new();
         let authorizer = caller.authorizer()?;
         for name in databases.map(|db| &store.server.databases[*db]) {

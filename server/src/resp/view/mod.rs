@@ -1,19 +1,30 @@
 //! The view that commands run against: it records the keys that they read, and buffers their writes. Pure.
 //!
-//! What has not been fetched reads as absent, and is noted in `missing`. The caller fetches it and runs again: all of
-//! its commands, or in a script the last one, after a rollback.
+//! A row that has not been fetched reads as absent, and is noted in `missing`. The caller fetches it and runs again:
+//! all of its commands, or in a script the last one, after a rollback. A page that has not been fetched fails its
+//! command, and is noted in `missing_pages`. The caller rolls that command back, fetches the page and repeats it.
+
+mod fetched;
+mod item;
+
+pub use fetched::{Entries, Fetch, Fetched, Key, Listing, MissingPages, PageMap};
+pub use item::{Content, Head, Item, Typed, Value, descriptor_of};
 
 use super::{
     pubsub::Publication,
-    reply::{Error, Result},
+    reply::{Error, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
 };
 use bytes::Bytes;
+use fetched::PageSource;
 use kvorum_api::{
     Expiry,
+    collection::Kind,
     frame::{Condition, Entry, Operation},
-    limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX},
+    limits::{KEY_BYTES_MAX, TXN_BYTES_MAX},
 };
+use kvorum_collections::{Collection, Pages};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -21,54 +32,10 @@ use std::{
 
 /// Bytes that the commands of one view may allocate, which also bounds their time.
 const WORK_BYTES_MAX: usize = 64 << 20;
-
-/// A database number and a key.
-pub type Key = (usize, Bytes);
-/// Fetched keys; `None` for one that is absent.
-pub type Entries = BTreeMap<Key, Option<Entry>>;
-
-/// Stored state that a command needs.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fetch {
-    Key(Key),
-    /// The keys that start with this one.
-    Prefix(Key),
-}
-
-/// The answers to fetches.
-#[derive(Clone, Debug, Default)]
-pub struct Fetched {
-    pub entries: Entries,
-    /// By prefix.
-    pub listings: BTreeMap<Key, Listing>,
-}
-
-/// The keys with a prefix.
-#[derive(Clone, Debug)]
-pub struct Listing {
-    pub keys: Vec<Bytes>,
-    /// Shows a commit whether they are unchanged.
-    pub fingerprint: Bytes,
-}
-
-impl Fetched {
-    /// What was fetched before stays, because commands have seen it.
-    pub fn extend(&mut self, more: Fetched) {
-        for (key, entry) in more.entries {
-            self.entries.entry(key).or_insert(entry);
-        }
-        for (prefix, listing) in more.listings {
-            self.listings.entry(prefix).or_insert(listing);
-        }
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub struct Value {
-    pub bytes: Bytes,
-    /// A time to live stays one until it is stored, so that it is counted on the shard's clock.
-    pub expiry: Option<Expiry>,
-}
+/// Unchanged collections that are kept decoded.
+const OPENED_MAX: usize = 256;
+/// About how much larger a collection is in memory than stored.
+const DECODED_FACTOR: usize = 3;
 
 /// What a rollback restores. Reads stay, because they have led to it.
 #[derive(Debug)]
@@ -76,14 +43,22 @@ struct Savepoint {
     db: usize,
     lookups: Lookups,
     publications: usize,
+    seed: u64,
+    work_bytes: usize,
     /// The keys that were written since.
     earlier: BTreeMap<Key, EarlierState>,
 }
 
 #[derive(Debug)]
 struct EarlierState {
-    write: Option<Option<Value>>,
+    write: Option<Option<Item>>,
     is_discarded: bool,
+}
+
+/// Where a key's present value is.
+enum Found<'a> {
+    Written(&'a Item),
+    Stored(&'a Entry),
 }
 
 #[derive(Debug)]
@@ -93,18 +68,32 @@ pub struct View<'a> {
     pub databases: usize,
     /// Unix milliseconds.
     pub now_ms: i64,
+    /// The state of [`View::random`].
+    pub seed: u64,
+    /// The `max_bytes` of each database, if a command needs it.
+    pub bounds: Vec<u64>,
+    /// The size of the running command's longest argument, if it may become an element of a collection.
+    pub argument_bytes: usize,
     /// The keys whose stored state was used.
     pub reads: BTreeSet<Key>,
+    /// The keys that a test of their existence has found absent, as when a lock is taken.
+    pub tested: BTreeSet<Key>,
     /// `None` deletes.
-    pub writes: BTreeMap<Key, Option<Value>>,
+    pub writes: BTreeMap<Key, Option<Item>>,
     /// The keys that were put and then deleted.
     pub discarded: BTreeSet<Key>,
     /// What was read without being fetched.
     pub missing: Vec<Fetch>,
+    pub missing_pages: MissingPages,
+    /// The first type of collection that a command has asked for.
+    pub collection_kind: Option<Kind>,
     pub publications: Vec<Publication>,
     pub lookups: Lookups,
     stored: Cow<'a, Entries>,
     listings: BTreeMap<Key, Listing>,
+    pages: PageMap,
+    /// Collections as they are stored.
+    opened: BTreeMap<Key, Item>,
     savepoints: Vec<Savepoint>,
     work_bytes: usize,
 }
@@ -120,14 +109,22 @@ impl<'a> View<'a> {
             db,
             databases,
             now_ms,
+            seed: 0,
+            bounds: Vec::new(),
+            argument_bytes: 0,
             reads: BTreeSet::new(),
+            tested: BTreeSet::new(),
             writes: BTreeMap::new(),
             discarded: BTreeSet::new(),
             missing: Vec::new(),
+            missing_pages: MissingPages::new(),
+            collection_kind: None,
             publications: Vec::new(),
             lookups: Lookups::default(),
             stored: Cow::Borrowed(stored),
             listings: BTreeMap::new(),
+            pages: PageMap::new(),
+            opened: BTreeMap::new(),
             savepoints: Vec::new(),
             work_bytes: 0,
         }
@@ -136,39 +133,104 @@ impl<'a> View<'a> {
     /// Adds stored state, for a script that goes on after a fetch.
     pub fn add(&mut self, more: Fetched) {
         let entries = std::mem::take(self.stored.to_mut());
-        let mut all = Fetched { entries, listings: std::mem::take(&mut self.listings) };
+        let mut all = Fetched { entries, listings: std::mem::take(&mut self.listings), pages: PageMap::new() };
         all.extend(more);
         self.stored = Cow::Owned(all.entries);
         self.listings = all.listings;
+        self.add_pages(all.pages);
     }
 
-    pub fn get(&mut self, key: &Bytes) -> Option<Value> {
-        let value = self.get_in(self.db, key);
-        match value {
-            Some(_) => self.lookups.hits += 1,
-            None => self.lookups.misses += 1,
-        }
-        value
+    pub fn add_pages(&mut self, pages: PageMap) {
+        self.pages.extend(pages);
     }
 
-    pub fn get_in(&mut self, db: usize, key: &Bytes) -> Option<Value> {
-        let key = (db, key.clone());
-        if let Some(written) = self.writes.get(&key) {
-            return written.clone();
+    /// The bound of the selected database in bytes; 0 if it has none.
+    pub fn max_bytes(&self) -> u64 {
+        self.bounds.get(self.db).copied().unwrap_or(0)
+    }
+
+    pub fn random(&mut self) -> u64 {
+        self.seed = self.seed.wrapping_add(1);
+        SmallRng::seed_from_u64(self.seed).random()
+    }
+
+    pub fn unix_ms(&self, expiry: Expiry) -> i64 {
+        expiry.unix_ms(self.now_ms as u64) as i64
+    }
+
+    /// Records the read of a key.
+    fn find(&mut self, key: &Key) -> Option<Found<'_>> {
+        if let Some(written) = self.writes.get(key) {
+            return written.as_ref().map(Found::Written);
         }
         if !can_exist(&key.1) {
             return None;
         }
-        let Some(entry) = self.stored.get(&key) else {
+        self.reads.insert(key.clone());
+        let Some(entry) = self.stored.get(key) else {
             self.missing.push(Fetch::Key(key.clone()));
-            self.reads.insert(key);
             return None;
         };
-        self.reads.insert(key);
-        let entry = entry.as_ref()?;
-        // Another protocol's time to live can end later than any time that a write may name.
-        let expiry = entry.expires_ms.map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
-        Some(Value { bytes: entry.value.clone(), expiry })
+        entry.as_ref().map(Found::Stored)
+    }
+
+    fn find_head(&mut self, key: &Key) -> Option<Head> {
+        match self.find(key)? {
+            Found::Written(item) => Some(item.head()),
+            Found::Stored(entry) => Some(Head::of(entry)),
+        }
+    }
+
+    fn find_item(&mut self, key: &Key) -> Result<Option<Item>> {
+        match self.find(key) {
+            Some(Found::Written(item)) => Ok(Some(item.clone())),
+            Some(Found::Stored(entry)) => Item::open(entry).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn count_lookup(&mut self, is_hit: bool) {
+        if is_hit {
+            self.lookups.hits += 1;
+        } else {
+            self.lookups.misses += 1;
+        }
+    }
+
+    /// The string of a key.
+    pub fn get(&mut self, key: &Bytes) -> Result<Option<Value>> {
+        let value = match self.find(&(self.db, key.clone())) {
+            Some(Found::Written(Item { content: Content::String(bytes), expiry, .. })) => {
+                Some(Value { bytes: bytes.clone(), expiry: *expiry })
+            }
+            Some(Found::Stored(entry)) if descriptor_of(entry).is_none() => {
+                Some(Value { bytes: entry.value.clone(), expiry: Head::of(entry).expiry })
+            }
+            Some(_) => return Err(WRONG_TYPE),
+            None => None,
+        };
+        self.count_lookup(value.is_some());
+        Ok(value)
+    }
+
+    pub fn bytes(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        Ok(self.get(key)?.map(|value| value.bytes))
+    }
+
+    /// Tests whether a key of any type exists.
+    pub fn head(&mut self, key: &Bytes) -> Option<Head> {
+        let head = self.head_in(self.db, key);
+        self.count_lookup(head.is_some());
+        head
+    }
+
+    pub fn head_in(&mut self, db: usize, key: &Bytes) -> Option<Head> {
+        let key = (db, key.clone());
+        let head = self.find_head(&key);
+        if head.is_none() {
+            self.tested.insert(key);
+        }
+        head
     }
 
     /// The keys that start with `prefix`, in order.
@@ -192,34 +254,166 @@ impl<'a> View<'a> {
         keys
     }
 
-    pub fn unix_ms(&self, expiry: Expiry) -> i64 {
-        expiry.unix_ms(self.now_ms as u64) as i64
-    }
-
-    pub fn bytes(&mut self, key: &Bytes) -> Option<Bytes> {
-        self.get(key).map(|value| value.bytes)
-    }
-
+    /// Stores a string in place of whatever the key holds.
     pub fn put(&mut self, key: &Bytes, value: Value) {
-        self.put_in(self.db, key, value);
+        self.write((self.db, key.clone()), Item::new(Content::String(value.bytes), value.expiry));
     }
 
-    /// A value whose time has passed deletes the key.
-    pub fn put_in(&mut self, db: usize, key: &Bytes, value: Value) {
-        let key = (db, key.clone());
-        if value.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
-            self.delete(key);
+    /// Stores a new collection in place of whatever the key holds.
+    pub fn replace(&mut self, key: &Bytes, collection: Collection) {
+        self.collection_kind.get_or_insert(collection.kind());
+        if collection.is_empty() {
+            self.remove(key);
         } else {
-            self.save(&key);
-            self.writes.insert(key, Some(value));
+            self.work_bytes = self.work_bytes.saturating_add(collection.bytes() as usize);
+            self.write((self.db, key.clone()), Item::new(Content::Collection(collection), None));
         }
     }
 
-    /// Deletes a key, and returns what it held.
-    pub fn take(&mut self, key: &Bytes) -> Option<Value> {
-        let value = self.get(key)?;
-        self.delete((self.db, key.clone()));
-        Some(value)
+    /// Deletes a key, and returns whether it existed.
+    pub fn remove(&mut self, key: &Bytes) -> bool {
+        let key = (self.db, key.clone());
+        let exists = self.find(&key).is_some();
+        if exists {
+            self.delete(key);
+        }
+        exists
+    }
+
+    /// Changes the expiry of a key, if it exists. It touches no page.
+    pub fn set_expiry(&mut self, key: &Bytes, expiry: Option<Expiry>) -> Result<()> {
+        let key = (self.db, key.clone());
+        if let Some(item) = self.find_item(&key)? {
+            self.write(key, Item { expiry, ..item });
+        }
+        Ok(())
+    }
+
+    /// Copies a key with its expiry over `target` in `db`. Returns false if it is absent.
+    pub fn copy(&mut self, source: &Bytes, db: usize, target: &Bytes) -> Result<bool> {
+        let source = (self.db, source.clone());
+        let Some(mut item) = self.find_item(&source)? else { return Ok(false) };
+        if let Content::Collection(collection) = &mut item.content {
+            let generation = collection.generation();
+            let missing = &mut self.missing_pages;
+            let mut pages = PageSource { key: &source, generation, pages: &self.pages, missing };
+            *collection = collection.detach(&mut pages, TXN_BYTES_MAX as u64)?;
+            self.charge(collection.bytes() as usize)?;
+        }
+        self.write((db, target.clone()), item);
+        Ok(true)
+    }
+
+    /// Refuses a key of another type. Returns whether it exists.
+    fn check_kind(&mut self, key: &Key, kind: Kind) -> Result<bool> {
+        self.collection_kind.get_or_insert(kind);
+        match self.find_head(key) {
+            Some(head) if head.kind != Some(kind) => Err(WRONG_TYPE),
+            head => Ok(head.is_some()),
+        }
+    }
+
+    /// The number of elements of a collection; 0 if it is absent.
+    pub fn len<T: Typed>(&mut self, key: &Bytes) -> Result<u64> {
+        let key = (self.db, key.clone());
+        if !self.check_kind(&key, T::KIND)? {
+            return Ok(0);
+        }
+        Ok(match self.find(&key) {
+            Some(Found::Written(item)) => item.collection().map_or(0, Collection::len),
+            Some(Found::Stored(entry)) => descriptor_of(entry).map_or(0, |descriptor| descriptor.count),
+            None => 0,
+        })
+    }
+
+    /// Calls `read` with the collection of a key, which is empty if the key is absent.
+    pub fn read<T: Typed, R>(&mut self, key: &Bytes, read: impl FnOnce(&T, &mut dyn Pages) -> Result<R>) -> Result<R> {
+        let key = (self.db, key.clone());
+        let exists = self.check_kind(&key, T::KIND)?;
+        self.count_lookup(exists);
+        if exists
+            && !self.writes.contains_key(&key)
+            && !self.opened.contains_key(&key)
+            && let Some(item) = self.find_item(&key)?
+        {
+            self.keep_opened(key.clone(), item);
+        }
+        let item = match self.writes.get(&key) {
+            Some(written) => written.as_ref(),
+            None => self.opened.get(&key),
+        };
+        let collection = item.and_then(Item::collection);
+        let generation = collection.and_then(Collection::generation);
+        let mut pages = PageSource { key: &key, generation, pages: &self.pages, missing: &mut self.missing_pages };
+        match collection.and_then(T::of) {
+            Some(typed) => read(typed, &mut pages),
+            None => read(&T::default(), &mut pages),
+        }
+    }
+
+    /// As [`View::read`], and stores what `edit` changes. A collection that it empties is deleted.
+    pub fn edit<T: Typed, R>(
+        &mut self,
+        key: &Bytes,
+        edit: impl FnOnce(&mut T, &mut dyn Pages) -> Result<R>,
+    ) -> Result<R> {
+        let key = (self.db, key.clone());
+        let exists = self.check_kind(&key, T::KIND)?;
+        let was_written = exists && self.writes.contains_key(&key);
+        self.save(&key);
+        let mut item = self.take_collection(&key, T::KIND)?;
+        let Content::Collection(collection) = &mut item.content else { unreachable!("its type was checked") };
+        let generation = collection.generation();
+        let len_before = collection.len();
+        let mut pages = PageSource { key: &key, generation, pages: &self.pages, missing: &mut self.missing_pages };
+        let result = edit(T::of_mut(collection).expect("its type was checked"), &mut pages);
+        if collection.is_empty() {
+            if exists {
+                self.delete(key);
+            }
+        } else if was_written || collection.is_changed() {
+            if exists && !was_written && generation.is_none() {
+                self.work_bytes = self.work_bytes.saturating_add(DECODED_FACTOR * collection.bytes() as usize);
+            }
+            if collection.len() >= len_before {
+                item.element_bytes = item.element_bytes.max(self.argument_bytes);
+            }
+            self.writes.insert(key, Some(item));
+        } else {
+            self.keep_opened(key, item);
+        }
+        result
+    }
+
+    /// Moves a collection out of the view, so that an edit need not copy it. A new one if the key is absent.
+    fn take_collection(&mut self, key: &Key, kind: Kind) -> Result<Item> {
+        let item = match self.writes.get_mut(key) {
+            Some(Some(item)) => Some(std::mem::replace(item, Item::new(Content::String(Bytes::new()), None))),
+            Some(None) => None,
+            None if self.opened.contains_key(key) => self.opened.remove(key),
+            None => match self.stored.get(key) {
+                Some(Some(entry)) => Some(Item::open(entry)?),
+                _ => None,
+            },
+        };
+        Ok(item.unwrap_or_else(|| Item::new(Content::Collection(Collection::new(kind)), None)))
+    }
+
+    fn keep_opened(&mut self, key: Key, item: Item) {
+        if self.opened.len() == OPENED_MAX {
+            self.opened.clear();
+        }
+        self.opened.insert(key, item);
+    }
+
+    /// An item whose time has passed deletes the key.
+    fn write(&mut self, key: Key, item: Item) {
+        if item.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
+            self.delete(key);
+        } else {
+            self.save(&key);
+            self.writes.insert(key, Some(item));
+        }
     }
 
     fn delete(&mut self, key: Key) {
@@ -229,14 +423,34 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Opens a savepoint, which [`View::keep`] or [`View::roll_back`] closes. Savepoints nest.
+    /// Opens a savepoint, which one of the next four methods closes. Savepoints nest.
     pub fn begin(&mut self) {
-        let publications = self.publications.len();
-        self.savepoints.push(Savepoint { db: self.db, lookups: self.lookups, publications, earlier: BTreeMap::new() });
+        self.savepoints.push(Savepoint {
+            db: self.db,
+            lookups: self.lookups,
+            publications: self.publications.len(),
+            seed: self.seed,
+            work_bytes: self.work_bytes,
+            earlier: BTreeMap::new(),
+        });
     }
 
     pub fn keep(&mut self) {
         self.savepoints.pop();
+    }
+
+    /// Keeps the writes of a command, unless it has failed, which a damaged page can cause halfway.
+    pub fn end_command(&mut self, reply: &Reply) {
+        if matches!(reply, Reply::Error(_)) { self.roll_back() } else { self.keep() }
+    }
+
+    /// Rolls back a command that will be repeated. It gets the same random numbers, so that it needs the same pages.
+    pub fn rewind(&mut self) {
+        if let Some(savepoint) = self.savepoints.last() {
+            self.seed = savepoint.seed;
+            self.work_bytes = savepoint.work_bytes;
+        }
+        self.roll_back();
     }
 
     pub fn roll_back(&mut self) {
@@ -275,12 +489,13 @@ impl<'a> View<'a> {
     }
 }
 
-/// The operation that stores a buffered write.
-pub fn operation(key: Bytes, value: Option<Value>, condition: Condition) -> Operation {
-    match value {
-        Some(Value { bytes, expiry }) => {
-            Operation::Put { key, value: bytes, ttl_ms: expiry.map(Expiry::ttl_ms), condition, return_previous: false }
+/// The operation that stores a buffered string, or else deletes the key.
+pub fn operation(key: Bytes, write: Option<&Item>, condition: Condition) -> Operation {
+    match write {
+        Some(Item { content: Content::String(value), expiry, .. }) => {
+            let ttl_ms = expiry.map(Expiry::ttl_ms);
+            Operation::Put { key, value: value.clone(), ttl_ms, condition, return_previous: false }
         }
-        None => Operation::Delete { key, condition, return_previous: false },
+        _ => Operation::Delete { key, condition, return_previous: false },
     }
 }
