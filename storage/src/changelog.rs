@@ -29,14 +29,16 @@ pub use ring::{ChangeBatch, Changes, RingBudget, RingMiss, RingReader};
 pub use source::{ChangeSource, Point, RowSnapshot, SourceError};
 
 use crate::{
-    codec::{Reader, Writer},
+    codec::{Reader, Writer, field::Field},
     command::ChangeImages,
     entry::Entry,
     error::StorageError,
+    pages::PageChange,
     txn::TxnId,
 };
 use bytes::Bytes;
-use kvorum_api::Version;
+use kvorum_api::{Stamp, Version};
+use std::sync::Arc;
 
 /// The format of changes this build writes.
 const FORMAT: u8 = 1;
@@ -46,6 +48,8 @@ const HAS_REQUEST: u8 = 2;
 const HAS_NEW: u8 = 4;
 const HAS_OLD: u8 = 8;
 const HAS_TRANSACTION: u8 = 16;
+const HAS_PAGES: u8 = 32;
+const IS_EVICTED: u8 = 64;
 
 /// The kind of a change. The numbers are stored on disk: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +61,7 @@ pub enum ChangeKind {
     Modify = 2,
     /// The key was deleted.
     Remove = 3,
-    /// The key's TTL expired.
+    /// The key's TTL expired, or the key was evicted.
     Expire = 4,
     /// AP: a delete of a key that this replica did not hold. A subscriber may have it from another replica.
     RemoveAbsent = 5,
@@ -87,6 +91,10 @@ pub struct Change {
     pub new: Option<Entry>,
     /// The previous entry, if the shard keeps old images.
     pub old: Option<Entry>,
+    /// The edits of a collection's pages. A generation that loses its root is not listed.
+    pub pages: Option<Arc<PageChange>>,
+    /// For an eviction, the stamp at which the entry went. Its own expiry had not come.
+    pub evicted: Option<Stamp>,
 }
 
 /// A command's principal as a [`Change`] holds it.
@@ -120,14 +128,17 @@ impl Change {
     /// Approximate memory use.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.encoded_bytes_max()
+        size_of::<Self>() + self.encoded_bytes_max() + self.pages.as_ref().map_or(0, |pages| pages.edits.bytes())
     }
 
     /// Upper bound of the size of [`Change::encode`]'s output.
     fn encoded_bytes_max(&self) -> usize {
         let image_bytes = |image: &Option<Entry>| image.as_ref().map_or(0, |entry| 4 + entry.encoded_bytes());
         let transaction = self.transaction.map_or(0, |_| Version::BYTES);
-        67 + transaction + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
+        let pages =
+            self.pages.as_ref().map_or(0, |pages| 16 + 8 * (pages.edits.added.len() + pages.edits.removed.len()));
+        let optional = transaction + pages + self.evicted.map_or(0, |_| 8);
+        67 + optional + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
     }
 
     fn encode_into(&self, writer: &mut Writer) {
@@ -137,7 +148,9 @@ impl Change {
             | flag(HAS_REQUEST, self.request.is_some())
             | flag(HAS_NEW, self.new.is_some())
             | flag(HAS_OLD, self.old.is_some())
-            | flag(HAS_TRANSACTION, self.transaction.is_some()));
+            | flag(HAS_TRANSACTION, self.transaction.is_some())
+            | flag(HAS_PAGES, self.pages.is_some())
+            | flag(IS_EVICTED, self.evicted.is_some()));
         writer.u8(self.kind as u8);
         writer.version(self.version);
         writer.u64(self.time_ms);
@@ -153,6 +166,12 @@ impl Change {
         for entry in [&self.new, &self.old].into_iter().flatten() {
             entry.encode_into(writer);
         }
+        if let Some(pages) = &self.pages {
+            pages.put(writer);
+        }
+        if let Some(stamp) = self.evicted {
+            stamp.put(writer);
+        }
     }
 
     /// The reverse of [`Change::encode`].
@@ -161,7 +180,8 @@ impl Change {
     /// Unknown format or malformed bytes.
     pub fn decode(seq: u64, bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("change", bytes, FORMAT)?;
-        let flags = reader.flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD | HAS_TRANSACTION)?;
+        let flags = reader
+            .flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD | HAS_TRANSACTION | HAS_PAGES | IS_EVICTED)?;
         let kind = match reader.u8()? {
             1 => ChangeKind::Insert,
             2 => ChangeKind::Modify,
@@ -178,6 +198,8 @@ impl Change {
         let key = reader.bytes()?;
         let new = if flags & HAS_NEW != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         let old = if flags & HAS_OLD != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
+        let pages = if flags & HAS_PAGES != 0 { Some(Field::get(&mut reader)?) } else { None };
+        let evicted = if flags & IS_EVICTED != 0 { Some(reader.stamp()?) } else { None };
         reader.end()?;
         let is_last_of_batch = flags & IS_LAST_OF_BATCH != 0;
         Ok(Change {
@@ -192,8 +214,8 @@ impl Change {
             time_ms,
             new,
             old,
-            pages: None,
-            evicted: None,
+            pages,
+            evicted,
         })
     }
 }

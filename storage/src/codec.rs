@@ -18,6 +18,7 @@ pub mod command;
 pub mod field;
 pub(crate) mod history;
 pub mod outcome;
+pub(crate) mod pages;
 pub(crate) mod settings;
 pub(crate) mod txn;
 

@@ -7,6 +7,7 @@
 //! placement keys, and log entries must stay readable forever, while frames evolve with clients.
 
 use crate::{
+    bounds::BoundSettings,
     history::HistorySettings,
     txn::{TxnCommand, TxnOutcome},
 };
@@ -38,7 +39,7 @@ pub enum Condition {
     Present,
     /// The key has exactly this version.
     Version(Version),
-    /// The key has exactly this value.
+    /// The key is a string with exactly this value.
     Value(Bytes),
     /// A causal context: the write replaces only the siblings that its writer has seen. It never holds in a CP shard,
     /// which has no siblings.
@@ -92,6 +93,7 @@ pub enum Command {
     /// A client's write.
     Write(WriteCommand),
     /// Advances the shard's logged time and removes a bounded number of entries that expire at or before `up_to_ms`.
+    /// It also takes one step of the shard's other logged work: sweeping pages, counting rows, and shrinking to a bound.
     Expire {
         /// Unix milliseconds by the leader's clock.
         up_to_ms: u64,
@@ -121,6 +123,8 @@ pub struct Settings {
     pub has_leases: bool,
     /// Any other than the default needs the cluster to be at feature version 5.
     pub history: HistorySettings,
+    /// As `history`.
+    pub bounds: BoundSettings,
 }
 
 /// Which images a change record carries.
@@ -166,7 +170,7 @@ pub enum Outcome {
     Expired {
         /// Entries removed by this command.
         removed: u32,
-        /// Whether more entries are due.
+        /// Whether more entries, or more steps of other work, are due.
         more: bool,
     },
     /// `Configure` took effect.
@@ -187,6 +191,8 @@ pub enum Outcome {
     Locked(Box<WriteCommand>),
     /// The result of a transaction command.
     Txn(Box<TxnOutcome>),
+    /// A write adds more bytes than eviction can make room for. It had no effect.
+    OutOfMemory,
 }
 
 /// Why a request id was refused.
@@ -222,6 +228,8 @@ pub enum OperationStatus {
     Overflow = 3,
     /// Not applied because another operation of the same command failed.
     Skipped = 4,
+    /// An increment of a collection.
+    WrongType = 5,
 }
 
 /// A key's entry before an operation.

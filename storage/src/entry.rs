@@ -2,6 +2,8 @@
 //!
 //! ```text
 //!   │ 1 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ value … │
+//!   │ 2 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ traits │ descriptor? │ value … │
+//!   traits: bit 0 has a descriptor, 1 is protected
 //!   flags: bit 0 has a value, 1 expires, 2 has a number, 3 has a rule, 4 to 7 codec (0 plain)
 //! ```
 //!
@@ -10,20 +12,29 @@
 //! **Invariant.** [`Entry::merge`] is the only place that resolves conflicts.
 
 use crate::{
-    codec::{Reader, Writer, flag},
+    codec::{Reader, Writer, field::Field, flag},
     crdt::CrdtState,
     error::StorageError,
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, MergeRule, Version, VersionVector};
+use kvorum_api::{
+    Dot, MergeRule, Version, VersionVector,
+    collection::{Descriptor, Paging},
+};
+use std::sync::Arc;
 
-/// The format of entries this build writes.
+/// The format of an entry without traits, which every release reads.
 const FORMAT: u8 = 1;
+/// Needs feature version 5.
+const FORMAT_WITH_TRAITS: u8 = 2;
 
 const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;
 const HAS_NUMBER: u8 = 4;
 const HAS_RULE: u8 = 8;
+
+const HAS_DESCRIPTOR: u8 = 1;
+const IS_PROTECTED: u8 = 2;
 
 /// What is stored under a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +49,10 @@ pub struct Entry {
     pub number: u64,
     /// How concurrent entries merge (AP). Unless LWW, the value is an encoded [`CrdtState`].
     pub rule: MergeRule,
+    /// Set if it is a hash, set, sorted set or list (CP). The value is then JSON: its elements, or a summary.
+    pub collection: Option<Arc<Descriptor>>,
+    /// Whether it may be a lock, and so is never evicted (CP).
+    pub is_protected: bool,
 }
 
 /// Distinguishes an entry from every other entry of the same key.
@@ -58,6 +73,12 @@ impl EntryDigest {
 }
 
 impl Entry {
+    /// A string or tombstone under LWW, without a number.
+    #[must_use]
+    pub fn plain(version: Version, value: Option<Bytes>, expires_ms: Option<u64>) -> Self {
+        Entry { version, value, expires_ms, number: 0, rule: MergeRule::Lww, collection: None, is_protected: false }
+    }
+
     /// An entry that holds a CRDT state.
     #[must_use]
     pub fn from_crdt(rule: MergeRule, version: Version, number: u64, state: &CrdtState) -> Self {
@@ -142,9 +163,27 @@ impl Entry {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
     }
 
+    /// Where the elements are, if it is a large collection.
+    #[must_use]
+    pub fn paging(&self) -> Option<&Paging> {
+        self.collection.as_ref()?.paging.as_ref()
+    }
+
+    /// The generation of its pages, if it has any.
+    #[must_use]
+    pub fn generation(&self) -> Option<u64> {
+        self.paging().map(|paging| paging.generation)
+    }
+
+    /// The size of its value and descriptor.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len) + self.collection.as_deref().map_or(0, Descriptor::encoded_bytes)
+    }
+
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, self.encoded_bytes());
+        let mut writer = Writer::new(self.format(), self.encoded_bytes());
         self.put_fields(&mut writer);
         writer.finish()
     }
@@ -152,8 +191,16 @@ impl Entry {
     /// Appends the encoded entry to another record, with a length prefix.
     pub(crate) fn encode_into(&self, writer: &mut Writer) {
         writer.count(self.encoded_bytes());
-        writer.u8(FORMAT);
+        writer.u8(self.format());
         self.put_fields(writer);
+    }
+
+    fn traits(&self) -> u8 {
+        flag(HAS_DESCRIPTOR, self.collection.is_some()) | flag(IS_PROTECTED, self.is_protected)
+    }
+
+    fn format(&self) -> u8 {
+        if self.traits() == 0 { FORMAT } else { FORMAT_WITH_TRAITS }
     }
 
     /// The size of [`Entry::encode`]'s output.
@@ -161,7 +208,8 @@ impl Entry {
     pub fn encoded_bytes(&self) -> usize {
         let rule = usize::from(self.rule != MergeRule::Lww);
         let more = if self.number > 0 { 8 } else { 0 } + self.expires_ms.map_or(0, |_| 8) + rule;
-        2 + Version::BYTES + more + self.value.as_ref().map_or(0, Bytes::len)
+        let traits = if self.collection.is_some() { 1 + 4 } else { usize::from(self.is_protected) };
+        2 + Version::BYTES + more + traits + self.value_bytes()
     }
 
     fn put_fields(&self, writer: &mut Writer) {
@@ -177,6 +225,12 @@ impl Entry {
         if self.rule != MergeRule::Lww {
             writer.u8(rule_number(self.rule));
         }
+        if self.traits() != 0 {
+            writer.u8(self.traits());
+            if let Some(descriptor) = &self.collection {
+                descriptor.put(writer);
+            }
+        }
         if let Some(value) = &self.value {
             writer.rest(value);
         }
@@ -187,7 +241,7 @@ impl Entry {
     /// # Errors
     /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("entry", bytes, FORMAT)?;
+        let (mut reader, format) = Reader::open_up_to("entry", bytes, FORMAT_WITH_TRAITS)?;
         let flags = reader.flags(HAS_VALUE | EXPIRES | HAS_NUMBER | HAS_RULE)?;
         let version = reader.version()?;
         let number = if flags & HAS_NUMBER != 0 { reader.u64()? } else { 0 };
@@ -201,12 +255,20 @@ impl Entry {
             Some((_, Some(rule))) => rule,
             Some((number, None)) => return Err(reader.format_error(format!("merge rule {number}"))),
         };
+        let mut traits = 0;
+        if format == FORMAT_WITH_TRAITS {
+            traits = reader.flags(HAS_DESCRIPTOR | IS_PROTECTED)?;
+            if traits == 0 {
+                return Err(reader.format_error("format 2 without traits"));
+            }
+        }
+        let collection = if traits & HAS_DESCRIPTOR != 0 { Some(Field::get(&mut reader)?) } else { None };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
             CrdtState::decode(value.clone().unwrap_or_default())?;
         }
         reader.end()?;
-        Ok(Entry { number, rule, ..Entry::plain(version, value, expires_ms) })
+        Ok(Entry { version, value, expires_ms, number, rule, collection, is_protected: traits & IS_PROTECTED != 0 })
     }
 }
 

@@ -23,6 +23,8 @@
 //! | `meta` | 16 · shard u64 · index u64 | the state of a local index, see [`crate::index`] |
 //! | `meta` | 17 · shard u64 · index u64 · hash u64 · placement key | an index row (the value is its format alone) |
 //!
+//! [`pages`] has the keys of the `locks` column, and of tag 1 in `history`.
+//!
 //! Integers are big-endian, so key order is numeric order. An escaped key has 0 255 for each 0, and ends with 0 1. That
 //! keeps the order of keys, and no escaped key is the prefix of another.
 //!
@@ -31,6 +33,10 @@
 //!
 //! A shard's range is replicated state, so callers pass it in. A shard that has not applied its first `Configure` has
 //! no range and no rows.
+
+pub mod pages;
+
+pub use pages::pages_range;
 
 use crate::{
     cp_shard::ShardSpec,
@@ -121,7 +127,7 @@ impl MetaKind {
 /// Bytes of `kind · shard`.
 const META_PREFIX_BYTES: usize = 1 + 8;
 
-/// Follows the keyspace in the key of an undo row of `data`. Other tags are free for other tables.
+/// Follows the keyspace in the key of an undo row of `data`.
 const UNDO_TAG_DATA: u8 = 0;
 
 /// Bytes of `keyspace · tag`.
@@ -194,18 +200,18 @@ pub fn data_range(keyspace: KeyspaceId, range: &PlacementRange) -> KeyRange {
 /// The key of the undo row that the write with `stamp` leaves for a placement key.
 #[must_use]
 pub fn undo_key(keyspace: KeyspaceId, key: &[u8], stamp: Stamp) -> Bytes {
-    let mut bytes = undo_bound(keyspace, key);
+    let mut bytes = escaped_bound(keyspace, UNDO_TAG_DATA, key, 8);
     bytes.extend_from_slice(&ESCAPED_END);
     bytes.extend_from_slice(&stamp.0.to_be_bytes());
     Bytes::from(bytes)
 }
 
-/// Above the undo rows of all lower placement keys, and below the others.
-fn undo_bound(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
+/// Under `tag`: above the rows of all lower placement keys, and below the others. It has room for `more` bytes.
+fn escaped_bound(keyspace: KeyspaceId, tag: u8, key: &[u8], more: usize) -> Vec<u8> {
     let zeros = key.iter().filter(|byte| **byte == 0).count();
-    let mut bytes = Vec::with_capacity(UNDO_PREFIX_BYTES + key.len() + zeros + ESCAPED_END.len() + 8);
+    let mut bytes = Vec::with_capacity(UNDO_PREFIX_BYTES + key.len() + zeros + ESCAPED_END.len() + more);
     bytes.extend_from_slice(&keyspace.0.to_be_bytes());
-    bytes.push(UNDO_TAG_DATA);
+    bytes.push(tag);
     for (at, run) in key.split(|byte| *byte == 0).enumerate() {
         if at > 0 {
             bytes.extend_from_slice(&ESCAPED_ZERO);
@@ -218,8 +224,12 @@ fn undo_bound(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
 /// The placement key inside the key of an undo row; `None` if that is malformed.
 #[must_use]
 pub fn undo_placement_key(undo_key: &[u8]) -> Option<Bytes> {
-    let (prefix, _stamp) = undo_key.split_last_chunk::<8>()?;
-    let escaped = prefix.get(UNDO_PREFIX_BYTES..)?.strip_suffix(&ESCAPED_END)?;
+    unescape(undo_key, 8)
+}
+
+/// The placement key between `keyspace · tag` and the last `suffix_bytes` of a key.
+fn unescape(key: &[u8], suffix_bytes: usize) -> Option<Bytes> {
+    let escaped = key.get(UNDO_PREFIX_BYTES..key.len().checked_sub(suffix_bytes)?)?.strip_suffix(&ESCAPED_END)?;
     let mut key = Vec::with_capacity(escaped.len());
     let mut bytes = escaped.iter();
     while let Some(&byte) = bytes.next() {
@@ -257,11 +267,13 @@ pub fn undo_range_above(keyspace: KeyspaceId, key: &[u8], stamp: Stamp) -> KeyRa
 /// The undo rows of a range of a keyspace.
 #[must_use]
 pub fn history_range(keyspace: KeyspaceId, range: &PlacementRange) -> KeyRange {
-    let end = match &range.end {
-        Some(end) => Some(undo_bound(keyspace, end)),
-        None => KeyRange::prefix(undo_bound(keyspace, &[])).end,
-    };
-    KeyRange { start: undo_bound(keyspace, &range.start), end }
+    escaped_range(keyspace, UNDO_TAG_DATA, range)
+}
+
+fn escaped_range(keyspace: KeyspaceId, tag: u8, range: &PlacementRange) -> KeyRange {
+    let bound = |key: &[u8]| escaped_bound(keyspace, tag, key, 0);
+    let end = range.end.as_deref().map(bound).or(KeyRange::prefix(bound(&[])).end);
+    KeyRange { start: bound(&range.start), end }
 }
 
 /// The key of the index row of the log entry at `index`, whose highest undo row has `stamp`.
@@ -543,17 +555,23 @@ pub fn meta_range(kind: MetaKind, shard: ShardId) -> KeyRange {
     KeyRange::prefix(meta_prefix(kind, shard, 0))
 }
 
-/// The ranges keyed by shard id: everything except the shard's rows and undo rows.
+/// The ranges keyed by shard id: everything except its [`placed_ranges`].
 pub fn own_ranges(shard: ShardId) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
     let changes = (ColumnFamily::Changes, changes_from(shard, 0));
     std::iter::once(changes)
         .chain(MetaKind::ALL.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, shard))))
 }
 
-/// The ranges keyed by placement key: the rows and undo rows of a range of a keyspace.
+/// The ranges keyed by placement key: the rows, undo rows, pages and marks of a range of a keyspace.
 #[must_use]
-pub fn placed_ranges(keyspace: KeyspaceId, range: &PlacementRange) -> [(ColumnFamily, KeyRange); 2] {
-    [(ColumnFamily::Data, data_range(keyspace, range)), (ColumnFamily::History, history_range(keyspace, range))]
+pub fn placed_ranges(keyspace: KeyspaceId, range: &PlacementRange) -> [(ColumnFamily, KeyRange); 5] {
+    [
+        (ColumnFamily::Data, data_range(keyspace, range)),
+        (ColumnFamily::History, history_range(keyspace, range)),
+        (ColumnFamily::History, pages::page_undo_range(keyspace, range)),
+        (ColumnFamily::Locks, pages_range(keyspace, range)),
+        (ColumnFamily::Locks, pages::mark_range(keyspace, range)),
+    ]
 }
 
 /// All of a shard's ranges, which a snapshot install replaces.

@@ -4,6 +4,8 @@
 //!   cp_shard   the Raft state machine: apply(position, commands) makes every write
 //!   txn        its transaction commands, locks and leases
 //!   history    its undo rows, floor and holds, for snapshots and reads in the past
+//!   pages      the pages of its large collections
+//!   bounds     its byte count, default time to live and candidates for eviction
 //!   index      the definitions and the stored state of its local indexes
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
@@ -20,6 +22,7 @@
 //! This crate does no network I/O and reads no wall clock: time arrives in the commands.
 
 pub mod ap_shard;
+pub mod bounds;
 pub mod changelog;
 pub mod cipher;
 pub mod codec;
@@ -38,6 +41,7 @@ pub mod journal;
 pub mod keys;
 #[cfg(any(test, feature = "suite"))]
 pub mod mutate;
+pub mod pages;
 pub mod planted;
 pub mod runtime;
 pub mod txn;

@@ -252,7 +252,7 @@ impl Reader {
 pub(super) mod tests {
     use super::*;
     use crate::{entry::tests::any_entry, mutate::raw_and_mutated};
-    use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount};
+    use kvorum_api::{Actor, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 
     fn actor() -> Actor {

@@ -5,11 +5,16 @@ use super::{
     ring::{Changes, RingBudget, RingReader},
 };
 use crate::{
+    codec::pages::decode_page,
     cp_shard::{Row, RowPager, ScanRange},
+    engine::{ColumnFamily, Direction, View},
     entry::Entry,
     error::StorageError,
+    keys::pages::{Generation, page_id},
+    pages::PageRead,
 };
-use kvorum_api::{LogPosition, Stamp, VersionVector};
+use bytes::Bytes;
+use kvorum_api::{KeyspaceId, LogPosition, Stamp, VersionVector, collection::PageId};
 use std::sync::Arc;
 
 /// A replica's position between two batches of changes.
@@ -72,6 +77,8 @@ pub struct RowSnapshot {
     pub point: Point,
     rows: RowPager,
     open: Box<dyn Fn(&ScanRange) -> RowPager + Send + Sync>,
+    /// CP: the view of the rows, and their keyspace.
+    page_source: Option<(Arc<dyn View>, KeyspaceId)>,
 }
 
 impl RowSnapshot {
@@ -81,7 +88,46 @@ impl RowSnapshot {
         range: &ScanRange,
         open: impl Fn(&ScanRange) -> RowPager + Send + Sync + 'static,
     ) -> Self {
-        RowSnapshot { point, rows: open(range), open: Box::new(open) }
+        RowSnapshot { point, rows: open(range), open: Box::new(open), page_source: None }
+    }
+
+    /// Lets [`RowSnapshot::pages`] read from the view of the rows.
+    pub(crate) fn with_pages(self, view: Arc<dyn View>, keyspace: KeyspaceId) -> Self {
+        RowSnapshot { page_source: Some((view, keyspace)), ..self }
+    }
+
+    /// Until the next seek, also returns large collections that have expired but are still stored. A transaction that
+    /// was prepared before the expiry may yet keep their pages.
+    pub fn keep_expired_roots(&mut self) {
+        self.rows.keeps_expired_roots = true;
+    }
+
+    /// The pages of one of its rows with ids from `from` on, ascending: at least one unless at the end, then up to
+    /// `bytes_max`. May wait for the disk.
+    ///
+    /// # Errors
+    /// The engine's.
+    pub fn pages(
+        &self,
+        key: &[u8],
+        generation: u64,
+        from: PageId,
+        bytes_max: usize,
+    ) -> Result<Vec<(PageId, Bytes)>, StorageError> {
+        let Some((view, keyspace)) = &self.page_source else { return Ok(Vec::new()) };
+        let range = Generation { keyspace: *keyspace, key, number: generation }.pages_from(from);
+        let mut cursor = view.cursor(ColumnFamily::Locks, range, Direction::Forward);
+        let mut pages = Vec::new();
+        let mut bytes = 0;
+        while let Some((page_key, value)) = cursor.next()? {
+            let page = decode_page(value)?;
+            bytes += page.len();
+            if bytes > bytes_max && !pages.is_empty() {
+                break;
+            }
+            pages.push((page_id(&page_key), page));
+        }
+        Ok(pages)
     }
 
     /// Continues with the rows of another range, at the same point. May wait for the disk.
@@ -119,6 +165,11 @@ pub trait ChangeSource: Send + Sync {
 
     /// The row of a key now. In AP this includes tombstones and expired rows.
     fn current_row(&self, key: &[u8]) -> Result<Option<Entry>, StorageError>;
+
+    /// The pages of a collection now. Only a CP shard has any.
+    fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        read.answer(|_| Ok(None))
+    }
 
     /// A seq above every change whose row could be read before this call.
     fn next_seq(&self) -> u64;

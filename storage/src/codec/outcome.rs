@@ -5,6 +5,7 @@
 //!              3 expired │ removed │ more               4 configured
 //!              5 out of range │ epoch                   6 configure refused │ epoch
 //!              7 locked │ command                       8 transaction │ see `txn`
+//!              9 out of memory
 //!   result     status │ flags │ number? │ version? │ previous
 //!   previous   0 not requested   1 absent   2 found │ entry   3 value omitted │ version
 //! ```
@@ -32,6 +33,7 @@ const OUT_OF_RANGE: u8 = 5;
 const CONFIGURE_REFUSED: u8 = 6;
 const LOCKED: u8 = 7;
 const TXN: u8 = 8;
+const OUT_OF_MEMORY: u8 = 9;
 
 const APPLIED: u8 = 1;
 const REPEATED: u8 = 2;
@@ -93,6 +95,7 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
             writer.u8(TXN);
             outcome.put(writer);
         }
+        Outcome::OutOfMemory => writer.u8(OUT_OF_MEMORY),
     }
 }
 
@@ -130,6 +133,7 @@ pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {
             _ => return Err(reader.format_error("a locked command that is no write")),
         },
         TXN => Outcome::Txn(Box::new(Field::get(reader)?)),
+        OUT_OF_MEMORY => Outcome::OutOfMemory,
         other => return Err(reader.format_error(format!("outcome {other}"))),
     })
 }
@@ -169,6 +173,7 @@ fn result(reader: &mut Reader) -> Result<OperationResult, StorageError> {
         2 => OperationStatus::NotANumber,
         3 => OperationStatus::Overflow,
         4 => OperationStatus::Skipped,
+        5 => OperationStatus::WrongType,
         other => return Err(reader.format_error(format!("status {other}"))),
     };
     let flags = reader.flags(HAS_NUMBER | HAS_VERSION)?;
@@ -201,6 +206,7 @@ mod tests {
             Just(OperationStatus::NotANumber),
             Just(OperationStatus::Overflow),
             Just(OperationStatus::Skipped),
+            Just(OperationStatus::WrongType),
         ];
         let previous = prop_oneof![
             Just(Previous::NotRequested),
@@ -226,6 +232,7 @@ mod tests {
             Just(Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark }),
             (any::<u32>(), any::<bool>()).prop_map(|(removed, more)| Outcome::Expired { removed, more }),
             Just(Outcome::Configured),
+            Just(Outcome::OutOfMemory),
             any::<u64>().prop_map(|epoch| Outcome::OutOfRange { epoch }),
             any::<u64>().prop_map(|epoch| Outcome::ConfigureRefused { epoch }),
         ]

@@ -5,13 +5,15 @@
 //!   feature version │ images + 128 │ request window │ outcomes per client │ epoch │ flags │ start │ end?  ranged
 //! ```
 //!
-//! With history settings other than the default, 64 is added to images, and their three numbers follow.
+//! With history settings other than the default, 64 is added to images, and their three numbers follow. Bounds
+//! add 32 and three more numbers in the same way.
 //!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
 //! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
 
 use super::{Reader, Writer, field::Field, flag};
 use crate::{
+    bounds::BoundSettings,
     command::{ChangeImages, Settings},
     error::StorageError,
     history::HistorySettings,
@@ -24,8 +26,11 @@ const SETTINGS_BYTES: usize = 4 + 1 + 8 + 4;
 /// Set in the images byte when epoch, flags and range follow.
 const WITH_RANGE: u8 = 0x80;
 
-/// Set in the images byte when the history settings come last.
+/// Set in the images byte when the history settings follow.
 const WITH_HISTORY: u8 = 0x40;
+
+/// Set in the images byte when the bounds come last.
+const WITH_BOUNDS: u8 = 0x20;
 
 const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
@@ -39,20 +44,25 @@ fn has_history(settings: &Settings) -> bool {
     settings.history != HistorySettings::default()
 }
 
+fn has_bounds(settings: &Settings) -> bool {
+    settings.bounds != BoundSettings::default()
+}
+
 /// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
-    let history = if has_history(settings) { 3 * 8 } else { 0 };
+    let optional = 3 * 8 * (usize::from(has_history(settings)) + usize::from(has_bounds(settings)));
     if fits_short_layout(settings) {
-        return SETTINGS_BYTES + history;
+        return SETTINGS_BYTES + optional;
     }
     let end = settings.range.end.as_ref().map_or(0, |end| 4 + end.len());
-    SETTINGS_BYTES + 8 + 1 + 4 + settings.range.start.len() + end + history
+    SETTINGS_BYTES + 8 + 1 + 4 + settings.range.start.len() + end + optional
 }
 
 pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
+    let optional = flag(WITH_HISTORY, has_history(settings)) | flag(WITH_BOUNDS, has_bounds(settings));
     writer.u32(settings.feature_version);
-    writer.u8(settings.images as u8 | with_range | flag(WITH_HISTORY, has_history(settings)));
+    writer.u8(settings.images as u8 | with_range | optional);
     writer.u64(settings.request_window_ms);
     writer.u32(settings.request_outcomes_max);
     if with_range != 0 {
@@ -66,6 +76,9 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     if has_history(settings) {
         settings.history.put(writer);
     }
+    if has_bounds(settings) {
+        settings.bounds.put(writer);
+    }
 }
 
 /// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` refuses it with a specific
@@ -73,7 +86,7 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
-    let images = match number & !(WITH_RANGE | WITH_HISTORY) {
+    let images = match number & !(WITH_RANGE | WITH_HISTORY | WITH_BOUNDS) {
         1 => ChangeImages::Keys,
         2 => ChangeImages::New,
         3 => ChangeImages::NewAndOld,
@@ -88,7 +101,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         epoch: 1,
         has_leases: false,
         history: HistorySettings::default(),
-        bounds: Default::default(),
+        bounds: BoundSettings::default(),
     };
     if number & WITH_RANGE != 0 {
         settings.epoch = reader.u64()?;
@@ -104,6 +117,12 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         settings.history = HistorySettings::get(reader)?;
         if !has_history(&settings) {
             return Err(reader.format_error("the default history settings"));
+        }
+    }
+    if number & WITH_BOUNDS != 0 {
+        settings.bounds = BoundSettings::get(reader)?;
+        if !has_bounds(&settings) {
+            return Err(reader.format_error("the default bounds"));
         }
     }
     Ok(settings)
@@ -130,8 +149,21 @@ pub(super) mod tests {
             bytes_max,
             changed_ms,
         });
-        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history).prop_map(
-            |(behaviour, images, request_window_ms, request_outcomes_max, (range, epoch, has_leases), history)| {
+        let bounds = (number(), number(), number()).prop_map(|(bytes_max, default_ttl_ms, changed_ms)| BoundSettings {
+            bytes_max,
+            default_ttl_ms,
+            changed_ms,
+        });
+        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history, bounds).prop_map(
+            |(
+                behaviour,
+                images,
+                request_window_ms,
+                request_outcomes_max,
+                (range, epoch, has_leases),
+                history,
+                bounds,
+            )| {
                 Settings {
                     feature_version: behaviour,
                     images,
@@ -141,7 +173,7 @@ pub(super) mod tests {
                     epoch,
                     has_leases,
                     history,
-                    bounds: Default::default(),
+                    bounds,
                 }
             },
         )
@@ -173,7 +205,7 @@ pub(super) mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
             // Most random inputs fail in the first two fields, so also try them after a valid prefix.
-            let images = input.first().copied().unwrap_or_default() & (WITH_RANGE | WITH_HISTORY) | 2;
+            let images = input.first().copied().unwrap_or_default() & (WITH_RANGE | WITH_HISTORY | WITH_BOUNDS) | 2;
             for bytes in [input, &[&[1, 0, 0, 0, 1, images], input].concat()] {
                 if let Ok(settings) = read(bytes) {
                     assert_eq!(record(&settings), bytes);
@@ -198,7 +230,7 @@ pub(super) mod tests {
             epoch,
             has_leases: false,
             history: HistorySettings::default(),
-            bounds: Default::default(),
+            bounds: BoundSettings::default(),
         };
         let fixture: &[u8] = &[1, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 14];
         assert_eq!(record(&short), fixture);
@@ -221,7 +253,7 @@ pub(super) mod tests {
                 epoch,
                 has_leases: true,
                 history: HistorySettings::default(),
-                bounds: Default::default(),
+                bounds: BoundSettings::default(),
             }
         };
         #[rustfmt::skip]

@@ -4,16 +4,19 @@
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
 //!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
 //!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
-//!             10 set drop epoch │ epoch    11 history │ command
+//!             10 set drop epoch │ epoch    11 history │ command    12 load pages │ pages
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
 //!             8 attach │ key │ lease    9 ensure │ key    10 remove │ key
+//!             11 put collection │ see `pages`    12 read pages │ see `pages`
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
-//!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
+//!   verdict   0 │ count │ (number │ previous │ flags │ integer? │ rows │ pages?) …   1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
+//!                  │ 2 │ reserved bytes │ as format 1 │
+//!   intent         key │ value? │ expires? │ flags │ lease │ descriptor? │ edits?
 //!   decision row   │ 1 │ 0 │ for an abort,  │ 1 │ 1 │ version │ shards │ for a commit
 //! ```
 
@@ -21,6 +24,7 @@ use super::{
     Reader, Writer,
     command::{condition, operation, put_condition, put_operation, put_request, request},
     field::{self, DecodeResult, Field, with},
+    flag,
     outcome::{previous, put_previous},
 };
 use crate::{
@@ -38,6 +42,16 @@ use kvorum_api::Sharding;
 
 /// The format of the rows this build writes.
 const FORMAT: u8 = 1;
+/// A prepared row that reserves bytes.
+const FORMAT_WITH_RESERVED: u8 = 2;
+
+const HAS_NUMBER: u8 = 1;
+const HAS_PAGES: u8 = 2;
+
+const HAS_TTL: u8 = 1;
+const IS_PROTECTED: u8 = 2;
+const HAS_DESCRIPTOR: u8 = 4;
+const HAS_EDITS: u8 = 8;
 
 with!(Entry, |writer, it| it.encode_into(writer), |reader| Entry::decode(reader.bytes()?));
 with!(crate::Operation, put_operation, operation);
@@ -64,17 +78,77 @@ impl Field for Footprint {
     }
 }
 
+impl Field for StepResult {
+    fn put(&self, writer: &mut Writer) {
+        self.at.put(writer);
+        self.found.put(writer);
+        writer.u8(flag(HAS_NUMBER, self.number.is_some()) | flag(HAS_PAGES, !self.pages.is_empty()));
+        if let Some(number) = self.number {
+            writer.i64(number);
+        }
+        self.rows.put(writer);
+        if !self.pages.is_empty() {
+            self.pages.put(writer);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        let at = reader.u32()?;
+        let found = previous(reader)?;
+        let flags = reader.flags(HAS_NUMBER | HAS_PAGES)?;
+        let number = if flags & HAS_NUMBER != 0 { Some(reader.i64()?) } else { None };
+        let rows = Field::get(reader)?;
+        let pages: Vec<_> = if flags & HAS_PAGES != 0 { Field::get(reader)? } else { Vec::new() };
+        if flags & HAS_PAGES != 0 && pages.is_empty() {
+            return Err(reader.format_error("an empty list of pages"));
+        }
+        Ok(StepResult { at, found, number, rows, pages })
+    }
+}
+
+impl Field for Intent {
+    fn put(&self, writer: &mut Writer) {
+        self.key.put(writer);
+        self.value.put(writer);
+        self.expires_ms.put(writer);
+        let pages = flag(HAS_DESCRIPTOR, self.collection.is_some()) | flag(HAS_EDITS, self.edits.is_some());
+        writer.u8(flag(HAS_TTL, self.has_ttl) | flag(IS_PROTECTED, self.is_protected) | pages);
+        writer.u64(self.lease);
+        if let Some(descriptor) = &self.collection {
+            descriptor.put(writer);
+        }
+        if let Some(edits) = &self.edits {
+            edits.put(writer);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        let key = Field::get(reader)?;
+        let value = Field::get(reader)?;
+        let expires_ms = Field::get(reader)?;
+        let flags = reader.flags(HAS_TTL | IS_PROTECTED | HAS_DESCRIPTOR | HAS_EDITS)?;
+        Ok(Intent {
+            key,
+            value,
+            expires_ms,
+            has_ttl: flags & HAS_TTL != 0,
+            is_protected: flags & IS_PROTECTED != 0,
+            lease: reader.u64()?,
+            collection: if flags & HAS_DESCRIPTOR != 0 { Some(Field::get(reader)?) } else { None },
+            edits: if flags & HAS_EDITS != 0 { Some(Field::get(reader)?) } else { None },
+        })
+    }
+}
+
 record!(TxnId { 0 });
 record!(Key { 0, 1 });
 record!(Span { table, sharding, bounds });
 record!(Row { key, entry });
 record!(Part { principal, reservation, steps });
 record!(Commit { id, request, part, participants, after, others });
-record!(StepResult { at, found, number, rows });
 record!(Failure { at, cause, found });
 record!(FinalOutcome { id, version, repeated, verdict });
-record!(Intent { key, value, expires_ms, has_ttl, lease });
-record!(PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents });
+record!(PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents } skip { reserved_bytes: 0 });
 record!(CommitRecord { version, participants });
 record!(Pending { id, state, locks });
 
@@ -90,6 +164,8 @@ tagged!(Cause {
     6 => TooManyLeases {},
     7 => NoLease {},
     8 => TooManyStoredBytes {},
+    9 => WrongType {},
+    10 => OutOfMemory {},
 });
 tagged!(Step {
     1 => Write { 0: table, 1: operation },
@@ -102,6 +178,8 @@ tagged!(Step {
     8 => Attach { 0: key, 1: lease },
     9 => Ensure { 0: key },
     10 => Remove { 0: key },
+    11 => PutCollection { 0: put },
+    12 => ReadPages { 0: read },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },
@@ -115,6 +193,7 @@ tagged!(TxnCommand {
     9 => Load { rows },
     10 => SetDropEpoch { epoch },
     11 => History { 0: command },
+    12 => LoadPages { pages },
 });
 tagged!(TxnOutcome {
     1 => Prepared { stamp, verdict },
@@ -141,8 +220,23 @@ fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> DecodeResult<T> {
     field::decode(what, bytes, FORMAT)
 }
 
+pub(crate) fn encode_prepared(prepared: &PreparedPart) -> Bytes {
+    if prepared.reserved_bytes == 0 {
+        return encode_row(prepared);
+    }
+    let mut writer = Writer::new(FORMAT_WITH_RESERVED, 256);
+    writer.u64(prepared.reserved_bytes);
+    prepared.put(&mut writer);
+    writer.finish()
+}
+
 pub(crate) fn decode_prepared(bytes: Bytes) -> DecodeResult<PreparedPart> {
-    decode_row("prepared transaction", bytes)
+    let (mut reader, format) = Reader::open_up_to("prepared transaction", bytes, FORMAT_WITH_RESERVED)?;
+    let reserved_bytes = if format == FORMAT_WITH_RESERVED { reader.u64()? } else { 0 };
+    if format == FORMAT_WITH_RESERVED && reserved_bytes == 0 {
+        return Err(reader.format_error("a reservation of 0 bytes"));
+    }
+    Ok(PreparedPart { reserved_bytes, ..reader.last_field()? })
 }
 
 /// `None` is an abort record.
@@ -184,7 +278,13 @@ mod tests {
             Step::CheckSpan(span, 4),
         ];
         let part = Part { principal: Some("u".into()), reservation: Some(ID), steps: (0..).zip(steps).collect() };
-        let others = Ok(vec![StepResult { at: 9, found: Previous::Absent, number: Some(1), rows: Vec::new() }]);
+        let others = Ok(vec![StepResult {
+            at: 9,
+            found: Previous::Absent,
+            number: Some(1),
+            rows: Vec::new(),
+            pages: Vec::new(),
+        }]);
         let participants = vec![ShardId(5)];
         vec![
             TxnCommand::Reserve { id: ID, footprint: Footprint::of_steps(&part.steps, Hold::Reservation) },
@@ -223,11 +323,12 @@ mod tests {
             time_ms: 3,
             expires_ms: None,
             footprint: Footprint::new(Hold::Locks, vec![(key.clone(), true)], Vec::new()),
-            intents: vec![Intent { key, value: Some("v".into()), expires_ms: Some(4), has_ttl: true, lease: 9 }],
+            intents: vec![Intent { lease: 9, ..Intent::plain(key, Some("v".into()), Some(4), true) }],
+            reserved_bytes: 0,
         };
         let fixture = "01 010000000000000006 00000000 0000000000000003 00 01 00000001 00000000016b01 00000000 \
                        00000001 00000000016b 010000000176 010000000000000004 01 0000000000000009";
-        assert_eq!(hex(encode_row(&prepared)), fixture.replace(' ', ""));
+        assert_eq!(hex(encode_prepared(&prepared)), fixture.replace(' ', ""));
         let failure = Failure { at: 1, cause: Cause::Overflow, found: Previous::Absent };
         let finished =
             TxnOutcome::Finished(FinalOutcome { id: ID, version: None, repeated: true, verdict: Err(failure) });

@@ -9,7 +9,9 @@ use crate::{
     entry::Entry,
     error::StorageError,
     history::History,
+    pages::PageRead,
 };
+use bytes::Bytes;
 use kvorum_api::VersionVector;
 use std::sync::Arc;
 
@@ -41,7 +43,10 @@ impl ChangeSource for CpShard {
         let _writer = self.writer.lock();
         let (view, state) = self.pinned()?;
         let spec = self.spec;
-        Ok(RowSnapshot::new(point_of(&state), range, move |range| Scan::over(&*view, spec, &state, range).into_rows()))
+        let point = point_of(&state);
+        let rows = view.clone();
+        let open = move |range: &ScanRange| Scan::over(&*rows, spec, &state, range).into_rows();
+        Ok(RowSnapshot::new(point, range, open).with_pages(view, spec.keyspace))
     }
 
     fn read_stored(&self, from_seq: u64, until_seq: u64, bytes_max: usize) -> Result<Changes, SourceError> {
@@ -61,6 +66,10 @@ impl ChangeSource for CpShard {
 
     fn current_row(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
         Ok(self.get(key)?.entry)
+    }
+
+    fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        CpShard::read_pages(self, read)
     }
 
     fn next_seq(&self) -> u64 {

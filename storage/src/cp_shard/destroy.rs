@@ -16,7 +16,7 @@ use super::{CpShard, snapshot::receive::StagedSnapshot};
 use crate::{error::StorageError, txn::table::Records};
 
 impl CpShard {
-    /// Deletes the shard's rows, history, changelog, replicated state and position, and the snapshot `stages`.
+    /// Deletes the shard's rows, pages, history, changelog, replicated state and position, and the snapshot `stages`.
     /// `open_install` is the install of an open `InstallBegin`, which may have ingested rows that nothing else records.
     /// Idempotent, and durable with the engine's next flush. From the start of the call this handle always returns
     /// `Installing`; a shard opened afterwards is empty.

@@ -87,7 +87,7 @@ impl CpShard {
     fn sweep_from(&self, from: Stamp) -> Result<Option<Stamp>, StorageError> {
         let installs = self.installs.load(Ordering::SeqCst);
         let (view, state) = self.pinned()?;
-        let Some(own) = state.range().map(|range| keys::history_range(self.spec.keyspace, range)) else {
+        let Some(own) = state.range().map(|range| keys::placed_ranges(self.spec.keyspace, range)) else {
             return Ok(None);
         };
         // Row by row: a range delete would clear the row cache of every shard.
@@ -103,7 +103,7 @@ impl CpShard {
             }
             for undo_key in decode_undo_index(value)? {
                 // A key that has moved to another shard is that shard's to sweep.
-                if own.contains(&undo_key) {
+                if own.iter().any(|(column, range)| *column == ColumnFamily::History && range.contains(&undo_key)) {
                     batch.delete(ColumnFamily::History, undo_key);
                 }
             }

@@ -14,7 +14,7 @@ use crate::{
     error::StorageError,
     keys, planted,
     txn::{
-        Footprint, Hold, Part, Pending, Release, Table, TxnId, Verdict,
+        Footprint, Hold, Part, Pending, Release, Step, Table, TxnId, Verdict,
         lease::{Checkpoint, LeaseId},
     },
 };
@@ -69,11 +69,14 @@ impl CpShard {
     /// # Errors
     /// An engine error, `Installing`, or `OutOfRange`.
     pub fn read_unless_locked(&self, part: &Part) -> Result<Option<(Verdict, LogPosition)>, StorageError> {
-        let _writer = self.writer.lock();
+        // Pages never change, so a read of them alone need not hold up the writer.
+        let reads_rows = part.steps.iter().any(|(_, step)| !matches!(step, Step::ReadPages(_)));
+        let _writer = reads_rows.then(|| self.writer.lock());
+        self.unless_installing(|| self.evaluate_read(part))
+    }
+
+    fn evaluate_read(&self, part: &Part) -> Result<Option<(Verdict, LogPosition)>, StorageError> {
         let state = self.state();
-        if state.is_installing {
-            return Err(StorageError::Installing);
-        }
         if let Some(settings) = state.settings.as_ref().filter(|settings| !is_in_range(&part.steps, &settings.range)) {
             return Err(StorageError::OutOfRange { epoch: settings.epoch });
         }

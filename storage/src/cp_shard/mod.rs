@@ -10,6 +10,7 @@
 //!                      │  overlay    the batch so far, over the engine           ▼
 //!                                            ┌──────────────────────────────────────────────────┐
 //!                                            │ data     rows                                    │
+//!    reads of pages ──▶ read_pages ─────────▶│ locks    the pages of large collections          │
 //!    reads ──▶ get, scan ───────────────────▶│ changes  the changelog, a page for each entry     │
 //!    reads in the past ──▶ read_at ─────────▶│ history  undo rows, while the shard records      │
 //!    watchers ──▶ changes ──────────────────▶│ meta     position │ replicated scalars │ expiry  │
@@ -51,6 +52,7 @@ mod indexes;
 mod isolation_tests;
 mod locks;
 pub mod orphans;
+mod pages;
 mod past;
 #[cfg(test)]
 mod proptests;
@@ -69,20 +71,20 @@ use crate::{
     error::StorageError,
     keys::{self, MetaKind},
     txn::{
-        Table, Target, TxnCommand,
+        Step, Table, Target, TxnCommand,
         table::{Records, TxnTable},
     },
 };
 pub use apply::log_entry::{LogPayload, LoggedEntry};
-use apply::{ApplyContext, dedup::DedupTable, require_supported};
-pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION};
+use apply::{ApplyContext, bounds::growth_max, dedup::DedupTable, require_supported};
+pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION, bounds::BOUND_STEP_ROWS_MAX, pages::SWEPT_PER_COMMAND_MAX};
 use bytes::Bytes;
 use changelog_retention::OldestPage;
 pub use changelog_retention::TrimResult;
 use history_sweep::SweepMark;
 pub use indexes::IndexScan;
 use indexes::IndexTable;
-use kvorum_api::{KeyspaceId, LogPosition, ShardId};
+use kvorum_api::{KeyspaceId, LogPosition, ShardId, collection::PageEdits};
 use parking_lot::{Mutex, RwLock};
 pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
 pub(crate) use scan::RowPager;
@@ -225,6 +227,14 @@ impl CpShard {
         }
         // Evicting clients or finding the next expiry scans an index. That needs a view, which may block.
         let state = self.state();
+        // So does an eviction.
+        if let Some(usage) = &state.usage
+            && usage.bytes + self.txns.read().reserved_bytes + growth_max(entries) > state.bound_settings().bytes_max
+        {
+            return false;
+        }
+        // The undo row of a page is read from the page.
+        let reads_pages = |edits: &PageEdits| state.history.is_some() && !edits.removed.is_empty();
         let expires_next = |row: &Bytes| {
             state.next_expiry_ms.is_some()
                 && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
@@ -242,23 +252,26 @@ impl CpShard {
         entries.iter().all(|entry| match &entry.payload {
             LogPayload::Blank | LogPayload::Membership(_) => true,
             LogPayload::Commands(proposal) if dedup.may_evict(&state, proposal.time_ms) => false,
-            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| {
-                match command {
+            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| match command {
                 Command::Write(write) => {
                     is_known(&write.request) && write.operations.iter().all(|operation| is_cached(operation.key()))
                 }
                 Command::Txn(command) => match &**command {
                     TxnCommand::Commit(commit) if !is_known(&commit.request) => false,
-                    TxnCommand::Load { .. } => false,
+                    TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } => false,
                     TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
-                        prepared.intents.iter().all(|intent| intent.key.0 == Table::Data && is_cached(&intent.key.1))
+                        prepared.intents.iter().all(|intent| {
+                            intent.key.0 == Table::Data
+                                && is_cached(&intent.key.1)
+                                && !intent.edits.as_deref().is_some_and(reads_pages)
+                        })
                     }),
                     other => other.part().iter().flat_map(|part| &part.steps).all(|(_, step)| {
                         matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key))
+                            && !matches!(step, Step::PutCollection(put) if reads_pages(&put.edits))
                     }),
                 },
                 Command::Expire { .. } | Command::Configure(_) => false,
-            }
             }),
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   changelog, state, position   of each listed shard          ┐
-//!   rows and undo rows           of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
+//!   rows, undo rows and pages    of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
 //! ```
 //!
 //! A node that learns only after a restart that a shard was dropped knows just its id, and perhaps not its range or
@@ -44,7 +44,7 @@ impl Orphans {
                 remove(&mut batch, column, range);
             }
         }
-        for column in [ColumnFamily::Data, ColumnFamily::History] {
+        for column in [ColumnFamily::Data, ColumnFamily::History, ColumnFamily::Locks] {
             for keyspace in keyspaces(&*view, column)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {
                 remove(&mut batch, column, keys::keyspace_range(keyspace));
             }

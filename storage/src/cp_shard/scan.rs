@@ -24,7 +24,7 @@ pub struct ScanRange {
     pub end: Option<Bytes>,
     /// Whether to scan in descending order.
     pub reverse: bool,
-    /// Whether to leave the values out: entries then carry an empty one.
+    /// Whether to leave the values out: entries then carry an empty one, and keep their descriptors.
     pub keys_only: bool,
 }
 
@@ -37,10 +37,10 @@ pub struct Row {
 }
 
 impl Row {
-    /// Size of key and value.
+    /// Size of key, value and descriptor.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.entry.value.as_ref().map_or(0, Bytes::len)
+        self.key.len() + self.entry.value_bytes()
     }
 }
 
@@ -96,6 +96,7 @@ pub(crate) struct RowPager {
     cursor: Box<dyn Cursor>,
     time_ms: u64,
     keys_only: bool,
+    pub(crate) keeps_expired_roots: bool,
     /// A row that did not fit into the last page.
     peeked: Option<Row>,
 }
@@ -105,7 +106,7 @@ impl RowPager {
     pub(crate) fn over(view: &dyn View, bounds: KeyRange, range: &ScanRange, time_ms: u64) -> Self {
         let direction = if range.reverse { Direction::Reverse } else { Direction::Forward };
         let cursor = view.cursor(ColumnFamily::Data, bounds, direction);
-        RowPager { cursor, time_ms, keys_only: range.keys_only, peeked: None }
+        RowPager { cursor, time_ms, keys_only: range.keys_only, keeps_expired_roots: false, peeked: None }
     }
 
     /// As [`Scan::next`].
@@ -130,7 +131,9 @@ impl RowPager {
         }
         while let Some((key, value)) = self.cursor.next()? {
             let mut entry = Entry::decode(value)?;
-            if entry.is_deleted() || entry.is_expired_at(self.time_ms) {
+            if entry.is_deleted()
+                || entry.is_expired_at(self.time_ms) && !(self.keeps_expired_roots && entry.paging().is_some())
+            {
                 continue;
             }
             if self.keys_only {

@@ -3,7 +3,7 @@
 //! ```text
 //!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        local
 //!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ drop epoch? │     replicated
-//!             │ settings? │ history? │
+//!             │ settings? │ history? │ page counts? │ usage? │
 //!   changelog │ 1 │ oldest seq │ bytes │                                                local
 //! ```
 //!
@@ -11,9 +11,11 @@
 //! records, so that a snapshot can leave it out.
 
 use crate::{
+    bounds::{BoundSettings, Usage},
     codec::{
         Reader, Writer,
         field::Field,
+        flag,
         history::decode_holds,
         settings::{put_settings, settings},
     },
@@ -23,6 +25,7 @@ use crate::{
     history::{History, HistoryRefusal, HistorySettings, Moment},
     journal::BatchNumber,
     keys::{self, MetaKind},
+    pages::PageCounts,
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, ShardId, Version};
@@ -35,6 +38,8 @@ const HAS_POSITION: u8 = 1;
 const HAS_SETTINGS: u8 = 1;
 const HAS_DROP_EPOCH: u8 = 2;
 const HAS_HISTORY: u8 = 4;
+const HAS_PAGES: u8 = 8;
+const HAS_USAGE: u8 = 16;
 
 /// The seq of a shard's first change.
 const FIRST_SEQ: u64 = 1;
@@ -110,6 +115,9 @@ pub struct ShardState {
     pub drop_epoch: u64,
     /// Set while the shard records undo rows.
     pub history: Option<History>,
+    pub pages: PageCounts,
+    /// Set while the shard has a bound.
+    pub usage: Option<Box<Usage>>,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
     /// The seq the next change will get.
@@ -137,7 +145,7 @@ impl Default for ShardState {
             change_bytes: 0,
             is_installing: false,
             usage: None,
-            pages: Default::default(),
+            pages: PageCounts::default(),
         }
     }
 }
@@ -184,10 +192,24 @@ impl ShardState {
     }
 
     /// The logged time at which an `Expire` next has an effect: an entry expires, a hold ends, or history ages out.
+    /// It is 0 while the shard [has cleanup](ShardState::has_cleanup).
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
+        if self.has_cleanup() {
+            return Some(0);
+        }
         let history_ms = self.history.as_ref().and_then(|history| history.due_ms(self.history_settings()));
         self.next_expiry_ms.into_iter().chain(history_ms).min()
+    }
+
+    /// Whether an `Expire` would sweep pages, count rows, or evict some to shrink the shard to its bound.
+    #[must_use]
+    pub fn has_cleanup(&self) -> bool {
+        self.pages.marks > 0 || self.usage.as_ref().is_some_and(|usage| usage.has_work(self.bound_settings().bytes_max))
+    }
+
+    pub(super) fn bound_settings(&self) -> BoundSettings {
+        self.settings.as_ref().map(|settings| settings.bounds).unwrap_or_default()
     }
 
     fn history_settings(&self) -> HistorySettings {
@@ -270,7 +292,8 @@ impl ShardState {
         let has_settings = if self.settings.is_some() { HAS_SETTINGS } else { 0 };
         let has_drop_epoch = if self.drop_epoch > 0 { HAS_DROP_EPOCH } else { 0 };
         let has_history = if self.history.is_some() { HAS_HISTORY } else { 0 };
-        writer.u8(has_settings | has_drop_epoch | has_history);
+        let has_pages = flag(HAS_PAGES, self.pages != PageCounts::default());
+        writer.u8(has_settings | has_drop_epoch | has_history | has_pages | flag(HAS_USAGE, self.usage.is_some()));
         writer.version(self.last_version);
         writer.u64(self.change_next_seq);
         writer.u64(self.logged_time_ms);
@@ -285,12 +308,18 @@ impl ShardState {
         if let Some(history) = &self.history {
             history.put(&mut writer);
         }
+        if has_pages != 0 {
+            self.pages.put(&mut writer);
+        }
+        if let Some(usage) = &self.usage {
+            usage.put(&mut writer);
+        }
         writer.finish()
     }
 
     fn decode_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         let mut reader = Reader::open("shard state", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH | HAS_HISTORY)?;
+        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH | HAS_HISTORY | HAS_PAGES | HAS_USAGE)?;
         self.last_version = reader.version()?;
         self.change_next_seq = reader.u64()?;
         self.logged_time_ms = reader.u64()?;
@@ -302,6 +331,11 @@ impl ShardState {
         }
         self.settings = if flags & HAS_SETTINGS != 0 { Some(settings(&mut reader)?) } else { None };
         self.history = if flags & HAS_HISTORY != 0 { Some(History::get(&mut reader)?) } else { None };
+        self.pages = if flags & HAS_PAGES != 0 { PageCounts::get(&mut reader)? } else { PageCounts::default() };
+        if flags & HAS_PAGES != 0 && self.pages == PageCounts::default() {
+            return Err(reader.format_error("page counts of 0"));
+        }
+        self.usage = if flags & HAS_USAGE != 0 { Some(Box::new(Usage::get(&mut reader)?)) } else { None };
         reader.end()
     }
 }
@@ -348,7 +382,7 @@ mod tests {
             change_bytes: 14,
             is_installing: false,
             usage: None,
-            pages: Default::default(),
+            pages: PageCounts::default(),
         }
     }
 

@@ -44,7 +44,7 @@ pub enum ColumnFamily {
     Meta = 3,
     /// Undo rows, for reads in the past.
     History = 4,
-    /// Reserved: transactions.
+    /// The pages of collections, and their garbage marks. The name is stored on disk.
     Locks = 5,
 }
 

@@ -43,6 +43,7 @@ impl Footprint {
             match step.target() {
                 Target::Row { table, key, is_write } => keys.push((Key(table, key.clone()), is_write)),
                 Target::Span(span) => spans.push(span.clone()),
+                Target::Pages(_) => {}
             }
         }
         Footprint::new(hold, keys, spans)

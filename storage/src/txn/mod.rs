@@ -23,6 +23,7 @@ use crate::{
     command::{Condition, Operation, OperationStatus, Previous, RequestId},
     cp_shard::Row,
     history::{HistoryCommand, HistoryGrant, HistoryRefusal},
+    pages::{CollectionPut, PageRead, StoredPage},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -110,12 +111,22 @@ pub enum Step {
     Ensure(Key),
     /// Deletes the row, and returns the version that it had. Needs feature version 5.
     Remove(Key),
+    /// Writes a collection's row and edits its pages. Needs feature version 5.
+    PutCollection(Arc<CollectionPut>),
+    /// Returns stored pages, and takes no lock. A repeated outcome lacks them. Needs feature version 5.
+    ReadPages(PageRead),
 }
 
 /// What a step reads or writes.
 pub(crate) enum Target<'a> {
-    Row { table: Table, key: &'a Bytes, is_write: bool },
+    Row {
+        table: Table,
+        key: &'a Bytes,
+        is_write: bool,
+    },
     Span(&'a Span),
+    /// The pages under a placement key. They never change, so they need no lock.
+    Pages(&'a Bytes),
 }
 
 impl Step {
@@ -131,6 +142,8 @@ impl Step {
             | Step::DeleteVersion(Key(table, key), _)
             | Step::Attach(Key(table, key), _) => Target::Row { table: *table, key, is_write: true },
             Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),
+            Step::PutCollection(put) => Target::Row { table: Table::Data, key: &put.key, is_write: true },
+            Step::ReadPages(read) => Target::Pages(&read.key),
         }
     }
 
@@ -141,7 +154,7 @@ impl Step {
             Step::Write(_, Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. }) => {
                 *return_previous
             }
-            other => matches!(other, Step::Get(_) | Step::Scan(..)),
+            other => matches!(other, Step::Get(_) | Step::Scan(..) | Step::ReadPages(_)),
         }
     }
 
@@ -239,6 +252,10 @@ pub enum TxnCommand {
     },
     /// A barrier or hold of a snapshot. Needs feature version 5.
     History(HistoryCommand),
+    /// Restore: stores the pages whose rows are loaded and have their generation. Needs feature version 5.
+    LoadPages {
+        pages: Vec<StoredPage>,
+    },
 }
 
 impl TxnCommand {
@@ -254,6 +271,7 @@ impl TxnCommand {
             | TxnCommand::Release { .. }
             | TxnCommand::Barrier
             | TxnCommand::Load { .. }
+            | TxnCommand::LoadPages { .. }
             | TxnCommand::SetDropEpoch { .. }
             | TxnCommand::History(_) => None,
         }
@@ -284,14 +302,24 @@ pub struct StepResult {
     pub number: Option<i64>,
     /// Scans.
     pub rows: Vec<Row>,
+    /// The answer to a [`PageRead`].
+    pub pages: Vec<Option<Bytes>>,
 }
 
 impl StepResult {
-    /// Bytes of keys and values.
+    /// Bytes of keys, values and pages.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let Previous::Found(entry) = &self.found else { return self.rows.iter().map(Row::bytes).sum() };
-        entry.value.as_ref().map_or(0, Bytes::len)
+        if let Previous::Found(entry) = &self.found {
+            return entry.value_bytes();
+        }
+        let pages: usize = self.pages.iter().flatten().map(Bytes::len).sum();
+        pages + self.rows.iter().map(Row::bytes).sum::<usize>()
+    }
+
+    /// Whether the step returns nothing.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.found == Previous::NotRequested && self.number.is_none() && self.rows.is_empty() && self.pages.is_empty()
     }
 }
 
@@ -322,6 +350,10 @@ pub enum Cause {
     NoLease = 7,
     /// The rows of a large transaction hold more than `LARGE_TXN_STORED_BYTES_MAX`.
     TooManyStoredBytes = 8,
+    /// An increment of a collection, or a lease for one.
+    WrongType = 9,
+    /// The part adds more bytes than eviction can make room for.
+    OutOfMemory = 10,
 }
 
 impl From<OperationStatus> for Cause {
@@ -329,17 +361,18 @@ impl From<OperationStatus> for Cause {
         match status {
             OperationStatus::NotANumber => Cause::NotANumber,
             OperationStatus::Overflow => Cause::Overflow,
+            OperationStatus::WrongType => Cause::WrongType,
             OperationStatus::ConditionFailed | OperationStatus::Applied | OperationStatus::Skipped => Cause::Condition,
         }
     }
 }
 
-/// A verdict without the values that are too large to be stored with a request id, alone or together.
+/// A verdict without its pages, and the values that are too large to be stored with a request id, alone or together.
 pub fn without_large_values(verdict: &Verdict) -> Verdict {
     let mut bytes_left = OUTCOME_BYTES_MAX;
     let mut trim = |found: &Previous| {
         if let Previous::Found(entry) = found {
-            let bytes = entry.value.as_ref().map_or(0, Bytes::len);
+            let bytes = entry.value_bytes();
             if bytes > OUTCOME_VALUE_BYTES_MAX.min(bytes_left) {
                 return Previous::VersionOnly(entry.version);
             }
@@ -348,7 +381,10 @@ pub fn without_large_values(verdict: &Verdict) -> Verdict {
         found.clone()
     };
     match verdict {
-        Ok(results) => Ok(results.iter().map(|it| StepResult { found: trim(&it.found), ..it.clone() }).collect()),
+        Ok(results) => Ok(results
+            .iter()
+            .map(|it| StepResult { found: trim(&it.found), pages: Vec::new(), ..it.clone() })
+            .collect()),
         Err(failure) => Err(Failure { found: trim(&failure.found), ..*failure }),
     }
 }

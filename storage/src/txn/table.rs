@@ -17,7 +17,11 @@ use crate::{
     keys::{self, MetaKind},
 };
 use bytes::Bytes;
-use kvorum_api::{ShardId, Stamp, Version, limits::TXN_OPERATIONS_MAX};
+use kvorum_api::{
+    ShardId, Stamp, Version,
+    collection::{Descriptor, PageEdits},
+    limits::TXN_OPERATIONS_MAX,
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +44,8 @@ pub(crate) struct PreparedPart {
     pub(crate) expires_ms: Option<u64>,
     pub(crate) footprint: Footprint,
     pub(crate) intents: Vec<Intent>,
+    /// The room that it has taken within the shard's bound, so that it can always commit.
+    pub(crate) reserved_bytes: u64,
 }
 
 /// A write that is not applied yet.
@@ -53,6 +59,28 @@ pub(crate) struct Intent {
     pub(crate) has_ttl: bool,
     /// The lease that the key is attached to; 0 = none.
     pub(crate) lease: u64,
+    pub(crate) is_protected: bool,
+    pub(crate) collection: Option<Arc<Descriptor>>,
+    /// The edits of the generation in `collection`.
+    pub(crate) edits: Option<Arc<PageEdits>>,
+}
+
+impl Intent {
+    /// The write of a string, or a delete.
+    pub(crate) fn plain(key: Key, value: Option<Bytes>, expires_ms: Option<u64>, has_ttl: bool) -> Self {
+        Intent { key, value, expires_ms, has_ttl, lease: 0, is_protected: false, collection: None, edits: None }
+    }
+
+    /// The entry that it writes.
+    pub(crate) fn entry(&self, version: Version) -> Option<Entry> {
+        let plain = Entry::plain(version, Some(self.value.clone()?), self.expires_ms);
+        Some(Entry {
+            number: self.lease,
+            collection: self.collection.clone(),
+            is_protected: self.is_protected,
+            ..plain
+        })
+    }
 }
 
 /// A primary's record that a transaction committed.
@@ -139,6 +167,8 @@ pub(crate) struct Records {
     /// The value of its checkpoint row.
     pub(crate) lease_checkpoint: Option<Bytes>,
     pub(crate) markers: Markers,
+    /// The sum over the holders.
+    pub(crate) reserved_bytes: u64,
 }
 
 impl Records {
@@ -179,6 +209,7 @@ impl Records {
                 self.by_key.entry(key.clone()).or_default().push(id);
             }
         }
+        self.reserved_bytes += prepared.reserved_bytes;
         self.holders.insert(id, Holder { prepared, stamp, signal: watch::Sender::new(()) });
     }
 
@@ -194,6 +225,7 @@ impl Records {
                 }
             }
         }
+        self.reserved_bytes -= holder.prepared.reserved_bytes;
         let intents = std::mem::take(&mut holder.prepared.intents);
         self.releasing.push(holder);
         intents

@@ -296,7 +296,7 @@ fn encode_outcome(key: &[u8], outcome: &Outcome) -> Bytes {
 /// The version of a previous value that is too large to keep.
 fn too_large(result: &OperationResult) -> Option<Version> {
     let Previous::Found(entry) = &result.previous else { return None };
-    entry.value.as_ref().filter(|value| value.len() > OUTCOME_VALUE_BYTES_MAX).map(|_| entry.version)
+    (entry.value_bytes() > OUTCOME_VALUE_BYTES_MAX).then_some(entry.version)
 }
 
 fn decode_outcome(bytes: Bytes) -> Result<Outcome, StorageError> {

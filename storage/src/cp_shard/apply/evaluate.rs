@@ -9,14 +9,43 @@
 //! caller handles request ids, positions and the changelog.
 
 use crate::{
+    bounds::LockRule,
     command::{Condition, Operation, OperationResult, OperationStatus, Previous, WriteCommand},
+    cp_shard::ShardState,
     entry::Entry,
     error::StorageError,
+    pages::PageChange,
     planted,
 };
 use bytes::Bytes;
 use kvorum_api::{Actor, Expiry, Stamp, Version};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// What a shard's bounds add to its writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WriteRules {
+    /// 0 = none.
+    default_ttl_ms: u64,
+    /// `None` without a bound.
+    locks: Option<LockRule>,
+}
+
+impl WriteRules {
+    pub(super) fn of(state: &ShardState) -> Self {
+        WriteRules {
+            default_ttl_ms: state.bound_settings().default_ttl_ms,
+            locks: state.usage.as_ref().map(|it| it.locks),
+        }
+    }
+
+    fn default_expiry(&self, time_ms: u64) -> Option<u64> {
+        (self.default_ttl_ms > 0).then(|| time_ms.saturating_add(self.default_ttl_ms))
+    }
+
+    pub(super) fn is_lock(&self, found: Option<&Entry>) -> bool {
+        self.locks.is_some_and(|locks| found.is_some_and(|entry| locks.is_lock(entry)))
+    }
+}
 
 /// The inputs of an evaluation besides the rows.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +58,7 @@ pub(crate) struct EvalContext {
     pub(crate) hint: Stamp,
     /// The proposer.
     pub(crate) actor: Actor,
+    pub(crate) rules: WriteRules,
 }
 
 impl EvalContext {
@@ -64,13 +94,15 @@ pub(crate) struct RowChange {
     pub(crate) after: Option<Entry>,
     /// The version of this change.
     pub(crate) version: Version,
+    /// The edits of its pages, for the changelog.
+    pub(crate) pages: Option<Arc<PageChange>>,
 }
 
 /// The effect of one operation on its row.
 pub(super) enum RowAction {
     Nothing,
     Remove,
-    Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64> },
+    Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64>, is_protected: bool },
 }
 
 /// Evaluates a write. `stored` returns a key's stored entry, even if expired.
@@ -92,7 +124,7 @@ pub(crate) fn evaluate(
         };
         let was_expired = row.as_ref().is_some_and(|entry| entry.is_expired_at(context.time_ms));
         let found = row.as_ref().filter(|_| !was_expired);
-        let action = match evaluate_operation(operation, found, context.time_ms) {
+        let action = match evaluate_operation(operation, found, context.time_ms, &context.rules) {
             Ok(action) => action,
             Err(status) => {
                 let results = failure_results(count, at, status, found);
@@ -106,15 +138,17 @@ pub(crate) fn evaluate(
                 continue;
             }
             RowAction::Remove => (None, None),
-            RowAction::Put { value, expires_ms, number } => (Some((value, expires_ms)), number),
+            RowAction::Put { value, expires_ms, number, is_protected } => {
+                (Some(Entry { is_protected, ..Entry::plain(Version::default(), Some(value), expires_ms) }), number)
+            }
         };
         let version = context.next_version();
-        let after = after.map(|(value, expires_ms)| Entry::plain(version, Some(value), expires_ms));
+        let after = after.map(|entry| Entry { version, ..entry });
         results.push(applied(previous, number, Some(version)));
         if at + 1 < count {
             staged.insert(key, after.clone());
         }
-        rows.push(RowChange { key: key.clone(), stored: row, was_expired, after, version });
+        rows.push(RowChange { key: key.clone(), stored: row, was_expired, after, version, pages: None });
     }
     Ok(Evaluation { is_applied: true, results, rows, last_version: context.last_version })
 }
@@ -123,12 +157,19 @@ pub(super) fn evaluate_operation(
     operation: &Operation,
     found: Option<&Entry>,
     time_ms: u64,
+    rules: &WriteRules,
 ) -> Result<RowAction, OperationStatus> {
     match operation {
         Operation::Put { value, ttl_ms, condition, .. } => {
             require(condition, found)?;
             let expires_ms = ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(time_ms));
-            Ok(RowAction::Put { value: value.clone(), expires_ms, number: None })
+            let is_protected = match condition {
+                Condition::Always => false,
+                Condition::Absent => rules.locks.is_some() && ttl_ms.is_some(),
+                _ => rules.is_lock(found),
+            };
+            let expires_ms = expires_ms.or_else(|| rules.default_expiry(time_ms));
+            Ok(RowAction::Put { value: value.clone(), expires_ms, number: None, is_protected })
         }
         Operation::Delete { condition, .. } => {
             require(condition, found)?;
@@ -136,12 +177,14 @@ pub(super) fn evaluate_operation(
         }
         Operation::Increment { delta, .. } => {
             let number = match found {
+                Some(entry) if entry.collection.is_some() => return Err(OperationStatus::WrongType),
                 Some(entry) => number(entry).ok_or(OperationStatus::NotANumber)?,
                 None => 0,
             };
             let number = number.checked_add(*delta).ok_or(OperationStatus::Overflow)?;
-            let expires_ms = found.and_then(|entry| entry.expires_ms);
-            Ok(RowAction::Put { value: Bytes::from(number.to_string()), expires_ms, number: Some(number) })
+            let expires_ms = found.map_or_else(|| rules.default_expiry(time_ms), |entry| entry.expires_ms);
+            let value = Bytes::from(number.to_string());
+            Ok(RowAction::Put { value, expires_ms, number: Some(number), is_protected: rules.is_lock(found) })
         }
     }
 }
@@ -154,7 +197,9 @@ pub(super) fn require(condition: &Condition, found: Option<&Entry>) -> Result<()
         Condition::Version(version) => {
             found.is_some_and(|entry| entry.version == *version || (planted!("stale-swap") && entry.version > *version))
         }
-        Condition::Value(value) => found.is_some_and(|entry| entry.value.as_ref() == Some(value)),
+        Condition::Value(value) => {
+            found.is_some_and(|entry| entry.collection.is_none() && entry.value.as_ref() == Some(value))
+        }
         // CP shards have no siblings; the frontend refuses this condition.
         Condition::Seen(_) => false,
     };

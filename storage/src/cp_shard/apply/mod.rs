@@ -2,18 +2,20 @@
 //!
 //! ```text
 //!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
-//!            deduplicate ─▶ evaluate ─▶ rows, undo rows, index rows, expiry index, changelog, outcome
+//!            deduplicate ─▶ evaluate ─▶ find room ─▶ rows, pages, undo rows, index rows, expiry index, changelog, outcome
 //!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
 //! ```
 //!
 //! **Invariant.** An entry's effect depends only on the entry and the replicated state, never on batch boundaries:
 //! replicas are byte-identical whether they apply one entry at a time or a thousand.
 
+pub(super) mod bounds;
 pub(crate) mod dedup;
 mod evaluate;
 mod history;
 pub(crate) mod log_entry;
 pub(super) mod overlay;
+pub(super) mod pages;
 pub(super) mod steps;
 mod txn;
 mod undo;
@@ -30,15 +32,18 @@ use crate::{
     entry::Entry,
     error::StorageError,
     history::FloorCause,
-    keys, planted,
+    keys,
+    pages::PageChange,
+    planted,
     txn::{Footprint, TxnId, table::TxnTable, watch},
 };
 use bytes::Bytes;
 use dedup::DedupTable;
-use evaluate::{EvalContext, RowChange, evaluate};
+use evaluate::{EvalContext, RowChange, WriteRules, evaluate};
 use kvorum_api::{Stamp, Version};
 use log_entry::{LogPayload, LoggedEntry};
 use overlay::BatchOverlay;
+use std::sync::Arc;
 use undo::UndoWriter;
 
 /// The newest feature version of `apply` that this build supports; it supports all from 1 on.
@@ -69,6 +74,8 @@ pub(super) struct ApplyContext<'a> {
     is_expiry_head_moved: bool,
     /// Whether the shard may have watch markers.
     has_markers: bool,
+    /// How many more rows the evictions of the current entry may pass over.
+    skips_left: usize,
     /// A reusable buffer for key lookups.
     data_key: Vec<u8>,
     /// The current entry's changelog page.
@@ -102,6 +109,7 @@ impl<'a> ApplyContext<'a> {
             expiry_min_ms,
             is_expiry_head_moved: false,
             has_markers,
+            skips_left: 0,
             data_key,
             page,
             undo,
@@ -175,6 +183,7 @@ impl<'a> ApplyContext<'a> {
 
     fn proposal(&mut self, proposal: &Proposal, index: u64) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
+        self.skips_left = bounds::SKIPPED_PER_ENTRY_MAX;
         if self.state.history.is_some() {
             history::begin_entry(&mut self.state, proposal);
         }
@@ -202,7 +211,12 @@ impl<'a> ApplyContext<'a> {
         let images = images.expect("a group's first command must be Configure");
         match command {
             Command::Write(write) => self.request(proposal, write, images),
-            Command::Expire { up_to_ms } => self.expire(proposal, *up_to_ms, images),
+            Command::Expire { up_to_ms } => {
+                let (removed, has_expired) = self.expire(proposal, *up_to_ms, images)?;
+                let has_excess = bounds::maintain(self, proposal, images)?;
+                let has_garbage = pages::sweep(self)?;
+                Ok(Outcome::Expired { removed, more: has_expired || has_excess || has_garbage })
+            }
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Configure(_) => unreachable!("handled above"),
         }
@@ -222,6 +236,7 @@ impl<'a> ApplyContext<'a> {
             if let Some(indexes) = &mut self.indexes {
                 indexes.restart();
             }
+            self.state.usage = None;
         }
         let mut settings = settings.clone();
         if let Some(applied) = &self.state.settings
@@ -229,10 +244,14 @@ impl<'a> ApplyContext<'a> {
         {
             settings.history = applied.history;
         }
+        if self.state.bound_settings().changed_ms > settings.bounds.changed_ms {
+            settings.bounds = self.state.bound_settings();
+        }
         if settings.history.keep_ms > 0 {
             history::start(&mut self.state, proposal);
         }
         self.state.settings = Some(settings);
+        bounds::configure(self)?;
         Ok(Outcome::Configured)
     }
 
@@ -284,6 +303,7 @@ impl<'a> ApplyContext<'a> {
             last_version: self.state.last_version,
             hint: proposal.stamp,
             actor: proposal.actor,
+            rules: WriteRules::of(&self.state),
         };
         let overlay = &self.overlay;
         let keyspace = self.spec.keyspace;
@@ -292,12 +312,29 @@ impl<'a> ApplyContext<'a> {
             keys::write_data_key(data_key, keyspace, key);
             overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
         })?;
+        let mut evicted = None;
+        if self.state.usage.is_some() {
+            let growth =
+                evaluated.rows.iter().map(|row| bounds::growth(&row.key, row.stored.as_ref(), row.after.as_ref()));
+            evicted = bounds::find_room(self, growth.fold(0, i64::saturating_add), || Footprint::of_write(write))?;
+            if evicted.is_none() {
+                return Ok(Outcome::OutOfMemory);
+            }
+        }
         self.state.last_version = evaluated.last_version;
         let request = write.request.map(|request| (request.client, request.sequence));
         let author = Author { request, principal: write.principal.as_deref(), transaction: None };
         self.record_undo(&evaluated.rows);
         self.change_rows(evaluated.rows, author, images);
+        if let Some(evicted) = evicted {
+            bounds::evict(self, proposal, evicted, images);
+        }
         Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
+    }
+
+    /// The stored entry of a placement key, even if expired.
+    fn stored(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
+        self.overlay.get(ColumnFamily::Data, &keys::data_key(self.spec.keyspace, key))?.map(Entry::decode).transpose()
     }
 
     /// Writes the undo rows of an atomic write, all under its last version, so that no moment splits it.
@@ -325,24 +362,15 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes one row change and records it in the changelog.
     fn change_row(&mut self, row: RowChange, author: Author<'_>, images: ChangeImages, is_last_of_batch: bool) {
-        let RowChange { key, stored, was_expired, after, version } = row;
+        let RowChange { key, stored, was_expired, after, version, pages } = row;
         if self.has_markers {
             self.remove_marker_of(&key);
         }
-        let data_key = keys::data_key(self.spec.keyspace, &key);
-        match &after {
-            Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
-            None => self.overlay.delete(ColumnFamily::Data, data_key),
-        }
-        if let Some(indexes) = &mut self.indexes {
-            indexes.change_row(self.overlay.unhashed(), &key, stored.as_ref(), after.as_ref());
-        }
-        let expiry_before = stored.as_ref().and_then(|entry| entry.expires_ms);
-        self.move_expiry(&key, expiry_before, after.as_ref().and_then(|entry| entry.expires_ms));
+        self.store_row(&key, stored.as_ref(), after.as_ref());
         let old = match stored {
             // Changelog readers see the expiry before the write that replaces it.
             Some(expired) if was_expired => {
-                self.record_expiry(key.clone(), expired, images, false);
+                self.record_change(PendingChange::expiry(key.clone(), expired, None), images, false);
                 None
             }
             stored => stored,
@@ -352,8 +380,33 @@ impl<'a> ApplyContext<'a> {
             (Some(_), Some(_)) => ChangeKind::Modify,
             (Some(_), None) => ChangeKind::Remove,
         };
-        let pending = PendingChange { kind, key, version, author, new: after, old };
+        let pending = PendingChange { kind, key, version, author, new: after, old, pages, evicted: None };
         self.record_change(pending, images, is_last_of_batch);
+    }
+
+    /// Replaces a stored row, and keeps what depends on it in step: indexes, garbage marks and the byte count.
+    fn store_row(&mut self, key: &Bytes, stored: Option<&Entry>, after: Option<&Entry>) {
+        let data_key = keys::data_key(self.spec.keyspace, key);
+        match after {
+            Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
+            None => self.overlay.delete(ColumnFamily::Data, data_key),
+        }
+        if let Some(indexes) = &mut self.indexes {
+            indexes.change_row(self.overlay.unhashed(), key, stored, after);
+        }
+        self.move_expiry(key, stored.and_then(|entry| entry.expires_ms), after.and_then(|entry| entry.expires_ms));
+        if let Some(stored) = stored.filter(|entry| entry.collection.is_some()) {
+            pages::mark_if_rootless(self, key, stored, after);
+        }
+        if let Some(usage) = &mut self.state.usage {
+            usage.change_row(key, stored, after);
+        }
+    }
+
+    /// Removes a row that has expired, or that is evicted at a stamp. The caller writes its undo row.
+    fn remove_expired(&mut self, key: Bytes, entry: Entry, evicted: Option<Stamp>, images: ChangeImages) {
+        self.store_row(&key, Some(&entry), None);
+        self.record_change(PendingChange::expiry(key, entry, evicted), images, true);
     }
 
     fn remove_marker_of(&mut self, key: &[u8]) {
@@ -376,7 +429,13 @@ impl<'a> ApplyContext<'a> {
         self.txns.write().markers.set(row, None);
     }
 
-    fn expire(&mut self, proposal: &Proposal, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
+    /// Returns how many entries it has removed, and whether more are due.
+    fn expire(
+        &mut self,
+        proposal: &Proposal,
+        up_to_ms: u64,
+        images: ChangeImages,
+    ) -> Result<(u32, bool), StorageError> {
         self.state.raise_time(up_to_ms);
         // Locked entries stay until their transactions are resolved.
         let up_to_ms = self.txns.read().first_locked_expiry().map_or(up_to_ms, |locked| up_to_ms.min(locked - 1));
@@ -384,13 +443,13 @@ impl<'a> ApplyContext<'a> {
         let mut removed = 0;
         let is_recorded = self.state.history.is_some() && !planted!("expiry-without-undo");
         let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
-            return Ok(Outcome::Expired { removed, more: false });
+            return Ok((removed, false));
         };
         let mut cursor =
             self.overlay.cursor(ColumnFamily::Meta, keys::expiry_range(self.spec.shard, from_ms, up_to_ms));
         while let Some((index_key, _)) = cursor.next(&mut self.overlay)? {
             if scanned == EXPIRED_PER_COMMAND_MAX || self.undo.is_entry_full() {
-                return Ok(Outcome::Expired { removed, more: true });
+                return Ok((removed, true));
             }
             scanned += 1;
             let (expires_ms, key) = keys::parse_expiry_key(&index_key);
@@ -402,23 +461,16 @@ impl<'a> ApplyContext<'a> {
             if self.must_wait_for_intent(&key) {
                 break;
             }
-            let data_key = keys::data_key(self.spec.keyspace, &key);
-            let stored = self.overlay.get(ColumnFamily::Data, &data_key)?.map(Entry::decode).transpose()?;
-            let expired = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
+            let expired = self.stored(&key)?.filter(|entry| entry.expires_ms == Some(expires_ms));
             let expired = expired.expect("the expiry index matches the stored entries");
             if is_recorded {
                 let stamp = history::next_stamp(&mut self.state, proposal);
                 self.undo.record(&mut self.overlay, &key, stamp, Some(&expired));
             }
-            self.overlay.delete(ColumnFamily::Data, data_key);
-            if let Some(indexes) = &mut self.indexes {
-                indexes.change_row(self.overlay.unhashed(), &key, Some(&expired), None);
-            }
-            self.move_expiry(&key, Some(expires_ms), None);
-            self.record_expiry(key, expired, images, true);
+            self.remove_expired(key, expired, None, images);
             removed += 1;
         }
-        Ok(Outcome::Expired { removed, more: false })
+        Ok((removed, false))
     }
 
     /// Whether an entry that expired before it was locked must stay. Its transaction may commit below the shard's last
@@ -451,18 +503,6 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    fn record_expiry(&mut self, key: Bytes, expired: Entry, images: ChangeImages, is_last_of_batch: bool) {
-        let pending = PendingChange {
-            kind: ChangeKind::Expire,
-            key,
-            version: expired.version,
-            author: Author::default(),
-            new: None,
-            old: Some(expired),
-        };
-        self.record_change(pending, images, is_last_of_batch);
-    }
-
     /// Appends a change to the changelog.
     fn record_change(&mut self, pending: PendingChange<'_>, images: ChangeImages, is_last_of_batch: bool) {
         let seq = self.state.change_next_seq;
@@ -478,8 +518,8 @@ impl<'a> ApplyContext<'a> {
             time_ms: self.state.logged_time_ms,
             new: pending.new,
             old: pending.old,
-            pages: None,
-            evicted: None,
+            pages: pending.pages,
+            evicted: pending.evicted,
         };
         self.state.change_next_seq += 1;
         if let Some(collected) = &mut self.collected {
@@ -515,6 +555,23 @@ struct PendingChange<'a> {
     author: Author<'a>,
     new: Option<Entry>,
     old: Option<Entry>,
+    pages: Option<Arc<PageChange>>,
+    evicted: Option<Stamp>,
+}
+
+impl PendingChange<'_> {
+    fn expiry(key: Bytes, expired: Entry, evicted: Option<Stamp>) -> Self {
+        PendingChange {
+            kind: ChangeKind::Expire,
+            key,
+            version: expired.version,
+            author: Author::default(),
+            new: None,
+            old: Some(expired),
+            pages: None,
+            evicted,
+        }
+    }
 }
 
 /// Fails if this build does not support the settings' feature version.

@@ -3,16 +3,18 @@
 //! **Invariant.** Evaluation edits nothing, and reads a bounded number of rows and bytes.
 
 use super::{
-    evaluate::{RowAction, evaluate_operation, previous, require, returns_previous},
+    evaluate::{RowAction, WriteRules, evaluate_operation, previous, require, returns_previous},
     overlay::{BatchOverlay, OverlayCursor},
 };
 use crate::{
+    codec::pages::decode_page,
     command::{Operation, Previous},
     cp_shard::{Row, ShardSpec, ShardState},
     engine::{ColumnFamily, KeyRange},
     entry::Entry,
     error::StorageError,
-    keys::{self, MetaKind},
+    keys::{self, MetaKind, pages::Generation},
+    pages::{CollectionPut, PageRead, merge_edits},
     planted,
     txn::{
         Cause, Failure, Key, Span, Step, StepResult, Table, Target, Verdict, fingerprint, lease::LeaseId,
@@ -24,7 +26,7 @@ use kvorum_api::{
     Expiry, PlacementRange, Sharding, Version,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGE_ROWS_MAX},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// What a part would do.
 pub(crate) struct Evaluation {
@@ -53,6 +55,8 @@ pub(crate) trait RowSource {
 
     fn row(&self, spec: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError>;
 
+    fn pages(&self, spec: ShardSpec, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError>;
+
     /// Starts iterating over a range of a table, in ascending order.
     fn rows(&mut self, spec: ShardSpec, table: Table, bounds: &PlacementRange) -> Self::Cursor;
 
@@ -65,6 +69,11 @@ impl RowSource for BatchOverlay<'_> {
     fn row(&self, spec: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError> {
         let (column, row) = engine_key(spec, key);
         self.get(column, &row)?.map(Entry::decode).transpose()
+    }
+
+    fn pages(&self, spec: ShardSpec, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let generation = Generation::of_read(spec.keyspace, read);
+        read.answer(|id| self.get(ColumnFamily::Locks, &generation.page_key(id))?.map(decode_page).transpose())
     }
 
     fn rows(&mut self, spec: ShardSpec, table: Table, bounds: &PlacementRange) -> Self::Cursor {
@@ -106,16 +115,10 @@ pub(super) fn engine_key(spec: ShardSpec, Key(table, key): &Key) -> (ColumnFamil
     }
 }
 
-/// The entry that an intent writes.
-pub(super) fn entry_of(intent: &Intent, version: Version) -> Option<Entry> {
-    let value = Some(intent.value.clone()?);
-    Some(Entry { number: intent.lease, ..Entry::plain(version, value, intent.expires_ms) })
-}
-
 /// Whether the shard owns every key that the steps name.
 pub(crate) fn is_in_range(steps: &[(u32, Step)], range: &PlacementRange) -> bool {
     steps.iter().all(|(_, step)| match step.target() {
-        Target::Row { table: Table::Data, key, .. } => range.contains(key),
+        Target::Row { table: Table::Data, key, .. } | Target::Pages(key) => range.contains(key),
         Target::Row { .. } | Target::Span(_) => true,
     })
 }
@@ -146,7 +149,7 @@ pub(crate) fn evaluate_steps(
         let mut result =
             StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new(), pages: Vec::new() };
         match evaluator.step(step, &mut result) {
-            Ok(()) if result.found == Previous::NotRequested && result.number.is_none() && result.rows.is_empty() => {}
+            Ok(()) if result.is_empty() => {}
             Ok(()) => results.push(result),
             Err(Stop::Storage(error)) => return Err(error),
             Err(Stop::Failed(cause, found)) => {
@@ -162,29 +165,9 @@ pub(crate) fn evaluate_steps(
 impl<Source: RowSource> Evaluator<'_, Source> {
     fn step(&mut self, step: &Step, result: &mut StepResult) -> Result<(), Stop> {
         match step {
-            Step::Write(table, operation) => {
-                let key = Key(*table, operation.key().clone());
-                let found = self.find(&key)?;
-                let action = evaluate_operation(operation, found.as_ref(), self.state.logged_time_ms);
-                match action.map_err(|status| failure(&key, status.into(), found.as_ref()))? {
-                    RowAction::Nothing => {}
-                    RowAction::Remove => self.stage(key, None, None, false),
-                    RowAction::Put { value, expires_ms, number } => {
-                        self.check_lease_count(&key, found.is_none())?;
-                        let has_ttl = match operation {
-                            Operation::Put { ttl_ms, .. } => {
-                                !matches!(ttl_ms.map(Expiry::from_ttl_ms), Some(Expiry::At(_)))
-                            }
-                            _ => self.staged.get(&key).is_some_and(|it| it.has_ttl),
-                        };
-                        self.stage(key, Some(value), expires_ms, has_ttl);
-                        result.number = number;
-                    }
-                }
-                if returns_previous(operation) {
-                    result.found = previous(found.as_ref());
-                }
-            }
+            Step::Write(table, operation) => self.write(*table, operation, result)?,
+            Step::PutCollection(put) => self.put_collection(put)?,
+            Step::ReadPages(read) => result.pages = self.source.pages(self.spec, read)?,
             Step::Get(key) => result.found = previous(self.find(key)?.as_ref()),
             Step::Check(key, condition) => {
                 let found = self.find(key)?;
@@ -192,29 +175,35 @@ impl<Source: RowSource> Evaluator<'_, Source> {
             }
             Step::Touch(key) => {
                 let found = self.find(key)?.ok_or_else(|| failure(key, Cause::Condition, None))?;
-                self.stage(key.clone(), found.value, found.expires_ms, false);
+                let is_protected = self.rules(key.0).is_lock(Some(&found));
+                let edits = self.staged.get(key).and_then(|staged| staged.edits.clone());
+                let plain = Intent::plain(key.clone(), found.value, found.expires_ms, false);
+                self.stage(Intent { is_protected, collection: found.collection, edits, ..plain });
             }
             Step::Ensure(key) => match self.find(key)? {
                 Some(found) => result.found = Previous::VersionOnly(found.version),
                 None => {
-                    self.stage(key.clone(), Some(Bytes::new()), None, false);
+                    self.stage(Intent::plain(key.clone(), Some(Bytes::new()), None, false));
                     result.found = Previous::VersionOnly(Version::default());
                 }
             },
             Step::Remove(key) => match self.find(key)? {
                 Some(found) => {
-                    self.stage(key.clone(), None, None, false);
+                    self.stage_delete(key.clone());
                     result.found = Previous::VersionOnly(found.version);
                 }
                 None => result.found = Previous::Absent,
             },
             Step::DeleteVersion(key, version) => {
                 if self.find(key)?.is_some_and(|found| found.version == *version) {
-                    self.stage(key.clone(), None, None, false);
+                    self.stage_delete(key.clone());
                 }
             }
             Step::Attach(key, lease) => {
                 if let Some(intent) = self.staged.get_mut(key) {
+                    if intent.collection.is_some() {
+                        return Err(failure(key, Cause::WrongType, intent.entry(Version::default()).as_ref()));
+                    }
                     intent.lease = *lease;
                 }
             }
@@ -242,6 +231,67 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         }
     }
 
+    fn write(&mut self, table: Table, operation: &Operation, result: &mut StepResult) -> Result<(), Stop> {
+        let key = Key(table, operation.key().clone());
+        let found = self.find(&key)?;
+        let action = evaluate_operation(operation, found.as_ref(), self.state.logged_time_ms, &self.rules(table));
+        match action.map_err(|status| failure(&key, status.into(), found.as_ref()))? {
+            RowAction::Nothing => {}
+            RowAction::Remove => self.stage_delete(key),
+            RowAction::Put { value, expires_ms, number, is_protected } => {
+                self.check_lease_count(&key, found.is_none())?;
+                let has_ttl = match operation {
+                    Operation::Put { ttl_ms, .. } => is_relative(*ttl_ms),
+                    _ if found.is_none() && expires_ms.is_some() => true,
+                    _ => self.staged.get(&key).is_some_and(|it| it.has_ttl),
+                };
+                self.stage(Intent { is_protected, ..Intent::plain(key, Some(value), expires_ms, has_ttl) });
+                result.number = number;
+            }
+        }
+        if returns_previous(operation) {
+            result.found = previous(found.as_ref());
+        }
+        Ok(())
+    }
+
+    fn put_collection(&mut self, put: &CollectionPut) -> Result<(), Stop> {
+        let key = Key(Table::Data, put.key.clone());
+        let found = self.find(&key)?;
+        if require(&put.condition, found.as_ref()).is_err() || !self.edits_fit(put, &key, found.as_ref())? {
+            return Err(failure(&key, Cause::Condition, found.as_ref()));
+        }
+        let generation = put.descriptor.paging.as_ref().map(|paging| paging.generation);
+        let keeps_generation = found.is_some_and(|found| found.generation() == generation);
+        let edits = match self.staged.get(&key).and_then(|staged| staged.edits.as_ref()) {
+            Some(earlier) if keeps_generation => Arc::new(merge_edits(earlier, &put.edits)),
+            Some(_) | None => put.edits.clone(),
+        };
+        let expires_ms = put.ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(self.state.logged_time_ms));
+        let plain = Intent::plain(key, Some(put.value.clone()), expires_ms, is_relative(put.ttl_ms));
+        let edits = Some(edits).filter(|edits| !edits.is_empty());
+        self.stage(Intent { collection: Some(put.descriptor.clone()), edits, ..plain });
+        Ok(())
+    }
+
+    /// Whether a put edits the generation that it finds, or brings all pages of a new one. Any other was computed from
+    /// a row that is gone, and would leave a root without its pages.
+    fn edits_fit(&self, put: &CollectionPut, key: &Key, found: Option<&Entry>) -> Result<bool, StorageError> {
+        let Some(paging) = &put.descriptor.paging else { return Ok(put.edits.is_empty()) };
+        let has_generation = |entry: &Entry| entry.generation() == Some(paging.generation);
+        if found.is_some_and(has_generation) {
+            return Ok(true);
+        }
+        let added_bytes: u64 = put.edits.added.iter().map(|(_, page)| page.len() as u64).sum();
+        let is_whole = put.edits.removed.is_empty() && added_bytes == paging.page_bytes;
+        Ok(is_whole && !self.source.row(self.spec, key)?.as_ref().is_some_and(has_generation))
+    }
+
+    /// The bounds do not apply to the lease table.
+    fn rules(&self, table: Table) -> WriteRules {
+        if table == Table::Data { WriteRules::of(self.state) } else { WriteRules::default() }
+    }
+
     fn check_lease_count(&self, key: &Key, is_new: bool) -> Result<(), Stop> {
         let is_grant = is_new && key.0 == Table::Leases && matches!(LeaseId::of_row(&key.1), Some((_, true)));
         if is_grant && self.leases >= LEASES_MAX {
@@ -250,20 +300,24 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         Ok(())
     }
 
-    fn stage(&mut self, key: Key, value: Option<Bytes>, expires_ms: Option<u64>, has_ttl: bool) {
-        self.staged.insert(key.clone(), Intent { key, value, expires_ms, has_ttl, lease: 0 });
+    fn stage(&mut self, intent: Intent) {
+        self.staged.insert(intent.key.clone(), intent);
+    }
+
+    fn stage_delete(&mut self, key: Key) {
+        self.stage(Intent::plain(key, None, None, false));
     }
 
     fn find(&mut self, key: &Key) -> Result<Option<Entry>, StorageError> {
         if let Some(intent) = self.staged.get(key) {
             // A put may name a time of expiry that has passed.
             let is_alive = |entry: &Entry| intent.has_ttl || !entry.is_expired_at(self.state.logged_time_ms);
-            return Ok(entry_of(intent, Version::default()).filter(is_alive));
+            return Ok(intent.entry(Version::default()).filter(is_alive));
         }
         let Some(entry) = self.source.row(self.spec, key)? else { return Ok(None) };
         if key.0 == Table::Data {
             self.stored_rows += 1;
-            self.stored_bytes += entry.value.as_ref().map_or(0, Bytes::len);
+            self.stored_bytes += entry.value_bytes();
         }
         if self.observe(&entry) { Ok(Some(entry)) } else { Ok(None) }
     }
@@ -316,6 +370,11 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         }
         Ok(())
     }
+}
+
+/// Whether the expiry of a put counts from when it is applied.
+fn is_relative(ttl_ms: Option<u64>) -> bool {
+    !matches!(ttl_ms.map(Expiry::from_ttl_ms), Some(Expiry::At(_)))
 }
 
 /// The rows of the lease table are not the caller's to see.

@@ -4,28 +4,32 @@
 //! engine. An abort record is dropped only once the request horizon refuses its transaction anyway.
 
 use super::{
-    ApplyContext, Author,
+    ApplyContext, Author, bounds,
     evaluate::RowChange,
-    history,
-    steps::{Evaluation, engine_key, entry_of, evaluate_steps, is_in_range},
+    history, pages,
+    steps::{Evaluation, engine_key, evaluate_steps, is_in_range},
 };
 use crate::{
-    codec::txn::encode_row,
-    command::{ChangeImages, Outcome, Proposal},
+    codec::txn::{encode_prepared, encode_row},
+    command::{ChangeImages, Outcome, Previous, Proposal},
     cp_shard::Row,
     engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
     history::FloorCause,
     keys::{self, MetaKind},
+    pages::{PageChange, StoredPage},
     planted,
     txn::{
-        Commit, FinalOutcome, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
+        Verdict,
         table::{CommitRecord, Intent, PreparedPart},
         watch::is_marker,
     },
 };
+use bytes::Bytes;
 use kvorum_api::{ShardId, Stamp, Version};
+use std::sync::Arc;
 
 /// Applies one command to the batch of `context`.
 pub(super) fn apply(
@@ -46,6 +50,7 @@ pub(super) fn apply(
         TxnCommand::Reserve { id, footprint } => Ok(outcome(apply.reserve(*id, footprint))),
         TxnCommand::Barrier => Ok(outcome(apply.barrier())),
         TxnCommand::Load { rows } => apply.load(rows),
+        TxnCommand::LoadPages { pages } => apply.load_pages(pages),
         TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
         TxnCommand::History(command) => {
             Ok(outcome(TxnOutcome::History(history::apply(&mut apply.context.state, proposal, command))))
@@ -57,6 +62,14 @@ struct TxnApply<'a, 'b> {
     context: &'a mut ApplyContext<'b>,
     proposal: &'a Proposal,
     images: ChangeImages,
+}
+
+/// The room that a part needs within the shard's bound.
+#[derive(Default)]
+struct Room {
+    bytes: u64,
+    /// The rows to evict for it.
+    evicted: Vec<Row>,
 }
 
 fn outcome(outcome: TxnOutcome) -> Outcome {
@@ -75,7 +88,9 @@ impl TxnApply<'_, '_> {
         if let Some(refused) = self.refusal(part, || footprint.clone()) {
             return Ok(refused);
         }
-        let Evaluation { verdict, intents, expires_ms } = self.evaluate(part)?;
+        let Evaluation { mut verdict, intents, expires_ms } = self.evaluate(part)?;
+        let room = self.find_room(part, &intents, &mut verdict)?;
+        bounds::evict(self.context, self.proposal, room.evicted, self.images);
         if planted!("read-locks-skipped") {
             footprint.keys.retain(|(_, is_write)| *is_write);
             footprint.spans.clear();
@@ -84,7 +99,8 @@ impl TxnApply<'_, '_> {
             let primary = Some(primary);
             let principal = part.principal.clone();
             let time_ms = self.context.state.logged_time_ms;
-            self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents });
+            let reserved_bytes = room.bytes;
+            self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents, reserved_bytes });
         }
         Ok(outcome(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
     }
@@ -104,16 +120,23 @@ impl TxnApply<'_, '_> {
             return TxnOutcome::Locked;
         }
         drop(records);
-        let footprint = footprint.clone();
-        let intents = Vec::new();
-        self.hold(id, PreparedPart { primary: None, principal: None, time_ms, expires_ms: None, footprint, intents });
+        let reservation = PreparedPart {
+            primary: None,
+            principal: None,
+            time_ms,
+            expires_ms: None,
+            footprint: footprint.clone(),
+            intents: Vec::new(),
+            reserved_bytes: 0,
+        };
+        self.hold(id, reservation);
         TxnOutcome::Done
     }
 
     fn hold(&mut self, id: TxnId, prepared: PreparedPart) {
         if !planted!("intent-not-durable") {
             let row = keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id);
-            self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&prepared));
+            self.context.overlay.put_new(ColumnFamily::Meta, row, encode_prepared(&prepared));
         }
         self.context.txns.insert(id, prepared, self.prepare_stamp());
     }
@@ -161,7 +184,7 @@ impl TxnApply<'_, '_> {
         if let Some(request) = &commit.request {
             let key = commit.part.steps.iter().find_map(|(_, step)| match step.target() {
                 Target::Row { table: Table::Data, key, .. } => Some(&key[..]),
-                Target::Row { .. } | Target::Span(_) => None,
+                Target::Row { .. } | Target::Span(_) | Target::Pages(_) => None,
             });
             let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
             dedup.record_outcome(overlay, state, request, key.unwrap_or_default(), &finished);
@@ -172,12 +195,13 @@ impl TxnApply<'_, '_> {
     fn commit(&mut self, commit: &Commit) -> Result<FinalOutcome, StorageError> {
         let Commit { id, request, part, participants, after, others } = commit;
         let Evaluation { verdict, intents, .. } = self.evaluate(part)?;
-        let verdict = match (verdict, others) {
+        let mut verdict = match (verdict, others) {
             (Ok(own), Ok(others)) => Ok([own, others.clone()].concat()),
             (Err(own), Err(other)) if own.at < other.at => Err(own),
             (_, Err(other)) => Err(other.clone()),
             (Err(own), Ok(_)) => Err(own),
         };
+        let room = if request.is_some() { self.find_room(part, &intents, &mut verdict)? } else { Room::default() };
         if verdict.is_err() || request.is_none() {
             return Ok(FinalOutcome { id: *id, version: None, repeated: false, verdict });
         }
@@ -186,6 +210,7 @@ impl TxnApply<'_, '_> {
         let request = request.map(|request| (request.client, request.sequence));
         let author = Author { request, principal: part.principal.as_deref(), transaction: Some(*id) };
         self.write(&intents, version, author)?;
+        bounds::evict(self.context, self.proposal, room.evicted, self.images);
         if !participants.is_empty() {
             let record = CommitRecord { version, participants: participants.clone() };
             if !planted!("decision-not-durable") {
@@ -233,12 +258,10 @@ impl TxnApply<'_, '_> {
     }
 
     fn load(&mut self, rows: &[Row]) -> Result<Outcome, StorageError> {
-        let context = &mut *self.context;
-        if let Some(settings) = &context.state.settings
-            && !rows.iter().all(|row| settings.range.contains(&row.key))
-        {
-            return Ok(Outcome::OutOfRange { epoch: settings.epoch });
+        if let Some(refused) = self.refuse_foreign(rows.iter().map(|row| &row.key)) {
+            return Ok(refused);
         }
+        let context = &mut *self.context;
         for Row { key, entry } in rows {
             keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
             if context.overlay.get(ColumnFamily::Data, &context.data_key)?.is_none() {
@@ -246,13 +269,29 @@ impl TxnApply<'_, '_> {
                 let after = Some(entry.clone());
                 let version = entry.version;
                 context.state.last_version = context.state.last_version.max(version);
-                let row = RowChange { key, stored: None, was_expired: false, after, version };
+                let row = RowChange { key, stored: None, was_expired: false, after, version, pages: None };
                 context.change_row(row, Author::default(), self.images, true);
             }
         }
         // The rows keep their old versions, so they would appear in moments that were read without them.
         history::discard(&mut context.state, self.proposal, FloorCause::Load);
         Ok(outcome(TxnOutcome::Done))
+    }
+
+    fn load_pages(&mut self, pages: &[StoredPage]) -> Result<Outcome, StorageError> {
+        if let Some(refused) = self.refuse_foreign(pages.iter().map(|page| &page.key)) {
+            return Ok(refused);
+        }
+        pages::load(self.context, pages)?;
+        // The moments so far have roots without these pages.
+        history::discard(&mut self.context.state, self.proposal, FloorCause::Load);
+        Ok(outcome(TxnOutcome::Done))
+    }
+
+    /// The outcome of a load with a key that the shard does not own.
+    fn refuse_foreign<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> Option<Outcome> {
+        let settings = self.context.state.settings.as_ref()?;
+        keys.any(|key| !settings.range.contains(key)).then_some(Outcome::OutOfRange { epoch: settings.epoch })
     }
 
     fn drop_old_aborts(&mut self) {
@@ -295,13 +334,37 @@ impl TxnApply<'_, '_> {
         evaluate_steps(overlay, *spec, state, leases, &part.steps)
     }
 
+    /// Finds room for the intents of a part that has passed so far, or makes its verdict a failure.
+    fn find_room(&mut self, part: &Part, intents: &[Intent], verdict: &mut Verdict) -> Result<Room, StorageError> {
+        if self.context.state.usage.is_none() || verdict.is_err() {
+            return Ok(Room::default());
+        }
+        let mut growth = 0i64;
+        for intent in intents.iter().filter(|intent| intent.key.0 == Table::Data) {
+            let stored = self.context.stored(&intent.key.1)?;
+            let after = intent.entry(Version::default());
+            let is_alive = |entry: &Entry| !entry.is_expired_at(self.context.state.logged_time_ms);
+            // A delete leaves an expired row to `Expire`.
+            if after.is_some() || stored.as_ref().is_some_and(is_alive) {
+                growth = growth.saturating_add(bounds::growth(&intent.key.1, stored.as_ref(), after.as_ref()));
+            }
+        }
+        let own = || Footprint::of_steps(&part.steps, Hold::Nothing);
+        if let Some(evicted) = bounds::find_room(self.context, growth, own)? {
+            return Ok(Room { bytes: u64::try_from(growth).unwrap_or(0), evicted });
+        }
+        let at = part.steps.iter().find(|(_, step)| step.is_write()).map_or(0, |(at, _)| *at);
+        *verdict = Err(Failure { at, cause: Cause::OutOfMemory, found: Previous::NotRequested });
+        Ok(Room::default())
+    }
+
     fn write(&mut self, intents: &[Intent], version: Version, author: Author<'_>) -> Result<(), StorageError> {
         let context = &mut *self.context;
         context.state.last_version = context.state.last_version.max(version);
         let mut rows = Vec::with_capacity(intents.len());
         for intent in intents {
             let (column, row) = engine_key(context.spec, &intent.key);
-            let after = entry_of(intent, version);
+            let after = intent.entry(version);
             let key = intent.key.1.clone();
             if intent.key.0 == Table::Leases {
                 match &after {
@@ -321,7 +384,13 @@ impl TxnApply<'_, '_> {
             let was_expired = stored.as_ref().is_some_and(|entry| entry.is_expired_at(time_ms));
             // A put followed by a delete changes nothing if the key was absent.
             if after.is_some() || stored.is_some() && !was_expired {
-                rows.push(RowChange { key, stored, was_expired, after, version });
+                let mut pages = None;
+                if let (Some(edits), Some(generation)) = (&intent.edits, after.as_ref().and_then(Entry::generation)) {
+                    let change = PageChange { generation, edits: edits.clone() };
+                    pages::edit(context, &key, &change, version.stamp)?;
+                    pages = Some(Arc::new(change));
+                }
+                rows.push(RowChange { key, stored, was_expired, after, version, pages });
             } else if context.has_markers {
                 context.remove_marker_of(&key);
             }

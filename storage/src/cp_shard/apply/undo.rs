@@ -79,11 +79,14 @@ impl UndoWriter {
 
     /// Stores what the write with `stamp` replaces, unless that write has replaced the key before.
     pub(super) fn record(&mut self, overlay: &mut BatchOverlay<'_>, key: &[u8], stamp: Stamp, old: Option<&Entry>) {
-        let undo_key = keys::undo_key(self.spec.keyspace, key, stamp);
+        self.record_row(overlay, keys::undo_key(self.spec.keyspace, key, stamp), stamp, encode_undo(old));
+    }
+
+    /// As [`UndoWriter::record`], for an undo row of any kind.
+    pub(super) fn record_row(&mut self, overlay: &mut BatchOverlay<'_>, undo_key: Bytes, stamp: Stamp, value: Bytes) {
         if overlay.is_pending(ColumnFamily::History, &undo_key) {
             return;
         }
-        let value = encode_undo(old);
         self.bytes += undo_key.len() + value.len();
         self.stamp = self.stamp.max(stamp);
         self.keys.push(undo_key.clone());

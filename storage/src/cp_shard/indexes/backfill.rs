@@ -5,7 +5,7 @@
 //! **Invariant.** A step holds the writer lock, and moves the stored cursor in one batch with the index rows that it
 //! adds. Writes maintain the keys below the cursor.
 
-use super::IndexWriter;
+use super::{IndexWriter, writer::Content};
 use crate::{
     cp_shard::CpShard,
     engine::{Batch, ColumnFamily, Direction, View},
@@ -98,7 +98,7 @@ impl CpShard {
             rows += 1;
             bytes += data_key.len() + stored.len();
             let entry = Entry::decode(stored)?;
-            step.writer.change_value(step.at, step.batch, &key, None, entry.value.as_deref());
+            step.writer.change_value(step.at, step.batch, &key, None, Content::of(&entry));
         }
         Ok(None)
     }

@@ -4,11 +4,31 @@ use super::LocalIndex;
 use crate::{
     engine::{Batch, ColumnFamily},
     entry::Entry,
-    index::{Extracted, IndexCounts, state::Stage},
+    index::{Extracted, IndexCounts, LARGE_HASH_TERM, state::Stage},
     keys, planted,
 };
 use bytes::Bytes;
-use kvorum_api::{LogPosition, ShardId};
+use kvorum_api::{LogPosition, ShardId, collection::Kind};
+
+/// What indexes see of a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content<'a> {
+    /// A string, or the JSON of a small hash.
+    Value(&'a [u8]),
+    LargeHash,
+    /// Any other collection.
+    NoFields,
+}
+
+impl<'a> Content<'a> {
+    pub(super) fn of(entry: &'a Entry) -> Option<Self> {
+        match &entry.collection {
+            Some(descriptor) if descriptor.kind != Kind::Hash => Some(Content::NoFields),
+            Some(descriptor) if descriptor.paging.is_some() => Some(Content::LargeHash),
+            Some(_) | None => entry.value.as_deref().map(Content::Value),
+        }
+    }
+}
 
 /// What an index holds for one stored row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,8 +56,8 @@ impl IndexWriter {
 
     /// Edits the index rows of a key whose stored entry changes. An expired entry counts until it is removed.
     pub(crate) fn change_row(&mut self, batch: &mut Batch, key: &[u8], before: Option<&Entry>, after: Option<&Entry>) {
-        let before = before.and_then(|entry| entry.value.as_deref());
-        let after = after.and_then(|entry| entry.value.as_deref());
+        let before = before.and_then(Content::of);
+        let after = after.and_then(Content::of);
         if before == after {
             return;
         }
@@ -59,8 +79,8 @@ impl IndexWriter {
         at: usize,
         batch: &mut Batch,
         key: &[u8],
-        before: Option<&[u8]>,
-        after: Option<&[u8]>,
+        before: Option<Content<'_>>,
+        after: Option<Content<'_>>,
     ) {
         let index = &mut self.indexes[at];
         let before = classify(index, before, &mut self.term);
@@ -100,8 +120,13 @@ impl IndexWriter {
     }
 }
 
-fn classify(index: &LocalIndex, value: Option<&[u8]>, term: &mut Vec<u8>) -> Indexed {
-    let Some(value) = value else { return Indexed::NoRow };
+fn classify(index: &LocalIndex, content: Option<Content<'_>>, term: &mut Vec<u8>) -> Indexed {
+    let value = match content {
+        None => return Indexed::NoRow,
+        Some(Content::NoFields) => return Indexed::Absent,
+        Some(Content::LargeHash) => return Indexed::Hash(index.state.definition.hash(LARGE_HASH_TERM)),
+        Some(Content::Value(value)) => value,
+    };
     term.clear();
     let extracted = index.extractor.lock().extract(value, term);
     match extracted {

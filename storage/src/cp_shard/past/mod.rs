@@ -16,12 +16,13 @@ use super::{
     apply::steps::{RowSource, evaluate_steps, is_in_range},
 };
 use crate::{
-    codec::history::decode_undo,
+    codec::{history::decode_undo, pages::decode_page},
     engine::{ColumnFamily, Direction, View},
     entry::Entry,
     error::StorageError,
     history::{HistoryRefusal, Moment},
-    keys,
+    keys::{self, pages::Generation},
+    pages::PageRead,
     txn::{Key, Part, Table, Target, Verdict},
 };
 use bytes::Bytes;
@@ -76,6 +77,23 @@ impl PastView {
         Ok(self.stored(key)?.filter(|entry| !entry.is_expired_at(self.stamp.ms())))
     }
 
+    /// The pages of a row that the moment has, even if they were removed since. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `OutOfRange`.
+    pub fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        self.state.check_owns(&read.key)?;
+        let generation = Generation::of_read(self.spec.keyspace, read);
+        read.answer(|id| {
+            let mut stored = self.view.get(ColumnFamily::Locks, &generation.page_key(id))?;
+            if stored.is_none() {
+                let range = generation.undo_range_above(id, self.stamp);
+                stored = self.view.cursor(ColumnFamily::History, range, Direction::Forward).next()?.map(|row| row.1);
+            }
+            stored.map(decode_page).transpose()
+        })
+    }
+
     /// Scans the part of `range` that the shard owns.
     #[must_use]
     pub fn scan(&self, range: &ScanRange) -> PastScan {
@@ -96,6 +114,7 @@ impl PastView {
         let reads_rows = |target: Target<'_>| match target {
             Target::Row { table, is_write, .. } => table == Table::Data && !is_write,
             Target::Span(span) => span.table == Table::Data,
+            Target::Pages(_) => true,
         };
         if !part.steps.iter().all(|(_, step)| reads_rows(step.target())) {
             return Err(StorageError::Refused("a transaction in the past can only read keys".to_owned()));
@@ -136,6 +155,10 @@ impl RowSource for &PastView {
 
     fn row(&self, _: ShardSpec, key: &Key) -> Result<Option<Entry>, StorageError> {
         self.stored(&key.1)
+    }
+
+    fn pages(&self, _: ShardSpec, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        self.read_pages(read)
     }
 
     fn rows(&mut self, _: ShardSpec, _: Table, bounds: &PlacementRange) -> PastCursor {

@@ -9,7 +9,6 @@ use crate::{
     history::History,
     keys,
 };
-use bytes::Bytes;
 use kvorum_api::Stamp;
 
 /// Which versions to list. A page has at least one, if there is any.
@@ -78,7 +77,7 @@ impl CpShard {
         let mut versions = Vec::new();
         let mut bytes = 0;
         while let Some(mut version) = upcoming {
-            bytes += version.entry.as_ref().and_then(|entry| entry.value.as_ref()).map_or(0, Bytes::len);
+            bytes += version.entry.as_ref().map_or(0, Entry::value_bytes);
             if !versions.is_empty() && (versions.len() >= page.versions_max || bytes > page.bytes_max) {
                 return Ok(KeyVersions { versions, next: version.until, floor });
             }

@@ -1,7 +1,7 @@
 //! Snapshot producer: streams a whole shard at one log position to another replica.
 //!
 //! ```text
-//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ undo rows … ─▶ replicated meta rows … ─▶ end, with totals
+//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ undo rows … ─▶ pages … ─▶ replicated meta rows … ─▶ end, with totals
 //! ```
 //!
 //! **Invariant.** The position is read from the same view as the rows, so head and rows match. At most one chunk is in

@@ -124,8 +124,8 @@ impl SnapshotReceiver {
         if column == ColumnFamily::Meta && !keys::is_meta_key(key) {
             return Err(self.refused("a row with a malformed meta key"));
         }
-        if column == ColumnFamily::History && keys::undo_placement_key(key).is_none() {
-            return Err(self.refused("an undo row with a malformed key"));
+        if matches!(column, ColumnFamily::History | ColumnFamily::Locks) && !keys::pages::is_escaped_key(column, key) {
+            return Err(self.refused(format!("a row of column {} with a malformed key", column.name())));
         }
         self.ranges.drain(..at);
         // Check here: the stage would report it as a local engine error.

@@ -1,0 +1,211 @@
+//! The bounds of a CP shard: its share of `max_bytes`, the default time to live, and which rows may be evicted.
+//!
+//! `docs/internals/storage-pages.md` has the rules. The numbers here decide what `apply` does, so changing one needs a
+//! new feature version.
+//!
+//! **Invariant.** [`Usage::bytes`] is the size of the counted rows, and the candidates cover every counted row that may
+//! be evicted.
+
+use crate::{entry::Entry, record};
+use bytes::Bytes;
+use kvorum_api::{Stamp, Version};
+
+/// What a row counts besides its key, value, descriptor and pages.
+pub const ROW_OVERHEAD_BYTES: u64 = 64;
+
+/// A string that exists when a bound is added, and expires within this time, may be a lock and is not evicted.
+pub const EXISTING_LOCK_MS_MAX: u64 = 300_000;
+
+/// Beyond this, the two closest spans of candidates become one.
+const SPANS_MAX: usize = 8;
+
+/// The bounds of one shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BoundSettings {
+    /// Of this shard; 0 = no bound.
+    pub bytes_max: u64,
+    /// For strings that are written without an expiry; 0 = none.
+    pub default_ttl_ms: u64,
+    /// When they were chosen. Older ones, from a leader with an outdated map, do not replace newer ones.
+    pub changed_ms: u64,
+}
+
+record!(BoundSettings { bytes_max, default_ttl_ms, changed_ms });
+
+/// What a row counts towards the bound; 0 if there is none.
+#[must_use]
+pub fn row_bytes(key: &[u8], entry: Option<&Entry>) -> u64 {
+    let Some(entry) = entry else { return 0 };
+    let page_bytes = entry.paging().map_or(0, |paging| paging.page_bytes);
+    (ROW_OVERHEAD_BYTES + (key.len() + entry.value_bytes()) as u64).saturating_add(page_bytes)
+}
+
+/// Tells which strings may be locks. Only those written under a bound have the flag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LockRule {
+    /// The shard's last stamp when the bound was added.
+    since: Stamp,
+    /// Strings from before then that expire by this time count as flagged.
+    until_ms: u64,
+}
+
+record!(LockRule { since, until_ms });
+
+impl LockRule {
+    pub(crate) fn is_lock(&self, entry: &Entry) -> bool {
+        // A transaction's own writes have the default version.
+        let is_older = entry.version.stamp <= self.since && entry.version != Version::default();
+        let is_short = entry.expires_ms.is_some_and(|expires_ms| expires_ms <= self.until_ms);
+        entry.is_protected || is_older && is_short && entry.collection.is_none()
+    }
+}
+
+/// The replicated state of a shard that has a bound.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// The sum of [`row_bytes`] over the counted rows, including expired ones that are not removed yet.
+    pub bytes: u64,
+    /// Since the bound was added.
+    pub evicted_rows: u64,
+    /// The first placement key that is not counted yet; `None` once all are.
+    pub(crate) uncounted: Option<Bytes>,
+    pub(crate) locks: LockRule,
+    pub(crate) candidates: Candidates,
+}
+
+record!(Usage { bytes, evicted_rows, uncounted, locks, candidates });
+
+impl Usage {
+    /// The state of a bound that is added at this last stamp and logged time.
+    pub(crate) fn starting_at(since: Stamp, time_ms: u64) -> Self {
+        let locks = LockRule { since, until_ms: time_ms.saturating_add(EXISTING_LOCK_MS_MAX) };
+        Usage { bytes: 0, evicted_rows: 0, uncounted: Some(Bytes::new()), locks, candidates: Candidates::default() }
+    }
+
+    /// Whether the rows from before the bound are still being counted. Until then it is not enforced.
+    #[must_use]
+    pub fn is_counting(&self) -> bool {
+        self.uncounted.is_some()
+    }
+
+    /// Whether there are rows to count, or to evict for a bound of `bytes_max`.
+    pub(crate) fn has_work(&self, bytes_max: u64) -> bool {
+        self.is_counting() || self.bytes > bytes_max && !self.candidates.spans.is_empty()
+    }
+
+    /// Whether a row may be evicted while no transaction holds it.
+    pub(crate) fn is_evictable(&self, entry: &Entry) -> bool {
+        entry.expires_ms.is_some() && entry.number == 0 && !self.locks.is_lock(entry)
+    }
+
+    /// Follows the change of a stored row. The count finds the rows that it has not reached as they are by then.
+    pub(crate) fn change_row(&mut self, key: &[u8], before: Option<&Entry>, after: Option<&Entry>) {
+        if self.uncounted.as_ref().is_some_and(|uncounted| key >= &uncounted[..]) {
+            return;
+        }
+        self.bytes = self.bytes.saturating_sub(row_bytes(key, before));
+        if let Some(after) = after {
+            self.add_row(key, after);
+        }
+    }
+
+    pub(crate) fn add_row(&mut self, key: &[u8], entry: &Entry) {
+        self.bytes = self.bytes.saturating_add(row_bytes(key, Some(entry)));
+        self.add_candidate(key, entry);
+    }
+
+    pub(crate) fn add_candidate(&mut self, key: &[u8], entry: &Entry) {
+        if let Some(expires_ms) = entry.expires_ms
+            && self.is_evictable(entry)
+        {
+            self.candidates.add(expires_ms, key);
+        }
+    }
+}
+
+/// A part of the expiry index: from one of its rows to the end of a millisecond.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ExpirySpan {
+    pub(crate) from_ms: u64,
+    pub(crate) from_key: Bytes,
+    pub(crate) until_ms: u64,
+}
+
+record!(ExpirySpan { from_ms, from_key, until_ms });
+
+/// The parts of the expiry index that may list evictable rows.
+///
+/// Eviction consumes them from the front, so it does not pass the same locks and tombstones again. One position would
+/// not do: each row with a short time to live would move it back.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Candidates {
+    /// Ascending, and no two share a millisecond.
+    spans: Vec<ExpirySpan>,
+}
+
+record!(Candidates { spans });
+
+impl Candidates {
+    fn add(&mut self, expires_ms: u64, key: &[u8]) {
+        let at = self.spans.partition_point(|span| span.until_ms < expires_ms);
+        if let Some(span) = self.spans.get_mut(at)
+            && span.from_ms <= expires_ms
+        {
+            if span.from_ms == expires_ms && key < &span.from_key[..] {
+                span.from_key = Bytes::copy_from_slice(key);
+            }
+            return;
+        }
+        self.spans.insert(at, ExpirySpan { from_ms: expires_ms, from_key: Bytes::new(), until_ms: expires_ms });
+        if self.spans.len() > SPANS_MAX {
+            let gap_ms = |at: &usize| self.spans[*at].from_ms.saturating_sub(self.spans[at - 1].until_ms);
+            let closest = (1..self.spans.len()).min_by_key(gap_ms).expect("there are several spans");
+            self.spans[closest - 1].until_ms = self.spans.remove(closest).until_ms;
+        }
+    }
+
+    pub(crate) fn take_first(&mut self) -> Option<ExpirySpan> {
+        if self.spans.is_empty() { None } else { Some(self.spans.remove(0)) }
+    }
+
+    /// Puts back what is left of the span that was taken last.
+    pub(crate) fn put_back(&mut self, rest: ExpirySpan) {
+        self.spans.insert(0, rest);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn short_time_to_live_gets_a_span_of_its_own() {
+        let mut candidates = Candidates::default();
+        for now_ms in 0..100 {
+            candidates.add(now_ms + 3_600_000, b"long");
+            candidates.add(now_ms + 60_000, b"short");
+        }
+        assert_eq!(candidates.spans.len(), SPANS_MAX);
+        assert!(candidates.spans.iter().all(|span| span.until_ms - span.from_ms < 100), "{candidates:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn spans_cover_what_was_added(rows in prop::collection::vec((10u64..60, any::<[u8; 1]>()), 0..40)) {
+            let mut candidates = Candidates::default();
+            candidates.put_back(ExpirySpan { from_ms: 20, from_key: Bytes::from_static(&[128]), until_ms: 22 });
+            for (expires_ms, key) in &rows {
+                candidates.add(*expires_ms, key);
+            }
+            let spans = &candidates.spans;
+            prop_assert!(spans.len() <= SPANS_MAX && spans.is_sorted_by(|left, right| left.until_ms < right.from_ms));
+            for (expires_ms, key) in &rows {
+                let covers = |span: &ExpirySpan| {
+                    (span.from_ms, &span.from_key[..]) <= (*expires_ms, &key[..]) && *expires_ms <= span.until_ms
+                };
+                prop_assert!(spans.iter().any(covers));
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Keeps a shard within its bound: counts its rows, and evicts those that expire soonest.
+//!
+//! ```text
+//!   a write that adds bytes ─▶ find_room ─▶ enough:  the write, then evict
+//!                                           too few: refused, and no row changes
+//!   Expire ─▶ maintain ─▶ counts the rows from before the bound, then shrinks the shard to it
+//! ```
+//!
+//! **Invariant.** A row is not evicted while a transaction holds it, nor by a command that names it. The rows that an
+//! entry evicts are bounded by the bytes that it adds, and those that it passes over by a constant.
+
+use super::{ApplyContext, history};
+use crate::{
+    bounds::{ExpirySpan, ROW_OVERHEAD_BYTES, Usage, row_bytes},
+    command::{ChangeImages, Command, Operation, Proposal},
+    cp_shard::{LogPayload, LoggedEntry, Row},
+    engine::{ColumnFamily, KeyRange},
+    entry::Entry,
+    error::StorageError,
+    keys,
+    txn::{Footprint, Hold, Key, Step, Table},
+};
+use bytes::Bytes;
+use kvorum_api::PlacementRange;
+
+/// The most rows that one command counts, or evicts to shrink the shard.
+pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
+
+/// Such a step also ends with the row that brings it to this size.
+const STEP_BYTES_MAX: u64 = 4 << 20;
+
+/// The most rows that the evictions of one log entry pass over.
+pub(super) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
+
+/// An eviction frees this fraction of the bound more than it must, because each one makes the engine write its buffer.
+const SLACK_DIVISOR: u64 = 64;
+const SLACK_BYTES_MAX: u64 = 256 << 10;
+
+/// A collection that loses elements can grow when it leaves its pages for JSON. Up to this much counts as nothing, or
+/// a full shard could not be drained.
+const CONVERSION_BYTES_MAX: i64 = 256 << 10;
+
+/// The bytes that the change of a stored row needs room for; negative if it frees some.
+pub(super) fn growth(key: &[u8], stored: Option<&Entry>, after: Option<&Entry>) -> i64 {
+    let growth = row_bytes(key, after).wrapping_sub(row_bytes(key, stored)).cast_signed();
+    let count = |entry: Option<&Entry>| entry?.collection.as_ref().map(|descriptor| descriptor.count);
+    match (count(stored), count(after)) {
+        (Some(before), Some(after)) if after < before && growth <= CONVERSION_BYTES_MAX => growth.min(0),
+        _ => growth,
+    }
+}
+
+/// An upper bound of the bytes that these entries need room for.
+pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
+    const NUMBER_BYTES_MAX: usize = 20;
+    let operation_bytes = |operation: &Operation| match operation {
+        Operation::Put { key, value, .. } => key.len() + value.len(),
+        Operation::Delete { key, .. } | Operation::Increment { key, .. } => key.len() + NUMBER_BYTES_MAX,
+    };
+    let step_bytes = |(_, step): &(u32, Step)| match step {
+        Step::Write(_, operation) => operation_bytes(operation),
+        Step::PutCollection(put) => put.bytes(),
+        Step::Ensure(Key(_, key)) => key.len(),
+        _ => 0,
+    };
+    let with_overhead = |bytes: usize| bytes as u64 + ROW_OVERHEAD_BYTES;
+    let mut total = 0;
+    for entry in entries {
+        let LogPayload::Commands(proposal) = &entry.payload else { continue };
+        for command in &proposal.commands {
+            total += match command {
+                Command::Write(write) => write.operations.iter().map(operation_bytes).map(with_overhead).sum(),
+                Command::Txn(command) => {
+                    command.part().iter().flat_map(|part| &part.steps).map(step_bytes).map(with_overhead).sum()
+                }
+                Command::Expire { .. } | Command::Configure(_) => 0,
+            };
+        }
+    }
+    total
+}
+
+/// The rows to [`evict`] for a command that adds `growth` bytes, or `None` if too few can be. A shard that is already
+/// over its bound frees only what the command adds.
+pub(super) fn find_room(
+    context: &mut ApplyContext<'_>,
+    growth: i64,
+    own: impl FnOnce() -> Footprint,
+) -> Result<Option<Vec<Row>>, StorageError> {
+    let Some(usage) = context.state.usage.as_ref().filter(|usage| !usage.is_counting()) else {
+        return Ok(Some(Vec::new()));
+    };
+    let bytes_max = context.state.bound_settings().bytes_max;
+    let growth = u64::try_from(growth).unwrap_or(0);
+    let taken = usage.bytes.saturating_add(context.txns.read().reserved_bytes);
+    let needed = taken.saturating_add(growth).saturating_sub(bytes_max).min(growth);
+    if needed == 0 {
+        return Ok(Some(Vec::new()));
+    }
+    if growth > bytes_max {
+        return Ok(None);
+    }
+    let slack = (bytes_max / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
+    let selection = select(context, needed.saturating_add(slack), usize::MAX, &own())?;
+    if selection.bytes >= needed {
+        return Ok(Some(selection.rows));
+    }
+    keep_candidates(context, &selection.rows);
+    Ok(None)
+}
+
+/// Removes rows as an expiry does, but at a new stamp and without raising the logged time.
+pub(super) fn evict(context: &mut ApplyContext<'_>, proposal: &Proposal, rows: Vec<Row>, images: ChangeImages) {
+    if rows.is_empty() {
+        return;
+    }
+    let stamp = history::next_stamp(&mut context.state, proposal);
+    for Row { key, entry } in rows {
+        if context.state.history.is_some() {
+            context.undo.record(&mut context.overlay, &key, stamp, Some(&entry));
+        }
+        let mut evicted = None;
+        if !entry.is_expired_at(context.state.logged_time_ms) {
+            usage_mut(context).evicted_rows += 1;
+            evicted = Some(stamp);
+        }
+        context.remove_expired(key, entry, evicted, images);
+    }
+}
+
+/// Starts or stops counting, after a `Configure`.
+pub(super) fn configure(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
+    let state = &mut context.state;
+    if state.bound_settings().bytes_max == 0 {
+        state.usage = None;
+    } else if state.usage.is_none() {
+        state.usage = Some(Box::new(Usage::starting_at(state.last_version.stamp, state.logged_time_ms)));
+        count(context)?;
+    }
+    Ok(())
+}
+
+/// Takes one step of counting or shrinking, and returns whether another should follow at once.
+pub(super) fn maintain(
+    context: &mut ApplyContext<'_>,
+    proposal: &Proposal,
+    images: ChangeImages,
+) -> Result<bool, StorageError> {
+    let bytes_max = context.state.bound_settings().bytes_max;
+    let Some(usage) = context.state.usage.as_ref().filter(|usage| usage.has_work(bytes_max)) else { return Ok(false) };
+    if usage.is_counting() {
+        count(context)?;
+    } else {
+        let wanted = (usage.bytes - bytes_max).min(STEP_BYTES_MAX);
+        let nothing = Footprint::of_steps(&[], Hold::Nothing);
+        let selection = select(context, wanted, BOUND_STEP_ROWS_MAX, &nothing)?;
+        if selection.rows.is_empty() {
+            return Ok(false);
+        }
+        evict(context, proposal, selection.rows, images);
+    }
+    Ok(usage_mut(context).has_work(bytes_max))
+}
+
+/// Counts some of the rows from before the bound.
+fn count(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
+    let Some(start) = usage_mut(context).uncounted.take() else { return Ok(()) };
+    let Some(own) = context.state.range() else { return Ok(()) };
+    let range = keys::data_range(context.spec.keyspace, &own.intersection(&PlacementRange { start, end: None }));
+    let mut cursor = context.overlay.cursor(ColumnFamily::Data, range);
+    let mut rows = 0;
+    let mut bytes = 0;
+    while let Some((data_key, value)) = cursor.next(&mut context.overlay)? {
+        let key = keys::placement_key(&data_key);
+        if rows == BOUND_STEP_ROWS_MAX || bytes >= STEP_BYTES_MAX {
+            usage_mut(context).uncounted = Some(Bytes::copy_from_slice(&key));
+            break;
+        }
+        rows += 1;
+        bytes += value.len() as u64;
+        usage_mut(context).add_row(&key, &Entry::decode(value)?);
+    }
+    Ok(())
+}
+
+/// Rows that may be evicted, and are no longer among the candidates.
+#[derive(Default)]
+struct Selection {
+    rows: Vec<Row>,
+    bytes: u64,
+}
+
+/// Takes the rows that expire soonest from the candidates, until they have `wanted` bytes.
+fn select(
+    context: &mut ApplyContext<'_>,
+    wanted: u64,
+    rows_max: usize,
+    own: &Footprint,
+) -> Result<Selection, StorageError> {
+    let shard = context.spec.shard;
+    let mut selection = Selection::default();
+    let mut held = Vec::new();
+    'spans: while let Some(span) = usage_mut(context).candidates.take_first() {
+        let start = keys::expiry_key(shard, span.from_ms, &span.from_key).to_vec();
+        let range = KeyRange { start, ..keys::expiry_range(shard, span.from_ms, span.until_ms) };
+        let mut cursor = context.overlay.cursor(ColumnFamily::Meta, range);
+        while let Some((index_key, _)) = cursor.next(&mut context.overlay)? {
+            let (from_ms, key) = keys::parse_expiry_key(&index_key);
+            if selection.bytes >= wanted || selection.rows.len() == rows_max || context.skips_left == 0 {
+                let rest = ExpirySpan { from_ms, from_key: Bytes::copy_from_slice(&key), until_ms: span.until_ms };
+                usage_mut(context).candidates.put_back(rest);
+                break 'spans;
+            }
+            let is_own = context.state.range().is_some_and(|range| range.contains(&key));
+            let stored = if is_own { context.stored(&key)? } else { None };
+            match stored.filter(|entry| usage_mut(context).is_evictable(entry)) {
+                Some(entry) if !is_held(context, &key, own) => {
+                    selection.bytes = selection.bytes.saturating_add(row_bytes(&key, Some(&entry)));
+                    selection.rows.push(Row { key, entry });
+                    continue;
+                }
+                // Only its expiry is needed again, and its value may be large.
+                Some(entry) => held.push(Row { key, entry: Entry { value: None, ..entry } }),
+                None => {}
+            }
+            context.skips_left -= 1;
+        }
+    }
+    keep_candidates(context, &held);
+    Ok(selection)
+}
+
+/// Whether the current command names the key, or a transaction has locked or reserved it.
+fn is_held(context: &ApplyContext<'_>, key: &Bytes, own: &Footprint) -> bool {
+    let removal = Footprint::new(Hold::Nothing, vec![(Key(Table::Data, key.clone()), true)], Vec::new());
+    own.conflicts_with(&removal)
+        || context.txns.has_locks() && context.txns.read().blocks(&removal, None, context.state.logged_time_ms)
+}
+
+fn keep_candidates(context: &mut ApplyContext<'_>, rows: &[Row]) {
+    for row in rows {
+        usage_mut(context).add_candidate(&row.key, &row.entry);
+    }
+}
+
+fn usage_mut<'a>(context: &'a mut ApplyContext<'_>) -> &'a mut Usage {
+    context.state.usage.as_mut().expect("only a shard with a bound counts and evicts")
+}
