@@ -83,7 +83,8 @@ struct Source<'a> {
 impl<'a> Source<'a> {
     /// It must be a set, or of the kind `widest`.
     fn open(view: &mut View<'_>, key: &'a Bytes, widest: Kind) -> Result<Self> {
-        let is_sorted = widest == Kind::SortedSet && view.head(key).is_some_and(|head| head.kind == Some(widest));
+        let kind = view.head_in(view.db, key).and_then(|head| head.kind);
+        let is_sorted = widest == Kind::SortedSet && kind == Some(Kind::SortedSet);
         let length = if is_sorted { view.len::<SortedSet>(key)? } else { view.len::<Set>(key)? };
         Ok(Source { key, is_sorted, length, weight: 1.0 })
     }

@@ -57,7 +57,7 @@ impl<'a> Options<'a> {
 
     /// The elements of `key` that the limit selects, in their order.
     fn select(&self, view: &mut View<'_>, key: &Bytes) -> Result<Vec<Bytes>> {
-        let kind = view.head(key).and_then(|head| head.kind);
+        let kind = view.head_in(view.db, key).and_then(|head| head.kind);
         let length = match kind {
             Some(Kind::Set) => view.len::<Set>(key)?,
             Some(Kind::SortedSet) => view.len::<SortedSet>(key)?,
@@ -167,7 +167,7 @@ fn look_up_all(view: &mut View<'_>, pattern: &[u8], elements: &[Bytes]) -> Resul
 
 /// A string, or a field of a hash. A key of another type counts as absent.
 fn look_up(view: &mut View<'_>, key: &Bytes, field: Option<&[u8]>) -> Result<Option<Bytes>> {
-    let Some(head) = view.head(key) else { return Ok(None) };
+    let Some(head) = view.head_in(view.db, key) else { return Ok(None) };
     match (head.kind, field) {
         (None, None) => view.bytes(key),
         (Some(Kind::Hash), Some(field)) => view.read(key, |hash: &Hash, pages| Ok(hash.get(pages, field)?)),
