@@ -58,6 +58,7 @@ pub mod cache;
 pub mod certificates;
 mod client;
 mod clock;
+pub mod collections;
 #[doc(hidden)]
 pub mod doctor;
 mod error;

@@ -6,6 +6,7 @@
 mod admin;
 #[cfg(test)]
 mod ap_tests;
+mod collections;
 #[cfg(test)]
 mod error_tests;
 mod kv;
@@ -21,7 +22,7 @@ use crate::{
 };
 use futures::stream::BoxStream;
 use kvorum_api::proto::{
-    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
+    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer, collections_server::CollectionsServer,
     diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
     history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
     kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
@@ -43,6 +44,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
     let watch = watch::WatchService(context.clone());
     let snapshot_reads = snapshot_reads::SnapshotReadsService(frontend.clone());
     let query = query::QueryService(context.queries.clone());
+    let collections = collections::CollectionsService(frontend.clone());
     let admin = admin::AdminService(context.clone());
     Routes::new(KvServer::new(kv::KvService(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(stream::StreamService::new(frontend.clone()))
@@ -58,6 +60,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(RestoresServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(BackupServer::new(admin.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotReadsServer::new(snapshot_reads).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(CollectionsServer::new(collections).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(SnapshotsServer::new(admin.clone()))
         .add_service(HistoryServer::new(admin.clone()))
         .add_service(IndexesServer::new(admin.clone()))

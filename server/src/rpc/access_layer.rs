@@ -63,6 +63,8 @@ const METHODS: &[(&str, Judge)] = &[
     ("Leases/RevokeLease", Judge::Handler),
     ("Leases/ListLeases", Judge::Handler),
     ("Locks/ClaimLock", Judge::Handler),
+    ("Collections/ReadCollection", Judge::Handler),
+    ("Collections/WriteCollections", Judge::Handler),
     ("Watch/Watch", Judge::Stream),
     ("TransactionWatch/WatchTransactions", Judge::Stream),
     ("ShardWatch/Follow", Judge::Subscriptions),

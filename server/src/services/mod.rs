@@ -5,6 +5,7 @@ pub mod admin;
 pub mod auth;
 pub mod backup;
 pub mod bounds;
+pub mod collections;
 mod context;
 mod describe;
 pub mod events;

@@ -57,6 +57,7 @@ const READS: &[&str] = &[
     "Sql/Select",
     "Sql/FilterRows",
     "History/KeyHistory",
+    "Collections/ReadCollection",
     "Kv/Get",
     "Kv/Scan",
     "KvStream/Exchange",
@@ -224,6 +225,14 @@ fn request(method: &str) -> Vec<u8> {
             proto::Reservation { token }.encode_to_vec()
         }
         "Locks/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
+        "Collections/ReadCollection" => {
+            proto::ReadCollectionRequest { keyspace, key, ..Default::default() }.encode_to_vec()
+        }
+        "Collections/WriteCollections" => {
+            let elements = vec![proto::CollectionElement::default()];
+            let parts = vec![proto::CollectionPart { key, r#type: "set".into(), elements, ..Default::default() }];
+            proto::WriteCollectionsRequest { keyspace, parts, ..Default::default() }.encode_to_vec()
+        }
         "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
         "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
         "Watch/Watch" => proto::WatchRequest { keyspace, key, initial: true, ..Default::default() }.encode_to_vec(),
