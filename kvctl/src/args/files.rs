@@ -34,7 +34,9 @@ pub struct Export {
 
 #[derive(Debug, Args)]
 pub struct Import {
-    /// CSV, TSV, JSON Lines, a JSON array or Parquet, also compressed with gzip or zstd; `-` reads stdin
+    /// CSV, TSV, JSON Lines, a JSON array or Parquet, also compressed with gzip or zstd; `-` reads stdin. Or a
+    /// running Redis or Valkey: `redis://[USER:PASSWORD@]HOST[:PORT][/DB]`, `rediss://` for TLS; the password can be in
+    /// KVCTL_REDIS_PASSWORD
     pub file: PathBuf,
     /// Key template: text with {column} placeholders; {{ and }} are literal braces. Not needed for `export` output
     #[arg(long, value_name = "TEMPLATE")]

@@ -168,7 +168,7 @@ pub enum Command {
     Lock(LockArgs),
     /// Campaign in a leader election, or show its leader
     Elect(Elect),
-    /// Load CSV, TSV or JSON Lines, each row as one JSON value, or what `export` wrote
+    /// Load CSV, TSV or JSON Lines, each row as one JSON value, what `export` wrote, or a running Redis
     Import(Import),
     /// Write keys and values as JSON Lines that `import` can load
     Export(Export),

@@ -4,25 +4,32 @@
 //!   {"key":"greeting","value":"hello"}
 //!   {"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}
 //!   {"key":"tags","values":["draft","rust"]}
+//!   {"key":"queue","type":"list","part":1,"total":2,"elements":["a","b"]}
 //! ```
 //!
 //! **Invariant.** Bytes round-trip exactly: as text if they are UTF-8, else as base64. Equal entries give equal lines.
 //!
 //! A counter is its decimal text. A set and siblings are `values`, all in base64 if one needs it.
 //!
+//! A collection takes one or more lines in a row, which differ only in `part` and `elements`. `total` counts the
+//! elements of all of them.
+//!
 //! Versions are not exported: an imported entry gets a new one.
 
+use super::elements;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_api::limits;
+use kvorum_api::{collection::Kind, limits};
+use kvorum_client::collections::Element;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use std::borrow::Cow;
 
 /// Maximum line length: the largest key and value with every byte JSON-escaped.
 pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY_BYTES_MAX) + 1_024;
 
-/// One entry of an export.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// One line of an export.
+#[derive(Clone, Debug, PartialEq)]
 pub struct ExportedEntry {
     pub key: Bytes,
     pub values: Values,
@@ -31,11 +38,24 @@ pub struct ExportedEntry {
 }
 
 /// What a key holds.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Values {
     One(Bytes),
     /// The elements of a set, or siblings; at least one.
     Several(Vec<Bytes>),
+    Part(CollectionPart),
+}
+
+/// Some elements of a hash, set, sorted set or list.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CollectionPart {
+    pub kind: Kind,
+    /// From 1.
+    pub number: u64,
+    /// The elements in all parts.
+    pub total: u64,
+    /// At least one.
+    pub elements: Vec<Element>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -53,6 +73,14 @@ struct Line<'a> {
     values: Option<Vec<Cow<'a, str>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     values_base64: Option<Vec<String>>,
+    #[serde(rename = "type", borrow, default, skip_serializing_if = "Option::is_none")]
+    kind: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    part: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    total: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    elements: Option<Box<RawValue>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
 }
@@ -69,6 +97,12 @@ pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
                 line.values_base64 = Some(values.iter().map(|value| BASE64_STANDARD.encode(value)).collect());
             }
         }
+        Values::Part(part) => {
+            line.kind = Some(part.kind.name().into());
+            line.part = Some(part.number);
+            line.total = Some(part.total);
+            line.elements = Some(elements::encode(part.kind, &part.elements));
+        }
     }
     serde_json::to_writer(&mut *text, &line).expect("serializing strings into a buffer cannot fail");
     text.push(b'\n');
@@ -77,7 +111,11 @@ pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
 pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
     let line: Line<'_> = serde_json::from_slice(line)
         .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
+    let part = part_of(&line)?;
     let key = decode("key", line.key, line.key_base64)?;
+    if let Some(part) = part {
+        return Ok(ExportedEntry { key, values: Values::Part(part), expires_ms: line.expires_ms });
+    }
     let has_value = line.value.is_some() || line.value_base64.is_some();
     let values = match (line.values, line.values_base64) {
         (None, None) => Values::One(decode("value", line.value, line.value_base64)?),
@@ -94,6 +132,27 @@ pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
         return Err("the list of values is empty: leave the line out".to_owned());
     }
     Ok(ExportedEntry { key, values, expires_ms: line.expires_ms })
+}
+
+/// `None` if the line is not a collection's.
+fn part_of(line: &Line<'_>) -> Result<Option<CollectionPart>, String> {
+    if line.kind.is_none() && line.part.is_none() && line.total.is_none() && line.elements.is_none() {
+        return Ok(None);
+    }
+    let has_value = line.value.is_some() || line.value_base64.is_some();
+    let has_values = line.values.is_some() || line.values_base64.is_some();
+    let (Some(name), Some(number), Some(total), Some(json), false) =
+        (&line.kind, line.part, line.total, &line.elements, has_value || has_values)
+    else {
+        let problem = "a collection's line has type, part, total and elements, and no value; rows of another kind \
+                       need --key";
+        return Err(problem.to_owned());
+    };
+    let kind = Kind::from_name(name).ok_or_else(|| format!("type: {name:.40} is not hash, set, zset or list"))?;
+    if number == 0 {
+        return Err("part: the first part is 1, not 0".to_owned());
+    }
+    Ok(Some(CollectionPart { kind, number, total, elements: elements::decode(kind, json)? }))
 }
 
 fn encode(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<Cow<'_, str>>) {
@@ -150,6 +209,29 @@ mod tests {
     }
 
     #[test]
+    fn collection_golden_bytes() {
+        let element =
+            |name: &'static [u8], value: &'static str, score| Element { name: name.into(), value: value.into(), score };
+        let scores = vec![element(b"a", "", f64::NEG_INFINITY), element(b"b", "", 0.1 + 0.2)];
+        let lines = [
+            (Kind::List, vec![element(b"", "", 0.0), element(b"\x80", "", 0.0)], r#"["",{"base64":"gA=="}]"#),
+            (Kind::Set, vec![element(b"a", "", 0.0)], r#"["a"]"#),
+            (Kind::Hash, vec![element(b"\x80", "v", 0.0)], r#"[[{"base64":"gA=="},"v"]]"#),
+            (Kind::SortedSet, scores, r#"[["a","-inf"],["b",0.30000000000000004]]"#),
+        ];
+        for (kind, elements, json) in lines {
+            let values = Values::Part(CollectionPart { kind, number: 2, total: 9, elements });
+            let entry = ExportedEntry { key: "k".into(), values, expires_ms: Some(5) };
+            let mut text = Vec::new();
+            push(&mut text, &entry);
+            let expected =
+                format!(r#"{{"key":"k","type":"{kind}","part":2,"total":9,"elements":{json},"expires_ms":5}}"#);
+            assert_eq!(String::from_utf8_lossy(&text), expected + "\n");
+            assert_eq!(parse(&text), Ok(entry));
+        }
+    }
+
+    #[test]
     fn invalid_lines_are_rejected() {
         let lines = [
             r#"{"key":"a"}"#,
@@ -163,6 +245,12 @@ mod tests {
             r#"{"key":"a","value":"b","values":["b"]}"#,
             r#"{"key":"a","values":["b"],"values_base64":["YQ=="]}"#,
             r#"{"key":"a","values_base64":["?"]}"#,
+            r#"{"key":"a","type":"list","value":"b"}"#,
+            r#"{"key":"a","type":"stream","part":1,"total":1,"elements":["b"]}"#,
+            r#"{"key":"a","type":"list","part":0,"total":1,"elements":["b"]}"#,
+            r#"{"key":"a","type":"list","part":1,"total":1,"elements":[]}"#,
+            r#"{"key":"a","type":"hash","part":1,"total":1,"elements":["b"]}"#,
+            r#"{"key":"a","type":"zset","part":1,"total":1,"elements":[["b","nan"]]}"#,
             r#"["a","b"]"#,
             "a,b",
         ];

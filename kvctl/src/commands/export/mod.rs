@@ -6,10 +6,13 @@
 //! **Invariant.** `import` restores the entries unchanged. An interrupted export to a file resumes after the last
 //! checkpointed row. The result equals an uninterrupted export if its snapshot lasted until then.
 
+mod collection;
+mod elements;
 pub mod line;
 pub mod sidecar;
 mod sink;
 mod source;
+pub mod spool;
 
 use super::{keyspace::target, snapshot};
 use crate::{
@@ -21,6 +24,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use collection::ExportRow;
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
 use kvorum_api::{
     proto::KeyspaceDescription,
@@ -73,7 +77,7 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     let started = Instant::now();
     // The file is not touched until the cluster has responded.
     let mut source = Source::new(&client, globals, &export, &keyspace);
-    match source.start(&keyspace, start).await {
+    match source.start(start).await {
         Err(error) if is_continued && snapshot::has_ended(&error) => {
             return Err(cannot_continue(&export, error.into()));
         }
@@ -184,9 +188,15 @@ async fn copy(
         if source.scope().snapshot.is_none() {
             sink.forget_snapshot();
         }
-        let Some(entry) = next else { break };
-        let values = if entry.values.is_empty() { Values::One(entry.value) } else { Values::Several(entry.values) };
-        sink.push(&ExportedEntry { key: entry.key, values, expires_ms: entry.expires_ms })?;
+        match next {
+            None => break,
+            Some(ExportRow::Collection(collection)) => sink.push_collection(&collection)?,
+            Some(ExportRow::Plain(entry)) => {
+                let values =
+                    if entry.values.is_empty() { Values::One(entry.value) } else { Values::Several(entry.values) };
+                sink.push(&ExportedEntry { key: entry.key, values, expires_ms: entry.expires_ms })?;
+            }
+        }
         rows += 1;
         if rows.is_multiple_of(PROGRESS_EVERY) {
             bar.set_message(format!("{} rows", HumanCount(rows)));

@@ -1,10 +1,11 @@
 //! Export output: stdout, or a plain or gzipped file written in checkpointed parts.
 //!
 //! **Invariant.** A checkpoint records a file length that ends on a whole row (and a whole gzip member). Parts end at
-//! fixed row numbers, so a resumed export has the same bytes as an uninterrupted one.
+//! fixed row numbers and after large collections, so a resumed export has the same bytes as an uninterrupted one.
 
 use super::{
-    line::{ExportedEntry, push},
+    collection::WholeCollection,
+    line::{CollectionPart, ExportedEntry, Values, push},
     sidecar::Sidecar,
 };
 use crate::output::Stdout;
@@ -20,6 +21,9 @@ use std::{
 
 /// Rows per part.
 pub const PART_ROWS: u64 = 4_096;
+
+/// Elements in one line of a collection.
+const LINE_ELEMENTS_MAX: usize = 1_000;
 
 /// Approximate size of one write to the file.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -114,9 +118,22 @@ impl PartWriter {
 
     fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
         push(&mut self.text, entry);
+        self.end_row(&entry.key, false)
+    }
+
+    /// Writes one of the lines of a row.
+    fn push_line(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
+        push(&mut self.text, entry);
+        if self.text.len() >= BUFFER_BYTES {
+            self.flush_buffer()?;
+        }
+        Ok(())
+    }
+
+    fn end_row(&mut self, key: &[u8], is_large: bool) -> anyhow::Result<()> {
         self.rows += 1;
-        self.last_key = Some(BASE64_STANDARD.encode(&entry.key));
-        if self.rows.is_multiple_of(PART_ROWS) {
+        self.last_key = Some(BASE64_STANDARD.encode(key));
+        if is_large || self.rows.is_multiple_of(PART_ROWS) {
             self.end_part()?;
         } else if self.text.len() >= BUFFER_BYTES {
             self.flush_buffer()?;
@@ -171,6 +188,28 @@ impl Sink {
         }
     }
 
+    /// Writes the lines of a collection, which count as one row.
+    pub fn push_collection(&mut self, collection: &WholeCollection) -> anyhow::Result<()> {
+        let WholeCollection { key, expires_ms, elements: spool } = collection;
+        let mut number = 0;
+        for index in 0..spool.part_count() {
+            for elements in spool.part(index)?.chunks(LINE_ELEMENTS_MAX) {
+                number += 1;
+                let part =
+                    CollectionPart { kind: spool.kind, number, total: spool.count(), elements: elements.to_vec() };
+                let entry = ExportedEntry { key: key.clone(), values: Values::Part(part), expires_ms: *expires_ms };
+                match self {
+                    Sink::Stdout(_) => self.push(&entry)?,
+                    Sink::File(writer) => writer.push_line(&entry)?,
+                }
+            }
+        }
+        match self {
+            Sink::Stdout(_) => Ok(()),
+            Sink::File(writer) => writer.end_row(key, spool.part_count() > 1),
+        }
+    }
+
     /// Makes the later checkpoints name no snapshot.
     pub fn forget_snapshot(&mut self) {
         if let Sink::File(writer) = self {
@@ -201,7 +240,6 @@ impl Sink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::export::line::Values;
     use flate2::bufread::MultiGzDecoder;
     use std::io::Read as _;
     use tempfile::TempDir;

@@ -4,6 +4,7 @@
 //! began, and in a CP keyspace they are of one moment; or a warning says from which key on that may not hold. A moment
 //! that the command line asks for is never given up.
 
+use super::collection::{ExportRow, RowReader};
 use crate::{
     TIMEOUT_DEFAULT,
     args::{Export, Globals, parse},
@@ -13,9 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::proto::KeyspaceDescription;
-use kvorum_client::{
-    Client, ClientError, Entry, FailureKind, ReadAt, ReadLevel, ReadScope, Scan, ScanStream, SnapshotId,
-};
+use kvorum_client::{Client, ClientError, FailureKind, ReadAt, ReadLevel, ReadScope, Scan, ScanStream, SnapshotId};
 
 /// How the next scan is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +54,7 @@ pub struct Source<'a> {
     client: &'a Client,
     globals: &'a Globals,
     export: &'a Export,
+    keyspace: &'a KeyspaceDescription,
     attempt: Attempt,
     moment: Moment,
     /// Why the default snapshot was given up, until a scan of the present has started.
@@ -80,7 +80,12 @@ fn raised_level(keyspace: &KeyspaceDescription) -> Option<ReadLevel> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(client: &'a Client, globals: &'a Globals, export: &'a Export, keyspace: &KeyspaceDescription) -> Self {
+    pub fn new(
+        client: &'a Client,
+        globals: &'a Globals,
+        export: &'a Export,
+        keyspace: &'a KeyspaceDescription,
+    ) -> Self {
         let attempt = match raised_level(keyspace) {
             Some(level) if globals.level.is_none() => Attempt::Raised(level),
             Some(_) | None => Attempt::AsGiven,
@@ -89,6 +94,7 @@ impl<'a> Source<'a> {
             client,
             globals,
             export,
+            keyspace,
             attempt,
             moment: Moment::Present,
             snapshot_failure: None,
@@ -101,7 +107,8 @@ impl<'a> Source<'a> {
     }
 
     /// Chooses the moment, and returns once the cluster has responded.
-    pub async fn start(&mut self, keyspace: &KeyspaceDescription, start: Start) -> Result<(), ClientError> {
+    pub async fn start(&mut self, start: Start) -> Result<(), ClientError> {
+        let keyspace = self.keyspace;
         self.after = start.after;
         let is_linearizable = self.globals.level.is_none_or(|level| level == ReadLevel::Linearizable);
         match (start.requested, start.snapshot) {
@@ -152,17 +159,30 @@ impl<'a> Source<'a> {
         self.after.as_ref().map_or("the rows".to_owned(), |key| format!("the rows after {}", escaped(key)))
     }
 
-    /// The next entry; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
+    /// The next row; `None` at the end. If the scan has to start again, so has a collection that was being read.
+    pub async fn next(&mut self) -> anyhow::Result<Option<ExportRow>> {
+        let reader = RowReader { client: self.client, globals: self.globals, keyspace: self.keyspace };
         while let Some(stream) = &mut self.stream {
             let next = stream.next().await;
             self.may_have_leased |= stream.may_have_leased();
             match next {
                 Ok(None) => break,
                 Ok(Some(entry)) => {
-                    self.after = Some(entry.key.clone());
-                    self.has_progressed = true;
-                    return Ok(Some(entry));
+                    let key = entry.key.clone();
+                    match reader.read(entry, self.scope.snapshot.as_ref()).await {
+                        Ok(row) => {
+                            self.after = Some(key);
+                            self.has_progressed = true;
+                            if row.is_some() {
+                                return Ok(row);
+                            }
+                            continue;
+                        }
+                        Err(error) if self.is_default_snapshot_lost(error.downcast_ref()) => {
+                            self.give_up_snapshot(format!("{error:#}"));
+                        }
+                        Err(error) => return Err(error),
+                    }
                 }
                 Err(error) => self.choose_next_attempt(error)?,
             }
@@ -205,19 +225,26 @@ impl<'a> Source<'a> {
         scan
     }
 
+    /// Whether the export can go on in the present after this error.
+    fn is_default_snapshot_lost(&self, error: Option<&ClientError>) -> bool {
+        let Some(error) = error else { return false };
+        let is_unavailable = error.failure().is_some_and(|failure| failure.kind == FailureKind::Unavailable);
+        matches!(self.moment, Moment::Default(_)) && (is_unavailable || snapshot::has_ended(error))
+    }
+
+    fn give_up_snapshot(&mut self, cause: String) {
+        self.moment = Moment::Present;
+        self.snapshot_failure = Some(cause);
+    }
+
     /// Decides how to go on after a failed scan, or returns its error.
     fn choose_next_attempt(&mut self, error: ClientError) -> Result<(), ClientError> {
-        let unavailable = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable);
-        match self.moment {
-            Moment::Present => {}
-            Moment::Default(_) if unavailable.is_some() || snapshot::has_ended(&error) => {
-                self.moment = Moment::Present;
-                self.snapshot_failure = Some(error.to_string());
-                return Ok(());
-            }
-            Moment::Default(_) | Moment::Requested(_) => return Err(error),
+        if self.is_default_snapshot_lost(Some(&error)) {
+            self.give_up_snapshot(error.to_string());
+            return Ok(());
         }
-        let Some(failure) = unavailable else { return Err(error) };
+        let unavailable = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable);
+        let (Moment::Present, Some(failure)) = (&self.moment, unavailable) else { return Err(error) };
         let lacks_majority = matches!(failure.reason.as_str(), "NO_QUORUM" | "NOT_LEADER");
         self.attempt = match self.attempt {
             Attempt::AsGiven => return Err(error),

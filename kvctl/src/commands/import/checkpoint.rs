@@ -6,17 +6,21 @@
 //! ```
 //!
 //! **Invariant.** The checkpoint never covers a row without an outcome. A resumed import resends puts in file order, so
-//! the last row of a key still wins.
+//! the last row of a key still wins. A collection is one row, so a half-written one is written again from its start.
 
 use super::rows::{Chunk, Row};
 use crate::{
     commands::export::sidecar::Sidecar,
     exit::{Usage, print_stderr},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::Crc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Format version of the checkpoint.
@@ -43,6 +47,9 @@ struct CheckpointFile {
     /// Bytes of the file.
     file_bytes: u64,
     mark: ImportPosition,
+    /// The keys, in base64, of collections that `--if-absent` has begun to write.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unfinished: BTreeSet<String>,
 }
 
 /// What is imported. Resuming requires the same scope.
@@ -58,6 +65,8 @@ pub struct Scope {
 pub struct Checkpointer {
     sidecar: Option<(Sidecar, Scope)>,
     state: Mutex<State>,
+    /// Held while the file is written, which the reader and the lanes do.
+    saving: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -65,13 +74,40 @@ struct State {
     window: Window,
     last_saved: Option<(Instant, ImportPosition)>,
     is_broken: bool,
+    unfinished: BTreeSet<String>,
 }
 
 impl Checkpointer {
     /// Starts at `from`. Without a sidecar no checkpoints are saved.
     pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: ImportPosition) -> Self {
-        let state = State { window: Window::begin(from), last_saved: None, is_broken: false };
-        Checkpointer { sidecar, state: Mutex::new(state) }
+        let state =
+            State { window: Window::begin(from), last_saved: None, is_broken: false, unfinished: BTreeSet::new() };
+        Checkpointer { sidecar, state: Mutex::new(state), saving: Mutex::new(()) }
+    }
+
+    /// Takes over the unfinished collections of an interrupted import, if its checkpoint has this scope.
+    pub fn inherit_unfinished(&self) {
+        let Some((sidecar, scope)) = &self.sidecar else { return };
+        if let Ok(Some(saved)) = sidecar.read::<CheckpointFile>()
+            && saved.keyspace_id == scope.keyspace_id
+            && saved.file_bytes == scope.file_bytes
+        {
+            self.state.lock().unfinished = saved.unfinished;
+        }
+    }
+
+    /// Durably notes that a key is about to hold a part of its collection. Blocks on disk I/O.
+    pub fn begin_collection(&self, key: &[u8]) {
+        self.state.lock().unfinished.insert(BASE64_STANDARD.encode(key));
+        self.save();
+    }
+
+    pub fn is_unfinished(&self, key: &[u8]) -> bool {
+        self.state.lock().unfinished.contains(&BASE64_STANDARD.encode(key))
+    }
+
+    pub fn end_collection(&self, key: &[u8]) {
+        self.state.lock().unfinished.remove(&BASE64_STANDARD.encode(key));
     }
 
     /// Loads the position of an interrupted import.
@@ -126,15 +162,17 @@ impl Checkpointer {
     /// Saves a checkpoint. After a failure it warns once, and the import continues without checkpoints.
     pub fn save(&self) {
         let Some((sidecar, scope)) = &self.sidecar else { return };
-        let (mark, is_broken) = {
-            let state = self.state.lock();
-            (state.window.done, state.is_broken)
-        };
-        if mark.rows == 0 || is_broken {
+        let _saving = self.saving.lock();
+        let state = self.state.lock();
+        let mark = state.window.done;
+        let unfinished = state.unfinished.clone();
+        if (mark.rows == 0 && unfinished.is_empty()) || state.is_broken {
             return;
         }
+        drop(state);
         let Scope { keyspace, keyspace_id, file_bytes } = scope.clone();
-        let written = sidecar.write(&CheckpointFile { format: FORMAT, keyspace, keyspace_id, file_bytes, mark });
+        let written =
+            sidecar.write(&CheckpointFile { format: FORMAT, keyspace, keyspace_id, file_bytes, mark, unfinished });
         let mut state = self.state.lock();
         state.last_saved = Some((Instant::now(), mark));
         if let Err(error) = written {
@@ -166,6 +204,10 @@ impl Checksum {
             for part in [&row.key, &row.value].into_iter().chain(&row.values) {
                 self.0.update(&(part.len() as u64).to_be_bytes());
                 self.0.update(part);
+            }
+            if let Some(collection) = &row.collection {
+                self.0.update(&[collection.elements.kind as u8]);
+                self.0.update(&collection.elements.checksum().to_be_bytes());
             }
         }
         for bad in &chunk.bad {

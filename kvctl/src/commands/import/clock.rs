@@ -21,11 +21,21 @@ impl Clock {
         Clock(client, OnceCell::new())
     }
 
+    async fn reading(&self) -> Result<&Reading, ClientError> {
+        self.1.get_or_try_init(|| Box::pin(read(&self.0))).await
+    }
+
+    /// The cluster's time in Unix milliseconds.
+    pub async fn now_ms(&self) -> Result<u64, ClientError> {
+        let reading = self.reading().await?;
+        let elapsed_ms = u64::try_from(reading.taken.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(reading.cluster_ms.saturating_add(elapsed_ms))
+    }
+
     /// The expiry to write an entry with; `None` if it has expired.
     pub async fn expiry(&self, expires_ms: u64) -> Result<Option<Expiry>, ClientError> {
-        let reading = self.1.get_or_try_init(|| Box::pin(read(&self.0))).await?;
-        let elapsed_ms = u64::try_from(reading.taken.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(match expires_ms.saturating_sub(reading.cluster_ms.saturating_add(elapsed_ms)) {
+        let reading = self.reading().await?;
+        Ok(match expires_ms.saturating_sub(self.now_ms().await?) {
             0 => None,
             _ if reading.takes_unix_time => Some(Expiry::At(expires_ms)),
             remaining_ms => Some(Expiry::After(remaining_ms)),

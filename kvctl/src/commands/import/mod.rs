@@ -1,4 +1,4 @@
-//! `kvctl import`: loads a file's rows as JSON values, or restores the output of `export`.
+//! `kvctl import`: loads a file's rows as JSON values, restores the output of `export`, or copies a Redis.
 //!
 //! ```text
 //!   file ─▶ reader ─▶ rows ─▶ key + value ─▶ lane of the key ─▶ rows of one shard ─▶ put, put, put … in one request
@@ -10,10 +10,13 @@
 //! outcome before it sends more. So the last row of a key wins, whatever is retried. Memory is bounded by lanes × batch
 //! size, not by the file.
 
+mod assembly;
 mod checkpoint;
 mod clock;
+mod collection;
 mod crdt;
 mod duplicates;
+mod from_redis;
 mod report;
 mod rows;
 mod shard_grouping;
@@ -38,19 +41,28 @@ use clock::Clock;
 use indicatif::HumanCount;
 use kvorum_api::{MergeRule, proto::KeyspaceDescription};
 use kvorum_client::Client;
-use report::Report;
+use report::{Input, Report};
 use rows::{Chunk, Rows};
 use shard_grouping::ShardGrouping;
 use std::{path::Path, process::ExitCode, sync::Arc};
-use tokio::{signal::ctrl_c, sync::mpsc};
+use tokio::{
+    signal::ctrl_c,
+    sync::{Semaphore, mpsc},
+};
 use workers::{ImportContext, Lanes, WriteMode};
 
 /// Parsed chunks waiting for lanes.
 const CHUNKS_WAITING_MAX: usize = 2;
 
+/// With `--if-absent` each collection is a request. Below the client's per-node in-flight limit.
+const COLLECTION_REQUESTS_MAX: usize = 128;
+
 pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::Result<ExitCode> {
     if let Some(path) = &import.errors {
         overwrite::check("--errors", path, &import.file, b"{\"line\":")?;
+    }
+    if let Some(url) = from_redis::url_of(&import.file) {
+        return Box::pin(from_redis::run(globals, output, &import, url)).await;
     }
     let mut rows = Rows::open(&import)?;
     // A checkpoint lies beside its file, where a glob would match it.
@@ -62,33 +74,79 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         )
         .into());
     }
-    let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
-    let client = client(globals, TIMEOUT_LONG)?;
-    let described = describe(&client, &globals.keyspace).await;
-    rows.set_merge_rule(rule_of(described.as_ref()));
-    let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, described.as_ref())?;
-    let context = Arc::new(ImportContext {
-        keyspace: client.keyspace(&globals.keyspace),
-        grouping: ShardGrouping::of(described.as_ref()),
-        report: report.clone(),
-        checkpointer: checkpointer.clone(),
-        clock: Clock::new(client.clone()),
-        batch_rows: usize::from(import.batch),
-        mode: write_mode(&client, globals, &import, described.as_ref())?,
-        is_if_absent: import.if_absent,
-    });
-
+    let input = Input::File { bytes_total: rows.reader.bytes_total(), bytes_read: rows.reader.bytes_read() };
+    let report = Report::start(output, input, import.errors.as_deref())?;
+    let target = Target::find(globals).await?;
+    rows.set_merge_rule(rule_of(target.described.as_ref()));
+    let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, target.described.as_ref())?;
+    let context = target.context(globals, &import, report, checkpointer.clone())?;
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
-    let reader = {
-        let checkpointer = checkpointer.clone();
-        let name = name_of(&import.file);
-        tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name))
+    let name = name_of(&import.file);
+    let reader = tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name));
+    load(&context, &import, output, parsed, async { reader.await? }).await
+}
+
+/// The keyspace that is written.
+struct Target {
+    client: Client,
+    described: Option<KeyspaceDescription>,
+}
+
+impl Target {
+    async fn find(globals: &Globals) -> anyhow::Result<Target> {
+        let client = client(globals, TIMEOUT_LONG)?;
+        let described = describe(&client, &globals.keyspace).await;
+        Ok(Target { client, described })
+    }
+
+    fn context(
+        &self,
+        globals: &Globals,
+        import: &Import,
+        report: Report,
+        checkpointer: Arc<Checkpointer>,
+    ) -> Result<Arc<ImportContext>, Usage> {
+        Ok(Arc::new(ImportContext {
+            keyspace: self.client.keyspace(&globals.keyspace),
+            grouping: ShardGrouping::of(self.described.as_ref()),
+            report,
+            checkpointer,
+            clock: Clock::new(self.client.clone()),
+            batch_rows: usize::from(import.batch),
+            mode: write_mode(&self.client, globals, import, self.described.as_ref())?,
+            is_if_absent: import.if_absent,
+            collection_permits: Semaphore::new(COLLECTION_REQUESTS_MAX),
+        }))
+    }
+}
+
+/// Stores the chunks, prints the summary and chooses the exit code. `reader` is the outcome of the task that sends the
+/// chunks, which ends once their receiver is dropped.
+async fn load(
+    context: &Arc<ImportContext>,
+    import: &Import,
+    output: &Output,
+    parsed: mpsc::Receiver<Chunk>,
+    reader: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<ExitCode> {
+    let checkpointer = &context.checkpointer;
+    let mut lanes = Lanes::start(context, import.concurrency);
+    let mut is_interrupted = feed(parsed, &mut lanes, &context.report).await?;
+    let sent = if is_interrupted {
+        stop(lanes).await?
+    } else {
+        // The last rows may be large collections, which take a while.
+        tokio::select! {
+            sent = lanes.finish() => sent,
+            signal = ctrl_c() => {
+                signal.context("cannot listen for Ctrl-C")?;
+                is_interrupted = true;
+                Ok(())
+            }
+        }
     };
-    let mut lanes = Lanes::start(&context, import.concurrency);
-    let is_interrupted = feed(parsed, &mut lanes, &report).await?;
-    let sent = if is_interrupted { stop(lanes).await? } else { lanes.finish().await };
-    let read = reader.await?;
-    let summary = report.finish()?;
+    let read = reader.await;
+    let summary = context.report.finish()?;
     summary.print(output)?;
     if is_interrupted || sent.is_err() || read.is_err() {
         checkpointer.save();
@@ -96,7 +154,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         if checkpointer.can_resume() && checkpointer.completed().rows > 0 {
             print_stderr(&format!("{completed} rows are done: repeat the command with --resume to continue"));
         } else if is_interrupted {
-            print_stderr("interrupted: importing the file again is safe");
+            print_stderr("interrupted: repeating the import is safe");
         }
     }
     sent?;
@@ -178,11 +236,15 @@ fn open_checkpointer(
             0 => print_stderr("no checkpoint to resume from: starting with the first row"),
             rows => print_stderr(&format!("resuming after {} rows", HumanCount(rows))),
         }
-    } else {
-        // An earlier import's checkpoint does not apply to this one.
-        sidecar.remove()?;
     }
-    Ok((Arc::new(Checkpointer::begin(Some((sidecar, scope)), from)), from))
+    let checkpointer = Checkpointer::begin(Some((sidecar, scope)), from);
+    checkpointer.inherit_unfinished();
+    if !import.resume {
+        // An earlier import's position does not apply to this one.
+        checkpointer.remove()?;
+        checkpointer.save();
+    }
+    Ok((Arc::new(checkpointer), from))
 }
 
 /// Feeds rows to the lanes until the input ends or a lane fails. Returns `true` on Ctrl-C.

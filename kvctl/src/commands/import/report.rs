@@ -5,10 +5,14 @@ use super::{
     is_json,
     rows::{Bad, Chunk, Row},
 };
-use crate::{commands::analytics::warn, exit::print_stderr, output::Output, overwrite};
+use crate::{
+    commands::analytics::warn,
+    exit::print_stderr,
+    output::{Output, escaped},
+    overwrite,
+};
 use anyhow::Context as _;
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use kvorum_analytics::reader::Reader;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::{
@@ -26,9 +30,17 @@ use tokio::time::Instant;
 /// Rejected rows that are shown; the rest is counted.
 const SHOWN_MAX: u64 = 10;
 
+/// What an import reads, for its progress and for naming a row.
+pub enum Input {
+    /// Rows are named by their line.
+    File { bytes_total: Option<u64>, bytes_read: Arc<AtomicU64> },
+    /// Rows are named by their key.
+    Redis { keys: u64 },
+}
+
 pub struct Report {
     bar: ProgressBar,
-    bytes_read: Arc<AtomicU64>,
+    input: Input,
     started: Instant,
     rows: AtomicU64,
     imported: AtomicU64,
@@ -63,14 +75,15 @@ pub struct Summary {
 }
 
 impl Report {
-    pub fn start(output: &Output, reader: &Reader, errors: Option<&Path>) -> anyhow::Result<Self> {
+    pub fn start(output: &Output, input: Input, errors: Option<&Path>) -> anyhow::Result<Self> {
         // Hidden where stderr is no terminal.
         let target = if output.quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-        let bar = ProgressBar::with_draw_target(reader.bytes_total(), target);
-        let template = match reader.bytes_total() {
-            Some(_) => "{msg} {wide_bar} {percent}% {bytes_per_sec} {eta}",
-            None => "{msg} {spinner} {bytes} {bytes_per_sec}",
+        let (total, template) = match &input {
+            Input::File { bytes_total: None, .. } => (None, "{msg} {spinner} {bytes} {bytes_per_sec}"),
+            Input::File { bytes_total, .. } => (*bytes_total, "{msg} {wide_bar} {percent}% {bytes_per_sec} {eta}"),
+            Input::Redis { keys } => (Some(*keys), "{msg} {wide_bar} {percent}% {eta}"),
         };
+        let bar = ProgressBar::with_draw_target(total, target);
         bar.set_style(ProgressStyle::with_template(template).context("progress bar")?);
         let create = |path| {
             if overwrite::is_stream(path) { File::options().append(true).open(path) } else { File::create(path) }
@@ -79,7 +92,7 @@ impl Report {
         let file = file.transpose()?.map(BufWriter::new);
         Ok(Report {
             bar,
-            bytes_read: reader.bytes_read(),
+            input,
             started: Instant::now(),
             rows: AtomicU64::new(0),
             imported: AtomicU64::new(0),
@@ -95,7 +108,14 @@ impl Report {
     pub fn read(&self, chunk: &Chunk) {
         self.rows.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         self.rejected(chunk.bad.iter().cloned());
-        self.bar.set_position(self.bytes_read.load(Ordering::Relaxed));
+        self.bar.set_position(match &self.input {
+            Input::File { bytes_read, .. } => bytes_read.load(Ordering::Relaxed),
+            Input::Redis { .. } => self.rows.load(Ordering::Relaxed),
+        });
+    }
+
+    pub fn warn(&self, text: &str) {
+        self.bar.suspend(|| warn(text));
     }
 
     /// Counts rows that were stored durably.
@@ -118,13 +138,26 @@ impl Report {
         self.existed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Reports rejected rows.
-    pub fn rejected(&self, bad: impl IntoIterator<Item = Bad>) {
+    /// Reports a row that the cluster does not take.
+    pub fn rejected_row(&self, row: &Row, problem: String) {
+        let text = if row.collection.is_some() || matches!(self.input, Input::Redis { .. }) {
+            escaped(&row.key)
+        } else {
+            String::from_utf8_lossy(row.values.first().unwrap_or(&row.value)).chars().take(200).collect()
+        };
+        self.rejected([Bad { line: row.line, problem, text }]);
+    }
+
+    fn rejected(&self, bad: impl IntoIterator<Item = Bad>) {
         let mut rejections = self.rejections.lock();
         for bad in bad {
             rejections.count += 1;
             if rejections.count <= SHOWN_MAX {
-                self.bar.suspend(|| print_stderr(&format!("line {}: {}", bad.line, bad.problem)));
+                let name = match self.input {
+                    Input::File { .. } => format!("line {}", bad.line),
+                    Input::Redis { .. } => format!("key \"{:.200}\"", bad.text),
+                };
+                self.bar.suspend(|| print_stderr(&format!("{name}: {}", bad.problem)));
             }
             let line = json!({ "line": bad.line, "problem": bad.problem, "text": bad.text });
             if let Some(file) = &mut rejections.file

@@ -3,12 +3,18 @@
 //! **Invariant.** A row that cannot be read is a [`Bad`] row with its line number; the rows after it are read. Only an
 //! input that cannot be read on (a broken disk, a cut gzip, a quote left open) ends the import, and reports where.
 
-use super::template::Template;
+use super::{
+    assembly::{Assembly, PartLine},
+    template::Template,
+};
 use crate::{
     args::Import,
     commands::{
         analytics::{read_error, warn},
-        export::line::{ExportedEntry, LINE_BYTES_MAX, Values, parse},
+        export::{
+            line::{ExportedEntry, LINE_BYTES_MAX, Values, parse},
+            spool::Spool,
+        },
     },
     exit::Usage,
     output::escaped,
@@ -16,7 +22,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_analytics::reader::{Cells, ColumnType, Format, ReadError, Reader, Record, for_each_field};
 use kvorum_api::MergeRule;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// Rows of one chunk.
 const CHUNK_ROWS_MAX: usize = 512;
@@ -28,24 +34,53 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 const SHOWN_CHARS_MAX: usize = 200;
 
 /// A row to be stored.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Row {
+    /// Its first line; for a key from Redis, its number in the scan.
     pub line: u64,
     pub key: Bytes,
-    /// Empty if the row has `values`.
+    /// Empty if the row has `values` or a collection.
     pub value: Bytes,
     /// For a keyspace of sets or siblings; else empty.
     pub values: Vec<Bytes>,
+    pub collection: Option<Arc<RowCollection>>,
     /// Unix milliseconds at which it goes; `None` = it stays.
     pub expires_ms: Option<u64>,
     /// The chunk it came in.
     pub chunk: u64,
 }
 
+/// The hash, set, sorted set or list of a row.
+#[derive(Debug)]
+pub struct RowCollection {
+    /// Redis may return an element twice.
+    pub elements: Spool,
+    /// The number of distinct elements, or of all in a list; `None` if the source changed while it was read.
+    pub total: Option<u64>,
+}
+
 impl Row {
-    /// The size of its key and values.
+    pub fn new(line: u64, key: Bytes, value: Bytes) -> Row {
+        Row { line, key, value, values: Vec::new(), collection: None, expires_ms: None, chunk: 0 }
+    }
+
+    /// The size of its key, values and elements.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.value.len() + self.values.iter().map(Bytes::len).sum::<usize>()
+        let elements = self.collection.as_ref().map_or(0, |collection| collection.elements.bytes());
+        self.key.len() + self.value.len() + self.values.iter().map(Bytes::len).sum::<usize>() + elements
+    }
+
+    /// What it counts towards the size of a chunk, a load or a request.
+    pub fn weight(&self) -> usize {
+        match &self.collection {
+            Some(collection) => self.key.len() + collection.elements.weight(),
+            None => self.bytes(),
+        }
+    }
+
+    /// Its collection, if that takes more than one request.
+    pub fn large_collection(&self) -> Option<&RowCollection> {
+        self.collection.as_deref().filter(|collection| collection.elements.part_count() > 1)
     }
 }
 
@@ -68,9 +103,20 @@ pub struct Bad {
 pub struct Chunk {
     pub rows: Vec<Row>,
     pub bad: Vec<Bad>,
+    /// Of the rows.
+    weight: usize,
 }
 
 impl Chunk {
+    pub fn push(&mut self, row: Row) {
+        self.weight += row.weight();
+        self.rows.push(row);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.len() >= CHUNK_ROWS_MAX || self.weight >= CHUNK_BYTES_MAX
+    }
+
     pub fn len(&self) -> usize {
         self.rows.len() + self.bad.len()
     }
@@ -81,8 +127,15 @@ pub struct Rows {
     pub reader: Reader,
     path: PathBuf,
     encoder: Encoder,
+    assembly: Assembly,
     /// Ends the reading after the rows before it.
     error: Option<ReadError>,
+}
+
+/// What a record holds.
+enum Parsed {
+    Row(Row),
+    Part(PartLine),
 }
 
 /// Makes the key and the value of a record.
@@ -152,7 +205,7 @@ impl Rows {
         }
         let columns = names.into_iter().map(|name| format!("{}:", serde_json::Value::from(name))).zip(types).collect();
         let encoder = Encoder { template, places, columns, nulls: options.nulls, rule: MergeRule::Lww };
-        Ok(Rows { reader, path, encoder, error: None })
+        Ok(Rows { reader, path, encoder, assembly: Assembly::default(), error: None })
     }
 
     /// Sets the merge rule that the lines of an export must fit.
@@ -163,15 +216,18 @@ impl Rows {
     /// The next rows; `None` at the end.
     pub fn next_chunk(&mut self) -> anyhow::Result<Option<Chunk>> {
         let mut chunk = Chunk::default();
-        let mut bytes = 0;
-        while chunk.len() < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX && self.error.is_none() {
+        while !chunk.is_full() && self.error.is_none() {
             match self.reader.next_record().map(|found| found.map(|(line, record)| self.encoder.row(line, record))) {
-                Ok(Some(Ok(row))) => {
-                    bytes += row.bytes();
-                    chunk.rows.push(row);
+                Ok(Some(Ok(Parsed::Row(row)))) => {
+                    self.assembly.end(&mut chunk);
+                    chunk.push(row);
                 }
+                Ok(Some(Ok(Parsed::Part(part)))) => self.assembly.add(part, &mut chunk)?,
                 Ok(Some(Err(bad))) => chunk.bad.push(bad),
-                Ok(None) => break,
+                Ok(None) => {
+                    self.assembly.end(&mut chunk);
+                    break;
+                }
                 Err(error) => self.error = Some(error),
             }
         }
@@ -189,9 +245,9 @@ impl Rows {
 }
 
 impl Encoder {
-    fn row(&self, line: u64, record: Record<'_>) -> Result<Row, Bad> {
+    fn row(&self, line: u64, record: Record<'_>) -> Result<Parsed, Bad> {
         let bad = |problem, text: &str| Bad { line, problem, text: text.chars().take(SHOWN_CHARS_MAX).collect() };
-        let row = |key, value| Row { line, key, value, values: Vec::new(), expires_ms: None, chunk: 0 };
+        let row = |key, value| Parsed::Row(Row::new(line, key, value));
         match (record, &self.template) {
             (Record::Cells(cells), Some(template)) => match self.key_of_cells(template, cells) {
                 Ok(key) => Ok(row(key.into(), self.value_of(cells))),
@@ -214,21 +270,17 @@ impl Encoder {
     }
 
     /// Fits a line of an export to the keyspace's merge rule.
-    fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Row, String> {
+    fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Parsed, String> {
         let rule = self.rule;
-        if rule != MergeRule::Lww && entry.expires_ms.is_some() {
+        if rule != MergeRule::Lww && entry.expires_ms.is_some() && !matches!(entry.values, Values::Part(_)) {
             return Err(format!("the keyspace merges by {rule}, where nothing expires: remove expires_ms"));
         }
-        let mut row = Row {
-            line,
-            key: entry.key,
-            value: Bytes::new(),
-            values: Vec::new(),
-            expires_ms: entry.expires_ms,
-            chunk: 0,
-        };
+        let mut row = Row { expires_ms: entry.expires_ms, ..Row::new(line, entry.key, Bytes::new()) };
         let takes_several = matches!(rule, MergeRule::Set | MergeRule::Siblings);
         match entry.values {
+            Values::Part(part) => {
+                return Ok(Parsed::Part(PartLine { line, key: row.key, expires_ms: row.expires_ms, part }));
+            }
             Values::One(value) if takes_several => row.values = vec![value],
             Values::One(value) => row.value = value,
             Values::Several(values) if takes_several => row.values = values,
@@ -243,7 +295,7 @@ impl Encoder {
         if rule == MergeRule::Counter && counter_value(&row.value).is_none() {
             return Err("the keyspace merges by counter, and the value is not a whole number of 64 bits".to_owned());
         }
-        Ok(row)
+        Ok(Parsed::Row(row))
     }
 
     fn key_of_cells(&self, template: &Template, cells: &Cells) -> Result<String, String> {
@@ -366,6 +418,19 @@ mod tests {
     fn lines_of_an_export_bring_their_keys() {
         let rows = read("f.jsonl", b"{\"key\":\"a\",\"value\":\"1\"}\n{\"id\":5}\n", &[]).unwrap();
         assert!(rows[0] == "a = 1" && rows[1].starts_with("line 2") && rows[1].contains("--key"), "{rows:?}");
+    }
+
+    #[test]
+    fn collection_without_all_its_parts_is_one_bad_row() {
+        let parts = [("a", 1, 2), ("a", 2, 2), ("b", 1, 4), ("b", 3, 4), ("b", 4, 4), ("c", 2, 2), ("d", 1, 2)];
+        let mut text = String::new();
+        for (key, part, total) in parts {
+            text += &format!(r#"{{"key":"{key}","type":"list","part":{part},"total":{total},"elements":["x"]}}"#);
+            text.push('\n');
+        }
+        let rows = read("f.jsonl", text.as_bytes(), &[]).unwrap();
+        let starts = ["a = ", "line 3: the list b has 1 of 4", "line 6: part 2 of the list c", "line 7: the list d"];
+        assert!(rows.len() == 4 && rows.iter().zip(starts).all(|(row, start)| row.starts_with(start)), "{rows:?}");
     }
 
     #[test]

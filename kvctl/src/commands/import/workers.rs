@@ -4,18 +4,15 @@
 //! concurrently, each with sequential requests.
 
 use super::{
-    checkpoint::Checkpointer,
-    clock::Clock,
-    crdt::CrdtWriter,
-    report::Report,
-    rows::{Bad, Row},
+    checkpoint::Checkpointer, clock::Clock, collection, crdt::CrdtWriter, report::Report, rows::Row,
     shard_grouping::ShardGrouping,
 };
+use crate::{commands::export::spool::PART_WEIGHT_MAX, output::escaped};
 use futures::future::join_all;
 use kvorum_api::{Expiry, proto::KeyspaceDescription};
 use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Put, WriteAck};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
     mem, slice,
     sync::Arc,
@@ -26,8 +23,8 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Approximate size of one request. A larger row is sent alone.
-const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// Approximate size of one request. A larger row is sent alone, as is therefore a collection of several parts.
+const REQUEST_BYTES_MAX: usize = PART_WEIGHT_MAX;
 
 /// Caps a load at this many full requests. With more shards than this, requests are less full.
 const LOAD_REQUESTS_MAX: usize = 8;
@@ -36,7 +33,7 @@ const LOAD_REQUESTS_MAX: usize = 8;
 pub struct ImportContext {
     pub keyspace: Keyspace<Cp>,
     pub grouping: ShardGrouping,
-    pub report: Arc<Report>,
+    pub report: Report,
     pub checkpointer: Arc<Checkpointer>,
     pub clock: Clock,
     /// Rows per request.
@@ -44,6 +41,8 @@ pub struct ImportContext {
     pub mode: WriteMode,
     /// Whether a key that exists stays as it is.
     pub is_if_absent: bool,
+    /// One for each request with collections in flight.
+    pub collection_permits: Semaphore,
 }
 
 /// How rows are stored.
@@ -101,13 +100,18 @@ impl Lanes {
         for row in rows {
             let lane = lane_of(&row.key, self.lanes.len());
             let lane = &mut self.lanes[lane];
-            let row_bytes = row.bytes();
+            let row_bytes = row.weight();
             let is_full = lane.waiting.len() >= self.load_rows || lane.bytes + row_bytes > self.load_bytes;
             if is_full && !lane.flush().await {
                 return false;
             }
             lane.bytes += row_bytes;
+            // Each holds a temporary file, so they must not pile up.
+            let is_large = row.large_collection().is_some();
             lane.waiting.push(row);
+            if is_large && !lane.flush().await {
+                return false;
+            }
         }
         true
     }
@@ -177,7 +181,7 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
     let mut requests: Vec<Vec<Row>> = Vec::new();
     let mut bytes = 0;
     for row in rows {
-        let row_bytes = row.bytes();
+        let row_bytes = row.weight();
         match requests.last_mut().filter(|last| last.len() < batch_rows && bytes + row_bytes <= REQUEST_BYTES_MAX) {
             Some(last) => {
                 bytes += row_bytes;
@@ -193,7 +197,10 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
 }
 
 impl ImportContext {
-    async fn store_in_order(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+    async fn store_in_order(&self, mut rows: Vec<Row>) -> Result<(), ClientError> {
+        if !matches!(self.mode, WriteMode::Batched) {
+            self.reject_collections(&mut rows);
+        }
         if self.is_if_absent {
             for part in requests(rows, self.batch_rows) {
                 Box::pin(self.store_absent(part)).await?;
@@ -204,7 +211,13 @@ impl ImportContext {
         let mut parts = requests(rows, self.batch_rows);
         parts.reverse();
         while let Some(mut part) = parts.pop() {
-            match self.store(&part).await {
+            if let [row] = &part[..]
+                && let Some(large) = row.large_collection()
+            {
+                Box::pin(collection::store(self, row, large)).await?;
+                continue;
+            }
+            match Box::pin(self.store(&part)).await {
                 Ok(()) => {}
                 Err(error) if !is_row_error(&error) => return Err(error),
                 // A row is over a limit, or the rows span shards. Bisect to find out, keeping the order.
@@ -214,7 +227,7 @@ impl ImportContext {
                     parts.push(part);
                 }
                 Err(error) => {
-                    self.report.rejected(part.iter().map(|row| rejected_row(row, &error)));
+                    self.report.rejected_row(&part[0], error.to_string());
                     self.checkpointer.complete(&part, true);
                 }
             }
@@ -222,7 +235,22 @@ impl ImportContext {
         Ok(())
     }
 
-    /// Stores the rows, atomically where there are batches. Of several rows with one key the last is sent.
+    fn reject_collections(&self, rows: &mut Vec<Row>) {
+        for row in rows.iter() {
+            let Some(collection) = &row.collection else { continue };
+            let problem = format!(
+                "{} is a {}, and an ap keyspace holds no collections: import into a keyspace of mode cp",
+                escaped(&row.key),
+                collection.elements.kind
+            );
+            self.report.rejected_row(row, problem);
+            self.checkpointer.complete(slice::from_ref(row), true);
+        }
+        rows.retain(|row| row.collection.is_none());
+    }
+
+    /// Stores the rows, with one request for their plain values and one for their collections where there are batches.
+    /// Of several rows with one key the last is sent.
     async fn store(&self, rows: &[Row]) -> Result<(), ClientError> {
         let newest: BTreeMap<&[u8], &Row> = rows.iter().map(|row| (&row.key[..], row)).collect();
         let mut puts = Vec::with_capacity(newest.len());
@@ -235,6 +263,16 @@ impl ImportContext {
                     None => expired.push(row.clone()),
                 },
             }
+        }
+        let mut collections = Vec::new();
+        for (row, expiry) in &puts {
+            if let Some(whole) = &row.collection {
+                collections.push(collection::first_part(row, whole, *expiry));
+            }
+        }
+        if !collections.is_empty() {
+            collection::write(self, collections).await?;
+            puts.retain(|(row, _)| row.collection.is_none());
         }
         match &self.mode {
             WriteMode::Batched if puts.is_empty() => {}
@@ -256,8 +294,28 @@ impl ImportContext {
         Ok(())
     }
 
-    /// Sends one conditional put for each row, because one key that exists would fail a whole batch.
-    async fn store_absent(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+    /// Sends one conditional write for each row, because one key that exists would fail a whole batch.
+    async fn store_absent(&self, mut rows: Vec<Row>) -> Result<(), ClientError> {
+        while rows.iter().any(|row| row.collection.is_some()) {
+            // Collections are written concurrently, so the next row with the same key has to wait.
+            let mut keys = BTreeSet::new();
+            let distinct = rows.iter().take_while(|row| keys.insert(row.key.clone())).count();
+            let mut plain = Vec::new();
+            let mut writes = Vec::new();
+            for row in &rows[..distinct] {
+                match &row.collection {
+                    Some(whole) => writes.push(Box::pin(collection::store(self, row, whole))),
+                    None => plain.push(row.clone()),
+                }
+            }
+            worst(join_all(writes).await)?;
+            Box::pin(self.put_absent(plain)).await?;
+            rows.drain(..distinct);
+        }
+        Box::pin(self.put_absent(rows)).await
+    }
+
+    async fn put_absent(&self, rows: Vec<Row>) -> Result<(), ClientError> {
         let mut sent = Vec::with_capacity(rows.len());
         let mut puts = Vec::with_capacity(rows.len());
         for row in rows {
@@ -281,7 +339,7 @@ impl ImportContext {
                 Ok(_) => self.report.stored(slice::from_ref(row)),
                 Err(ClientError::NotApplied(_)) => self.report.existed(),
                 Err(error) if is_row_error(&error) => {
-                    self.report.rejected([rejected_row(row, &error)]);
+                    self.report.rejected_row(row, error.to_string());
                     is_rejected = true;
                 }
                 Err(error) => {
@@ -325,20 +383,19 @@ fn put_of(row: &Row, expiry: Option<Expiry>) -> Put {
 }
 
 /// Whether the error is specific to these rows, rather than one that all rows would hit.
-fn is_row_error(error: &ClientError) -> bool {
+pub fn is_row_error(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_) => true,
         ClientError::Failed(failure) => {
+            // A cluster that is not finalized takes no collection at all.
+            let field = failure.details().and_then(|(_, metadata)| metadata.get("field"));
+            let is_not_finalized = failure.reason == "MALFORMED" && field.is_some_and(|field| field == "collection");
             failure.effect == Effect::None
+                && !is_not_finalized
                 && matches!(failure.reason.as_str(), "OVER_LIMIT" | "KEY_EMPTY" | "MALFORMED")
         }
         ClientError::NotApplied(_) | ClientError::Unknown(_) => false,
     }
-}
-
-fn rejected_row(row: &Row, error: &ClientError) -> Bad {
-    let text = String::from_utf8_lossy(row.values.first().unwrap_or(&row.value)).chars().take(200).collect();
-    Bad { line: row.line, problem: error.to_string(), text }
 }
 
 #[cfg(test)]
@@ -359,14 +416,7 @@ mod tests {
             sizes in proptest::collection::vec(prop_oneof![0..100_usize, 400_000..1_500_000_usize], 0..40),
             batch_rows in 1_usize..10,
         ) {
-            let row = |(line, bytes): (usize, usize)| Row {
-                line: line as u64,
-                key: "k".into(),
-                value: vec![0; bytes].into(),
-                values: Vec::new(),
-                expires_ms: None,
-                chunk: 0,
-            };
+            let row = |(line, bytes): (usize, usize)| Row::new(line as u64, "k".into(), vec![0; bytes].into());
             let count = sizes.len() as u64;
             let requests = requests(sizes.into_iter().enumerate().map(row).collect(), batch_rows);
             for request in &requests {

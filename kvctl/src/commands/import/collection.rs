@@ -1,0 +1,173 @@
+//! Imports one collection, part by part.
+//!
+//! **Invariant.** The first part sets the expiry, and each later one is added only to the version that the part before
+//! left. So a collection that expires or is written meanwhile is not continued, and one that is rejected is removed.
+
+use super::{
+    rows::{Row, RowCollection},
+    workers::{ImportContext, is_row_error},
+};
+use crate::output::escaped;
+use kvorum_api::Expiry;
+use kvorum_client::{
+    ClientError, Condition, Delete, ReadLevel, Version,
+    collections::{CollectionError, Element, Part},
+};
+use std::{slice, time::Duration};
+
+/// What became of a collection.
+enum Outcome {
+    Stored,
+    Expired,
+    Existed,
+    Rejected(String),
+}
+
+/// The part that replaces what the row's key holds.
+pub fn first_part(row: &Row, collection: &RowCollection, expiry: Option<Expiry>) -> Part {
+    let part = part_of(row, collection, 0, collection.elements.first_part());
+    match expiry {
+        None => part,
+        Some(Expiry::After(ttl_ms)) => part.ttl(Duration::from_millis(ttl_ms)),
+        Some(Expiry::At(unix_ms)) => part.expires_at_ms(unix_ms),
+    }
+}
+
+fn part_of(row: &Row, collection: &RowCollection, index: usize, elements: Vec<Element>) -> Part {
+    let part = Part::new(row.key.clone(), collection.elements.kind, elements);
+    match collection.total {
+        Some(total) if index + 1 == collection.elements.part_count() => part.total(total),
+        Some(_) | None => part,
+    }
+}
+
+/// Writes parts atomically; `None` if the condition of one does not hold.
+pub async fn write(context: &ImportContext, parts: Vec<Part>) -> Result<Option<Version>, ClientError> {
+    let _permit = context.collection_permits.acquire().await.expect("the semaphore is never closed");
+    match Box::pin(context.keyspace.write_collections(parts)).await {
+        Ok(version) => Ok(Some(version)),
+        Err(CollectionError::Client(error)) => Err(error),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Stores a row's collection, and records its outcome.
+pub async fn store(context: &ImportContext, row: &Row, collection: &RowCollection) -> Result<(), ClientError> {
+    let mut writer = Writer { context, row, collection, version: None };
+    let outcome = match writer.write_all().await {
+        Ok(outcome) => outcome,
+        Err(error) if is_row_error(&error) => Outcome::Rejected(error.to_string()),
+        Err(error) => {
+            if writer.version.is_some() {
+                let name = escaped(&row.key);
+                context.report.warn(&format!("the collection {name} may be incomplete until it is imported again"));
+            }
+            return Err(error);
+        }
+    };
+    let is_rejected = matches!(outcome, Outcome::Rejected(_));
+    match outcome {
+        Outcome::Stored => context.report.stored(slice::from_ref(row)),
+        Outcome::Expired => context.report.expired(slice::from_ref(row)),
+        Outcome::Existed => context.report.existed(),
+        Outcome::Rejected(problem) => {
+            writer.remove_written().await?;
+            context.report.rejected_row(row, problem);
+        }
+    }
+    context.checkpointer.end_collection(&row.key);
+    context.checkpointer.complete(slice::from_ref(row), is_rejected);
+    Ok(())
+}
+
+struct Writer<'a> {
+    context: &'a ImportContext,
+    row: &'a Row,
+    collection: &'a RowCollection,
+    /// Of the last part that was written.
+    version: Option<Version>,
+}
+
+impl Writer<'_> {
+    async fn write_all(&mut self) -> Result<Outcome, ClientError> {
+        let context = self.context;
+        let mut expiry = None;
+        if let Some(expires_ms) = self.row.expires_ms {
+            expiry = context.clock.expiry(expires_ms).await?;
+            if expiry.is_none() {
+                return Ok(Outcome::Expired);
+            }
+        }
+        let mut first = first_part(self.row, self.collection, expiry);
+        if context.is_if_absent && !self.is_own_leftover().await? {
+            first = first.if_absent();
+        }
+        self.version = write(context, vec![first]).await?;
+        let Some(mut version) = self.version else { return Ok(Outcome::Existed) };
+        for index in 1..self.collection.elements.part_count() {
+            let elements = match self.collection.elements.part(index) {
+                Ok(elements) => elements,
+                Err(error) => return Ok(Outcome::Rejected(format!("{error:#}"))),
+            };
+            let part = part_of(self.row, self.collection, index, elements).after(version);
+            let Some(written) = write(context, vec![part]).await? else { return self.explain_change().await };
+            version = written;
+            self.version = Some(written);
+        }
+        Ok(Outcome::Stored)
+    }
+
+    /// Whether the key holds parts that an interrupted import wrote, which `--if-absent` must not keep. If the key is
+    /// absent, the checkpoint notes that this import is about to write them.
+    async fn is_own_leftover(&self) -> Result<bool, ClientError> {
+        let elements = &self.collection.elements;
+        if elements.part_count() == 1 {
+            return Ok(false);
+        }
+        let key = &self.row.key;
+        let checkpointer = &self.context.checkpointer;
+        let stored = self.context.keyspace.get(key.clone()).level(ReadLevel::Linearizable).await?;
+        let Some(entry) = stored.entry else {
+            checkpointer.begin_collection(key);
+            return Ok(false);
+        };
+        let total = self.collection.total.unwrap_or(elements.count());
+        let Some(shorter) = entry.collection().filter(|it| it.kind == elements.kind && it.count < total) else {
+            return Ok(false);
+        };
+        if checkpointer.is_unfinished(key) {
+            return Ok(true);
+        }
+        self.context.report.warn(&format!(
+            "the {} {} exists with {} elements, not {total}: if an interrupted import left it, delete it and import \
+             again",
+            shorter.kind,
+            escaped(key),
+            shorter.count
+        ));
+        Ok(false)
+    }
+
+    async fn explain_change(&self) -> Result<Outcome, ClientError> {
+        if let Some(expires_ms) = self.row.expires_ms
+            && self.context.clock.expiry(expires_ms).await?.is_none()
+        {
+            return Ok(Outcome::Expired);
+        }
+        let name = escaped(&self.row.key);
+        Ok(Outcome::Rejected(format!(
+            "{name} was written, deleted or evicted between its parts, and may be incomplete: stop its writers, and \
+             import it again"
+        )))
+    }
+
+    /// Deletes the parts so far, unless another client has written the key since.
+    async fn remove_written(&self) -> Result<(), ClientError> {
+        let Some(version) = self.version else { return Ok(()) };
+        let delete = Delete::new(self.row.key.clone()).condition(Condition::Version(version));
+        match self.context.keyspace.batch().operations([delete.into()]).await {
+            Ok(_) | Err(ClientError::NotApplied(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
