@@ -22,14 +22,15 @@ use crate::{
 };
 use futures::stream::BoxStream;
 use kvorum_api::proto::{
-    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer, collections_server::CollectionsServer,
-    diagnostics_server::DiagnosticsServer, drops_server::DropsServer, gossip_server::GossipServer,
-    history_server::HistoryServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
-    kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
-    query_server::QueryServer, recoveries_server::RecoveriesServer, restores_server::RestoresServer,
-    shard_watch_server::ShardWatchServer, snapshot_queries_server::SnapshotQueriesServer,
-    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, sql_server::SqlServer,
-    transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
+    admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
+    collections_server::CollectionsServer, diagnostics_server::DiagnosticsServer, drops_server::DropsServer,
+    gossip_server::GossipServer, history_server::HistoryServer, indexes_server::IndexesServer,
+    keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer,
+    monitor_server::MonitorServer, query_server::QueryServer, recoveries_server::RecoveriesServer,
+    restores_server::RestoresServer, shard_watch_server::ShardWatchServer,
+    snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
+    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer,
+    txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
