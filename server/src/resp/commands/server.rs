@@ -1,6 +1,6 @@
 //! The commands that describe the server.
 
-use super::{COMMANDS, Handler, Spec, integer, keyword, look_up};
+use super::{COMMANDS, Handler, Spec, integer, keyword};
 use crate::resp::{
     client::Client,
     glob,
@@ -102,9 +102,4 @@ pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
         Reply::Array([Reply::text(name), Reply::Integer(arity), flags].into_iter().chain(rest).collect())
     };
     Ok(Reply::Array(names.into_iter().map(describe).collect()))
-}
-
-pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
-    let keys: Vec<Reply> = look_up(&args[2..])?.keys_in(&args[2..]).cloned().map(Reply::Bulk).collect();
-    if keys.is_empty() { Err(Error::fixed("The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
 }
