@@ -136,7 +136,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     }
     let bytes = args.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum();
     let wake = Arc::new(Notify::new());
-    let group = Group::of(&client.store)?;
+    let group = Group::of(&client.store, client.db)?;
     let ticket =
         server.blocking.lines.join(Request { command: command.clone(), group, keys, has_tried, wake: wake.clone() });
     client.blocked =

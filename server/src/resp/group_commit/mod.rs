@@ -204,7 +204,7 @@ pub async fn attempt_shared(
     commands: &[Command],
     deadline: Instant,
 ) -> Result<Option<Vec<Reply>>> {
-    let group = Group::of(store)?;
+    let group = Group::of(store, db)?;
     let server = store.server.clone();
     let keys = contended_keys(store, db, commands)?;
     match server.queues.enter(db, keys) {

@@ -15,7 +15,7 @@ use crate::resp::{
     view::Key,
 };
 use bytes::Bytes;
-use kvorum_api::SessionToken;
+use kvorum_api::{SessionToken, frame::Operation};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,15 +40,20 @@ const NO_TURN: Error = Error::coded(Code::TryAgain, "other commands on its key t
 pub struct Group {
     /// The user, with the scope of its token.
     id_space: u128,
-    /// Set if the audit log must name the connection of each access, or if it tracks keys and must know its own writes.
+    /// Set for a connection that shares no transaction.
     connection: Option<u64>,
 }
 
 impl Group {
     /// Fails unless the caller's credential is valid now.
-    pub fn of(store: &Store) -> Result<Group> {
+    pub fn of(store: &Store, db: usize) -> Result<Group> {
         let authorizer = store.caller.authorizer()?;
-        let connection = if authorizer.audits_data() || store.is_tracking { Some(store.link.id) } else { None };
+        let growth = Operation::Increment { key: Bytes::new(), delta: 1, return_previous: false };
+        let is_over_quota = authorizer.check_room(&store.server.databases[db], &[growth]).is_err();
+        // The audit log names the connection of each access, tracking tells a connection's own writes from others, and
+        // a push that the quota refuses must not stop the pops that make room.
+        let is_alone = authorizer.audits_data() || store.is_tracking || is_over_quota;
+        let connection = if is_alone { Some(store.link.id) } else { None };
         Ok(Group { id_space: authorizer.id_space(), connection })
     }
 }
