@@ -290,7 +290,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
         socket.write_all(format!("AUTH {}\r\n{command}\r\n", secret.trim()).as_bytes()).unwrap();
         BufReader::new(socket).lines().nth(1).unwrap().unwrap()
     };
-    for command in ["PUBLISH c x", "SUBSCRIBE c", "PUBSUB NUMPAT"] {
+    for command in ["PUBLISH c x", "SUBSCRIBE c", "PUBSUB NUMPAT", "HSET h f v", "LLEN l", "BLPOP l 0"] {
         wait_until(command, || async { redis(command).contains("cluster upgrade finalize").then_some(()) }).await;
     }
     assert_eq!(redis("SUBSCRIBE __redis__:invalidate"), "*3");
@@ -307,6 +307,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
         wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
     }
     wait_until("Pub/Sub", || async { (redis("PUBLISH c x") == ":0").then_some(()) }).await;
+    wait_until("collections", || async { (redis("HLEN h") == ":0").then_some(()) }).await;
     wait_until("a large transaction", || async { (run(&large_txn).await.code == 0).then_some(()) }).await;
     let current =
         wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });

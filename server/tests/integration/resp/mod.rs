@@ -3,9 +3,11 @@
 mod access;
 mod backups;
 mod bad_input;
+mod blocking;
 mod bounded;
 mod clients;
 mod collection_commands;
+mod collections;
 mod differential;
 mod differential_collections;
 mod differential_pubsub;
@@ -22,7 +24,7 @@ mod scripts;
 mod tracking;
 mod valkey;
 
-use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT};
+use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT, http};
 use std::{
     io::{BufRead as _, BufReader, Read, Write},
     net::TcpStream,
@@ -124,6 +126,13 @@ impl Redis {
         self.pipeline(&[command]).remove(0)
     }
 
+    /// The reply to the `EXEC` of these commands.
+    fn exec(&mut self, commands: &[impl AsRef<str>]) -> String {
+        let queued = commands.iter().map(AsRef::as_ref);
+        let all: Vec<&str> = ["MULTI"].into_iter().chain(queued).chain(["EXEC"]).collect();
+        self.pipeline(&all).pop().unwrap()
+    }
+
     /// Asserts how the reply starts.
     #[track_caller]
     fn expect(&mut self, command: &str, start: &str) {
@@ -149,6 +158,13 @@ impl Redis {
             std::thread::park_timeout(Duration::from_millis(10));
         }
     }
+}
+
+/// The value of a series on a node's metrics page; 0 if it has none.
+fn metric(node: &Kvd, series: &str) -> u64 {
+    let page = http(node.ports.admin, "/metrics").expect("the node serves metrics").1;
+    let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    value.map_or(0, |value| value.parse().expect("a whole number"))
 }
 
 /// The contents of the bulk strings in a reply, which must have no spaces.
