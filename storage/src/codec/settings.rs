@@ -290,6 +290,16 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn bounds_golden_bytes() {
+        let history = HistorySettings { keep_ms: 7, bytes_max: 8, changed_ms: 9 };
+        let bounds = BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3 };
+        let settings = Settings { feature_version: 5, history, bounds, ..crate::cp_shard::suite::settings() };
+        let bytes = golden("1 u32:5 99 u64:600000 u32:64 u64:7 u64:8 u64:9 u64:1 u64:2 u64:3");
+        assert_eq!(record(&settings), bytes);
+        assert_eq!(read(&bytes).unwrap(), settings);
+    }
+
+    #[test]
     fn non_canonical_ranged_layout_is_rejected() {
         #[rustfmt::skip]
         let bytes: &[u8] = &[

@@ -43,6 +43,8 @@
 mod apply;
 mod change_source;
 mod changelog_retention;
+#[cfg(test)]
+mod collection_proptests;
 mod destroy;
 #[cfg(test)]
 mod history_proptests;
@@ -229,7 +231,8 @@ impl CpShard {
         let state = self.state();
         // So does an eviction.
         if let Some(usage) = &state.usage
-            && usage.bytes + self.txns.read().reserved_bytes + growth_max(entries) > state.bound_settings().bytes_max
+            && usage.bytes.saturating_add(self.txns.read().reserved_bytes + growth_max(entries))
+                > state.bound_settings().bytes_max
         {
             return false;
         }

@@ -422,6 +422,19 @@ mod tests {
         assert_eq!(read, recording_state());
     }
 
+    fn bounded_state() -> ShardState {
+        let usage = Some(Box::new(Usage::starting_at(Stamp(4), 5)));
+        ShardState { pages: PageCounts { pages: 2, marks: 3 }, usage, ..ShardState::default() }
+    }
+
+    #[test]
+    fn page_counts_and_usage_golden_bytes() {
+        let bytes = crate::golden::golden(
+            "1 24 u64:0 u64:0 u64:0 u64:1 u64:0 u64:0 u128:0  u64:2 u64:3  u64:0 u64:0 1 u32:0 u64:4 u64:300005 u32:0",
+        );
+        assert_eq!(bounded_state().encode_replicated(), bytes);
+    }
+
     #[test]
     fn format_1_golden_bytes() {
         let mut batch = Batch::new();
@@ -447,7 +460,7 @@ mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         let state = state();
         let applied = state.applied.encode();
-        let replicated = [state.encode_replicated(), recording_state().encode_replicated()];
+        let replicated = [&state, &recording_state(), &bounded_state()].map(ShardState::encode_replicated);
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&applied, input) {
                 if let Ok(read) = AppliedState::decode(bytes.clone()) {

@@ -6,13 +6,16 @@
 //!   requests   deduplication                     crashes     flush and replay
 //!   ranges     shards of one keyspace                   orphans     leftovers of dropped shards
 //!   transactions   locks and decisions                  history     reads in the past, holds, floor, sweep
+//!   collections    pages, marks, their sweep            bounds      byte count, default time to live, eviction
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
+pub(super) mod bounds;
 mod changelog;
+pub(super) mod collections;
 mod crashes;
 mod expiry;
 mod failpoint;
@@ -47,7 +50,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
     let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
-    [&data, &lifecycle, history::CASES, holds::CASES].concat()
+    [&data, &lifecycle, history::CASES, holds::CASES, collections::CASES, bounds::CASES].concat()
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
 const STEP_BYTES_MAX: u64 = 4 << 20;
 
 /// The most rows that the evictions of one log entry pass over.
-pub(super) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
+pub(in crate::cp_shard) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
 
 /// An eviction frees this fraction of the bound more than it must, because each one makes the engine write its buffer.
 const SLACK_DIVISOR: u64 = 64;

@@ -84,7 +84,7 @@ pub(super) fn sweep(context: &mut ApplyContext<'_>) -> Result<bool, StorageError
         let (key, number) =
             parse_mark_key(&mark_key).expect("keys from other nodes are checked before they are stored");
         let generation = Generation { keyspace, key: &key, number };
-        // A restore can bring a root back.
+        // A generation that a writer or a restore uses again must not lose its pages to the old mark.
         let has_root = context.stored(&key)?.is_some_and(|entry| entry.generation() == Some(number));
         if !has_root && let Some(rest) = sweep_generation(context, generation, decode_mark(value)?, &mut swept)? {
             context.overlay.put(ColumnFamily::Locks, mark_key, encode_mark(&rest));

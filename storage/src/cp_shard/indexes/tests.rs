@@ -4,19 +4,30 @@
 //! the term, and the stored index rows and counts must be exactly those of the stored rows.
 
 use crate::{
+    bounds::BoundSettings,
     command::{Command, Operation, Outcome, Settings},
     cp_shard::{
         CpShard, Row, ScanRange,
-        suite::{Fixture, SPEC, TestReplica, delete, history::transfer, increment, put, put_ttl, settings},
+        suite::{
+            Fixture, SPEC, TestReplica,
+            collections::{commit_command, paged, small, step},
+            delete,
+            history::transfer,
+            increment, put, put_ttl, settings,
+        },
     },
     engine::{Buffer, BufferOptions, ColumnFamily, Direction, Engine, KeyRange, mem::MemDisk},
     entry::Entry,
-    index::{Extracted, IndexCounts, IndexSpec, Indexing, TermExtractor},
+    index::{Extracted, IndexCounts, IndexSpec, Indexing, LARGE_HASH_TERM, TermExtractor},
     keys::{self, MetaKind},
+    pages::CollectionPut,
     txn::{Part, Step, Table, TxnCommand, TxnId, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{PlacementRange, ShardId, Stamp, Version};
+use kvorum_api::{
+    PlacementRange, ShardId, Stamp, Version,
+    collection::{Descriptor, Kind},
+};
 use std::{sync::Arc, time::Duration};
 
 const TERMS: [&str; 3] = ["a", "b", "1"];
@@ -325,6 +336,38 @@ fn dropped_index_and_removed_replica_leave_no_rows() {
     replica.shard.remove(None, &[]).unwrap();
     assert!(!replica.shard.needs_index_build() && replica.shard.build_indexes(1).is_err());
     assert_eq!((index_rows(&*replica.engine).len(), states().len()), (0, 0));
+}
+
+#[test]
+fn only_a_hash_has_a_term_and_eviction_removes_it() {
+    let mut fixture = BufferedFixture::default();
+    let mut replica = TestReplica::new(&mut fixture);
+    let with_kind = |kind, put: CollectionPut| {
+        let descriptor = Arc::new(Descriptor { kind, ..(*put.descriptor).clone() });
+        step(CollectionPut { descriptor, value: "a".into(), ttl_ms: Some(1_000), ..put })
+    };
+    let write = |replica: &mut TestReplica<'_>, suffix: u64| {
+        let steps = vec![
+            with_kind(Kind::Hash, small(&format!("hash{suffix}"), "")),
+            with_kind(Kind::Set, small(&format!("set{suffix}"), "")),
+            with_kind(Kind::Hash, paged(&format!("large{suffix}"), 5, &[], &[1])),
+            with_kind(Kind::List, paged(&format!("list{suffix}"), 5, &[], &[1])),
+        ];
+        replica.apply(vec![Command::Txn(commit_command(replica, steps).into())]);
+    };
+    write(&mut replica, 1);
+    replica.shard.set_indexes(&[spec(1)], &indexing());
+    finish_build(&replica.shard);
+    write(&mut replica, 2);
+    for (term, expected) in [(&b"a"[..], ["hash1", "hash2"]), (LARGE_HASH_TERM, ["large1", "large2"])] {
+        let mut scan = replica.shard.lookup(&spec(1), &[term.into()], &ScanRange::default()).unwrap().unwrap();
+        let keys: Vec<Bytes> = scan.next(usize::MAX, 10).unwrap().into_iter().map(|row| row.key).collect();
+        assert_eq!(keys, expected);
+    }
+    let bounds = BoundSettings { bytes_max: 1, ..BoundSettings::default() };
+    replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Expire { up_to_ms: 0 }]);
+    assert_eq!(index_rows(&*replica.engine), []);
+    assert_eq!(replica.shard.index_progress()[0].counts, IndexCounts::default());
 }
 
 #[test]
