@@ -109,18 +109,21 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Keeps the root within half a page, by adding levels, and drops levels that it no longer needs.
+    /// Keeps the root small by adding levels, and drops levels that it no longer needs.
     pub fn resize_root(&mut self, root: &mut Node) -> Result<()> {
+        // A row's roots share the size of one page.
+        let roots = if matches!(self.layout, Layout::Scores | Layout::Members) { 2 } else { 1 };
+        let bytes_max = self.page_bytes / roots;
         if root.children.is_empty() {
             root.level = 0;
         }
         // An only child has no separator, so this ends even if every separator is larger than a page.
-        while root.children.len() != 1 && root.bytes(self.layout) > self.page_bytes / 2 && root.count() > 0 {
+        while root.children.len() != 1 && root.bytes(self.layout) > bytes_max && root.count() > 0 {
             let level = root.level + 1;
             *root = Node::branch(level, self.split(Separator::default(), mem::take(root)));
         }
         while let [only] = &mut root.children[..]
-            && only.bytes <= self.page_bytes / 4
+            && only.bytes <= bytes_max / 2
             && only.node.get().is_some()
         {
             *root = mem::take(self.open(only)?);

@@ -65,7 +65,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub struct Sizes {
     /// The most JSON in a small collection.
     pub small_bytes_max: usize,
-    /// A larger page is split, if it can be. A tree's root holds half as much.
+    /// A larger page is split, if it can be. A row's roots together stay within it too.
     pub page_bytes: usize,
 }
 

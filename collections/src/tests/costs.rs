@@ -13,14 +13,12 @@ fn element(number: u64) -> Element {
     Element { name: name.clone(), value: name, score: (number * 7_919 % 1_000_003) as f64 }
 }
 
-/// Grows in batches, so that its pages have split as they do in use.
+/// Its pages are as full as they are in use: those of a list entirely, and others to three quarters.
 fn filled(kind: Kind, count: u64) -> Database {
-    let mut database = Database::new(kind, Sizes::default(), 1);
-    let elements: Vec<Element> = (0..count).map(element).collect();
-    for batch in elements.chunks(elements.len() / 20) {
-        database.extend(batch);
-    }
-    database
+    let page_bytes = if kind == Kind::List { PAGE_BYTES } else { PAGE_BYTES / 4 * 3 };
+    let mut database = Database::new(kind, Sizes { page_bytes, ..Sizes::default() }, 1);
+    database.extend(&(0..count).map(element).collect::<Vec<_>>());
+    Database { sizes: Sizes::default(), ..database }
 }
 
 /// Takes the number of an element that exists.
@@ -75,8 +73,9 @@ fn compare_with_2000_elements(count: u64) {
     for (small, large) in measure(2_000).into_iter().zip(measure(count)) {
         assert!(small.pages_read <= 4 * REPEATS && small.bytes_written <= 4 * PAGE_BYTES * REPEATS, "{small:?}");
         assert!(large.rounds <= 3 * small.rounds, "{small:?} {large:?}");
-        assert!(large.bytes_read <= 3 * small.bytes_read, "{small:?} {large:?}");
-        assert!(large.bytes_written <= 3 * small.bytes_written, "{small:?} {large:?}");
+        let moved = |cost: Cost| cost.bytes_read + cost.bytes_written;
+        // The end of a list has a half-full leaf on average, and may have a full branch above it.
+        assert!(moved(large) <= moved(small) * 7 / 2, "{small:?} {large:?}");
     }
 }
 

@@ -96,7 +96,7 @@ impl Database {
             }
             self.cost.rounds += 1;
             for id in wanted {
-                if !self.withholds || self.rng.draw() % 4 > 0 {
+                if !self.withholds || !self.rng.draw().is_multiple_of(4) {
                     self.cost.pages_read += 1;
                     self.cost.bytes_read += self.pages[&id].len();
                     self.cache.fetched.insert(id, self.pages[&id].clone());
@@ -148,11 +148,11 @@ impl Database {
         let mut level = 0;
         if let Some(paging) = self.row.as_ref().and_then(|row| row.descriptor.paging.as_ref()) {
             assert_eq!(paging.page_bytes, self.page_bytes() as u64);
+            assert!(paging.root.len() <= self.sizes.page_bytes + 4);
             let mut roots = paging.root.clone();
             let mut layout = Layout::of(self.kind);
             while !roots.is_empty() {
                 let root = take_string(&mut roots).expect("a root");
-                assert!(root.len() <= self.sizes.page_bytes / 2);
                 level = level.max(self.walk(layout, root, &mut reachable));
                 layout = Layout::Members;
             }

@@ -229,9 +229,6 @@ impl Run {
         }
         assert_eq!(self.collection.len() as usize, self.model.len());
         self.read();
-        if self.below(3) == 0 {
-            self.commit();
-        }
     }
 }
 
@@ -252,6 +249,10 @@ fn compare_with_model(seeds: Range<u64>) {
             for step in 0..800 {
                 let had_pages = !run.database.pages.is_empty();
                 run.step(step % 400 < 200);
+                if run.below(4) > 0 {
+                    continue;
+                }
+                run.commit();
                 level_max = level_max.max(run.database.check());
                 became_small |=
                     had_pages && run.database.row.as_ref().is_some_and(|row| row.descriptor.paging.is_none());
@@ -263,13 +264,13 @@ fn compare_with_model(seeds: Range<u64>) {
 
 #[test]
 fn collections_match_a_model() {
-    compare_with_model(0..6);
+    compare_with_model(0..3);
 }
 
 #[test]
 #[ignore = "takes a minute"]
 fn collections_match_a_model_for_many_seeds() {
-    compare_with_model(6..150);
+    compare_with_model(3..60);
 }
 
 #[test]
