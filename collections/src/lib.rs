@@ -1,7 +1,7 @@
 //! Hashes, sets, sorted sets and lists, and how they are stored in a row and its pages. Pure.
 //!
 //! A small collection is JSON in its row. A large one is a counted B+ tree of immutable pages, whose root is in the
-//! row. The caller [opens](Collection::open) a row, edits it, and [finishes](Collection::finish) it to get what to write.
+//! row. The caller [opens](Collection::open) a row, edits it, and [finishes](Collection::finish) it for a write.
 //!
 //! Every operation is atomic. If it needs pages that its [`Pages`] lacks, it asks for all that it can already name,
 //! changes nothing and returns [`Error::Missing`]. The caller fetches them and repeats the operation.
