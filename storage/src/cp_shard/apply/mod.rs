@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
-//!            deduplicate ─▶ evaluate ─▶ find room ─▶ rows, pages, undo rows, index rows, expiry index, changelog, outcome
+//!            deduplicate ─▶ evaluate ─▶ find room ─▶ rows, pages, undo rows, indexes, changelog, outcome
 //!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
 //! ```
 //!
