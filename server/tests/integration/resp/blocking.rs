@@ -124,7 +124,7 @@ fn crowd_gets_one_element_each(node: &Kvd, other: &Kvd, count: usize) {
 }
 
 #[tokio::test]
-#[ignore = "needs a limit of over 10,000 open files: ./dev collections"]
+#[ignore = "needs a limit of over 10,000 open files: ./dev cache"]
 async fn ten_thousand_blocked_clients_are_all_served() {
     let cluster = start(1).await;
     crowd_gets_one_element_each(&cluster.nodes[0], &cluster.nodes[0], 10_000);

@@ -367,7 +367,7 @@ async fn collections_need_the_grants_of_their_keys() {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute: ./dev collections"]
+#[ignore = "takes a minute: ./dev cache"]
 async fn cost_of_an_operation_at_a_million_elements() {
     const SIZES: [usize; 2] = [2_000, 1_000_000];
     const CALLS: usize = 1_000;
