@@ -350,7 +350,7 @@ async fn collections_are_refused_by_an_unfinalized_cluster_and_if_malformed() {
 }
 
 #[tokio::test]
-#[ignore = "takes minutes: ./dev clients"]
+#[ignore = "takes minutes: ./dev cache"]
 async fn list_of_a_million_elements_is_restored() {
     let (cluster, _client, mut redis) = start_with_jobs(1).await;
     let chunks = || (0..1_000_000).step_by(10_000).map(|start| start..start + 10_000);
