@@ -12,9 +12,8 @@ use crate::{
     exit::{NotFound, print_stderr},
 };
 use anyhow::Context as _;
-use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
-use kvorum_client::admin::Admin;
 use prost::Message as _;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
@@ -33,11 +32,10 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 /// A continuous backup goes on in a new manifest after this many files, since each is rewritten whole.
 const MANIFEST_FILES_MAX: usize = 1_024;
 
-/// History and bounds take requests for each keyspace, so they are read again after this time per keyspace.
+/// The history's settings take a request for each keyspace, so they are read again after this time per keyspace.
 const HISTORY_INTERVAL_PER_KEYSPACE: Duration = Duration::from_millis(50);
 
 const SAVES_AT_ONCE: usize = 16;
-const LOOKUPS_AT_ONCE: usize = 16;
 
 /// Further copies that may catch up at once after the scans, since a paused one has little to read.
 const RESUMES_AT_ONCE: usize = 12;
@@ -272,7 +270,7 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, history, bounds. A failure changes nothing.
+    /// Notes the settings that the catalog lacks: protection, indexes, bounds, history. A failure changes nothing.
     async fn follow_settings(&mut self) {
         let admin = self.shared.connections.cluster().client.admin();
         let Ok(drops) = admin.drops().await else { return };
@@ -285,6 +283,15 @@ impl Run {
                     own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
             }
         }
+        if drops.is_enabled
+            && let Ok(bounds) = admin.bounds().await
+        {
+            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+                let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
+                keyspace.max_bytes = bound.max_bytes;
+                keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
+            }
+        }
         let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             keyspace.is_protected = drops.protected.contains(&keyspace.name);
@@ -294,15 +301,12 @@ impl Run {
             return;
         }
         self.next_history = Instant::now() + HISTORY_INTERVAL_PER_KEYSPACE * names.len() as u32;
-        let histories = Box::pin(history::settings_of(&admin, &names)).await.unwrap_or_default();
+        let Ok(histories) = Box::pin(history::settings_of(&admin, &names)).await else { return };
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             if let Some(settings) = histories.get(&keyspace.name) {
                 keyspace.history_keep_ms = settings.keep.as_millis() as u64;
                 keyspace.history_bytes_max = settings.bytes_max;
             }
-        }
-        for keyspaces in self.manifest.keyspaces.chunks_mut(LOOKUPS_AT_ONCE) {
-            join_all(keyspaces.iter_mut().map(|keyspace| follow_bound(&admin, keyspace))).await;
         }
     }
 
@@ -402,15 +406,6 @@ impl Run {
         if !matches!(timeout(limit, cluster.backups.record(times)).await, Ok(Ok(_))) {
             print_stderr("warning: the backup is stored, but the cluster could not note its time for the metrics");
         }
-    }
-}
-
-async fn follow_bound(admin: &Admin, keyspace: &mut KeyspaceBackup) {
-    if keyspace.dropped_ms.is_none()
-        && let Ok(bound) = admin.bound_settings(&keyspace.name).await
-    {
-        keyspace.max_bytes = bound.max_bytes;
-        keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
     }
 }
 
