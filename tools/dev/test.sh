@@ -104,6 +104,15 @@ test_clients() {
   test_integration python:: http::openapi resp::clients resp::libraries resp::differential
 }
 
+# One at a time, because they print what an operation costs.
+test_cache() {
+  prepare
+  install_clients || die "the third-party clients could not be installed: see above"
+  ulimit -n "$(ulimit -Hn)"
+  test_integration --test-threads 1 resp::collections::cost_of resp::blocking::ten_thousand keyspace_of_64_mib \
+    resp::backups::list_of_a_million celery_site
+}
+
 test_queries() {
   prepare
   # It fails without Valkey too, which these tests do not need.
