@@ -38,6 +38,19 @@ pub enum Operation {
     Transfer,
     /// An interactive transaction that reads two keys and exchanges their values, retried until it commits.
     Swap,
+    /// A write that only the Redis protocol has.
+    Redis(RedisWrite),
+}
+
+/// A write through the Redis protocol. Each kind has keys of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RedisWrite {
+    /// Sets one of the few fields of a hash.
+    Hset,
+    /// Pushes an element onto a list.
+    Lpush,
+    /// Runs the script of a fixed-window rate limiter.
+    RateLimit,
 }
 
 /// The key distribution.
@@ -65,7 +78,7 @@ pub struct Mix {
 }
 
 /// All operation mixes.
-pub const MIXES: [Mix; 11] = [
+pub const MIXES: [Mix; 14] = [
     Mix { name: "put", mix: &[(Operation::Put, 100)], distribution: Distribution::Uniform },
     Mix { name: "get", mix: &[(Operation::Get, 100)], distribution: Distribution::Uniform },
     Mix { name: "scan", mix: &[(Operation::Scan, 100)], distribution: Distribution::Uniform },
@@ -81,6 +94,13 @@ pub const MIXES: [Mix; 11] = [
     },
     Mix { name: "transfer", mix: &[(Operation::Transfer, 100)], distribution: Distribution::Uniform },
     Mix { name: "swap", mix: &[(Operation::Swap, 100)], distribution: Distribution::Uniform },
+    Mix { name: "hset", mix: &[(Operation::Redis(RedisWrite::Hset), 100)], distribution: Distribution::Uniform },
+    Mix { name: "lpush", mix: &[(Operation::Redis(RedisWrite::Lpush), 100)], distribution: Distribution::Uniform },
+    Mix {
+        name: "rate-limit",
+        mix: &[(Operation::Redis(RedisWrite::RateLimit), 100)],
+        distribution: Distribution::Uniform,
+    },
 ];
 
 impl Mix {
@@ -188,6 +208,7 @@ pub enum Request {
     ReadThenPut(Vec<u64>),
     Transfer([u64; 2]),
     Swap([u64; 2]),
+    Redis(RedisWrite, Vec<u64>),
     /// Up to `limit` entries starting at key `from`.
     Scan {
         from: u64,
@@ -199,7 +220,9 @@ impl Request {
     /// The operations that this request counts as: one per key, and one for a scan or a transaction.
     pub fn operations(&self) -> u64 {
         match self {
-            Request::Put(keys) | Request::Get(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
+            Request::Put(keys) | Request::Get(keys) | Request::ReadThenPut(keys) | Request::Redis(_, keys) => {
+                keys.len() as u64
+            }
             Request::Scan { .. } | Request::Transfer(_) | Request::Swap(_) => 1,
         }
     }
@@ -207,7 +230,7 @@ impl Request {
     /// The number of its operations that write.
     pub fn writes(&self) -> u64 {
         match self {
-            Request::Put(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
+            Request::Put(keys) | Request::ReadThenPut(keys) | Request::Redis(_, keys) => keys.len() as u64,
             Request::Transfer(_) | Request::Swap(_) => 1,
             Request::Get(_) | Request::Scan { .. } => 0,
         }
@@ -261,6 +284,7 @@ impl RequestGenerator {
             Operation::Scan => Request::Scan { from: self.key(), limit: 1 + self.rng.below(SCAN_MAX) },
             Operation::Transfer => Request::Transfer(self.pair(is_in_upper_half)),
             Operation::Swap => Request::Swap(self.pair(|number| number)),
+            Operation::Redis(write) => Request::Redis(write, batch.map(|_| self.key()).collect()),
         }
     }
 

@@ -136,6 +136,10 @@ impl Driver {
         if !matches!(self, Driver::Stream | Driver::Etcd) && workload.kind.includes(Operation::Swap) {
             bail!("{name} has no interactive transactions: run swap with stream or etcd");
         }
+        let needs_redis = workload.kind.mix.iter().any(|(operation, _)| matches!(operation, Operation::Redis(_)));
+        if needs_redis && !matches!(self, Driver::Resp | Driver::Redis) {
+            bail!("{name} has no collections or scripts: run {} with resp or redis", workload.kind.name);
+        }
         if self == Driver::Http && workload.batch > 1 {
             bail!("a batch of {}: http sends one key a request", workload.batch);
         }
@@ -280,6 +284,12 @@ impl Caller {
                     Err("no transactions".to_owned())
                 }
             },
+            Request::Redis(write, keys) => match self {
+                Caller::Redis(redis) => {
+                    redis.write(*write, keys).await.map_err(|error| error_reason(&format!("{error:#}")))
+                }
+                _ => Err("no collections or scripts".to_owned()),
+            },
         }
     }
 
@@ -361,6 +371,7 @@ mod tests {
         assert!(error_of(Driver::ApUnary, of("put", None, 2)).contains("no atomic batches"));
         assert!(error_of(Driver::Redis, of("transfer", None, 1)).contains("no transactions"));
         assert!(error_of(Driver::Unary, of("swap", None, 1)).contains("with stream or etcd"));
+        assert!(error_of(Driver::Stream, of("hset", None, 1)).contains("with resp or redis"));
         Driver::ApStream.check(&of("put", Some(Level::Quorum), 16)).unwrap();
     }
 }

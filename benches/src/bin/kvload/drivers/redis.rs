@@ -3,6 +3,7 @@
 //! It uses no client library, whose overhead would be measured along with the server.
 
 use super::{Target, Values, key};
+use crate::workload::RedisWrite;
 use anyhow::{Context as _, Result, bail};
 use kvorum_client::{Io, Security, bench::tls_connector};
 use std::io::Write as _;
@@ -14,6 +15,14 @@ use tokio::{
 /// The timeout of `WAIT`, in milliseconds.
 const WAIT_MS: &[u8] = b"10000";
 
+/// The fields of a hash.
+const FIELDS: u8 = 8;
+
+/// Counts a request, and starts the window at the first.
+const RATE_LIMIT_SCRIPT: &[u8] =
+    b"local count = redis.call('INCR', KEYS[1]) if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end \
+      return count";
+
 /// One client.
 pub struct Redis {
     connection: BufReader<Box<dyn Io>>,
@@ -22,6 +31,10 @@ pub struct Redis {
     values: Values,
     /// Replicas that must acknowledge a put besides the primary; 0 skips `WAIT`.
     replicas: u8,
+    /// The field that the last `HSET` wrote.
+    field: u8,
+    /// The digest of the script; empty until it is loaded.
+    script_sha: Vec<u8>,
 }
 
 /// Succeeds if the primary and all its replicas accept a write.
@@ -42,7 +55,15 @@ impl Redis {
             }),
         };
         let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
-        Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), reply: Vec::new(), values, replicas })
+        Ok(Redis {
+            connection: BufReader::new(stream),
+            request: Vec::new(),
+            reply: Vec::new(),
+            values,
+            replicas,
+            field: 0,
+            script_sha: Vec::new(),
+        })
     }
 
     /// Switches to another database.
@@ -56,14 +77,44 @@ impl Redis {
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;
         keys.iter().for_each(|number| self.push_command(&[b"SET", &key(*number), &values.next_value()]));
+        self.commit(keys.len()).await
+    }
+
+    /// Sends one such write for every key, and waits until its replicas have them.
+    pub async fn write(&mut self, write: RedisWrite, keys: &[u64]) -> Result<()> {
+        if write == RedisWrite::RateLimit && self.script_sha.is_empty() {
+            self.push_command(&[b"SCRIPT", b"LOAD", RATE_LIMIT_SCRIPT]);
+            self.send().await?;
+            self.replies(1).await?;
+            self.script_sha = self.reply.trim_ascii_end().to_vec();
+        }
+        let values = self.values;
+        let sha = self.script_sha.clone();
+        for number in keys {
+            let name = |prefix: &str| [prefix.as_bytes(), &key(*number)[..]].concat();
+            match write {
+                RedisWrite::Hset => {
+                    self.field = (self.field + 1) % FIELDS;
+                    let field = [b'a' + self.field];
+                    self.push_command(&[b"HSET", &name("hash-"), &field, &values.next_value()]);
+                }
+                RedisWrite::Lpush => self.push_command(&[b"LPUSH", &name("list-"), &values.next_value()]),
+                RedisWrite::RateLimit => self.push_command(&[b"EVALSHA", &sha, b"1", &name("limit-"), b"3600"]),
+            }
+        }
+        self.commit(keys.len()).await
+    }
+
+    /// Sends the `count` buffered writes, and waits for their replies and for the replicas.
+    async fn commit(&mut self, count: usize) -> Result<()> {
         let replicas = self.replicas;
         if replicas == 0 {
             self.send().await?;
-            return self.replies(keys.len()).await.map(drop);
+            return self.replies(count).await.map(drop);
         }
         self.push_command(&[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
         self.send().await?;
-        let mut replies = self.replies(keys.len() + 1).await?;
+        let mut replies = self.replies(count + 1).await?;
         let reached = replies.pop().flatten().unwrap_or(0);
         if reached < usize::from(replicas) {
             bail!("WAIT: {reached} of {replicas} replicas");
