@@ -1,7 +1,8 @@
 name: redis
 about: >
-  Scripts, large MULTI, locks and Pub/Sub on the Redis port, while one node at a time fails. No transaction is applied
-  twice or in part, a lock has one holder, and messages arrive at most once and in order.
+  Scripts, large MULTI, locks, queues and Pub/Sub on the Redis port, while one node at a time fails. No transaction is
+  applied twice or in part, a lock has one holder even in a full cache, no element of a queue is lost or popped twice,
+  and messages arrive at most once and in order.
 nodes: 4
 seconds: 60
 warm_up: 3s
@@ -13,6 +14,8 @@ workloads:
   - {workload: redis-multi, clients: 2, rate: 2}
   - {workload: redis-lock, clients: 4, rate: 8}
   - {workload: redis-pubsub, clients: 4, rate: 12}
+  - {workload: redis-queue, clients: 4, rate: 20}
+  - {workload: redis-cache, clients: 4, rate: 8}
 faults:
   - {fault: kill, target: one, every: 3s, hold: 1s..6s}
   - {fault: kill, target: leader, every: 3s, hold: 1s..6s}

@@ -10,6 +10,7 @@
 //! - `expiry` checks times to live and deletes by the history's own clock.
 //! - `progress` checks that operations succeed within their time limits.
 //! - `pubsub` checks that messages arrive at most once and in order, and that delivery resumes.
+//! - `queue` checks that no element of a queue is lost or delivered twice.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
 //! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
@@ -33,6 +34,7 @@ mod monotonic;
 mod mutex;
 mod progress;
 mod pubsub;
+mod queue;
 mod receipts;
 mod registry;
 mod report;

@@ -3,7 +3,7 @@
 use super::{
     aggregate, bank, cache, changelog, counter, expiry, hashes,
     linearizable::{Method, linearizable, register},
-    monotonic, mutex, progress, pubsub, receipts,
+    monotonic, mutex, progress, pubsub, queue, receipts,
     report::{InvalidHistory, Options, Report},
     sessions, set, snapshot, txn, unique_ids, versions, watch,
 };
@@ -96,6 +96,7 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "snapshot", about: "each read of a moment is whole, and always the same", run: snapshot::check },
     Check { name: "mutex", about: "acquire and release: one holder at a time, growing tokens", run: mutex::check },
     Check { name: "pubsub", about: "publish and receive: at most once, in order, and resumed", run: pubsub::check },
+    Check { name: "queue", about: "push, pop and move: nothing lost, repeated or made up", run: queue::check },
 ];
 
 /// No check has the requested name.
@@ -137,6 +138,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if history.operations.iter().any(|o| o.argument.field("ttl_ms").is_some()) && has("write") => "expiry",
         () if has("acquire") => "mutex",
         () if has("publish") => "pubsub",
+        () if has("push") => "queue",
         () if has("aggregate") => "aggregate",
         // The operations do not record which mode a watch had, or that gets went through a cache.
         () if has("poll") || has("buffer") || has("flush") => return None,

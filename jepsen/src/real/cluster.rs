@@ -18,7 +18,7 @@ use super::{
     secure::{Rotations, Secure},
     shim::Preload,
 };
-use crate::workload::Adapters;
+use crate::workload::{Adapters, BOUNDED_CACHE};
 use anyhow::{Context, Result, bail};
 use std::{
     net::SocketAddr,
@@ -416,7 +416,8 @@ fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, St
 fn adapters_config(node: &Node) -> String {
     let http = node.addresses.listen_http;
     let redis = node.addresses.listen_redis;
-    format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\ndatabases = [\"{SPREAD}\"]\n\n")
+    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\"]");
+    format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\n{databases}\n\n")
 }
 
 /// Locates `kvd`: at the given path, or next to this executable.

@@ -12,6 +12,7 @@ use super::{
     node::Node,
 };
 use crate::workload::{
+    BOUNDED_CACHE,
     expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, FEED, INDEXED},
     progress::{AP_PROGRESS, PROGRESS},
@@ -193,6 +194,7 @@ impl Secure {
             AP_PROGRESS,
             EXPIRY,
             AP_EXPIRY,
+            BOUNDED_CACHE,
         ];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;

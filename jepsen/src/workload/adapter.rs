@@ -147,13 +147,20 @@ pub(super) struct Route {
     adapters: Adapters,
     protocol: Protocol,
     caller: u64,
+    /// The Redis database that a new connection selects.
+    database: u8,
     /// Timeout of one request.
     pub(super) deadline: Duration,
 }
 
 impl Route {
     pub(super) fn of(caller: &Caller, protocol: Protocol) -> Self {
-        Route { adapters: caller.adapters().clone(), protocol, caller: caller.number, deadline: caller.deadline() }
+        let adapters = caller.adapters().clone();
+        Route { adapters, protocol, caller: caller.number, database: 0, deadline: caller.deadline() }
+    }
+
+    pub(super) fn in_database(self, database: u8) -> Self {
+        Route { database, ..self }
     }
 }
 
@@ -168,7 +175,15 @@ impl Connections {
         if let Some(connection) = idle {
             return Ok(connection);
         }
-        within(route.deadline, Effect::None, Connection::open(&route.adapters, route.protocol, route.caller)).await
+        let open = async {
+            let mut connection = Connection::open(&route.adapters, route.protocol, route.caller).await?;
+            if route.database != 0 {
+                let selected = connection.redis(&format!("SELECT {}", route.database)).await?;
+                selected.map_err(|error| io::Error::other(error.reason))?;
+            }
+            Ok(connection)
+        };
+        within(route.deadline, Effect::None, open).await
     }
 
     pub(super) fn is_open(&self, route: &Route) -> bool {

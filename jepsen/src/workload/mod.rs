@@ -31,6 +31,7 @@ pub mod txn;
 pub use adapter::Adapters;
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
+pub use redis::BOUNDED_CACHE;
 
 use adapter::{Protocol, ViaAdapter};
 use anyhow::Result;
@@ -327,6 +328,20 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["pubsub"],
         clients: 4,
         make: || Box::new(redis::PubSub::default()),
+    },
+    WorkloadKind {
+        name: "redis-queue",
+        about: "pushes, and plain and blocking pops and moves, on short lists and on backlogs in pages",
+        checks: &["queue"],
+        clients: 4,
+        make: || Box::new(redis::Queues::default()),
+    },
+    WorkloadKind {
+        name: "redis-cache",
+        about: "the locks of redis-lock in a full bounded keyspace, which must evict and keep its size",
+        checks: &["mutex"],
+        clients: 4,
+        make: || Box::new(redis::FullCache::default()),
     },
 ];
 

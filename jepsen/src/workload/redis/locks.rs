@@ -2,7 +2,7 @@
 //!
 //! A second script gives the owner a fencing token, which orders the holders for the checker.
 
-use super::{encode, send};
+use super::{cache, encode, send};
 use crate::{
     history::Value,
     workload::{
@@ -20,6 +20,10 @@ use tokio::time::sleep;
 const TOKEN_SCRIPT: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('INCR', KEYS[2]) end";
 const RELEASE_SCRIPT: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end";
 
+/// A cache may evict a counter in a string, but not one in a hash.
+const CACHE_TOKEN_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('HINCRBY', KEYS[2], 'token', 1) end";
+
 const LOCKS: u32 = 2;
 const TTL_MS: i64 = 3_000;
 
@@ -33,6 +37,7 @@ const HOLD_MS_MAX: u64 = 300;
 #[derive(Default)]
 pub struct Locks {
     connections: Connections,
+    is_in_cache: bool,
 }
 
 /// The result of an acquisition, as the `mutex` checker reads it.
@@ -41,6 +46,11 @@ fn claim(token: i64) -> Value {
 }
 
 impl Locks {
+    /// Locks in the bounded keyspace.
+    pub(super) fn in_cache() -> Self {
+        Locks { connections: Connections::default(), is_in_cache: true }
+    }
+
     /// Returns the claim, unless the lock is held.
     async fn acquire(&self, route: &Route, lock: &str, owner: &str) -> Result<Option<Value>, CallError> {
         let set = encode(&["SET", lock, owner, "NX", "PX", &TTL_MS.to_string()]);
@@ -49,7 +59,8 @@ impl Locks {
             self.release(route, lock, owner).await?;
             return Ok(None);
         }
-        let script = encode(&["EVAL", TOKEN_SCRIPT, "2", lock, &format!("{lock}/token"), owner]);
+        let source = if self.is_in_cache { CACHE_TOKEN_SCRIPT } else { TOKEN_SCRIPT };
+        let script = encode(&["EVAL", source, "2", lock, &format!("{lock}/token"), owner]);
         let token = send(&self.connections, route, &[script]).await?;
         Ok(token.as_int().map(claim))
     }
@@ -65,7 +76,8 @@ impl Locks {
 impl Workload for Locks {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let route = Route::of(caller, Protocol::Redis);
+            let database = if self.is_in_cache { cache::DATABASE } else { 0 };
+            let route = Route::of(caller, Protocol::Redis).in_database(database);
             let lock = format!("redis-lock/{}", caller.rng.random_range(0..LOCKS));
             let owner = caller.unique().to_string();
             let call = Call::write("acquire", lock.as_str(), Value::Nil);

@@ -1,14 +1,18 @@
-//! Workloads of the Redis port's scripts, transactions, locks and Pub/Sub.
+//! Workloads of the Redis port's scripts, transactions, locks, queues, eviction and Pub/Sub.
 //!
 //! **Invariant.** A command is sent once, so whatever is applied twice was repeated by a node.
 
 mod appends;
+mod cache;
 mod locks;
 mod pubsub;
+mod queues;
 
 pub use appends::{Appends, Wrapper};
+pub use cache::{BOUNDED_CACHE, FullCache};
 pub use locks::Locks;
 pub use pubsub::PubSub;
+pub use queues::Queues;
 
 use super::{
     CallError,

@@ -1,0 +1,105 @@
+//! The `redis-cache` workload: the locks of `redis-lock` in a bounded keyspace that a filler keeps full.
+//!
+//! The locks expire sooner than any other row, so they would be evicted first if they were not protected.
+
+use super::{Locks, encode, send};
+use crate::workload::{
+    Caller, Workload,
+    adapter::{Connections, Protocol, Route},
+};
+use anyhow::{Result, ensure};
+use futures::future::BoxFuture;
+use kvorum_client::admin::{BoundOptions, KeyspaceSpec};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+/// A bounded CP keyspace of two shards.
+pub const BOUNDED_CACHE: &str = "bounded-cache";
+
+/// Its number on the Redis port.
+pub(super) const DATABASE: u8 = 1;
+
+const MAX_BYTES: u64 = 256 << 10;
+const FILLER_BYTES: usize = 4 << 10;
+
+/// The rows that are written before the run. They exceed the bound.
+const INITIAL_ROWS: u64 = 70;
+
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The cache workload.
+pub struct FullCache {
+    locks: Locks,
+    fillers: Connections,
+    /// The filler's writes that were refused for lack of room.
+    refusals: AtomicU64,
+}
+
+impl Default for FullCache {
+    fn default() -> Self {
+        FullCache { locks: Locks::in_cache(), fillers: Connections::default(), refusals: AtomicU64::new(0) }
+    }
+}
+
+impl FullCache {
+    /// Its writes are not in the history, which has only the locks.
+    async fn fill(&self, caller: &mut Caller) {
+        let route = Route::of(caller, Protocol::Redis).in_database(DATABASE);
+        let value = "f".repeat(FILLER_BYTES);
+        let mut commands = Vec::new();
+        for _ in 0..2 {
+            commands.push(encode(&["SET", &format!("filler/{}", caller.unique()), &value]));
+        }
+        let written = send(&self.fillers, &route, &commands).await;
+        if written.is_err_and(|error| error.reason.starts_with("-OOM")) {
+            self.refusals.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Workload for FullCache {
+    fn prepare<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);
+            let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceSpec::default() };
+            admin.create_keyspace(BOUNDED_CACHE, spec).await?;
+            admin.configure_bound(BOUNDED_CACHE, BoundOptions::default().max_bytes(MAX_BYTES)).await?;
+            let keyspace = caller.application_client(ADMIN_TIMEOUT).keyspace(BOUNDED_CACHE);
+            for row in 0..INITIAL_ROWS {
+                keyspace.put(format!("filler/initial/{row}"), "f".repeat(FILLER_BYTES)).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.fill(caller).await;
+            self.locks.step(caller).await;
+        })
+    }
+
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let refusals = self.refusals.load(Ordering::Relaxed);
+            ensure!(refusals == 0, "{refusals} writes were refused although rows could be evicted");
+            let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);
+            let bound = admin.describe_bound(BOUNDED_CACHE).await?;
+            ensure!(bound.evictions > INITIAL_ROWS, "too few rows were evicted to test the locks: {bound:?}");
+            ensure!(bound.used_bytes <= MAX_BYTES, "the keyspace exceeds its bound: {bound:?}");
+
+            // The rows are counted too, because the shards' own count could be wrong.
+            let keyspace = caller.application_client(ADMIN_TIMEOUT).keyspace(BOUNDED_CACHE);
+            let mut rows = keyspace.scan().prefix("filler/".to_owned()).full_scan().keys_only().await?;
+            let mut stored_bytes = 0;
+            while rows.next().await?.is_some() {
+                stored_bytes += FILLER_BYTES as u64;
+            }
+            let expected = MAX_BYTES / 2..=MAX_BYTES;
+            ensure!(expected.contains(&stored_bytes), "the full cache of {MAX_BYTES} bytes holds {stored_bytes}");
+            Ok(())
+        })
+    }
+}
