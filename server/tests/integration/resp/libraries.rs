@@ -1,4 +1,4 @@
-//! Unmodified libraries for locks, caches, rate limits and Pub/Sub, each spread over three nodes.
+//! Unmodified libraries for locks, caches, rate limits, task queues and Pub/Sub, each spread over three nodes.
 //!
 //! The programs in `libraries/` use no feature of Kvorum, so they can be checked against Valkey.
 
@@ -19,6 +19,14 @@ async fn python_libraries_work() {
     let python = prerequisite("KVORUM_TEST_PYTHON");
     let cluster = start(3).await;
     run(script(&python, "libraries/scenarios.py").arg("1500").args(urls(&cluster.nodes, 1)), "");
+}
+
+#[tokio::test]
+#[ignore = "needs Celery: ./dev test installs it"]
+async fn python_libraries_for_task_queues_work() {
+    let python = prerequisite("KVORUM_TEST_PYTHON");
+    let cluster = start(3).await;
+    run(script(&python, "libraries/task_queues.py").args(urls(&cluster.nodes, 1)), "");
 }
 
 #[tokio::test]
