@@ -9,7 +9,7 @@ use crate::{
     },
     exit::print_stderr,
     output::{
-        Output, escaped, receipt_json, scope_json,
+        Output, collection, escaped, receipt_json, scope_json,
         table::{table, text_or_dash},
     },
     session::KeyspaceAccess,
@@ -364,7 +364,7 @@ async fn read_series(
     let mut fields = BTreeMap::new();
     let mut not_json = 0_u64;
     while let Some(entry) = stream.next().await? {
-        match serde_json::from_slice(&entry.value) {
+        match serde_json::from_slice(collection::whole_value(&entry).unwrap_or(b"{}")) {
             Ok(Json::Object(object)) => collect_fields(&mut fields, keys.len(), "", object),
             Ok(_) => {}
             Err(_) => not_json += 1,
@@ -383,6 +383,10 @@ async fn read_series(
     not_json += stream.skipped().not_json;
     for warning in query::skipped_warnings(not_json, &[]) {
         warn(&warning.message);
+    }
+    // Of the others, only the one about large collections has an example but no column.
+    for warning in stream.warnings().iter().filter(|it| it.column.is_empty() && !it.example.is_empty()) {
+        print_warnings(std::slice::from_ref(warning));
     }
     let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;
     let names: Vec<String> = if wanted.is_empty() {
