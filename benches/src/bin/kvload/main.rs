@@ -85,8 +85,8 @@ struct RunArguments {
     /// Consistency level (default: the driver's strongest). `one`, `quorum` and `all` are for AP keyspaces.
     #[arg(long, value_enum)]
     level: Option<Level>,
-    /// What each client does: put, get, scan, ycsb-a to ycsb-f, the transactions transfer and swap, or Redis' hset, lpush
-    /// and rate-limit.
+    /// What each client does: put, get, scan, ycsb-a to ycsb-f, the transactions transfer and swap, or Redis' hset,
+    /// lpush and rate-limit.
     #[arg(long, visible_alias = "operation", default_value = "put", value_parser = Mix::parse)]
     workload: &'static Mix,
     /// Key distribution (default: the workload's).
