@@ -32,20 +32,14 @@ fn for_each_key(name: &str, count: usize, suffix: &str) -> Vec<String> {
 }
 
 /// The reply to the `EXEC` of these commands.
-fn exec(redis: &mut Redis, mut commands: Vec<String>) -> String {
-    commands.insert(0, "MULTI".to_owned());
-    commands.push("EXEC".to_owned());
-    redis.pipeline(&commands).pop().unwrap()
-}
-
 fn set_many_and_delete_pattern(redis: &mut Redis, count: usize) {
     let mut commands = for_each_key("EXPIRE", count, " 3600");
     commands.insert(0, with_keys("MSET", count, " x"));
-    let reply = exec(redis, commands);
+    let reply = redis.exec(&commands);
     assert!(reply == format!("*{} +OK{}", count + 1, " :1".repeat(count)), "{reply:.300}");
     redis.expect(&format!("PERSIST page:{}", count - 1), ":1");
     redis.expect("DEL page:0", ":1");
-    let reply = exec(redis, for_each_key("DEL", count, ""));
+    let reply = redis.exec(&for_each_key("DEL", count, ""));
     assert!(reply == format!("*{count} :0{}", " :1".repeat(count - 1)), "{reply:.300}");
     redis.expect("DBSIZE", ":0");
 }
@@ -55,10 +49,10 @@ fn commands_of_many_keys(redis: &mut Redis, other: &mut Redis) {
     let watch = with_keys("WATCH", COUNT, "");
     redis.expect(&watch, "+OK");
     other.pipeline(&["SET page:2499 x", "DEL page:2499"]);
-    assert_eq!(exec(redis, for_each_key("INCR", COUNT, "")), "*-1");
+    assert_eq!(redis.exec(&for_each_key("INCR", COUNT, "")), "*-1");
     for sum in [" :1", " :2"] {
         redis.expect(&watch, "+OK");
-        let reply = exec(redis, for_each_key("INCR", COUNT, ""));
+        let reply = redis.exec(&for_each_key("INCR", COUNT, ""));
         assert!(reply == format!("*{COUNT}{}", sum.repeat(COUNT)), "{reply:.300}");
     }
 
@@ -76,9 +70,9 @@ fn limits(redis: &mut Redis) {
 
     // More than a transaction can read: `MGET` runs in parts, and a delete reads no value.
     let value = format!(" {}", "v".repeat(12_000));
-    let reply = exec(redis, for_each_key("SET", 1_500, &value));
+    let reply = redis.exec(&for_each_key("SET", 1_500, &value));
     assert!(reply.starts_with("-ERR") && reply.contains("txn_bytes_max"), "{reply:.300}");
     redis.pipeline(&for_each_key("SET", 1_500, &value));
     redis.expect(&with_keys("MGET", 1_500, ""), "*1500 $12000 v");
-    assert!(exec(redis, for_each_key("DEL", 1_500, "")) == format!("*1500{}", " :1".repeat(1_500)));
+    assert!(redis.exec(&for_each_key("DEL", 1_500, "")) == format!("*1500{}", " :1".repeat(1_500)));
 }

@@ -1,7 +1,7 @@
 //! Pub/Sub across nodes: order, transactions, faults, grants and limits.
 
-use super::{DATABASES, Redis, encode, start, strings, tcp};
-use crate::cluster::{Cluster, Kvd, certificates::TestCa, http, wait_until};
+use super::{DATABASES, Redis, encode, metric, start, strings, tcp};
+use crate::cluster::{Cluster, Kvd, certificates::TestCa, wait_until};
 use kvorum_api::proto::Action;
 use kvorum_client::{Client, Options, Security, auth::grant};
 use rustix::process::Signal;
@@ -27,11 +27,6 @@ fn received(redis: &mut Redis) -> Vec<String> {
         reply = redis.read();
     }
     payloads
-}
-
-fn metric(node: &Kvd, series: &str) -> u64 {
-    let (_, page) = http(node.ports.admin, "/metrics").unwrap();
-    page.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Waits until messages pass between all of `nodes`. A ready node may not have met each of the others yet.

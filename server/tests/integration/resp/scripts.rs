@@ -1,10 +1,10 @@
 //! Scripts, where Valkey cannot be the model: atomicity under contention and failures, grants and limits.
 
-use super::{DATABASES, Redis, strings, tcp};
+use super::{DATABASES, Redis, metric, strings, tcp};
 use crate::cluster::{
-    Cluster, Kvd,
+    Cluster,
     certificates::{Identity, TestCa},
-    http, wait_until,
+    wait_until,
 };
 use kvorum_api::proto::Action;
 use kvorum_client::{Client, Options, Security, auth::grant};
@@ -45,12 +45,6 @@ fn expect(redis: &mut Redis, script: &str, rest: &str, part: &str) {
 
 fn integer(reply: &str) -> u64 {
     reply.strip_prefix(':').and_then(|digits| digits.parse().ok()).unwrap_or_else(|| panic!("{reply} is no count"))
-}
-
-fn metric(node: &Kvd, name: &str) -> u64 {
-    let page = http(node.ports.admin, "/metrics").expect("the node serves metrics").1;
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.map_or(0, |value| value.parse().expect("a counter"))
 }
 
 #[tokio::test]
