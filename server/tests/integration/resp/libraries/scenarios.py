@@ -129,6 +129,25 @@ def django_redis_lock() -> None:
     assert caches["node1"].lock("report").acquire(blocking=False)
 
 
+def django_redis_collections() -> None:
+    writer = caches["node0"]
+    reader = caches["node1"]
+    assert writer.hset("user", mapping={"name": "Ada", "tags": ["a"]}) == 2 and writer.hdel("user", "name") == 1
+    assert reader.hkeys("user") == ["tags"] and reader.hlen("user") == 1 and not reader.hexists("user", "name")
+
+    # The members are pickles, and outgrow one row.
+    names = {f"user-{number}" for number in range(1000)}
+    assert writer.sadd("online", *names) == 1000 and writer.sadd("staff", "user-1", "root") == 2
+    assert reader.smembers("online") == names == set(reader.sscan_iter("online", count=300))
+    assert reader.sinter("online", "staff") == {"user-1"} and writer.smove("staff", "online", "root")
+    assert writer.spop("staff") == "user-1" and reader.scard("online") == 1001
+
+    assert writer.zadd("ranking", {f"user-{number}": number for number in range(1000)}) == 1000
+    concurrently(12, lambda node: caches[f"node{node}"].zincrby("ranking", 100, "user-0"))
+    assert reader.zrevrange("ranking", 0, 1, withscores=True) == [("user-0", 1200), ("user-999", 999)]
+    assert reader.zrank("ranking", "user-500") == 499 and writer.zremrangebyscore("ranking", 1, 900) == 900
+
+
 def django_cache() -> None:
     cache = caches["default"]
     rows = {f"row:{number}": str(number) for number in range(BATCH_KEYS)}
@@ -154,7 +173,7 @@ def limited_site(url: str, strategy: str) -> tuple[Flask, Limiter]:
 
 
 def flask_limiter() -> None:
-    for strategy in ("fixed-window", "sliding-window-counter"):
+    for strategy in ("fixed-window", "moving-window", "sliding-window-counter"):
         apps, limiters = zip(*(limited_site(url, strategy) for url in URLS))
         statuses = concurrently(24, lambda node: apps[node].test_client().get("/").status_code)
         assert sorted(statuses) == [200] * 10 + [429] * 14, (strategy, statuses)
@@ -169,5 +188,6 @@ redis_py_pubsub()
 django_redis_counter()
 django_redis_batches()
 django_redis_lock()
+django_redis_collections()
 django_cache()
 flask_limiter()
