@@ -96,6 +96,7 @@ impl Connection {
     /// Connects, signs in and selects the database.
     pub async fn open(server: &Server) -> anyhow::Result<Connection> {
         // Fails only if a provider is installed already.
+        #[allow(deprecated, reason = "ring builds in seconds")]
         drop(rustls::crypto::ring::default_provider().install_default());
         let address = &server.address;
         let timeout = server.timeout.min(CONNECT_TIMEOUT);
