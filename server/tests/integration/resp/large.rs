@@ -31,7 +31,6 @@ fn for_each_key(name: &str, count: usize, suffix: &str) -> Vec<String> {
     (0..count).map(|number| format!("{name} page:{number}{suffix}")).collect()
 }
 
-/// The reply to the `EXEC` of these commands.
 fn set_many_and_delete_pattern(redis: &mut Redis, count: usize) {
     let mut commands = for_each_key("EXPIRE", count, " 3600");
     commands.insert(0, with_keys("MSET", count, " x"));
