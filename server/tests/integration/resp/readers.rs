@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kvorum_api::proto::{self, watch_client::WatchClient};
 use kvorum_client::{
     Client, ClientError, CollectionKind, Condition, Entry, Options, ReadAt, Transport,
-    cache::CacheOptions,
+    cache::{CacheOptions, Strategy},
     txn::TxnError,
     watch::{Event, Image},
 };
@@ -144,7 +144,7 @@ async fn only_callers_that_opt_in_read_collections() {
 
     // A cached string that becomes a collection is neither served on nor replaced by JSON.
     let keyspace = connect(&cluster, Transport::Stream).with_collections().keyspace("default");
-    let cache = keyspace.near_cache(CacheOptions::default()).await.unwrap();
+    let cache = keyspace.near_cache(CacheOptions::new(Strategy::ReadThrough, Duration::from_secs(5))).await.unwrap();
     assert!(cache.get("c-document").await.unwrap().value.is_some());
     redis.wait_for("RENAME d-list c-document", "+OK");
     let is_refused = async || cache.get("c-document").await.is_err_and(|it| it.to_string().contains("holds a list"));
