@@ -15,6 +15,7 @@ use futures::future::try_join_all;
 use kvorum_client::{
     Client, Effect, FailureKind, Options,
     cache::{CacheOptions, Strategy},
+    txn::TxnError,
 };
 use serde_json::Value;
 use std::{fs, ops::Range, path::Path, time::Duration};
@@ -179,7 +180,7 @@ async fn write_is_refused_in_every_protocol_when_nothing_can_be_evicted() {
     let client = connect(&cluster);
     let put = client.keyspace("cache").put("large", large.clone()).await.unwrap_err();
     let across = client.transaction().put("default", "other", "1").put("cache", "large", large.clone());
-    for error in [put, across.await.unwrap_err()] {
+    for error in [TxnError::from(put), across.await.unwrap_err()] {
         let failure = error.failure().unwrap();
         assert_eq!(failure.reason, "OUT_OF_MEMORY");
         assert_eq!((failure.kind, failure.effect), (FailureKind::Request, Effect::None));
