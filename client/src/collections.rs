@@ -141,8 +141,9 @@ impl Keyspace<Cp> {
         Ok(Some(CollectionReader { context, key, moment, kind, stored, ready: reply.elements, offset: 0 }))
     }
 
-    /// Writes parts of different keys atomically, and returns their version. One call takes 65,536 elements and 16 MiB.
-    /// The pages that a part changes count too, so add about 1,000 elements at a time to a large collection.
+    /// Writes parts of different keys atomically, and returns their version. One call takes 65,536 elements, 16 MiB,
+    /// and 16 parts that come after others. The pages that a part changes count too, so add about 1,000 elements at a
+    /// time to a large collection.
     ///
     /// # Errors
     /// A condition failed, the request was refused, or no node served it in time.

@@ -24,6 +24,9 @@ use std::collections::BTreeSet;
 /// Of one request.
 const ELEMENTS_MAX: usize = 65_536;
 
+/// Parts of one request that are added to a collection. They read their rows and pages one after the other.
+const ADDED_PARTS_MAX: usize = 16;
+
 /// The pages that one request reads. It rewrites most of them, so more would not fit its transaction.
 const PAGE_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 
@@ -61,7 +64,7 @@ pub fn check_element_count(count: usize) -> Result<(), Refused> {
 }
 
 fn over_limit(actual: usize, limit: &'static str, max: usize) -> Refused {
-    Refused::OverLimit { field: "parts", actual: actual as u64, limit, max: max as u64, fix: "send smaller parts" }
+    Refused::OverLimit { field: "parts", actual: actual as u64, limit, max: max as u64, fix: "send less at once" }
 }
 
 /// Writes all parts or none. A failed condition is part of the reply, not an error.
@@ -90,6 +93,10 @@ pub async fn write(call: &TxnCall<'_>, request: WriteRequest) -> Result<proto::W
 fn check(parts: &[Part]) -> Result<(), Refused> {
     if parts.is_empty() {
         return Err(malformed("parts", "is empty: send at least one"));
+    }
+    let added = parts.iter().filter(|part| matches!(part.condition, Condition::Version(_))).count();
+    if added > ADDED_PARTS_MAX {
+        return Err(over_limit(added, "added_parts_max", ADDED_PARTS_MAX));
     }
     let mut keys = BTreeSet::new();
     for part in parts {
