@@ -176,16 +176,36 @@ impl<'a> Combination<'a> {
         if self.operator != Operator::Difference {
             self.sort_sources();
         }
-        if self.operator != Operator::Union {
-            return self.filter_first(view, 0..self.sources[0].length);
+        if self.operator == Operator::Union {
+            self.union(view)
+        } else {
+            self.filter_first(view, 0..self.sources[0].length)
         }
-        let mut union: BTreeMap<Bytes, f64> = BTreeMap::new();
+    }
+
+    fn union(&self, view: &mut View<'_>) -> Result<Vec<Scored>> {
+        let mut totals: BTreeMap<Bytes, f64> = BTreeMap::new();
+        let mut failure = None;
         for source in &self.sources {
-            for (name, score) in source.members(view, 0..source.length)? {
-                union.entry(name).and_modify(|total| *total = self.aggregate.apply(*total, score)).or_insert(score);
+            match source.members(view, 0..source.length) {
+                Ok(members) if failure.is_none() => {
+                    for (name, score) in members {
+                        let aggregate = |total: &mut f64| *total = self.aggregate.apply(*total, score);
+                        totals.entry(name).and_modify(aggregate).or_insert(score);
+                    }
+                }
+                Ok(_) => {}
+                // It goes on after a missing page, so that the pages of all sources are fetched together.
+                Err(error) => {
+                    view.charge(0)?;
+                    failure = Some(error);
+                }
             }
         }
-        Ok(union.into_iter().collect())
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(totals.into_iter().collect()),
+        }
     }
 
     /// The members at these ranks of the first source that belong to an intersection or a difference.
@@ -214,10 +234,13 @@ impl<'a> Combination<'a> {
     /// The size of an intersection. It stops reading at the limit.
     fn count(&mut self, view: &mut View<'_>) -> Result {
         self.sort_sources();
+        if self.limit == 0 {
+            return Ok(self.filter_first(view, 0..self.sources[0].length)?.len().into());
+        }
         let mut count = 0;
         for ranks in chunks(self.sources[0].length) {
             count += self.filter_first(view, ranks)?.len() as u64;
-            if self.limit > 0 && count >= self.limit {
+            if count >= self.limit {
                 return Ok(self.limit.into());
             }
         }
