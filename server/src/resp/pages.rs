@@ -1,4 +1,4 @@
-//! Fetches the pages that one attempt at a transaction needs, in bounded memory.
+//! Fetches the pages that one attempt at a transaction needs, in bounded memory and time.
 //!
 //! **Invariant.** A row and its pages are one state, because pages never change. A page that is gone ends the attempt.
 
@@ -13,6 +13,7 @@ use kvorum_api::{ReadLevel, Version, collection::PageId};
 use std::{slice, time::Duration};
 use tokio::{
     sync::OwnedSemaphorePermit,
+    task::yield_now,
     time::{Instant, timeout},
 };
 
@@ -24,7 +25,12 @@ const SMALL_BYTES_MAX: u64 = 8 << 20;
 pub const LARGE_READS_MAX: usize = 2;
 /// A reservation that is not renewed lasts two seconds.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an attempt that uses collections may take.
+const TIME_MAX: Duration = Duration::from_secs(60);
+/// After this long, it lets other tasks run.
+const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
 
+const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split their work");
 const TOO_LARGE: Error = Error::fixed(
     "this reads more than 128 MiB of collections, counting 48 bytes for each element: use ranges, or a scan",
 );
@@ -38,12 +44,16 @@ pub struct PageReads {
     pub changed: Option<Key>,
     bytes: u64,
     large_read: Option<OwnedSemaphorePermit>,
+    started: Instant,
+    yielded: Instant,
     renewed: Instant,
 }
 
 impl PageReads {
     pub fn new() -> Self {
-        PageReads { fetched: PageMap::new(), changed: None, bytes: 0, large_read: None, renewed: Instant::now() }
+        let now = Instant::now();
+        let fetched = PageMap::new();
+        PageReads { fetched, changed: None, bytes: 0, large_read: None, started: now, yielded: now, renewed: now }
     }
 
     /// Fetches pages of the collections in `stored`, and returns them.
@@ -78,8 +88,21 @@ impl PageReads {
         Ok(added)
     }
 
+    /// Called between the steps of an attempt: lets other tasks run now and then, and ends it at its time limit.
+    pub async fn pace(&mut self, store: &Store, reservation: Option<&Bytes>) -> Result<()> {
+        if self.yielded.elapsed() > SLICE_TIME_MAX {
+            if self.started.elapsed() > TIME_MAX {
+                return Err(TOO_SLOW);
+            }
+            yield_now().await;
+            self.renew(store, reservation).await;
+            self.yielded = Instant::now();
+        }
+        Ok(())
+    }
+
     /// Keeps the reservation of a slow attempt alive.
-    pub async fn renew(&mut self, store: &Store, reservation: Option<&Bytes>) {
+    async fn renew(&mut self, store: &Store, reservation: Option<&Bytes>) {
         if let Some(token) = reservation
             && self.renewed.elapsed() >= RENEW_INTERVAL
         {

@@ -23,18 +23,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadLevel, Refused, Version, collection};
 use kvorum_consensus::txn::yield_if_large;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-use tokio::{task::yield_now, time::Instant};
-
-/// How long the commands of one attempt may take, if they use collections.
-const COLLECTIONS_TIME_MAX: Duration = Duration::from_secs(60);
-/// After this long, such commands let other tasks run.
-const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
-
-const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split the transaction");
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
@@ -151,10 +140,9 @@ impl Transaction<'_> {
         let may_write = self.commands.iter().any(|command| command.spec.is_write());
         let mut stored = Entries::new();
         let mut is_snapshot = true;
-        let deadline = Instant::now() + COLLECTIONS_TIME_MAX;
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
-            let evaluation = self.evaluate(&stored, pages, reservation.as_ref(), deadline).await?;
+            let evaluation = self.evaluate(&stored, pages, reservation.as_ref()).await?;
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
             let mut level = self.check_keyspaces(&evaluation, may_write).await?;
             if reservation.is_some() {
@@ -162,10 +150,6 @@ impl Transaction<'_> {
                 level = Some(ReadLevel::Linearizable);
             }
             if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
-                // `SORT` names keys by the elements of a collection, which may keep changing.
-                if evaluation.collection_kind.is_some() && Instant::now() > deadline {
-                    return Err(TOO_SLOW);
-                }
                 // Keys of earlier passes stay, so that the passes end however the values change.
                 let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
                 // A snapshot would wait for the reservation, under which a large read gets its pages first.
@@ -225,7 +209,6 @@ impl Transaction<'_> {
         stored: &Entries,
         pages: &mut PageReads,
         reservation: Option<&Bytes>,
-        deadline: Instant,
     ) -> Result<Evaluation> {
         let commands = self.commands;
         self.store.check_time(|| {
@@ -241,10 +224,11 @@ impl Transaction<'_> {
         view.add_pages(pages.fetched.clone());
         let has_pages = stored.values().flatten().filter_map(descriptor_of).any(|it| it.paging.is_some());
         let mut replies = Replies::default();
-        let mut yielded = Instant::now();
         for command in commands {
+            // A missing page, or damage to the target of a move, can stop a command after its first change.
+            let may_stop = has_pages || (command.spec.is_collection() && command.spec.keys[1] == 2);
             let reply = loop {
-                if !has_pages || edits_in_place(&view, command) {
+                if !may_stop || edits_in_place(&view, command) {
                     break run_pure(&mut view, command);
                 }
                 view.begin();
@@ -259,16 +243,12 @@ impl Transaction<'_> {
                     // The whole pass is repeated.
                     break reply;
                 }
+                pages.pace(self.store, reservation).await?;
                 view.add_pages(Box::pin(pages.fetch(self.store, stored, wanted, reservation)).await?);
             };
             replies.add(&mut view, command, reply)?;
-            if view.collection_kind.is_some() && yielded.elapsed() > SLICE_TIME_MAX {
-                if Instant::now() > deadline {
-                    return Err(TOO_SLOW);
-                }
-                yield_now().await;
-                pages.renew(self.store, reservation).await;
-                yielded = Instant::now();
+            if view.collection_kind.is_some() {
+                pages.pace(self.store, reservation).await?;
             }
         }
         let mut evaluation = Evaluation::new(view, replies);
