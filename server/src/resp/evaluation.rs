@@ -174,10 +174,9 @@ impl Evaluation {
             match write {
                 None if self.discarded.contains(key) && old.is_none() => commit.discarded.push(key.clone()),
                 None => {}
-                Some(Item { content: Content::String(_), expiry, .. }) => {
-                    // A bounded keyspace takes a put on condition of absence for a lock, and never evicts it.
-                    let looks_like_lock = condition == Condition::Absent && expiry.is_some();
-                    if looks_like_lock && !self.tested.contains(key) && server.max_bytes(*db) > 0 {
+                Some(Item { content: Content::String(_), .. }) => {
+                    // A bounded keyspace may take a put on condition of absence for a lock, and never evict it.
+                    if condition == Condition::Absent && !self.tested.contains(key) && server.max_bytes(*db) > 0 {
                         commit.checks.push((key.clone(), Condition::Absent));
                         condition = Condition::None;
                     }
