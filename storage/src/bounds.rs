@@ -16,6 +16,10 @@ pub const ROW_OVERHEAD_BYTES: u64 = 64;
 /// A string that exists when a bound is added, and expires within this time, may be a lock and is not evicted.
 pub const EXISTING_LOCK_MS_MAX: u64 = 300_000;
 
+/// A string that is created on condition of absence, without an expiry, may be a lock if its value has at most this
+/// many bytes. Larger ones stay evictable, so that a cache can be filled in that way.
+pub const LOCK_TOKEN_BYTES_MAX: usize = 128;
+
 /// Beyond this, the two closest spans of candidates become one.
 const SPANS_MAX: usize = 8;
 

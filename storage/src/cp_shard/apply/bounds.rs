@@ -7,7 +7,7 @@
 //! ```
 //!
 //! **Invariant.** A row is not evicted while a transaction holds it, nor by a command that names it. The rows that an
-//! entry evicts are bounded by the bytes that it adds, and those that it passes over by a constant.
+//! entry evicts are bounded by the bytes that it adds, and those that it passes over by its commands.
 
 use super::{ApplyContext, history};
 use crate::{
@@ -29,8 +29,11 @@ pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
 /// Such a step also ends with the row that brings it to this size.
 const STEP_BYTES_MAX: u64 = 4 << 20;
 
-/// The most rows that the evictions of one log entry pass over.
+/// The rows that the evictions of one log entry may pass over.
 pub(in crate::cp_shard) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
+
+/// A write may pass over this many even if the earlier ones of its entry have used up those.
+const SKIPPED_PER_WRITE_MIN: usize = 256;
 
 /// An eviction frees this fraction of the bound more than it must, because each one makes the engine write its buffer.
 const SLACK_DIVISOR: u64 = 64;
@@ -101,7 +104,8 @@ pub(super) fn find_room(
         return Ok(None);
     }
     let slack = (bytes_max / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
-    let selection = select(context, needed.saturating_add(slack), usize::MAX, &own())?;
+    context.skips_left = context.skips_left.max(SKIPPED_PER_WRITE_MIN);
+    let selection = select(context, needed, slack, usize::MAX, &own())?;
     if selection.bytes >= needed {
         return Ok(Some(selection.rows));
     }
@@ -153,7 +157,7 @@ pub(super) fn maintain(
     } else {
         let wanted = (usage.bytes - bytes_max).min(STEP_BYTES_MAX);
         let nothing = Footprint::of_steps(&[], Hold::Nothing);
-        let selection = select(context, wanted, BOUND_STEP_ROWS_MAX, &nothing)?;
+        let selection = select(context, wanted, 0, BOUND_STEP_ROWS_MAX, &nothing)?;
         if selection.rows.is_empty() {
             return Ok(false);
         }
@@ -190,10 +194,12 @@ struct Selection {
     bytes: u64,
 }
 
-/// Takes the rows that expire soonest from the candidates, until they have `wanted` bytes.
+/// Takes the rows that expire soonest from the candidates, until they have `needed` bytes, and `slack` more if those
+/// are near.
 fn select(
     context: &mut ApplyContext<'_>,
-    wanted: u64,
+    needed: u64,
+    slack: u64,
     rows_max: usize,
     own: &Footprint,
 ) -> Result<Selection, StorageError> {
@@ -206,6 +212,9 @@ fn select(
         let mut cursor = context.overlay.cursor(ColumnFamily::Meta, range);
         while let Some((index_key, _)) = cursor.next(&mut context.overlay)? {
             let (from_ms, key) = keys::parse_expiry_key(&index_key);
+            // The slack leaves skips to the writes that follow.
+            let wanted =
+                if context.skips_left > SKIPPED_PER_ENTRY_MAX / 2 { needed.saturating_add(slack) } else { needed };
             if selection.bytes >= wanted || selection.rows.len() == rows_max || context.skips_left == 0 {
                 let rest = ExpirySpan { from_ms, from_key: Bytes::copy_from_slice(&key), until_ms: span.until_ms };
                 usage_mut(context).candidates.put_back(rest);

@@ -9,7 +9,7 @@
 //! caller handles request ids, positions and the changelog.
 
 use crate::{
-    bounds::LockRule,
+    bounds::{LOCK_TOKEN_BYTES_MAX, LockRule},
     command::{Condition, Operation, OperationResult, OperationStatus, Previous, WriteCommand},
     cp_shard::ShardState,
     entry::Entry,
@@ -165,7 +165,7 @@ pub(super) fn evaluate_operation(
             let expires_ms = ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(time_ms));
             let is_protected = match condition {
                 Condition::Always => false,
-                Condition::Absent => rules.locks.is_some() && ttl_ms.is_some(),
+                Condition::Absent => rules.locks.is_some() && (ttl_ms.is_some() || value.len() <= LOCK_TOKEN_BYTES_MAX),
                 _ => rules.is_lock(found),
             };
             let expires_ms = expires_ms.or_else(|| rules.default_expiry(time_ms));

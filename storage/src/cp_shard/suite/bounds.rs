@@ -8,7 +8,7 @@ use super::{
     transactions::{get, id, prepare, run, write},
 };
 use crate::{
-    bounds::{BoundSettings, EXISTING_LOCK_MS_MAX, ROW_OVERHEAD_BYTES},
+    bounds::{BoundSettings, EXISTING_LOCK_MS_MAX, LOCK_TOKEN_BYTES_MAX, ROW_OVERHEAD_BYTES},
     changelog::ChangeKind,
     command::{Command, Condition, Operation, Outcome, Settings, WriteCommand},
     cp_shard::{BOUND_STEP_ROWS_MAX, apply::bounds::SKIPPED_PER_ENTRY_MAX},
@@ -22,6 +22,7 @@ pub(super) const CASES: &[Case] = &[
     ("rows_that_expire_soonest_are_evicted", rows_that_expire_soonest_are_evicted),
     ("write_without_room_is_refused_and_evicts_nothing", write_without_room_is_refused_and_evicts_nothing),
     ("lock_keeps_its_flag_through_conditional_writes", lock_keeps_its_flag_through_conditional_writes),
+    ("lock_without_a_timeout_is_known_by_its_size", lock_without_a_timeout_is_known_by_its_size),
     ("locks_from_before_the_bound_are_not_evicted", locks_from_before_the_bound_are_not_evicted),
     ("prepared_part_keeps_its_rows_and_its_room", prepared_part_keeps_its_rows_and_its_room),
     ("full_shard_evicts_and_drains_collections", full_shard_evicts_and_drains_collections),
@@ -128,8 +129,7 @@ fn write_without_room_is_refused_and_evicts_nothing(fixture: &mut dyn Fixture) {
 
 fn lock_keeps_its_flag_through_conditional_writes(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, bounded(2 * ROW));
-    replica.write_ok(vec![lock("l", 10), put_if("p", "1", Condition::Absent)]);
-    assert!(!entry(&replica, "p").is_protected, "it has no time to live of its own");
+    replica.write_ok(vec![lock("l", 10), put("p", "1")]);
     let renewal = put_ttl_if("l", "2", 20, Condition::Value(bytes("1")));
     replica.write_ok(vec![renewal, increment("l", 1)]);
     let renewal = write(put_ttl_if("l", "4", 30, Condition::Present));
@@ -138,6 +138,18 @@ fn lock_keeps_its_flag_through_conditional_writes(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put_ttl("l", "5", 30)]);
     replica.write_ok(vec![put("x", "1")]);
     assert_eq!(keys(&replica), "px");
+}
+
+fn lock_without_a_timeout_is_known_by_its_size(fixture: &mut dyn Fixture) {
+    let bounds = BoundSettings { bytes_max: 1_000, default_ttl_ms: HOUR_MS, changed_ms: 1 };
+    let mut replica = TestReplica::with_settings(fixture, Settings { bounds, ..settings() });
+    let token = "t".repeat(LOCK_TOKEN_BYTES_MAX);
+    let large = "v".repeat(LOCK_TOKEN_BYTES_MAX + 1);
+    replica.write_ok(vec![put_if("l", &token, Condition::Absent), put_ttl_if("m", &large, 10, Condition::Absent)]);
+    replica.write_ok(vec![put_if("x", &large, Condition::Absent), put("y", &token)]);
+    replica.apply(vec![Command::Configure(bounded(1))]);
+    pass(&mut replica, 0);
+    assert_eq!(keys(&replica), "lm");
 }
 
 fn locks_from_before_the_bound_are_not_evicted(fixture: &mut dyn Fixture) {
@@ -216,8 +228,12 @@ fn eviction_passes_each_lock_once(fixture: &mut dyn Fixture) {
     // All expire in one millisecond, and the only row that can be evicted comes last.
     replica.write_ok((0..locks).map(|number| lock(&format!("{number:04}"), 10)).collect());
     replica.write_ok(vec![put_ttl("a", "1", 10)]);
-    assert_eq!(replica.write(vec![put_ttl("b", "1", 10)]), Outcome::OutOfMemory, "an entry's work is bounded");
-    for key in ["b", "c", "d"] {
+    let write =
+        Command::Write(WriteCommand { request: None, principal: None, operations: vec![put_ttl("b", "1", 20)] });
+    let outcomes = replica.apply(vec![write.clone(), write]);
+    assert_eq!(outcomes[0], Outcome::OutOfMemory, "its work is bounded");
+    assert!(matches!(outcomes[1], Outcome::Written { applied: true, .. }), "the next continues from there");
+    for key in ["c", "d"] {
         replica.write_ok(vec![put_ttl(key, "1", 20)]);
     }
     assert_eq!(stored_rows(&replica.shard).len() as u64, locks + 1);
