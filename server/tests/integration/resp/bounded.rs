@@ -121,8 +121,8 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
     let client = connect(&cluster);
     let leader = cluster.leader().await;
     let mut redis = Redis::connect(cluster.node(leader % 3 + 1), 0);
-    for lock in ["lock", "extended"] {
-        redis.wait_until(&format!("SET {lock} me NX PX 600000"), |reply| reply == "+OK" || reply == "$-1");
+    for acquire in ["SET lock me NX PX 600000", "SET extended me NX PX 600000", "SET untimed me NX"] {
+        redis.wait_until(acquire, |reply| reply == "+OK" || reply == "$-1");
     }
     redis.wait_for(&format!("EVAL {EXTEND} 1 extended me"), ":1");
     redis.wait_for("RPUSH jobs first", ":");
@@ -149,7 +149,7 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
 
     for node in &cluster.nodes {
         let mut redis = Redis::connect(node, 0);
-        redis.wait_for("MGET lock extended a0 b0", "*4 $2 me $2 me $-1 $-1");
+        redis.wait_for("MGET lock extended untimed a0 b0", "*5 $2 me $2 me $2 me $-1 $-1");
         redis.wait_for("LINDEX jobs 0", "$5 first");
         redis.wait_for("STRLEN c499", ":1024");
         redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-ttl");
