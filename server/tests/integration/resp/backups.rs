@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     backup::{Background, assert_fails, connect, destination, files_of, finished, resuming::checkpoint, time_text},
     cluster::{
-        calls,
+        calls, http,
         program::{kvctl, kvctl_json},
         wait_until,
     },
@@ -188,9 +188,9 @@ async fn collections_come_back_as_of_any_moment_without_the_pages_of_removed_one
     }
     let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous"], &[]);
     finished(&place, 1).await;
-    // A time that is after all writes so far, and before the next.
+    // A time after all writes so far, and before the next. A barrier puts a shard's stamps a millisecond ahead.
     let moment = async || {
-        let now_ms = client.stamp().await.unwrap().ms();
+        let now_ms = client.keyspace("jobs").put("clock", "").await.unwrap().receipt.stamp.ms() + 5;
         wait_until("the clock", || async { (client.stamp().await.ok()?.ms() > now_ms).then_some(()) }).await;
         time_text(now_ms)
     };
@@ -218,6 +218,15 @@ async fn collections_come_back_as_of_any_moment_without_the_pages_of_removed_one
     second.expect("EXISTS deleted expired renamed", ":0");
     second.expect("GET overwritten", "$4 text");
     assert!(strings(&second.call("LRANGE trimmed 0 -1")) == whole[100..500]);
+    // A page without a row would outlast this.
+    for database in [&mut redis, &mut first, &mut second] {
+        database.expect("FLUSHDB", "+OK");
+    }
+    wait_until("every page to be swept", || async {
+        let (_, metrics) = http(cluster.nodes[0].ports.admin, "/metrics")?;
+        metrics.contains("\nkv_storage_collection_pages 0\n").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
