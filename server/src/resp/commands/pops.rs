@@ -38,7 +38,8 @@ pub fn blocking<'a>(command: &str, args: &'a [Bytes]) -> Option<Result<Blocking<
     let until_last = |keys: &'a [Bytes]| timeout(&args[last]).map(|timeout| Blocking { keys, timeout });
     match command {
         "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => Some(until_last(&args[1..last])),
-        "blmove" | "brpoplpush" => Some(until_last(&args[1..2])),
+        "blmove" => Some(lists::end(&args[3]).and(lists::end(&args[4])).and(until_last(&args[1..2]))),
+        "brpoplpush" => Some(until_last(&args[1..2])),
         "blmpop" | "bzmpop" => Some(MultiPop::parse(args).map(|pop| Blocking { keys: pop.keys, timeout: pop.timeout })),
         _ => None,
     }
