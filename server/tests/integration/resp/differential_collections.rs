@@ -41,7 +41,7 @@ const CASES: &str = r#"
     ZREVRANGE z 0 1 BYSCORE | ZRANGEBYSCORE z x 1 REV | ZRANGESTORE d z 0 1 WITHSCORES | ZRANGESTORE d no 0 1 | EXISTS d
     ZRANK z a WITHSCORE x | ZRANK str a x | ZPOPMIN z 1 2 | ZPOPMIN str 0 | ZRANDMEMBER z 9223372036854775807 WITHSCORES
     ZUNION 0 z | ZINTERSTORE d -1 z | ZUNION x z | ZUNION 2 z | ZUNION 1 str x | ZUNION 2 z s WEIGHTS x
-    ZDIFF 1 z WEIGHTS 1
+    ZDIFF 1 z WEIGHTS 1 | ZRANGE z 0 9 BYSCORE LIMIT -1 1 | ZREVRANGEBYSCORE z 9 0 LIMIT -1 -1
     ZINTERCARD 1 z WITHSCORES | ZINTER 1 z LIMIT 1 | ZUNIONSTORE d 1 z WITHSCORES | ZUNION 1 i WEIGHTS 0 WITHSCORES
     ZINTER 2 i i WEIGHTS 1 0 WITHSCORES | ZINTER 2 i i WEIGHTS 1 0 AGGREGATE MIN WITHSCORES
     ZUNION 2 i i WEIGHTS 1 0 AGGREGATE MIN WITHSCORES | ZUNION 2 i i WEIGHTS 1 -1 WITHSCORES
@@ -120,7 +120,9 @@ const CHOICES: &[(&str, &str)] = &[
     ("scores", "WITHSCORES"),
     ("rev", "REV"),
     ("order", "ASC,DESC,DESC"),
-    ("limit", "LIMIT 0 2,LIMIT 1 1,LIMIT 2 -1,LIMIT 150 20,LIMIT count index"),
+    ("limit", "LIMIT 0 2,LIMIT 1 1,LIMIT 2 -1,LIMIT 150 20,LIMIT offset index"),
+    // A negative one selects nothing, except in Valkey's large sorted sets.
+    ("offset", "0,1,3,70,9999,x"),
     ("stop", "LIMIT count"),
     ("take", "COUNT count"),
     ("match", "MATCH a*,MATCH ?,MATCH e1*"),
