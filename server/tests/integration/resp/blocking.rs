@@ -1,7 +1,7 @@
 //! Blocking pops: order, wake-ups across nodes and leader changes, and clients that leave.
 
 use super::{Redis, encode, start};
-use crate::cluster::{Cluster, Kvd};
+use crate::cluster::{Cluster, Kvd, wait_until};
 
 fn wait_for_blocked(observer: &mut Redis, count: usize) {
     observer.wait_until("INFO clients", |reply| reply.contains(&format!("blocked_clients:{count}\r")));
@@ -24,6 +24,16 @@ fn replies(clients: &mut [Redis]) -> Vec<String> {
     clients.iter_mut().map(Redis::read).collect()
 }
 
+async fn leader_of_default(cluster: &Cluster) -> Option<u64> {
+    for node in &cluster.nodes {
+        let replicas = node.try_status().await?.replicas;
+        if replicas.iter().any(|replica| replica.keyspace == "default" && replica.role == "leader") {
+            return Some(node.id);
+        }
+    }
+    None
+}
+
 #[tokio::test]
 async fn blocked_clients_are_served_in_order_from_any_node() {
     let mut cluster = start(3).await;
@@ -33,7 +43,7 @@ async fn blocked_clients_are_served_in_order_from_any_node() {
     client_that_left_pops_nothing(&cluster);
     crowd_gets_one_element_each(&cluster.nodes[0], &cluster.nodes[1], 200);
 
-    let leader = cluster.leader().await;
+    let leader = wait_until("a leader", || leader_of_default(&cluster)).await;
     let survivors: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let mut waiters = block(cluster.node(survivors[0]), 0, &["BLPOP after 0", "BLPOP never 0"]);
     cluster.node(leader).kill();

@@ -1,6 +1,6 @@
 //! Collections, where Valkey cannot be the model: pages, contention, failures, grants and limits.
 
-use super::{DATABASES, Redis, encode, metric, start, strings, tcp};
+use super::{Redis, encode, metric, start, strings, tcp};
 use crate::cluster::{
     Cluster, Kvd,
     certificates::{Identity, TestCa},
@@ -236,8 +236,9 @@ fn whole_list(node: &Kvd, key: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn queue_survives_a_leader_kill_a_restart_and_a_move() {
-    let settings = format!("[limits]\nrequest_timeout_default = \"30s\"\n[balance]\nenabled = false\n{DATABASES}");
-    let mut cluster = Cluster::start_with(3, |_| settings.clone()).await;
+    // With no other keyspace, `default` has shard 1.
+    let settings = "[limits]\nrequest_timeout_default = \"30s\"\n[balance]\nenabled = false\n";
+    let mut cluster = Cluster::start_with(3, |_| settings.to_owned()).await;
     fill(&mut Redis::connect(&cluster.nodes[0], 0), "RPUSH", "jobs", 0..3_000);
     let leader = cluster.leader().await;
     let survivors: Vec<_> = cluster.nodes.iter().filter(|node| node.id != leader).collect();
