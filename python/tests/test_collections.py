@@ -14,13 +14,19 @@ PREFIX = "collections/"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _written(client: Client) -> None:
-    # The Redis client does not wait for the shard to elect a leader.
-    client.keyspace("default").get(PREFIX)
+def _written() -> None:
+    wide = {f"field-{field}": f"{field:020}" for field in range(1_500)}
     with redis.Redis.from_url(f"redis://{os.environ['KVORUM_TEST_REDIS']}", socket_timeout=30) as port:
-        port.hset(PREFIX + "a", "price", "1.50")
-        port.hset(PREFIX + "b", "price", "10")
-        port.hset(PREFIX + "wide", mapping={f"field-{field}": f"{field:020}" for field in range(1_500)})
+        for attempts_left in reversed(range(10)):
+            try:
+                port.hset(PREFIX + "a", "price", "1.50")
+                port.hset(PREFIX + "b", "price", "10")
+                port.hset(PREFIX + "wide", mapping=wide)
+                return
+            except redis.RedisError:
+                # On a busy machine a command may time out. Each can be repeated.
+                if not attempts_left:
+                    raise
 
 
 @pytest.fixture(scope="module")

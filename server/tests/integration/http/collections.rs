@@ -1,12 +1,15 @@
 //! Collections over HTTP, with and without the parameter `collections`.
 
 use super::*;
-use crate::{cluster::Cluster, resp::readers::fill};
+use crate::{
+    cluster::Cluster,
+    resp::readers::{PATIENT, fill},
+};
 use serde_json::json;
 
 #[tokio::test]
 async fn collections_need_the_parameter_and_then_have_their_type() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |_| PATIENT.to_owned()).await;
     fill(&cluster.nodes[0]);
     let curl = Curl::of(&cluster.nodes[0]);
     let versions = "/v1/keyspaces/default/versions?key=a-item";

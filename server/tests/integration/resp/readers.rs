@@ -16,6 +16,9 @@ use kvorum_client::{
 use serde_json::{Value, json};
 use std::{fmt::Debug, fs, time::Duration};
 
+/// A busy machine must not turn into an error reply.
+pub const PATIENT: &str = "[limits]\nrequest_timeout_default = \"30s\"\n";
+
 const WIDE_FIELDS: u64 = 1_500;
 const ITEM: &str = r#"{"price":"1.50"}"#;
 
@@ -153,7 +156,7 @@ async fn only_callers_that_opt_in_read_collections() {
 
 #[tokio::test]
 async fn kvctl_shows_the_type_and_no_summary_as_a_value() {
-    let fixture = Fixture::start(1, "").await;
+    let fixture = Fixture::start(1, PATIENT).await;
     fill(&fixture.cluster.nodes[0]);
     let small = fixture.run("get|a-item").await.ok();
     assert!(small.out.trim() == ITEM && small.err.contains("hash of 1 element"), "{small:?}");
@@ -200,7 +203,7 @@ async fn check_sum(client: &Client, filter: &str, at: Option<ReadAt>, expected: 
 
 #[tokio::test]
 async fn queries_see_the_fields_of_small_hashes_and_warn_of_large_ones() {
-    let fixture = Fixture::start(1, "").await;
+    let fixture = Fixture::start(1, PATIENT).await;
     let client = &fixture.client;
     fill(&fixture.cluster.nodes[0]);
     assert_eq!(check_sum(client, "", None, 15.5).await, "scan");
