@@ -93,8 +93,8 @@ const TEMPLATES: &str = "
     LTRIM list index index | LPOS list member search? search? | LPOS list a COUNT 0 search? | LREM list index member
     LINSERT list side member member | SORT key ALPHA order? limit? | SORT_RO key order?
     SORT key BY no* limit? STORE tmp
-    SORT_RO list BY nosort order? limit? GET # GET *->b | SORT zset BY nosort order? limit?
-    TYPE key | EXISTS key key | DEL tmp | RENAME key tmp | RENAMENX tmp key | COPY key tmp REPLACE | GET key | INCR str
+    SORT_RO l1 BY nosort order? limit? GET # GET *->b | SORT z1 BY nosort order? limit?
+    TYPE key | EXISTS key key | DEL tmp | RENAME key tmp | RENAMENX key tmp | COPY key tmp REPLACE | GET key | INCR str
     EXPIREAT key 4102444800 | EXPIREAT key 4102444800 | PERSIST key | SET tmp value | MGET key str";
 
 const CHOICES: &[(&str, &str)] = &[
