@@ -36,7 +36,7 @@ async fn start(nodes: u64) -> Cluster {
 }
 
 async fn run(cluster: &Cluster, line: &str) -> Run {
-    kvctl(cluster, &line.split(' ').collect::<Vec<_>>()).await
+    kvctl(cluster, &line.split(' ').chain(["--timeout", "30s"]).collect::<Vec<_>>()).await
 }
 
 fn connect(cluster: &Cluster) -> Client {
@@ -49,7 +49,8 @@ async fn described(cluster: &Cluster, keyspace: &str) -> Value {
 
 /// The sum of a metric's series on one node.
 fn metric(node: &Kvd, name: &str) -> u64 {
-    let (_, page) = http(node.ports.admin, "/metrics").unwrap();
+    // One attempt has only a few seconds.
+    let (_, page) = (0..5).find_map(|_| http(node.ports.admin, "/metrics")).unwrap();
     let series = page.lines().filter(|line| line.split([' ', '{']).next() == Some(name));
     series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
