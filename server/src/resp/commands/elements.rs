@@ -15,7 +15,7 @@ pub const NO_KEYS: &str = "numkeys should be greater than 0";
 /// The working memory of an element that a command allocates.
 pub const ALLOCATED_BYTES: usize = 64;
 /// Comparing or copying an element is charged as this much working memory, which bounds the time of a transaction.
-const VISIT_BYTES: usize = 8;
+pub const VISIT_BYTES: usize = 8;
 const COMPARED_BYTES_PER_CHARGE: usize = 8;
 const CHUNK_ELEMENTS_MIN: u64 = 128;
 const CHUNK_ELEMENTS_MAX: u64 = 1 << 17;

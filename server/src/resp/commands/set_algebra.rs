@@ -5,7 +5,7 @@
 
 use super::{
     doubles,
-    elements::{NO_KEYS, at_least, charge_visits, chunks, store},
+    elements::{NO_KEYS, VISIT_BYTES, at_least, charge_visits, chunks, store},
     integer, keyword,
     sorted_sets::{Scored, members_reply},
 };
@@ -184,6 +184,10 @@ impl<'a> Combination<'a> {
     }
 
     fn union(&self, view: &mut View<'_>) -> Result<Vec<Scored>> {
+        // For the merge. A union that is too large fails before it reads a page.
+        for source in &self.sources {
+            view.charge(source.length as usize * VISIT_BYTES)?;
+        }
         let mut totals: BTreeMap<Bytes, f64> = BTreeMap::new();
         let mut failure = None;
         for source in &self.sources {

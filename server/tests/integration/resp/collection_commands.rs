@@ -49,6 +49,7 @@ fn inflating_arguments_are_refused(redis: &mut Redis) {
         "SRANDMEMBER set -9223372036854775807".to_owned(),
         "ZRANDMEMBER zset -1000000000000 WITHSCORES".to_owned(),
         "HRANDFIELD hash -2000000".to_owned(),
+        format!("SUNION{}", " set".repeat(20_000)),
         format!("SORT list ALPHA{} STORE hash", " GET #".repeat(2_000)),
     ] {
         redis.expect(&command, "-ERR this needs more than 64 MiB");
