@@ -160,7 +160,12 @@ fn look_up_all(view: &mut View<'_>, pattern: &[u8], elements: &[Bytes]) -> Resul
     let mut values = Vec::with_capacity(elements.len());
     for element in elements {
         let key = Bytes::from([&pattern[..star], &element[..], suffix].concat());
-        values.push(look_up(view, &key, field));
+        let value = look_up(view, &key, field);
+        // A small hash returns a copy of its value.
+        if let (Ok(Some(copy)), Some(_)) = (&value, field) {
+            view.charge(copy.len())?;
+        }
+        values.push(value);
     }
     values.into_iter().collect()
 }
