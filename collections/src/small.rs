@@ -5,7 +5,7 @@
 use crate::{Element, Error, Kind, Result, page::Key};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 const MALFORMED: Error = Error::Corrupt("its JSON is malformed");
 const BASE64_START: &[u8] = b"{\"base64\":";
@@ -13,6 +13,8 @@ const INFINITY: &[u8] = b"\"inf\"";
 const NEGATIVE_INFINITY: &[u8] = b"\"-inf\"";
 /// Redis keeps a set of integers in ascending order up to this size.
 const INTEGER_SET_MAX: usize = 512;
+/// A lookup scans the text and copies its result. For more than this, all elements are decoded once, and shared.
+const SEPARATE_LOOKUPS_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
 pub struct Small {
@@ -111,6 +113,39 @@ impl Small {
         let probe = wanted.len() - 2;
         let is_at = |at: usize| self.text.get(at + probe) == wanted.get(probe) && self.text[at..].starts_with(&wanted);
         self.starts.iter().position(|start| is_at(*start))
+    }
+
+    /// For each name, its element and the index of that.
+    pub fn find_many(&self, names: &[impl AsRef<[u8]>]) -> Result<Vec<Option<(usize, Element)>>> {
+        let mut found = Vec::with_capacity(names.len());
+        if names.len() <= SEPARATE_LOOKUPS_MAX {
+            for name in names {
+                found.push(match self.find(name.as_ref()) {
+                    Some(index) => Some((index, self.get(index)?)),
+                    None => None,
+                });
+            }
+            return Ok(found);
+        }
+        let elements = self.range(0..u64::MAX)?;
+        let mut indexes: BTreeMap<&[u8], usize> = BTreeMap::new();
+        for (index, element) in elements.iter().enumerate() {
+            indexes.insert(&element.name, index);
+        }
+        for name in names {
+            found.push(indexes.get(name.as_ref()).map(|index| (*index, elements[*index].clone())));
+        }
+        Ok(found)
+    }
+
+    /// The elements at those of the ranks that it has.
+    pub fn pick(&self, ranks: &[u64]) -> Result<Vec<Element>> {
+        let indexes = ranks.iter().map(|rank| *rank as usize).filter(|index| *index < self.count());
+        if ranks.len() <= SEPARATE_LOOKUPS_MAX {
+            return indexes.map(|index| self.get(index)).collect();
+        }
+        let elements = self.range(0..u64::MAX)?;
+        Ok(indexes.map(|index| elements[index].clone()).collect())
     }
 
     /// The number of a sorted set's elements below `key`.

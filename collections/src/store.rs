@@ -11,9 +11,11 @@ use crate::{
     tree::{Ids, Tree, overlap},
 };
 use bytes::Bytes;
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 const ALL: Range<u64> = 0..u64::MAX;
+/// More distinct names than this never fit in a small collection, where each of them would cost a scan.
+const SMALL_PUTS_MAX: usize = 4_096;
 
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -253,14 +255,14 @@ impl Store {
     }
 
     pub fn find_many(&self, pages: &mut dyn Pages, names: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Element>>> {
-        let names = names.iter().map(AsRef::as_ref);
         let tree = match &self.form {
             Form::Small(small) => {
-                return names.map(|name| small.find(name).map(|index| small.get(index)).transpose()).collect();
+                let found = small.find_many(names)?;
+                return Ok(found.into_iter().map(|found| found.map(|(_, element)| element)).collect());
             }
             Form::Paged(trees) => trees.by_name(),
         };
-        let keys = names.map(Key::by_name);
+        let keys = names.iter().map(|name| Key::by_name(name.as_ref()));
         let mut loader = self.loader(pages);
         loader.keys(tree, keys.clone(), Purpose::Read)?;
         loader.check()?;
@@ -287,6 +289,9 @@ impl Store {
     }
 
     pub fn pick(&self, pages: &mut dyn Pages, ranks: &[u64]) -> Result<Vec<Element>> {
+        if let Form::Small(small) = &self.form {
+            return small.pick(ranks);
+        }
         let mut picked = Vec::new();
         let mut missing = false;
         for rank in ranks {
@@ -335,6 +340,12 @@ impl Store {
         let mut loader = self.loader(pages);
         match &mut self.form {
             Form::Paged(trees) => self.changed |= trees.put(&mut loader, self.sizes, elements)?,
+            Form::Small(small) if elements.len() > SMALL_PUTS_MAX => {
+                let mut all = small.range(ALL)?;
+                all.append(&mut elements);
+                self.changed = true;
+                self.build(in_name_order(all))?;
+            }
             Form::Small(small) => {
                 for (index, element) in elements.iter().enumerate() {
                     let found = small.find(&element.name);
@@ -397,10 +408,9 @@ impl Store {
         match &mut self.form {
             Form::Paged(trees) => trees.delete(&mut loader, self.sizes, names)?,
             Form::Small(small) => {
-                for name in names {
-                    if let Some(index) = small.find(name) {
-                        Arc::make_mut(small).remove(index..index + 1);
-                    }
+                let indexes: BTreeSet<usize> = small.find_many(names)?.iter().flatten().map(|found| found.0).collect();
+                for index in indexes.into_iter().rev() {
+                    Arc::make_mut(small).remove(index..index + 1);
                 }
             }
         }

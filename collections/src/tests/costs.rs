@@ -1,7 +1,7 @@
 //! Counts the rounds, pages and bytes of operations, each on a freshly opened row with nothing cached.
 
 use super::{Cost, Database, text, with};
-use crate::{Collection, Element, End, Error, Kind, NoPages, Pages, Result, Sizes};
+use crate::{Collection, Element, End, Error, Kind, NoPages, Pages, Result, Set, Sizes};
 use bytes::Bytes;
 
 const PAGE_BYTES: usize = 4 << 10;
@@ -172,4 +172,22 @@ fn copy_that_is_too_large_reads_nothing() {
     let refused = collection.detach(&mut NoPages, bytes - 1).unwrap_err();
     assert_eq!(refused, Error::TooLarge { bytes, bytes_max: bytes - 1 });
     assert_eq!(collection.detach(&mut NoPages, bytes).unwrap_err(), Error::Missing);
+}
+
+#[test]
+fn many_names_in_one_operation_share_a_small_collections_elements() {
+    let members = [Bytes::from_static(b"a"), Bytes::from_static(b"b"), Bytes::from_static(b"c")];
+    let mut set = Set::new();
+    assert_eq!(set.insert(&mut NoPages, &members).unwrap(), 3);
+
+    let picked = set.pick(&mut NoPages, &[1; 1_000]).unwrap();
+    assert_eq!(picked, vec![members[1].clone(); 1_000]);
+    assert_eq!(picked[0].as_ptr(), picked[999].as_ptr());
+
+    let names: Vec<Bytes> = ["c", "x", "a"].into_iter().cycle().take(6_000).map(Bytes::from).collect();
+    assert_eq!(set.contains_many(&mut NoPages, &names).unwrap(), [true, false, true].repeat(2_000));
+    assert_eq!(set.remove(&mut NoPages, &names).unwrap(), 2);
+    assert_eq!(set.range(&mut NoPages, 0..3).unwrap(), [members[1].clone()]);
+    assert_eq!(set.insert(&mut NoPages, &names).unwrap(), 3);
+    assert_eq!(set.len(), 4);
 }
