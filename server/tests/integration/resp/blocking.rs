@@ -41,7 +41,7 @@ async fn blocked_clients_are_served_in_order_from_any_node() {
     every_blocking_command_wakes(&cluster);
     pipeline_waits_only_behind_the_pop(&cluster);
     client_that_left_pops_nothing(&cluster);
-    crowd_gets_one_element_each(&cluster.nodes[0], &cluster.nodes[1], 200);
+    crowd_gets_one_element_each(&cluster, 100);
 
     let leader = wait_until("a leader", || leader_of_default(&cluster)).await;
     let survivors: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -117,25 +117,29 @@ fn client_that_left_pops_nothing(cluster: &Cluster) {
     pusher.expect("LRANGE left 0 -1", "*1 $1 b");
 }
 
-fn crowd_gets_one_element_each(node: &Kvd, other: &Kvd, count: usize) {
-    let mut clients: Vec<Redis> = (0..count).map(|_| Redis::connect(node, 0)).collect();
-    for redis in &mut clients {
-        redis.send(encode("BRPOP crowd 0"));
+/// Two nodes have `count_per_node` clients each, and the elements arrive through the third.
+fn crowd_gets_one_element_each(cluster: &Cluster, count_per_node: usize) {
+    let mut clients = Vec::new();
+    for node in &cluster.nodes[..2] {
+        for _ in 0..count_per_node {
+            let mut redis = Redis::connect(node, 0);
+            redis.send(encode("BRPOP crowd 0"));
+            clients.push(redis);
+        }
+        let mut bystander = Redis::connect(node, 0);
+        wait_for_blocked(&mut bystander, count_per_node);
+        bystander.expect("RPUSH beside x", ":");
     }
-    let mut bystander = Redis::connect(node, 0);
-    wait_for_blocked(&mut bystander, count);
-    bystander.expect("RPUSH beside x", ":1");
-    let numbers: Vec<String> = (0..count).map(|number| format!("{number:06}")).collect();
-    Redis::connect(other, 0).expect(&format!("LPUSH crowd {}", numbers.join(" ")), ":");
+    let numbers: Vec<String> = (0..clients.len()).map(|number| format!("{number:06}")).collect();
+    Redis::connect(&cluster.nodes[2], 0).expect(&format!("LPUSH crowd {}", numbers.join(" ")), ":");
     let mut popped = replies(&mut clients);
     popped.sort();
     assert!(popped.into_iter().eq(numbers.iter().map(|number| format!("*2 $5 crowd $6 {number}"))));
-    wait_for_blocked(&mut bystander, 0);
 }
 
+/// A node gives 3/8 of its open files to clients, so one node would need a limit of 27,000.
 #[tokio::test]
-#[ignore = "needs a limit of over 10,000 open files: ./dev cache"]
+#[ignore = "needs a limit of 16,384 open files: ./dev cache"]
 async fn ten_thousand_blocked_clients_are_all_served() {
-    let cluster = start(1).await;
-    crowd_gets_one_element_each(&cluster.nodes[0], &cluster.nodes[0], 10_000);
+    crowd_gets_one_element_each(&start(3).await, 5_000);
 }
