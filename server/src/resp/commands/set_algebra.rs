@@ -20,6 +20,8 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 const NEGATIVE_LIMIT: &str = "LIMIT can't be negative";
 /// Of each member of a set.
 const SET_SCORE: f64 = 1.0;
+/// A collection with more elements never fits into its row.
+const SMALL_LENGTH_MAX: u64 = 4_096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operator {
@@ -108,6 +110,10 @@ impl<'a> Source<'a> {
     fn scores(&self, view: &mut View<'_>, members: &[Scored]) -> Result<Vec<Option<f64>>> {
         let names: Vec<Bytes> = members.iter().map(|(name, _)| name.clone()).collect();
         charge_visits(view, &names)?;
+        if self.length <= SMALL_LENGTH_MAX {
+            // A small collection is scanned for each of a few names, and decoded whole for more.
+            view.charge(self.length as usize * names.len().min(VISIT_BYTES))?;
+        }
         if self.is_sorted {
             return view.read(self.key, |set: &SortedSet, pages| Ok(set.scores(pages, &names)?));
         }

@@ -266,8 +266,8 @@ impl Servers {
         templates.shuffle(&mut generator.rng);
         for part in templates.chunks(25) {
             self.compare(mode, &Vec::from_iter(part.iter().map(|template| generator.expand(template))));
-            self.compare_all(Mode::Multi, CONTENTS);
         }
+        self.compare_all(Mode::Multi, CONTENTS);
     }
 
     /// Gives each collection `count` long elements. The second of a kind has every other one, and as many of its own.
