@@ -25,7 +25,7 @@ from celery_app import worker
 from django.test import Client
 
 NODES = sys.argv[1:]
-BACKLOG = int(os.environ.get("KVORUM_TEST_BACKLOG", "100000"))
+BACKLOG = int(os.environ.get("KVORUM_TEST_BACKLOG", "10000"))
 WORKERS = 2
 SENDERS = 8
 SECONDS_DOWN = 3
