@@ -11,7 +11,7 @@ use crate::{
         commands::{self, Command, Handler, check_pattern, keyword},
         evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
         glob,
-        reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
+        reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
         view::{Entries, Fetch, Fetched, Key, MissingPages, View},
     },
     services::txn::check_count,
@@ -290,6 +290,10 @@ impl ScriptHost<'_, '_> {
         let view = &mut *self.view;
         let reads_before = view.reads.len();
         let reply = self.interpreter.run_command(view, command)?;
+        // Its conversion to Lua cannot be interrupted, and equal strings take no more of the script's memory.
+        if reply.bytes() > REPLY_BYTES_MAX {
+            return Err(REPLY_TOO_LARGE);
+        }
         // The view keeps the arguments of a write, and the keys that are new to it.
         if command.spec.is_write() || view.reads.len() > reads_before {
             view.charge(command.args.iter().map(Bytes::len).sum())?;
