@@ -174,9 +174,11 @@ impl Evaluation {
             match write {
                 None if self.discarded.contains(key) && old.is_none() => commit.discarded.push(key.clone()),
                 None => {}
-                Some(Item { content: Content::String(_), .. }) => {
-                    // A bounded keyspace may take a put on condition of absence for a lock, and never evict it.
-                    if condition == Condition::Absent && !self.tested.contains(key) && server.max_bytes(*db) > 0 {
+                Some(Item { content: Content::String(_), expiry, .. }) => {
+                    // A bounded keyspace may take a put on condition of absence for a lock, and never evict it. That
+                    // suits a string with its own expiry, but not a counter without one.
+                    let may_be_lock = expiry.is_some() || self.tested.contains(key);
+                    if condition == Condition::Absent && !may_be_lock && server.max_bytes(*db) > 0 {
                         commit.checks.push((key.clone(), Condition::Absent));
                         condition = Condition::None;
                     }
