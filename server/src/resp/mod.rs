@@ -14,6 +14,7 @@ mod blocking;
 mod client;
 mod commands;
 mod connection;
+mod contention;
 mod cursors;
 mod evaluation;
 mod glob;
@@ -73,6 +74,7 @@ struct Server {
     broker: Arc<pubsub::Broker>,
     scripts: scripts::Scripts,
     queues: group_commit::Queues,
+    contention: contention::Contention,
     blocking: blocking::BlockedClients,
     pages: PageCache,
     /// One permit for each transaction that holds many pages.
@@ -142,6 +144,7 @@ pub async fn serve(
         broker,
         scripts: scripts::Scripts::new(&context.config),
         queues: group_commit::Queues::default(),
+        contention: contention::Contention::default(),
         blocking,
         pages: PageCache::default(),
         large_reads: Arc::new(Semaphore::new(pages::LARGE_READS_MAX)),

@@ -11,7 +11,7 @@ use super::{
     reply::{Code, Error, Result},
     scripts,
     store::{Commit, Outcome, Store},
-    view::{Entries, Fetched, Key, View, descriptor_of},
+    view::{Entries, Fetched, Key, View, can_exist, descriptor_of},
 };
 use crate::{
     frontend::KeyRange,
@@ -21,7 +21,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, Refused, Version, collection};
+use kvorum_api::{Mode, ReadLevel, Refused, Version, collection, limits::TXN_OPERATIONS_MAX};
 use kvorum_consensus::txn::yield_if_large;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +63,14 @@ impl Optimistic for Transaction<'_> {
 
     fn call(&self) -> TxnCall<'_> {
         TxnCall::new(&self.store.server.frontend, &self.store.caller)
+    }
+
+    fn contended_keys(&self) -> Vec<TxnOperation> {
+        if !self.store.server.contention.includes_any(self.keys_to_write()) {
+            return Vec::new();
+        }
+        let keys: BTreeSet<Key> = self.keys_to_write().collect();
+        keys.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key))).collect()
     }
 
     async fn attempt(&mut self, reservation: &mut Option<Bytes>) -> Attempt<Self::Output> {
@@ -127,7 +135,10 @@ impl Transaction<'_> {
                 Ok(Attempt::Done(Some(evaluation)))
             }
             Outcome::WatchBroken => Ok(Attempt::Done(None)),
-            Outcome::Conflict => Ok(Attempt::Conflict(self.to_reserve(&evaluation, &fetched))),
+            Outcome::Conflict => {
+                self.store.server.contention.note_conflict(self.keys_to_write());
+                Ok(Attempt::Conflict(self.to_reserve(&evaluation, &fetched)))
+            }
         }
     }
 
@@ -168,6 +179,16 @@ impl Transaction<'_> {
                 is_snapshot = true;
             }
         }
+    }
+
+    /// The first keys that scripts and writes of collections name.
+    fn keys_to_write(&self) -> impl Iterator<Item = Key> {
+        let may_write = |command: &&Command| {
+            let spec = command.spec;
+            matches!(spec.name, "eval" | "evalsha") || (spec.is_write() && spec.is_collection())
+        };
+        let keys = self.commands.iter().filter(may_write).flat_map(|command| command.spec.keys_in(&command.args));
+        keys.filter(|key| can_exist(key)).take(TXN_OPERATIONS_MAX).map(|key| (self.db, key.clone()))
     }
 
     fn to_reserve(&self, evaluation: &Evaluation, fetched: &Fetched) -> Vec<TxnOperation> {

@@ -9,6 +9,8 @@ use tokio::time::{Instant, sleep};
 /// One conflict is often the last, because the next attempt may find nothing to write.
 const CONFLICTS_BEFORE_RESERVING: u32 = 2;
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
+/// The longest that the first attempt waits for a reservation, which it can do without.
+const FIRST_RESERVATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How one attempt ended.
 pub enum Attempt<T> {
@@ -24,6 +26,11 @@ pub trait Optimistic {
     /// The call with which it reserves keys.
     fn call(&self) -> TxnCall<'_>;
 
+    /// Gets of the keys to reserve before the first attempt, if that would probably lose a conflict.
+    fn contended_keys(&self) -> Vec<TxnOperation> {
+        Vec::new()
+    }
+
     /// It takes the reservation if it passes it to a transaction, or releases it.
     fn attempt(&mut self, reservation: &mut Option<Bytes>) -> impl Future<Output = Attempt<Self::Output>> + Send;
 }
@@ -32,6 +39,11 @@ pub trait Optimistic {
 pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Option<T::Output> {
     let deadline = Instant::now() + timeout;
     let mut reservation = None;
+    let contended = transaction.contended_keys();
+    if !contended.is_empty() {
+        let call = TxnCall { timeout: Some(timeout.min(FIRST_RESERVATION_WAIT_MAX)), ..transaction.call() };
+        reservation = Box::pin(call.reserve(contended)).await.ok();
+    }
     let mut conflicts = 0;
     loop {
         let attempt = transaction.attempt(&mut reservation).await;
