@@ -31,6 +31,9 @@ const CONFIGURATION: &str =
 /// How redis-py extends a lock. Tabs, because a space would end the word.
 const EXTEND: &str = "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredis.call('pexpire',KEYS[1],900000)\tend";
 
+/// A fixed-window rate limiter.
+const HIT: &str = "if\tredis.call('incr',KEYS[1])==1\tthen\tredis.call('expire',KEYS[1],600)\tend\treturn\t1";
+
 async fn start(nodes: u64) -> Cluster {
     Cluster::start_with(nodes, |_| format!("{QUICK}{CONFIGURATION}")).await
 }
@@ -126,6 +129,7 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
         redis.wait_until(acquire, |reply| reply == "+OK" || reply == "$-1");
     }
     redis.wait_for(&format!("EVAL {EXTEND} 1 extended me"), ":1");
+    redis.wait_for(&format!("EVAL {HIT} 1 hits"), ":1");
     redis.wait_for("RPUSH jobs first", ":");
     redis.wait_for("SET tracked 1", "+OK");
     let mut tracker = Redis::connect(cluster.node(leader), 0);
@@ -151,6 +155,7 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
     for node in &cluster.nodes {
         let mut redis = Redis::connect(node, 0);
         redis.wait_for("MGET lock extended untimed a0 b0", "*5 $2 me $2 me $2 me $-1 $-1");
+        redis.wait_for("EXISTS hits", ":1");
         redis.wait_for("LINDEX jobs 0", "$5 first");
         redis.wait_for("STRLEN c499", ":1024");
         redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-ttl");
