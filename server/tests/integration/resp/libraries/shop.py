@@ -64,7 +64,8 @@ def fulfil(order: str) -> None:
         append("runs", order)
 
 
-@app.task(name="notify", ignore_result=True)
+# A queue of their own, so that orders do not wait behind the backlog.
+@app.task(name="notify", queue="notices", ignore_result=True)
 def notify(order: str) -> None:
     append("runs", order)
 

@@ -68,7 +68,7 @@ def place_orders(stop: threading.Event) -> None:
     statuses: Counter[int] = Counter()
     placed: Counter[int] = Counter()
     for number in itertools.count():
-        if stop.wait(0.2):
+        if stop.wait(0.5):
             break
         customer = number // 15
         status = browser.post(f"/orders/{customer}/order-{number}").status_code
@@ -111,11 +111,11 @@ def wait_until_at_most(tasks_max: int, store: redis.Redis) -> None:
         time.sleep(1)
         assert time.monotonic() - progressed < STALL_SECONDS_MAX, f"the workers are stuck at {fewest} tasks"
         try:
-            tasks = sum(store.pipeline().llen("celery").hlen("unacked").execute())
+            tasks = sum(store.pipeline().llen("celery").llen("notices").hlen("unacked").execute())
         except redis.RedisError:
             continue
         looks = looks + 1 if tasks <= tasks_max else 0
-        if tasks // 10_000 < fewest // 10_000:
+        if tasks * 10 // BACKLOG < fewest * 10 // BACKLOG:
             report(f"{tasks} tasks are left")
         if tasks < fewest:
             fewest = tasks
@@ -132,13 +132,14 @@ def main(directory: Path) -> None:
     notices = [f"notice-{number}" for number in range(BACKLOG)]
     with in_background(kill_in_turn), ThreadPoolExecutor(SENDERS) as pool:
         list(pool.map(send_notices, (notices[first : first + 50] for first in range(0, BACKLOG, 50))))
-    waiting = redis.Redis.from_url(shop.BROKER_URL, socket_timeout=shop.TIMEOUT).llen("celery")
+    waiting = redis.Redis.from_url(shop.BROKER_URL, socket_timeout=shop.TIMEOUT).llen("notices")
     report(f"{len(accepted)} tasks were accepted during {len(kills)} kills, and {waiting} wait")
     assert waiting >= BACKLOG
 
     kills_before = len(kills)
     with ExitStack() as stack:
-        workers = [stack.enter_context(worker("shop", f"w{n}", "--concurrency=2")) for n in range(WORKERS)]
+        arguments = ["--concurrency=2", "--queues=celery,notices"]
+        workers = [stack.enter_context(worker("shop", f"w{number}", *arguments)) for number in range(WORKERS)]
         with in_background(place_orders), in_background(kill_in_turn):
             # The orders keep a few tasks in flight.
             wait_until_at_most(200, store)
