@@ -376,8 +376,12 @@ async fn cost_of_an_operation_at_a_million_elements() {
     let mut redis = Redis::connect(&cluster.nodes[0], 0);
     for size in SIZES {
         for (command, name) in [("RPUSH", "list"), ("SADD", "set"), ("HSET", "hash"), ("ZADD", "zset")] {
-            for start in (0..size).step_by(20_000) {
-                fill(&mut redis, command, &format!("{name}:{size}"), start..size.min(start + 20_000));
+            let mut start = 0;
+            while start < size {
+                // In a large collection each member rewrites a page of its own, and a command writes at most 16 MiB.
+                let step = if start < 200_000 { 20_000 } else { 2_500 };
+                fill(&mut redis, command, &format!("{name}:{size}"), start..size.min(start + step));
+                start += step;
             }
         }
     }
