@@ -34,7 +34,7 @@ workloads:
   - {workload: redis-script, clients: 3, rate: 9}
   - {workload: redis-lock, clients: 4, rate: 8}
   - {workload: redis-pubsub, clients: 4, rate: 12}
-  - {workload: redis-queue, clients: 4, rate: 20}
+  - {workload: redis-queue, clients: 4, rate: 8}
   - {workload: redis-cache, clients: 4, rate: 8}
 faults:
   - {fault: idle, target: all, every: 1s, hold: 1s..4s}
