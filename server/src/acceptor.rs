@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A slow handshake delays no other. It ends at its deadline, or earlier if newer ones need its place.
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Slot};
 use futures::{
     Stream,
     future::{self, OptionFuture},
@@ -14,7 +14,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::Semaphore,
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
@@ -58,6 +58,8 @@ pub struct Acceptor {
     port: &'static str,
     connections_max: usize,
     slots: Arc<Semaphore>,
+    shared_slots: Option<Arc<Semaphore>>,
+    refusal: Option<&'static str>,
     watched_bytes: usize,
     warnings: Throttle,
 }
@@ -66,7 +68,20 @@ impl Acceptor {
     /// A connection is closed if it falls silent before it has sent `watched_bytes` after its handshake.
     pub fn new(listener: TcpListener, port: &'static str, connections_max: usize, watched_bytes: usize) -> Self {
         let slots = Arc::new(Semaphore::new(connections_max));
-        Acceptor { listener, port, connections_max, slots, watched_bytes, warnings: Throttle::default() }
+        let warnings = Throttle::default();
+        Acceptor { listener, port, connections_max, slots, shared_slots: None, refusal: None, watched_bytes, warnings }
+    }
+
+    /// Each connection also takes one of `slots`, which another port draws on too.
+    #[must_use]
+    pub fn sharing(self, slots: Arc<Semaphore>) -> Self {
+        Acceptor { shared_slots: Some(slots), ..self }
+    }
+
+    /// Sends `text` to a connection past the cap before closing it.
+    #[must_use]
+    pub fn refusing_with(self, text: &'static str) -> Self {
+        Acceptor { refusal: Some(text), ..self }
     }
 
     /// The connections for which `handshake` succeeds.
@@ -121,7 +136,7 @@ impl Acceptor {
     }
 
     /// The next connection within the cap. Cancel-safe.
-    async fn next(&self) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
+    async fn next(&self) -> (TcpStream, SocketAddr, Slot) {
         loop {
             let (socket, remote) = match self.listener.accept().await {
                 Ok(accepted) => accepted,
@@ -132,17 +147,30 @@ impl Acceptor {
                     continue;
                 }
             };
-            if let Ok(slot) = self.slots.clone().try_acquire_owned() {
+            if let Some(slot) = self.take_slot() {
                 // These fail only for a connection that has ended, which its first read reports.
                 let _ = socket.set_nodelay(true);
                 let _ = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
                 return (socket, remote, slot);
+            }
+            if let Some(text) = self.refusal {
+                // The send buffer of a new socket has room, so this fails only if the client has left.
+                let _ = SockRef::from(&socket).send(text.as_bytes());
             }
             count_refusal(self.port);
             if self.warnings.is_due() {
                 tracing::warn!(port = self.port, "too many connections: raise the limit of open files (ulimit -Hn)");
             }
         }
+    }
+
+    fn take_slot(&self) -> Option<Slot> {
+        let port = self.slots.clone().try_acquire_owned().ok()?;
+        let shared = match &self.shared_slots {
+            Some(slots) => Some(slots.clone().try_acquire_owned().ok()?),
+            None => None,
+        };
+        Some(Slot { _port: port, _shared: shared })
     }
 }
 

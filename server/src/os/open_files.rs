@@ -10,10 +10,12 @@ const LIMIT_MAX: u64 = 1 << 20;
 pub struct OpenFiles {
     /// The limit of the process.
     pub limit: usize,
-    /// Connections to the client port.
+    /// Connections to the client port, or to the Redis port.
     pub clients: usize,
-    /// Connections to the HTTP port, and as many to the Redis port.
-    pub adapters: usize,
+    /// Connections to those two ports together. It exceeds `clients`, so that a full port does not close the other.
+    pub clients_total: usize,
+    /// Connections to the HTTP port.
+    pub http: usize,
     /// Connections to the peer port.
     pub peers: usize,
     /// Connections to the admin port.
@@ -28,7 +30,15 @@ impl OpenFiles {
     pub fn of_process() -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(LIMIT_MAX).min(LIMIT_MAX) as usize;
         let tables = (limit < LIMIT_MAX as usize / 4).then_some(limit as u32 / 4);
-        OpenFiles { limit, clients: limit * 3 / 8, adapters: limit / 16, peers: limit / 8, admins: limit / 32, tables }
+        OpenFiles {
+            limit,
+            clients: limit * 3 / 8,
+            clients_total: limit * 7 / 16,
+            http: limit / 16,
+            peers: limit / 8,
+            admins: limit / 32,
+            tables,
+        }
     }
 }
 

@@ -26,7 +26,7 @@ use kvorum_api::proto::{self, peer_server::PeerServer};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, UdpSocket},
-    sync::watch,
+    sync::{Semaphore, watch},
     task::JoinSet,
     time::{Instant, timeout_at},
 };
@@ -140,6 +140,8 @@ pub struct ListenerContext {
     pub context: Arc<ServerContext>,
     pub tls: NodeTls,
     pub stop: watch::Receiver<bool>,
+    /// The connections that the client port and the Redis port may have together.
+    pub client_slots: Arc<Semaphore>,
 }
 
 /// Serves the client port until `stop` is set, then finishes the requests in flight.
@@ -151,7 +153,7 @@ pub async fn serve_clients(
     with: ListenerContext,
     health: HealthReporter,
 ) -> Result<(), ListenError> {
-    let ListenerContext { context, tls, stop } = with;
+    let ListenerContext { context, tls, stop, client_slots } = with;
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
     );
@@ -160,7 +162,8 @@ pub async fn serve_clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
+    let acceptor =
+        Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES).sharing(client_slots);
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
     server(context.config.limits.streams_per_connection_max)
         .layer(decode_error_layer())
@@ -177,10 +180,10 @@ pub async fn serve_clients(
 
 /// Serves the HTTP port until `stop` is set.
 pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
-    let ListenerContext { context, tls, stop } = with;
+    let ListenerContext { context, tls, stop, .. } = with;
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
-    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 0);
+    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().http, 0);
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let services = AccessLayer(context.frontend.access.clone()).layer(grpc::routes(&context).prepare());
@@ -189,10 +192,13 @@ pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
 
 /// Serves the Redis port until `stop` is set.
 pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
-    let ListenerContext { context, tls, stop } = with;
+    let ListenerContext { context, tls, stop, client_slots } = with;
     const TLS_REQUIRED: &str = "-ERR this node requires TLS: connect with its CA certificate\r\n";
     // Connection pools open connections that stay silent until they are needed.
-    let acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().adapters, 0);
+    let mut acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().clients, 0).sharing(client_slots);
+    if tls.client.is_none() {
+        acceptor = acceptor.refusing_with("-ERR max number of clients reached\r\n");
+    }
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let databases = context.config.redis_databases.clone();
@@ -209,7 +215,7 @@ pub async fn serve_peers(
     discovery: DiscoveryService,
     join_handler: Arc<JoinHandler>,
 ) -> Result<(), ListenError> {
-    let ListenerContext { context, tls, stop } = with;
+    let ListenerContext { context, tls, stop, .. } = with;
     let peer = PeerServer::new(PeerService::new(context.frontend.node.clone(), join_handler, stop.clone()))
         .max_decoding_message_size(FRAME_BYTES_MAX)
         .max_encoding_message_size(FRAME_BYTES_MAX);

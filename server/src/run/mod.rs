@@ -24,6 +24,7 @@ use crate::{
         identity::{DataDirectory, Identity},
     },
     observability::otlp,
+    os::open_files::OpenFiles,
 };
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
@@ -40,6 +41,7 @@ use std::{
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
+    sync::Semaphore,
     time::timeout,
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
@@ -81,7 +83,12 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let health = unready_health().await;
     let mut ports = ListenerGroup::default();
     let mut adapter_ports = ListenerGroup::default();
-    let with = ListenerContext { context: server.context(), tls: tls.clone(), stop: ports.stop.subscribe() };
+    let with = ListenerContext {
+        context: server.context(),
+        tls: tls.clone(),
+        stop: ports.stop.subscribe(),
+        client_slots: Arc::new(Semaphore::new(OpenFiles::of_process().clients_total)),
+    };
     ports.tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
     let discovery = DiscoveryService::of_member(&config, &identity, with.context.frontend.node.clone());
     ports.tasks.spawn(listen::serve_peers(listeners.peer, with.clone(), discovery, server.join_handler.clone()));

@@ -9,7 +9,7 @@ use crate::cluster::{
 use rustix::process::Signal;
 use std::{
     fs,
-    io::Read as _,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{Ipv4Addr, TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
     path::Path,
@@ -120,6 +120,30 @@ async fn idle_connections_are_capped_and_closed_while_writes_go_on() {
     }
     until_written(&[node.address()], "sail").await;
     assert!(node.stop().await.success());
+}
+
+#[tokio::test]
+async fn full_redis_port_says_so_and_leaves_room_for_other_clients() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "ulimit -n 512").await;
+    let ping = || {
+        let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, node.ports.redis)).unwrap();
+        connection.set_read_timeout(Some(cluster::WAIT_TIMEOUT)).unwrap();
+        connection.write_all(b"ECHO a\r\n").unwrap();
+        let mut line = String::new();
+        BufReader::new(&connection).read_line(&mut line).unwrap();
+        (connection, line)
+    };
+    let mut open = Vec::new();
+    for _ in 0..512 * 3 / 8 {
+        let (connection, line) = ping();
+        assert_eq!(line, "$1\r\n");
+        open.push(connection);
+    }
+    assert_eq!(ping().1, "-ERR max number of clients reached\r\n");
+    until_written(&[node.address()], "boat").await;
+    open.pop();
+    wait_until("a free slot", || async { (ping().1 == "$1\r\n").then_some(()) }).await;
 }
 
 #[tokio::test]

@@ -137,7 +137,7 @@ fn crowd_gets_one_element_each(cluster: &Cluster, count_per_node: usize) {
     assert!(popped.into_iter().eq(numbers.iter().map(|number| format!("*2 $5 crowd $6 {number}"))));
 }
 
-/// A node gives 3/8 of its open files to clients, so one node would need a limit of 27,000.
+/// A node gives up to 3/8 of its open files to Redis clients, so one node would need a limit of 27,000.
 #[tokio::test]
 #[ignore = "needs a limit of 16,384 open files: ./dev cache"]
 async fn ten_thousand_blocked_clients_are_all_served() {
