@@ -20,6 +20,7 @@ pub(crate) mod history;
 pub mod outcome;
 pub(crate) mod pages;
 pub(crate) mod settings;
+mod split;
 pub(crate) mod txn;
 
 pub use command::{decode_proposal, encode_proposal, encoded_command_bytes};

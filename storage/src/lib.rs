@@ -6,6 +6,7 @@
 //!   history    its undo rows, floor and holds, for snapshots and reads in the past
 //!   pages      the pages of its large collections
 //!   bounds     its byte count, default time to live and candidates for eviction
+//!   split      the plan of its split, and the record that seals it
 //!   index      the definitions and the stored state of its local indexes
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
@@ -44,6 +45,7 @@ pub mod mutate;
 pub mod pages;
 pub mod planted;
 pub mod runtime;
+pub mod split;
 pub mod txn;
 
 pub use ap_shard::ApShard;

@@ -72,6 +72,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
+    split::Sealed,
     txn::{
         Step, Table, Target, TxnCommand,
         table::{Records, TxnTable},
@@ -341,6 +342,20 @@ impl CpShard {
         let mut state = self.state.read().clone();
         state.is_installing = self.installs.load(Ordering::SeqCst) % 2 == 1;
         state
+    }
+
+    /// The record of the shard's split, if it has split. No I/O.
+    #[must_use]
+    pub fn sealed(&self) -> Option<Arc<Sealed>> {
+        self.state.read().sealed.clone()
+    }
+
+    /// Checks that the shard has not split. No I/O.
+    ///
+    /// # Errors
+    /// `OutOfRange`, with the epoch of its children.
+    pub fn check_unsealed(&self) -> Result<(), StorageError> {
+        self.state.read().check_unsealed()
     }
 
     /// The last applied index and the rolling hash at that index.

@@ -3,7 +3,7 @@
 //! ```text
 //!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        local
 //!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ drop epoch? │     replicated
-//!             │ settings? │ history? │ page counts? │ usage? │
+//!             │ settings? │ history? │ page counts? │ usage? │ cancelled split? │ sealed? │ rebuild? │
 //!   changelog │ 1 │ oldest seq │ bytes │                                                local
 //! ```
 //!
@@ -26,9 +26,10 @@ use crate::{
     journal::BatchNumber,
     keys::{self, MetaKind},
     pages::PageCounts,
+    split::{Rebuild, Sealed},
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, ShardId, Version};
+use kvorum_api::{KeyspaceId, LogPosition, OperatorId, PlacementRange, ShardId, Version};
 use std::sync::Arc;
 
 /// The format of the three records this build writes.
@@ -40,6 +41,9 @@ const HAS_DROP_EPOCH: u8 = 2;
 const HAS_HISTORY: u8 = 4;
 const HAS_PAGES: u8 = 8;
 const HAS_USAGE: u8 = 16;
+const HAS_CANCELLED_SPLIT: u8 = 32;
+const IS_SEALED: u8 = 64;
+const HAS_REBUILD: u8 = 128;
 
 /// The seq of a shard's first change.
 const FIRST_SEQ: u64 = 1;
@@ -118,6 +122,12 @@ pub struct ShardState {
     pub pages: PageCounts,
     /// Set while the shard has a bound.
     pub usage: Option<Box<Usage>>,
+    /// No `Seal` of this or an earlier operator is applied.
+    pub(crate) cancelled_split: Option<OperatorId>,
+    /// Set once the shard has split.
+    pub sealed: Option<Arc<Sealed>>,
+    /// Set while a child of a split derives its expiry index and page count from its rows.
+    pub(crate) rebuild: Option<Box<Rebuild>>,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
     /// The seq the next change will get.
@@ -146,15 +156,35 @@ impl Default for ShardState {
             is_installing: false,
             usage: None,
             pages: PageCounts::default(),
+            cancelled_split: None,
+            sealed: None,
+            rebuild: None,
         }
     }
 }
 
 impl ShardState {
-    /// The placement keys that the shard owns; `None` until the first `Configure` is applied.
+    /// The placement keys that the shard owns; `None` until the first `Configure` is applied, and once it is sealed.
     #[must_use]
     pub fn range(&self) -> Option<&PlacementRange> {
+        if self.sealed.is_some() {
+            return None;
+        }
         self.settings.as_ref().map(|settings| &settings.range)
+    }
+
+    /// Whether the shard is a child of a split whose expiry index or page count is not complete yet.
+    #[must_use]
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuild.is_some()
+    }
+
+    /// Fails with `OutOfRange` if the shard has split.
+    pub(super) fn check_unsealed(&self) -> Result<(), StorageError> {
+        match &self.sealed {
+            Some(sealed) => Err(StorageError::OutOfRange { epoch: sealed.epoch() }),
+            None => Ok(()),
+        }
     }
 
     /// Whether the shard refuses new intents and commit records, because its keyspace is being dropped.
@@ -185,6 +215,7 @@ impl ShardState {
 
     /// Fails with `OutOfRange` if the shard is configured and does not own a placement key.
     pub(super) fn check_owns(&self, key: &[u8]) -> Result<(), StorageError> {
+        self.check_unsealed()?;
         match &self.settings {
             Some(settings) if !settings.range.contains(key) => Err(StorageError::OutOfRange { epoch: settings.epoch }),
             Some(_) | None => Ok(()),
@@ -202,10 +233,12 @@ impl ShardState {
         self.next_expiry_ms.into_iter().chain(history_ms).min()
     }
 
-    /// Whether an `Expire` would sweep pages, count rows, or evict some to shrink the shard to its bound.
+    /// Whether an `Expire` would sweep pages, count or index rows, or evict some to shrink the shard to its bound.
     #[must_use]
     pub fn has_cleanup(&self) -> bool {
-        self.pages.marks > 0 || self.usage.as_ref().is_some_and(|usage| usage.has_work(self.bound_settings().bytes_max))
+        self.pages.marks > 0
+            || self.is_rebuilding()
+            || self.usage.as_ref().is_some_and(|usage| usage.has_work(self.bound_settings().bytes_max))
     }
 
     pub(super) fn bound_settings(&self) -> BoundSettings {
@@ -226,11 +259,11 @@ impl ShardState {
         }
     }
 
-    /// The range in an encoded state record.
-    pub(super) fn range_of(record: Bytes) -> Result<Option<PlacementRange>, StorageError> {
+    /// Decodes a state record. What other records hold has its default value.
+    pub(super) fn of_record(record: Bytes) -> Result<Self, StorageError> {
         let mut state = ShardState::default();
         state.decode_replicated(record)?;
-        Ok(state.settings.map(|settings| settings.range))
+        Ok(state)
     }
 
     /// Reads the state from a view, except for `next_expiry_ms`.
@@ -293,7 +326,11 @@ impl ShardState {
         let has_drop_epoch = if self.drop_epoch > 0 { HAS_DROP_EPOCH } else { 0 };
         let has_history = if self.history.is_some() { HAS_HISTORY } else { 0 };
         let has_pages = flag(HAS_PAGES, self.pages != PageCounts::default());
-        writer.u8(has_settings | has_drop_epoch | has_history | has_pages | flag(HAS_USAGE, self.usage.is_some()));
+        let has_usage = flag(HAS_USAGE, self.usage.is_some());
+        let split_flags = flag(HAS_CANCELLED_SPLIT, self.cancelled_split.is_some())
+            | flag(IS_SEALED, self.sealed.is_some())
+            | flag(HAS_REBUILD, self.rebuild.is_some());
+        writer.u8(has_settings | has_drop_epoch | has_history | has_pages | has_usage | split_flags);
         writer.version(self.last_version);
         writer.u64(self.change_next_seq);
         writer.u64(self.logged_time_ms);
@@ -314,12 +351,21 @@ impl ShardState {
         if let Some(usage) = &self.usage {
             usage.put(&mut writer);
         }
+        if let Some(operator) = &self.cancelled_split {
+            operator.put(&mut writer);
+        }
+        if let Some(sealed) = &self.sealed {
+            sealed.put(&mut writer);
+        }
+        if let Some(rebuild) = &self.rebuild {
+            rebuild.put(&mut writer);
+        }
         writer.finish()
     }
 
     fn decode_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         let mut reader = Reader::open("shard state", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH | HAS_HISTORY | HAS_PAGES | HAS_USAGE)?;
+        let flags = reader.u8()?;
         self.last_version = reader.version()?;
         self.change_next_seq = reader.u64()?;
         self.logged_time_ms = reader.u64()?;
@@ -336,6 +382,10 @@ impl ShardState {
             return Err(reader.format_error("page counts of 0"));
         }
         self.usage = if flags & HAS_USAGE != 0 { Some(Box::new(Usage::get(&mut reader)?)) } else { None };
+        self.cancelled_split =
+            if flags & HAS_CANCELLED_SPLIT != 0 { Some(OperatorId::get(&mut reader)?) } else { None };
+        self.sealed = if flags & IS_SEALED != 0 { Some(Arc::new(Sealed::get(&mut reader)?)) } else { None };
+        self.rebuild = if flags & HAS_REBUILD != 0 { Some(Box::new(Rebuild::get(&mut reader)?)) } else { None };
         reader.end()
     }
 }
@@ -381,8 +431,7 @@ mod tests {
             change_next_seq: 13,
             change_bytes: 14,
             is_installing: false,
-            usage: None,
-            pages: PageCounts::default(),
+            ..ShardState::default()
         }
     }
 

@@ -16,6 +16,8 @@ pub enum Hold {
     Locks,
     /// As shared locks, but it also excludes every other holder, so that its transaction can write without a deadlock.
     Reservation,
+    /// The whole shard, for good: it conflicts with every other request.
+    Shard,
 }
 
 /// The keys and ranges of a request in one shard. Ranges are only read.
@@ -72,6 +74,13 @@ impl Footprint {
         Footprint::new(Hold::Nothing, Vec::new(), spans.collect())
     }
 
+    /// A write of every row of every table.
+    #[must_use]
+    pub fn whole_shard() -> Self {
+        let spans = [Table::Data, Table::Leases].map(|table| Span::of(table, PlacementRange::all()));
+        Footprint::new(Hold::Shard, Vec::new(), spans.into())
+    }
+
     #[must_use]
     pub fn has_spans(&self) -> bool {
         !self.spans.is_empty()
@@ -87,7 +96,8 @@ impl Footprint {
     #[must_use]
     pub fn conflicts_with(&self, other: &Footprint) -> bool {
         let holds = [self.hold, other.hold];
-        self.overlaps(other, holds.contains(&Hold::Reservation) && !holds.contains(&Hold::Nothing))
+        holds.contains(&Hold::Shard)
+            || self.overlaps(other, holds.contains(&Hold::Reservation) && !holds.contains(&Hold::Nothing))
     }
 
     /// Whether they share a key that one of them writes, or with `counts_reads`, any key.

@@ -24,10 +24,11 @@ use crate::{
     cp_shard::Row,
     history::{HistoryCommand, HistoryGrant, HistoryRefusal},
     pages::{CollectionPut, PageRead, StoredPage},
+    split::{Sealed, SplitPlan, SplitRefusal},
 };
 use bytes::Bytes;
 use kvorum_api::{
-    PlacementRange, ShardId, Sharding, Stamp, Version,
+    OperatorId, PlacementRange, ShardId, Sharding, Stamp, Version,
     limits::{OUTCOME_VALUE_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
 use std::{fmt, sync::Arc};
@@ -256,6 +257,12 @@ pub enum TxnCommand {
     LoadPages {
         pages: Vec<StoredPage>,
     },
+    /// Hands the shard's range to two children, unless a transaction holds anything. Needs feature version 5.
+    Seal(SplitPlan),
+    /// Makes sure that no `Seal` of this or an earlier operator is applied, unless one was. Needs feature version 5.
+    CancelSplit {
+        operator: OperatorId,
+    },
 }
 
 impl TxnCommand {
@@ -273,6 +280,8 @@ impl TxnCommand {
             | TxnCommand::Load { .. }
             | TxnCommand::LoadPages { .. }
             | TxnCommand::SetDropEpoch { .. }
+            | TxnCommand::Seal(_)
+            | TxnCommand::CancelSplit { .. }
             | TxnCommand::History(_) => None,
         }
     }
@@ -282,6 +291,9 @@ impl TxnCommand {
     pub fn footprint(&self) -> Option<Footprint> {
         if let TxnCommand::Reserve { footprint, .. } = self {
             return Some(footprint.clone());
+        }
+        if let TxnCommand::Seal(_) = self {
+            return Some(Footprint::whole_shard());
         }
         let hold = if matches!(self, TxnCommand::Prepare { .. }) { Hold::Locks } else { Hold::Nothing };
         self.part().map(|part| Footprint::of_steps(&part.steps, hold))
@@ -421,4 +433,8 @@ pub enum TxnOutcome {
     Frozen,
     /// The answer to `History`.
     History(Result<HistoryGrant, HistoryRefusal>),
+    /// The shard has split: the answer to `Seal`, and to a `CancelSplit` that came too late.
+    Sealed(Arc<Sealed>),
+    /// This `Seal` can never be applied. Nothing happened.
+    SplitRefused(SplitRefusal),
 }

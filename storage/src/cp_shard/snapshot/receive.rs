@@ -133,7 +133,7 @@ impl SnapshotReceiver {
             return Err(self.refused(format!("a row of column {} that is out of order", column.name())));
         }
         if column == ColumnFamily::Meta && *key == keys::meta_key(MetaKind::State, self.spec.shard) {
-            self.range_seen = ShardState::range_of(Bytes::copy_from_slice(value))?;
+            self.range_seen = ShardState::of_record(Bytes::copy_from_slice(value))?.range().cloned();
         }
         self.last = Some((column, Bytes::copy_from_slice(key)));
         self.totals.add_row(key, value);

@@ -1,0 +1,83 @@
+//! The plan of a CP shard's split, and the record that it leaves in the parent.
+//!
+//! ```text
+//!   parent  [start, end) ── Seal ──▶ sealed: no rows, only its decisions and its changelog
+//!                             ├────▶ first child   [start, key)
+//!                             └────▶ second child  [key, end)
+//! ```
+//!
+//! No row moves. `docs/internals/storage-splits.md` lists what the children inherit.
+//!
+//! **Invariant.** One batch ends the parent's claim on the rows and writes the state of both children. For one
+//! operator, a shard applies a `Seal` or a `CancelSplit` that finds no seal, never both.
+
+use bytes::Bytes;
+use kvorum_api::{LogPosition, OperatorId, ShardId};
+
+/// The first feature version with splits.
+pub const FEATURE_VERSION_MIN: u32 = 5;
+
+/// One of the two shards that a split creates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChildPlan {
+    pub shard: ShardId,
+    /// Above the parent's.
+    pub epoch: u64,
+    /// Its first applied position. Its log continues from there.
+    pub position: LogPosition,
+    /// Its first membership, as the consensus crate encodes it.
+    pub membership: Bytes,
+}
+
+/// Where a shard splits, and into which shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SplitPlan {
+    pub operator: OperatorId,
+    /// The first placement key of the second child.
+    pub key: Bytes,
+    /// In the order of their ranges.
+    pub children: [ChildPlan; 2],
+}
+
+/// The record of a shard that has split.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sealed {
+    pub plan: SplitPlan,
+    /// The log index of the `Seal`.
+    pub index: u64,
+    /// The seq of the shard's last change; 0 if it had none.
+    pub last_seq: u64,
+}
+
+impl Sealed {
+    #[must_use]
+    pub fn children(&self) -> [ShardId; 2] {
+        [self.plan.children[0].shard, self.plan.children[1].shard]
+    }
+
+    /// The epoch that a router needs to find the children.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.plan.children[0].epoch.max(self.plan.children[1].epoch)
+    }
+}
+
+/// Why a `Seal` can never be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SplitRefusal {
+    #[error("the split was cancelled")]
+    Cancelled,
+    #[error("the split key is outside the shard or at its start; choose a key inside it")]
+    KeyOutside,
+    #[error("the children need two new shard ids and an epoch above the parent's")]
+    InvalidChildren,
+}
+
+/// What a child has still to derive from its rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rebuild {
+    /// The first placement key that the expiry index may lack; `None` once it is complete.
+    pub(crate) unindexed: Option<Bytes>,
+    /// The engine key of the first page that is not counted; `None` once all are.
+    pub(crate) uncounted_page: Option<Bytes>,
+}
