@@ -21,6 +21,7 @@ const FILES: &[&str] = &[
     "query.proto",
     "recovery.proto",
     "snapshots.proto",
+    "splits.proto",
     "sql.proto",
     "transaction_watch.proto",
     "txn.proto",

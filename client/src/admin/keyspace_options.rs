@@ -53,7 +53,7 @@ impl KeyspaceOptions {
         KeyspaceOptions { row_cache: Some(policy), ..self }
     }
 
-    fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
+    pub(super) fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
         let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache };
         proto::ChangeKeyspaceRequest { name: name.to_owned(), spec: Some(spec), options: Some(options) }

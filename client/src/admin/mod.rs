@@ -17,8 +17,10 @@ mod indexes;
 pub(crate) mod keyspace_options;
 pub mod monitor;
 pub mod operators;
+mod placement;
 pub mod recovery;
 pub mod repair;
+mod splits;
 pub(crate) mod status;
 pub mod upgrade;
 
@@ -47,6 +49,8 @@ pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
+pub use placement::{MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
+pub use splits::{Split, SplitOptions};
 
 /// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.
 ///

@@ -58,6 +58,7 @@ mod snapshot_cli;
 mod snapshot_library;
 mod snapshots;
 mod soak;
+mod splits;
 mod sql;
 mod sql_acceptance;
 mod starting;

@@ -1,0 +1,279 @@
+//! A keyspace's placement settings, through [`Admin`]: when its shards split, and where replicas and leaders go.
+
+use super::keyspace_options::needs_upgrade;
+use crate::{
+    admin::{Admin, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec, ShardDescription},
+    error::ClientError,
+    kv::write::with_timeout,
+    retry::RetryPolicy,
+    transport::connection::REPLY_BYTES_MAX,
+};
+use bytes::Bytes;
+use kvorum_api::{
+    NodeId, ShardId,
+    proto::{self, splits_client::SplitsClient},
+};
+use std::{collections::BTreeMap, fmt};
+
+/// When the shards of a keyspace split.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SplitMode {
+    /// Never.
+    Off,
+    /// On request.
+    #[default]
+    Manual,
+    /// On request, by size, and by lasting load.
+    Auto,
+}
+
+impl SplitMode {
+    /// The word used on the wire and on the command line.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            SplitMode::Off => "off",
+            SplitMode::Manual => "manual",
+            SplitMode::Auto => "auto",
+        }
+    }
+
+    /// The reverse of [`SplitMode::as_str`].
+    #[must_use]
+    pub fn parse(word: &str) -> Option<Self> {
+        [SplitMode::Off, SplitMode::Manual, SplitMode::Auto].into_iter().find(|mode| mode.as_str() == word)
+    }
+}
+
+impl fmt::Display for SplitMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The zones that hold the replicas of the keys with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Region {
+    /// The prefix of its keys.
+    pub prefix: Bytes,
+    /// The zones whose nodes may hold them.
+    pub zones: Vec<String>,
+}
+
+impl Region {
+    /// Keeps the keys with `prefix` in `zones`.
+    pub fn new(prefix: impl AsRef<[u8]>, zones: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Region { prefix: Bytes::copy_from_slice(prefix.as_ref()), zones: zones.into_iter().map(Into::into).collect() }
+    }
+}
+
+/// A change to a keyspace's [`Placement`]. `None` keeps the default (create) or the current value (alter).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlacementOptions {
+    /// As [`Placement::split`].
+    pub split: Option<SplitMode>,
+    /// As [`Placement::split_bytes`]; 0 is the default size.
+    pub split_bytes: Option<u64>,
+    /// As [`Placement::keep_together`].
+    pub keep_together: Option<Bytes>,
+    /// All regions: they replace the current ones.
+    pub regions: Option<Vec<Region>>,
+    /// As [`Placement::leader_zone`].
+    pub leader_zone: Option<String>,
+}
+
+impl PlacementOptions {
+    /// Sets when shards split.
+    #[must_use]
+    pub fn split(self, split: SplitMode) -> Self {
+        PlacementOptions { split: Some(split), ..self }
+    }
+
+    /// Sets the size in bytes at which a shard splits automatically.
+    #[must_use]
+    pub fn split_bytes(self, split_bytes: u64) -> Self {
+        PlacementOptions { split_bytes: Some(split_bytes), ..self }
+    }
+
+    /// Keeps keys in one shard if they are equal up to the first `delimiter`; an empty one removes the rule.
+    #[must_use]
+    pub fn keep_together(self, delimiter: impl AsRef<[u8]>) -> Self {
+        PlacementOptions { keep_together: Some(Bytes::copy_from_slice(delimiter.as_ref())), ..self }
+    }
+
+    /// Replaces all regions.
+    #[must_use]
+    pub fn regions(self, regions: impl IntoIterator<Item = Region>) -> Self {
+        PlacementOptions { regions: Some(regions.into_iter().collect()), ..self }
+    }
+
+    /// Prefers leaders in this zone; an empty one removes the preference.
+    #[must_use]
+    pub fn leader_zone(self, zone: impl Into<String>) -> Self {
+        PlacementOptions { leader_zone: Some(zone.into()), ..self }
+    }
+
+    fn into_request(self, change: proto::ChangeKeyspaceRequest) -> proto::PlaceKeyspaceRequest {
+        let clear_regions = self.regions.as_ref().is_some_and(Vec::is_empty);
+        let regions = self.regions.unwrap_or_default().into_iter();
+        let placement = proto::PlacementOptions {
+            split: self.split.map(|mode| mode.to_string()),
+            split_bytes: self.split_bytes,
+            keep_together: self.keep_together,
+            regions: regions.map(|region| proto::Region { prefix: region.prefix, zones: region.zones }).collect(),
+            clear_regions,
+            leader_zone: self.leader_zone,
+        };
+        let proto::ChangeKeyspaceRequest { name, spec, options } = change;
+        proto::PlaceKeyspaceRequest { name, spec, options, placement: Some(placement) }
+    }
+}
+
+/// A keyspace's placement settings, and the replicas that do not follow them yet.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Placement {
+    /// When its shards split.
+    pub split: SplitMode,
+    /// The size in bytes at which [`SplitMode::Auto`] splits a shard.
+    pub split_bytes: u64,
+    /// Keys that are equal up to the first occurrence of this delimiter stay in one shard; empty is no such rule.
+    pub keep_together: Bytes,
+    /// The prefixes that are pinned to zones.
+    pub regions: Vec<Region>,
+    /// The zone that leaders prefer; empty is any.
+    pub leader_zone: String,
+    /// The replicas outside their region's zones.
+    pub misplaced: Vec<MisplacedReplica>,
+    /// The shards that serve no key: the children of a running split (`pending`), and split shards (`retired`).
+    pub inactive_shards: Vec<ShardDescription>,
+}
+
+impl Placement {
+    fn read(placement: proto::KeyspacePlacement) -> Self {
+        let regions = placement.regions.into_iter();
+        Placement {
+            split: SplitMode::parse(&placement.split).unwrap_or_default(),
+            split_bytes: placement.split_bytes,
+            keep_together: placement.keep_together,
+            regions: regions.map(|region| Region { prefix: region.prefix, zones: region.zones }).collect(),
+            leader_zone: placement.leader_zone,
+            misplaced: placement.misplaced.into_iter().map(MisplacedReplica::read).collect(),
+            inactive_shards: placement.inactive_shards,
+        }
+    }
+}
+
+/// A replica outside the zones of its shard's region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MisplacedReplica {
+    /// Its shard.
+    pub shard: ShardId,
+    /// Its node.
+    pub node: NodeId,
+    /// That node's zone.
+    pub zone: String,
+    /// The zones of the region.
+    pub allowed_zones: Vec<String>,
+}
+
+impl MisplacedReplica {
+    fn read(replica: proto::MisplacedReplica) -> Self {
+        MisplacedReplica {
+            shard: ShardId(replica.shard),
+            node: NodeId(replica.node),
+            zone: replica.zone,
+            allowed_zones: replica.allowed_zones,
+        }
+    }
+}
+
+impl Admin {
+    /// As [`Admin::create_keyspace_with`], with placement settings that hold from the keyspace's first moment.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode};
+    ///
+    /// let placement = PlacementOptions::default().split(SplitMode::Auto).keep_together("/");
+    /// let options = KeyspaceOptions::default();
+    /// client.admin().create_keyspace_placed("tenants", KeyspaceSpec::default(), options, placement).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace`]. A region with too few nodes is refused, and so is every setting until the
+    /// cluster's upgrade is finalized. Nothing is created then.
+    pub async fn create_keyspace_placed(
+        &self,
+        name: &str,
+        spec: KeyspaceSpec,
+        options: KeyspaceOptions,
+        placement: PlacementOptions,
+    ) -> Result<KeyspaceDescription, ClientError> {
+        if placement == PlacementOptions::default() {
+            return self.create_keyspace_with(name, spec, options).await;
+        }
+        let request = placement.into_request(options.into_request(name, spec));
+        let send = async |channel, budget| {
+            SplitsClient::new(channel).create_placed(with_timeout(request.clone(), budget)).await
+        };
+        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+    }
+
+    /// As [`Admin::alter_keyspace_with`], with placement settings. Replicas and leaders follow in the background.
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace_placed`].
+    pub async fn alter_keyspace_placed(
+        &self,
+        name: &str,
+        spec: KeyspaceSpec,
+        options: KeyspaceOptions,
+        placement: PlacementOptions,
+    ) -> Result<KeyspaceDescription, ClientError> {
+        if placement == PlacementOptions::default() {
+            return self.alter_keyspace_with(name, spec, options).await;
+        }
+        let request = placement.into_request(options.into_request(name, spec));
+        let send = async |channel, budget| {
+            SplitsClient::new(channel).alter_placed(with_timeout(request.clone(), budget)).await
+        };
+        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+    }
+
+    /// The placement of one keyspace; `None` if the responding node is too old to know any.
+    ///
+    /// # Errors
+    /// No node responded, or the keyspace is unknown.
+    pub async fn placement(&self, keyspace: &str) -> Result<Option<Placement>, ClientError> {
+        Ok(self.list_placements(keyspace).await?.remove(keyspace))
+    }
+
+    /// The placement of every keyspace that the caller may list. Empty if the responding node is too old to know any.
+    ///
+    /// # Errors
+    /// No node responded.
+    pub async fn placements(&self) -> Result<BTreeMap<String, Placement>, ClientError> {
+        self.list_placements("").await
+    }
+
+    async fn list_placements(&self, keyspace: &str) -> Result<BTreeMap<String, Placement>, ClientError> {
+        let request = proto::ListPlacementsRequest { keyspace: keyspace.to_owned() };
+        let send = async |channel, budget| {
+            let mut splits = SplitsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+            splits.list_placements(with_timeout(request.clone(), budget)).await
+        };
+        let reply = match self.call(RetryPolicy::Always, send).await {
+            Ok(reply) => reply,
+            Err(failure) if failure.is_unknown_method() => return Ok(BTreeMap::new()),
+            Err(failure) => return Err(failure.without_effect().into()),
+        };
+        Ok(reply.keyspaces.into_iter().map(|it| (it.keyspace.clone(), Placement::read(it))).collect())
+    }
+}
