@@ -19,10 +19,10 @@ use std::{collections::BTreeMap, fmt};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SplitMode {
-    /// Never.
+    /// Not until one is requested, which changes the mode to [`SplitMode::Manual`].
+    #[default]
     Off,
     /// On request.
-    #[default]
     Manual,
     /// On request, by size, and by lasting load.
     Auto,
@@ -66,6 +66,10 @@ impl Region {
     /// Keeps the keys with `prefix` in `zones`.
     pub fn new(prefix: impl AsRef<[u8]>, zones: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Region { prefix: Bytes::copy_from_slice(prefix.as_ref()), zones: zones.into_iter().map(Into::into).collect() }
+    }
+
+    fn read(region: proto::Region) -> Self {
+        Region { prefix: region.prefix, zones: region.zones }
     }
 }
 
@@ -117,18 +121,36 @@ impl PlacementOptions {
     }
 
     fn into_request(self, change: proto::ChangeKeyspaceRequest) -> proto::PlaceKeyspaceRequest {
-        let clear_regions = self.regions.as_ref().is_some_and(Vec::is_empty);
-        let regions = self.regions.unwrap_or_default().into_iter();
-        let placement = proto::PlacementOptions {
-            split: self.split.map(|mode| mode.to_string()),
-            split_bytes: self.split_bytes,
-            keep_together: self.keep_together,
+        let proto::ChangeKeyspaceRequest { name, spec, options } = change;
+        proto::PlaceKeyspaceRequest { name, spec, options, placement: Some(self.into()) }
+    }
+}
+
+impl From<PlacementOptions> for proto::PlacementOptions {
+    fn from(options: PlacementOptions) -> Self {
+        let clear_regions = options.regions.as_ref().is_some_and(Vec::is_empty);
+        let regions = options.regions.unwrap_or_default().into_iter();
+        proto::PlacementOptions {
+            split: options.split.map(|mode| mode.to_string()),
+            split_bytes: options.split_bytes,
+            keep_together: options.keep_together,
             regions: regions.map(|region| proto::Region { prefix: region.prefix, zones: region.zones }).collect(),
             clear_regions,
-            leader_zone: self.leader_zone,
-        };
-        let proto::ChangeKeyspaceRequest { name, spec, options } = change;
-        proto::PlaceKeyspaceRequest { name, spec, options, placement: Some(placement) }
+            leader_zone: options.leader_zone,
+        }
+    }
+}
+
+impl From<proto::PlacementOptions> for PlacementOptions {
+    fn from(options: proto::PlacementOptions) -> Self {
+        let has_regions = options.clear_regions || !options.regions.is_empty();
+        PlacementOptions {
+            split: options.split.as_deref().and_then(SplitMode::parse),
+            split_bytes: options.split_bytes,
+            keep_together: options.keep_together,
+            regions: has_regions.then(|| options.regions.into_iter().map(Region::read).collect()),
+            leader_zone: options.leader_zone,
+        }
     }
 }
 
@@ -150,19 +172,33 @@ pub struct Placement {
     pub misplaced: Vec<MisplacedReplica>,
     /// The shards that serve no key: the children of a running split (`pending`), and split shards (`retired`).
     pub inactive_shards: Vec<ShardDescription>,
+    /// How many of its shards were ever split.
+    pub splits: u64,
 }
 
 impl Placement {
     fn read(placement: proto::KeyspacePlacement) -> Self {
-        let regions = placement.regions.into_iter();
         Placement {
             split: SplitMode::parse(&placement.split).unwrap_or_default(),
             split_bytes: placement.split_bytes,
             keep_together: placement.keep_together,
-            regions: regions.map(|region| Region { prefix: region.prefix, zones: region.zones }).collect(),
+            regions: placement.regions.into_iter().map(Region::read).collect(),
             leader_zone: placement.leader_zone,
             misplaced: placement.misplaced.into_iter().map(MisplacedReplica::read).collect(),
             inactive_shards: placement.inactive_shards,
+            splits: placement.splits,
+        }
+    }
+
+    /// The options that give a new keyspace these settings. Those that it has by default are left unset.
+    #[must_use]
+    pub fn to_options(&self) -> PlacementOptions {
+        PlacementOptions {
+            split: (self.split != SplitMode::Off).then_some(self.split),
+            split_bytes: (self.split == SplitMode::Auto).then_some(self.split_bytes),
+            keep_together: (!self.keep_together.is_empty()).then(|| self.keep_together.clone()),
+            regions: (!self.regions.is_empty()).then(|| self.regions.clone()),
+            leader_zone: (!self.leader_zone.is_empty()).then(|| self.leader_zone.clone()),
         }
     }
 }
