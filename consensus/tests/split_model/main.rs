@@ -94,7 +94,7 @@ fn every_rule_of_replicas_is_necessary() {
         (Rule::LogIsKeptUntilReady, Event::Cancel, Laggard::Behind, "one failure loses rows"),
         (Rule::ParentStaysUntilReady, Event::Removal, Laggard::Behind, "one failure loses rows"),
         (Rule::ParentMovesOnlyWhenReady, Event::ParentMove, Laggard::Behind, "one failure loses rows"),
-        (Rule::FlushPrecedesChild, Event::Removal, Laggard::Behind, "a child lacks its rows"),
+        (Rule::FlushPrecedesChild, Event::Removal, Laggard::Behind, "one failure loses rows"),
         (Rule::UnsealedParentClaims, Event::Removal, Laggard::Behind, "a child lacks its rows"),
         (Rule::EmptyMemberClaims, Event::Removal, Laggard::Empty, "a child lacks its rows"),
         (Rule::SealedParentErasesNothing, Event::Removal, Laggard::Behind, "a child lacks its rows"),
