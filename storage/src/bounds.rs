@@ -86,6 +86,13 @@ impl Usage {
         Usage { bytes: 0, evicted_rows: 0, uncounted: Some(Bytes::new()), locks, candidates: Candidates::default() }
     }
 
+    /// The state of a split's child, which counts its rows again. Only the first keeps the count of evictions.
+    pub(crate) fn of_child(&self, is_first: bool) -> Self {
+        let evicted_rows = if is_first { self.evicted_rows } else { 0 };
+        let uncounted = Some(Bytes::new());
+        Usage { bytes: 0, evicted_rows, uncounted, locks: self.locks, candidates: Candidates::default() }
+    }
+
     /// Whether the rows from before the bound are still being counted. Until then it is not enforced.
     #[must_use]
     pub fn is_counting(&self) -> bool {

@@ -93,7 +93,7 @@ pub enum Command {
     /// A client's write.
     Write(WriteCommand),
     /// Advances the shard's logged time and removes a bounded number of entries that expire at or before `up_to_ms`.
-    /// It also takes one step of sweeping pages, counting rows, and shrinking to a bound.
+    /// It also takes one step of sweeping pages, counting rows, shrinking to a bound, and rebuilding after a split.
     Expire {
         /// Unix milliseconds by the leader's clock.
         up_to_ms: u64,

@@ -22,6 +22,7 @@
 //! | `meta` | 15 · shard u64 | the holds, see [`crate::history`] |
 //! | `meta` | 16 · shard u64 · index u64 | the state of a local index, see [`crate::index`] |
 //! | `meta` | 17 · shard u64 · index u64 · hash u64 · placement key | an index row (the value is its format alone) |
+//! | `meta` | 18 · shard u64 | the shard's keyspace, see [`crate::cp_shard::claims`] |
 //!
 //! [`pages`] has the keys of the `locks` column, and of tag 1 in `history`.
 //!
@@ -84,11 +85,13 @@ pub enum MetaKind {
     IndexState = 16,
     /// The rows of the local indexes.
     Index = 17,
+    /// The keyspace of a CP shard.
+    Keyspace = 18,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 17] = [
+    pub const ALL: [MetaKind; 18] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -106,11 +109,12 @@ impl MetaKind {
         MetaKind::Holds,
         MetaKind::IndexState,
         MetaKind::Index,
+        MetaKind::Keyspace,
     ];
 
     /// The replicated kinds, which a snapshot carries, in number order. The position, the changelog and the indexes
     /// are local to each replica, and AP replicas send no snapshots.
-    pub const REPLICATED: [MetaKind; 10] = [
+    pub const REPLICATED: [MetaKind; 11] = [
         MetaKind::State,
         MetaKind::Expiry,
         MetaKind::Client,
@@ -121,6 +125,7 @@ impl MetaKind {
         MetaKind::Lease,
         MetaKind::UndoIndex,
         MetaKind::Holds,
+        MetaKind::Keyspace,
     ];
 }
 
@@ -328,6 +333,18 @@ pub fn changes_from(shard: ShardId, from: u64) -> KeyRange {
 #[must_use]
 pub fn meta_key(kind: MetaKind, shard: ShardId) -> Bytes {
     Bytes::from(meta_prefix(kind, shard, 0))
+}
+
+/// The shard inside a key of the `meta` column.
+pub(crate) fn shard_of(meta_key: &[u8]) -> ShardId {
+    ShardId(u64_at(meta_key, 1))
+}
+
+/// The same key of the `meta` column in another shard.
+pub(crate) fn with_shard(meta_key: &[u8], shard: ShardId) -> Bytes {
+    let mut bytes = meta_key.to_vec();
+    bytes[1..META_PREFIX_BYTES].copy_from_slice(&shard.0.to_be_bytes());
+    Bytes::from(bytes)
 }
 
 /// The key of an entry in the expiry index.
@@ -539,6 +556,7 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         | MetaKind::ChangelogBounds
         | MetaKind::ApState
         | MetaKind::ApChangelog
+        | MetaKind::Keyspace
         | MetaKind::Holds => more == 0,
         MetaKind::Expiry | MetaKind::Hint => more >= 8,
         MetaKind::Client | MetaKind::UndoIndex => more == 16,
@@ -607,193 +625,4 @@ fn u64_at(key: &[u8], at: usize) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn spec(shard: u64, keyspace: u32) -> ShardSpec {
-        ShardSpec { shard: ShardId(shard), keyspace: KeyspaceId(keyspace) }
-    }
-
-    /// One key of every layout.
-    fn keys_of(spec: ShardSpec, key: &[u8], number: u64, client: u128) -> Vec<(ColumnFamily, Bytes)> {
-        let shard = spec.shard;
-        let mut keys = vec![
-            (ColumnFamily::Data, data_key(spec.keyspace, key)),
-            (ColumnFamily::Changes, change_key(shard, number)),
-            (ColumnFamily::Meta, expiry_key(shard, number, key)),
-            (ColumnFamily::Meta, client_key(shard, client)),
-            (ColumnFamily::Meta, outcome_key(shard, client, number)),
-            (ColumnFamily::Meta, client_age_key(shard, number, client)),
-            (ColumnFamily::Meta, hint_key(shard, ReplicaId(number), key)),
-        ];
-        let single = [MetaKind::Position, MetaKind::State, MetaKind::ChangelogBounds, MetaKind::ApState];
-        keys.extend(single.map(|kind| (ColumnFamily::Meta, meta_key(kind, shard))));
-        keys.push((ColumnFamily::History, undo_key(spec.keyspace, key, Stamp(number))));
-        keys.push((ColumnFamily::Meta, undo_index_key(shard, Stamp(number), client as u64)));
-        keys.push((ColumnFamily::Meta, meta_key(MetaKind::Holds, shard)));
-        keys
-    }
-
-    fn edge() -> impl Strategy<Value = u64> {
-        prop_oneof![Just(0), Just(1), Just(u64::MAX - 1), Just(u64::MAX), any::<u64>()]
-    }
-
-    /// Keys of the bytes that escaping treats specially.
-    fn awkward_key() -> impl Strategy<Value = Bytes> {
-        proptest::collection::vec(proptest::sample::select(vec![0u8, 1, 2, 255]), 0..4).prop_map(Bytes::from)
-    }
-
-    proptest! {
-        #[test]
-        fn undo_keys_sort_by_key_and_then_stamp(
-            key in awkward_key(), other in awkward_key(), end in proptest::option::of(awkward_key()),
-            stamp in edge(), other_stamp in edge(),
-        ) {
-            let keyspace = KeyspaceId(7);
-            let undo = undo_key(keyspace, &key, Stamp(stamp));
-            prop_assert_eq!((undo_placement_key(&undo), undo_stamp(&undo)), (Some(key.clone()), Stamp(stamp)));
-            let order = undo.cmp(&undo_key(keyspace, &other, Stamp(other_stamp)));
-            prop_assert_eq!(order, (&key, stamp).cmp(&(&other, other_stamp)));
-            let is_above = undo_range_above(keyspace, &other, Stamp(other_stamp)).contains(&undo);
-            prop_assert_eq!(is_above, key == other && stamp > other_stamp);
-            let range = PlacementRange { start: other, end };
-            prop_assert_eq!(history_range(keyspace, &range).contains(&undo), range.contains(&key));
-        }
-
-        #[test]
-        fn keys_round_trip(
-            shard in edge(),
-            number in edge(),
-            client in any::<u128>(),
-            key in proptest::collection::vec(any::<u8>(), 0..9),
-        ) {
-            let shard = ShardId(shard);
-            prop_assert_eq!(placement_key(&data_key(KeyspaceId(7), &key)), key.clone());
-            let keyspace = KeyspaceId(shard.0 as u32);
-            prop_assert_eq!(keyspace_of(&data_key(keyspace, &key)), keyspace);
-            prop_assert!(keyspace_range(keyspace).contains(&data_key(keyspace, &key)));
-            prop_assert_eq!(change_seq(&change_key(shard, number)), number);
-            prop_assert_eq!(parse_hint_key(&hint_key(shard, ReplicaId(number), &key)), key.clone());
-            prop_assert_eq!(parse_expiry_key(&expiry_key(shard, number, &key)), (number, Bytes::from(key)));
-            prop_assert_eq!(outcome_sequence(&outcome_key(shard, client, number)), number);
-            prop_assert_eq!(parse_client_age_key(&client_age_key(shard, number, client)), (number, client));
-        }
-
-        #[test]
-        fn every_key_is_only_in_its_own_shards_ranges(
-            shard in edge(), other in edge(), number in edge(), client in any::<u128>(),
-            key in proptest::collection::vec(any::<u8>(), 0..9)
-        ) {
-            prop_assume!(shard != other);
-            let own = spec(shard, 7);
-            let foreign = spec(other, 8);
-            for (column, key) in keys_of(own, &key, number, client) {
-                let holds = |spec| {
-                    let mut ranges = shard_ranges(spec, Some(&PlacementRange::all()));
-                    ranges.any(|(of, range)| of == column && range.contains(&key))
-                };
-                prop_assert!(holds(own), "{column:?} {key:?}");
-                prop_assert!(!holds(foreign), "{column:?} {key:?}");
-            }
-        }
-
-        #[test]
-        fn row_is_only_in_its_own_shards_range(
-            points in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 1..3), 0..5),
-            key in proptest::collection::vec(any::<u8>(), 1..4),
-        ) {
-            let points: Vec<Bytes> = points.into_iter().map(Bytes::from).collect();
-            let row = data_key(KeyspaceId(7), &key);
-            for range in PlacementRange::cut(&points) {
-                let rows = data_range(KeyspaceId(7), &range);
-                prop_assert_eq!(rows.contains(&row), range.contains(&key));
-                prop_assert!(!data_range(KeyspaceId(8), &range).contains(&row));
-                prop_assert!(rows.end.is_some(), "a range removal needs an end");
-            }
-        }
-
-        #[test]
-        fn ranges_of_numbers_hold_exactly_their_numbers(
-            shard in edge(), from in edge(), up_to in edge(), at in edge()
-        ) {
-            let shard = ShardId(shard);
-            let key = expiry_key(shard, at, b"k");
-            prop_assert_eq!(expiry_range(shard, from, up_to).contains(&key), from <= at && at <= up_to);
-            let key = client_age_key(shard, at, 5);
-            prop_assert_eq!(client_age_range(shard, up_to).contains(&key), at < up_to);
-            prop_assert_eq!(changes_from(shard, from).contains(&change_key(shard, at)), from <= at);
-        }
-
-        #[test]
-        fn hint_keys_are_grouped_by_replica_and_sorted(
-            shard in edge(), replica in edge(), other in edge(),
-            key in proptest::collection::vec(any::<u8>(), 0..4), after in proptest::collection::vec(any::<u8>(), 0..4),
-        ) {
-            let shard = ShardId(shard);
-            let replica = ReplicaId(replica);
-            let other = ReplicaId(other);
-            let hint = hint_key(shard, replica, &key);
-            prop_assert_eq!(hint_range(shard, other, None).contains(&hint), replica == other);
-            prop_assert_eq!(hint_range(shard, replica, Some(&after)).contains(&hint), key > after);
-        }
-    }
-
-    #[test]
-    fn a_meta_key_has_the_length_of_its_kind() {
-        for (column, key) in keys_of(spec(2, 3), b"", 4, 5) {
-            assert_eq!(is_meta_key(&key), column == ColumnFamily::Meta, "{key:?}");
-            assert!(!is_meta_key(&key[..key.len() - 1]), "{key:?}");
-        }
-        assert!(is_meta_key(&expiry_key(ShardId(2), 4, b"key")));
-        assert!(!is_meta_key(b"") && !is_meta_key(&[0; 9]) && !is_meta_key(&[11; 9]));
-        assert!(!is_meta_key(&[&meta_key(MetaKind::State, ShardId(2))[..], b"x"].concat()));
-    }
-
-    #[test]
-    fn fuzz_undo_keys_are_refused_or_round_trip() {
-        let valid = undo_key(KeyspaceId(7), b"a\0b", Stamp(9));
-        bolero::check!().with_iterations(2_000).with_max_len(40).for_each(|input: &[u8]| {
-            for bytes in crate::mutate::raw_and_mutated(&valid, input) {
-                if let Some(key) = undo_placement_key(&bytes) {
-                    let again = undo_key(KeyspaceId(7), &key, undo_stamp(&bytes));
-                    assert_eq!(again[UNDO_PREFIX_BYTES..], bytes[UNDO_PREFIX_BYTES..]);
-                }
-            }
-        });
-    }
-
-    #[test]
-    fn outcomes_of_the_last_client_stay_inside_their_kind() {
-        let range = outcome_range(ShardId(1), u128::MAX);
-        assert!(range.contains(&outcome_key(ShardId(1), u128::MAX, u64::MAX)));
-        assert!(!range.contains(&outcome_key(ShardId(1), u128::MAX - 1, u64::MAX)));
-        assert!(!range.contains(&outcome_key(ShardId(2), 0, 0)));
-    }
-
-    #[test]
-    fn key_layouts_golden_bytes() {
-        let keys = keys_of(spec(2, 3), b"k", 4, 5);
-        let fixtures: [&[u8]; 14] = [
-            &[0, 0, 0, 3, b'k'],
-            &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4],
-            &[3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, b'k'],
-            &[4, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
-            &[5, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 4],
-            &[6, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
-            &[9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, b'k'],
-            &[1, 0, 0, 0, 0, 0, 0, 0, 2],
-            &[2, 0, 0, 0, 0, 0, 0, 0, 2],
-            &[7, 0, 0, 0, 0, 0, 0, 0, 2],
-            &[8, 0, 0, 0, 0, 0, 0, 0, 2],
-            &[0, 0, 0, 3, 0, b'k', 0, 1, 0, 0, 0, 0, 0, 0, 0, 4],
-            &[14, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5],
-            &[15, 0, 0, 0, 0, 0, 0, 0, 2],
-        ];
-        assert_eq!(undo_key(KeyspaceId(3), &[0, 7, 0], Stamp(4))[4..12], [0, 0, 255, 7, 0, 255, 0, 1]);
-        for ((_, key), fixture) in keys.iter().zip(fixtures) {
-            assert_eq!(key, fixture);
-        }
-        assert_eq!(MARKER, [1]);
-    }
-}
+mod tests;

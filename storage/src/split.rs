@@ -81,3 +81,9 @@ pub(crate) struct Rebuild {
     /// The engine key of the first page that is not counted; `None` once all are.
     pub(crate) uncounted_page: Option<Bytes>,
 }
+
+impl Rebuild {
+    pub(crate) fn is_done(&self) -> bool {
+        self.unindexed.is_none() && self.uncounted_page.is_none()
+    }
+}

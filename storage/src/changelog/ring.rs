@@ -97,7 +97,7 @@ impl RingSlot {
         let mut slot = self.0.lock();
         let ring = slot.upgrade().unwrap_or_else(|| {
             let head = head();
-            let tail = watch::Sender::new(head.next_seq);
+            let tail = watch::Sender::new(tail_of(&head));
             let state = State { batches: VecDeque::new(), bytes: 0, head, readers: BTreeMap::new(), is_closed: false };
             Arc::new(Ring { state: Mutex::new(state), tail, budget: budget.clone() })
         });
@@ -109,7 +109,7 @@ impl RingSlot {
 #[derive(Debug)]
 pub(crate) struct Ring {
     state: Mutex<State>,
-    /// The head's seq, for readers that wait; `u64::MAX` once closed.
+    /// The head's seq, for readers that wait; `u64::MAX` once closed or sealed.
     tail: watch::Sender<u64>,
     budget: Arc<RingBudget>,
 }
@@ -129,7 +129,7 @@ impl Ring {
     /// Appends a batch. One that does not follow the head (a snapshot was installed) restarts the ring.
     pub(crate) fn push(&self, batch: ChangeBatch) {
         let bytes = batch.bytes();
-        let next_seq = batch.end.next_seq;
+        let new_tail = tail_of(&batch.end);
         let mut state = self.state.lock();
         if batch.first_seq() != state.head.next_seq {
             self.evict_while(&mut state, |_| true);
@@ -145,7 +145,7 @@ impl Ring {
             state.batches.len() > 1 && state.bytes > bytes_max
         });
         drop(state);
-        self.tail.send_if_modified(|tail| std::mem::replace(tail, next_seq) != next_seq);
+        self.tail.send_if_modified(|tail| std::mem::replace(tail, new_tail) != new_tail);
     }
 
     /// Ends the ring: its shard is being removed.
@@ -176,6 +176,11 @@ impl Ring {
         let slowest = state.readers.keys().next().copied().unwrap_or(u64::MAX);
         self.evict_while(state, |state| state.batches[0].0.end.next_seq <= slowest);
     }
+}
+
+/// No reader waits at the end of a shard that has split.
+fn tail_of(head: &Point) -> u64 {
+    if head.is_sealed { u64::MAX } else { head.next_seq }
 }
 
 impl Drop for Ring {
@@ -223,7 +228,7 @@ impl RingReader {
         self.ring.state.lock().head.clone()
     }
 
-    /// Whether a read would return a change or an error.
+    /// Whether a read would return a change or an error, or the shard has split.
     #[must_use]
     pub fn has_more(&self) -> bool {
         *self.ring.tail.borrow() > self.next_seq

@@ -31,6 +31,8 @@ pub struct Point {
     pub last_stamp: Stamp,
     /// CP: the oldest stamp that can be read; `None` if the shard records no history.
     pub floor: Option<Stamp>,
+    /// CP: whether the shard has split, so that no change follows. Unknown for changes read from the stored changelog.
+    pub is_sealed: bool,
     /// AP: the writes that the rows cover.
     pub vector: VersionVector,
     /// AP: an upper bound on writes that are in the rows but were cut from `vector` to bound its size. Usually empty.
@@ -163,7 +165,8 @@ pub trait ChangeSource: Send + Sync {
     /// Where a subscriber that has everything in `delivered` (AP) or below `next_seq` (CP) continues.
     fn locate(&self, next_seq: u64, delivered: &VersionVector) -> Result<Point, SourceError>;
 
-    /// The row of a key now. In AP this includes tombstones and expired rows.
+    /// The row of a key now. In AP this includes tombstones and expired rows. A shard that has split returns what its
+    /// child has stored on this node, so the caller must compare versions.
     fn current_row(&self, key: &[u8]) -> Result<Option<Entry>, StorageError>;
 
     /// The pages of a collection now. Only a CP shard has any.

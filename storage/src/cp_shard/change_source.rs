@@ -6,9 +6,11 @@ use crate::{
         ChangeBatch, ChangeReader, ChangeSource, Changes, ChangesError, Point, RingBudget, RingReader, RowSnapshot,
         SourceError,
     },
+    engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
     history::History,
+    keys,
     pages::PageRead,
 };
 use bytes::Bytes;
@@ -22,6 +24,7 @@ pub(super) fn point_of(state: &ShardState) -> Point {
         time_ms: state.logged_time_ms,
         last_stamp: state.last_version.stamp,
         floor: state.history.as_ref().map(History::floor),
+        is_sealed: state.sealed.is_some(),
         ..Point::default()
     }
 }
@@ -41,7 +44,7 @@ impl ChangeSource for CpShard {
         // snapshot from being ahead of the ring.
         drop(self.engine.view());
         let _writer = self.writer.lock();
-        let (view, state) = self.pinned()?;
+        let (view, state) = self.pinned_rows()?;
         let spec = self.spec;
         let point = point_of(&state);
         let rows = view.clone();
@@ -65,11 +68,20 @@ impl ChangeSource for CpShard {
     }
 
     fn current_row(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
-        Ok(self.get(key)?.entry)
+        match self.get(key) {
+            Err(StorageError::OutOfRange { .. }) if self.sealed().is_some() => {
+                let stored = self.engine.get(ColumnFamily::Data, &keys::data_key(self.spec.keyspace, key))?;
+                stored.map(Entry::decode).transpose()
+            }
+            found => Ok(found?.entry),
+        }
     }
 
     fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
-        CpShard::read_pages(self, read)
+        match CpShard::read_pages(self, read) {
+            Err(StorageError::OutOfRange { .. }) if self.sealed().is_some() => self.stored_pages(read),
+            pages => pages,
+        }
     }
 
     fn next_seq(&self) -> u64 {

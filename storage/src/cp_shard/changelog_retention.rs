@@ -39,7 +39,7 @@ impl CpShard {
     /// An engine error, or `Installing`.
     pub fn trim_changelog(&self, age_ms_max: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
         let mut oldest = self.trim_lock.lock();
-        // Delete page by page: a range delete would clear the row cache of every shard.
+        // Delete page by page: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
         // No writer lock is needed for the scan: concurrent appends come after the removed pages.
         let (state, trimmed) = self.unless_installing(|| {

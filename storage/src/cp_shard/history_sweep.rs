@@ -3,35 +3,55 @@
 //! Sweeping is local to each replica, as trimming the changelog is: it needs no leader, and `apply` never reads what it
 //! removes.
 //!
+//! The child of a split inherits undo rows without their index. An index row that lists no key stands for all undo rows
+//! of the range up to its stamp, and these are found by a scan.
+//!
 //! **Invariant.** An index row goes in one batch with the undo rows that it lists, and only once no read can use them.
 
 use super::{CpShard, ShardState};
 use crate::{
     codec::history::decode_undo_index,
-    engine::{Batch, ColumnFamily, Direction, View},
+    engine::{Batch, ColumnFamily, Direction, KeyRange, View},
     error::StorageError,
     keys,
 };
+use bytes::Bytes;
 use kvorum_api::{ShardId, Stamp};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A step ends with the index row that brings it to this many removed rows.
 const SWEPT_MAX: usize = 4_096;
 
+/// A step of a scan ends with the row that brings it to this many bytes, or to [`SWEPT_MAX`] rows.
+const SCANNED_BYTES_MAX: usize = 4 << 20;
+
 const NO_INDEX_ROW: u64 = u64::MAX;
 
-/// A lower bound of the stamps in a replica's undo index. A sweep starts there, and not at the tombstones of the last.
-pub(super) struct SweepMark(AtomicU64);
+/// Where a replica's next sweep starts.
+pub(super) struct SweepMark {
+    /// A lower bound of the stamps in the undo index, so that a sweep does not pass the tombstones of the last.
+    oldest: AtomicU64,
+    /// Changed only under the writer lock. Without it, a scan starts again.
+    scan: Mutex<Option<ScanPosition>>,
+}
+
+/// How far the scan for the undo rows up to `stamp` has come.
+#[derive(Clone)]
+struct ScanPosition {
+    stamp: Stamp,
+    next_key: Bytes,
+}
 
 impl SweepMark {
     pub(super) fn new() -> Self {
-        SweepMark(AtomicU64::new(NO_INDEX_ROW))
+        SweepMark { oldest: AtomicU64::new(NO_INDEX_ROW), scan: Mutex::default() }
     }
 
     /// Notes an index row, which must be visible in the engine.
     pub(super) fn lower(&self, stamp: Option<Stamp>) {
         if let Some(stamp) = stamp {
-            self.0.fetch_min(stamp.0, Ordering::SeqCst);
+            self.oldest.fetch_min(stamp.0, Ordering::SeqCst);
         }
     }
 
@@ -39,6 +59,7 @@ impl SweepMark {
     pub(super) fn load(&self, view: &dyn View, shard: ShardId) -> Result<(), StorageError> {
         let range = keys::undo_index_from(shard, Stamp::default());
         let first = view.cursor(ColumnFamily::Meta, range, Direction::Forward).next()?;
+        *self.scan.lock() = None;
         self.lower(first.map(|(key, _)| keys::undo_index_stamp(&key)));
         Ok(())
     }
@@ -52,11 +73,40 @@ fn sweep_limit(state: &ShardState) -> Stamp {
     }
 }
 
+/// One step of a scan over the undo rows in a shard's ranges. Returns the key at which the next one starts.
+fn delete_unlisted(
+    view: &dyn View,
+    ranges: &[(ColumnFamily, KeyRange)],
+    from: &ScanPosition,
+    batch: &mut Batch,
+) -> Result<Option<Bytes>, StorageError> {
+    let mut rows = 0;
+    let mut bytes = 0;
+    for (column, range) in ranges {
+        let rest = KeyRange { start: range.start.clone().max(from.next_key.to_vec()), end: range.end.clone() };
+        if *column != ColumnFamily::History || rest.is_empty() {
+            continue;
+        }
+        let mut cursor = view.cursor(ColumnFamily::History, rest, Direction::Forward);
+        while let Some((key, value)) = cursor.next()? {
+            if rows == SWEPT_MAX || bytes >= SCANNED_BYTES_MAX {
+                return Ok(Some(key));
+            }
+            rows += 1;
+            bytes += value.len();
+            if keys::undo_stamp(&key) <= from.stamp {
+                batch.delete(ColumnFamily::History, key);
+            }
+        }
+    }
+    Ok(None)
+}
+
 impl CpShard {
     /// Whether [`CpShard::sweep_history`] may find anything to remove. No I/O.
     #[must_use]
     pub fn needs_history_sweep(&self) -> bool {
-        let oldest = self.sweep_mark.0.load(Ordering::SeqCst);
+        let oldest = self.sweep_mark.oldest.load(Ordering::SeqCst);
         oldest != NO_INDEX_ROW && Stamp(oldest) <= sweep_limit(&self.state.read())
     }
 
@@ -70,7 +120,7 @@ impl CpShard {
             return Ok(false);
         }
         // Taken before the view is, so that an index row that the view lacks lowers the mark again.
-        let from = Stamp(self.sweep_mark.0.swap(NO_INDEX_ROW, Ordering::SeqCst));
+        let from = Stamp(self.sweep_mark.oldest.swap(NO_INDEX_ROW, Ordering::SeqCst));
         match self.sweep_from(from) {
             Ok(next) => {
                 self.sweep_mark.lower(next);
@@ -90,9 +140,10 @@ impl CpShard {
         let Some(own) = state.range().map(|range| keys::placed_ranges(self.spec.keyspace, range)) else {
             return Ok(None);
         };
-        // Row by row: a range delete would clear the row cache of every shard.
+        // Row by row: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
         let mut next = None;
+        let mut scan = self.sweep_mark.scan.lock().clone();
         let mut index =
             view.cursor(ColumnFamily::Meta, keys::undo_index_from(self.spec.shard, from), Direction::Forward);
         while let Some((key, value)) = index.next()? {
@@ -101,7 +152,18 @@ impl CpShard {
                 next = Some(stamp);
                 break;
             }
-            for undo_key in decode_undo_index(value)? {
+            let listed = decode_undo_index(value)?;
+            if listed.is_empty() {
+                let from = scan.filter(|scan| scan.stamp == stamp).map(|scan| scan.next_key).unwrap_or_default();
+                let next_key = delete_unlisted(&*view, &own, &ScanPosition { stamp, next_key: from }, &mut batch)?;
+                scan = next_key.map(|next_key| ScanPosition { stamp, next_key });
+                if scan.is_none() {
+                    batch.delete(ColumnFamily::Meta, key);
+                }
+                next = Some(stamp);
+                break;
+            }
+            for undo_key in listed {
                 // A key that has moved to another shard is that shard's to sweep.
                 if own.iter().any(|(column, range)| *column == ColumnFamily::History && range.contains(&undo_key)) {
                     batch.delete(ColumnFamily::History, undo_key);
@@ -109,12 +171,13 @@ impl CpShard {
             }
             batch.delete(ColumnFamily::Meta, key);
         }
-        if !batch.is_empty() {
+        if !batch.is_empty() || scan.is_some() {
             let _writer = self.writer.lock();
             if self.installs.load(Ordering::SeqCst) != installs {
                 return Err(StorageError::Installing);
             }
             self.engine.write_consuming(batch)?;
+            *self.sweep_mark.scan.lock() = scan;
         }
         Ok(next)
     }

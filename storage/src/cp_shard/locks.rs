@@ -77,6 +77,7 @@ impl CpShard {
 
     fn evaluate_read(&self, part: &Part) -> Result<Option<(Verdict, LogPosition)>, StorageError> {
         let state = self.state();
+        state.check_unsealed()?;
         if let Some(settings) = state.settings.as_ref().filter(|settings| !is_in_range(&part.steps, &settings.range)) {
             return Err(StorageError::OutOfRange { epoch: settings.epoch });
         }
@@ -84,6 +85,8 @@ impl CpShard {
             return Ok(None);
         }
         let evaluated = evaluate_steps(&mut BatchOverlay::new(&*self.engine), self.spec, &state, 0, &part.steps)?;
+        // A read of pages alone does not keep a split out.
+        self.check_unsealed()?;
         Ok(Some((evaluated.verdict, state.applied.position.unwrap_or_default())))
     }
 

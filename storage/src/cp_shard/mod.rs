@@ -43,6 +43,7 @@
 mod apply;
 mod change_source;
 mod changelog_retention;
+pub mod claims;
 #[cfg(test)]
 mod collection_proptests;
 mod destroy;
@@ -60,6 +61,7 @@ mod past;
 mod proptests;
 mod scan;
 mod snapshot;
+mod split_point;
 mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
@@ -262,7 +264,7 @@ impl CpShard {
                 }
                 Command::Txn(command) => match &**command {
                     TxnCommand::Commit(commit) if !is_known(&commit.request) => false,
-                    TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } => false,
+                    TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } | TxnCommand::Seal(_) => false,
                     TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
                         prepared.intents.iter().all(|intent| {
                             intent.key.0 == Table::Data
@@ -442,9 +444,9 @@ impl CpShard {
     /// Scans the part of `range` that the shard owns, at one log position.
     ///
     /// # Errors
-    /// An engine error, or `Installing`.
+    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
     pub fn scan(&self, range: ScanRange) -> Result<Scan, StorageError> {
-        let (view, state) = self.pinned()?;
+        let (view, state) = self.pinned_rows()?;
         Ok(Scan::over(&*view, self.spec, &state, &range))
     }
 
@@ -492,6 +494,13 @@ impl CpShard {
             let state = ShardState::in_view(&*view, self.spec)?;
             Ok((view, state))
         })
+    }
+
+    /// As [`CpShard::pinned`], for a read of rows. In a view that has the seal, they are those of the children.
+    fn pinned_rows(&self) -> Result<(Arc<dyn View>, ShardState), StorageError> {
+        let (view, state) = self.pinned()?;
+        state.check_unsealed()?;
+        Ok((view, state))
     }
 
     /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
@@ -559,10 +568,10 @@ struct ReadPoint {
 impl ReadPoint {
     /// `None` if the shard is not configured yet and so has no rows.
     fn of(state: &ShardState, key: &[u8]) -> Result<Option<Self>, StorageError> {
-        let Some(settings) = &state.settings else { return Ok(None) };
-        if !settings.range.contains(key) {
-            return Err(StorageError::OutOfRange { epoch: settings.epoch });
+        if state.settings.is_none() {
+            return Ok(None);
         }
+        state.check_owns(key)?;
         Ok(Some(ReadPoint { time_ms: state.logged_time_ms, position: state.applied.position }))
     }
 }

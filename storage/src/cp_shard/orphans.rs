@@ -1,7 +1,7 @@
 //! Deletes the data of dropped shards that no longer have a replica.
 //!
 //! ```text
-//!   changelog, state, position   of each listed shard          ┐
+//!   all state and claimed rows   of each listed shard          ┐
 //!   rows, undo rows and pages    of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
 //! ```
 //!
@@ -9,11 +9,12 @@
 //! keyspace. A dropped keyspace has no live shard, so all its rows can go.
 //!
 //! **Invariant.** Live shards are untouched: changelog and state are keyed by shard, and rows are deleted only with
-//! their whole keyspace. Idempotent, and durable with the engine's next flush.
+//! the state that claims them or with their whole keyspace. Idempotent, and durable with the engine's next flush.
 //!
 //! The caller decides from the cluster map what was dropped. A shard that still has a replica is removed by
 //! [`CpShard::remove`](super::CpShard::remove), which also blocks access to it.
 
+use super::claims;
 use crate::{
     engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},
     error::StorageError,
@@ -39,10 +40,8 @@ impl Orphans {
     pub fn erase(&self, engine: &dyn Engine, is_dropped: impl Fn(KeyspaceId) -> bool) -> Result<(), StorageError> {
         let view = engine.view();
         let mut batch = Batch::new();
-        for (column, range) in self.shards.iter().flat_map(|shard| keys::own_ranges(*shard)) {
-            if first_key(&*view, column, range.clone())?.is_some() {
-                remove(&mut batch, column, range);
-            }
+        for shard in &self.shards {
+            claims::delete_shard(&*view, &mut batch, *shard, None)?;
         }
         for column in [ColumnFamily::Data, ColumnFamily::History, ColumnFamily::Locks] {
             for keyspace in keyspaces(&*view, column)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {

@@ -14,12 +14,18 @@ impl CpShard {
     /// # Errors
     /// An engine error, `Installing`, or `OutOfRange`.
     pub fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
-        let generation = Generation::of_read(self.spec.keyspace, read);
         self.unless_installing(|| {
             self.state.read().check_owns(&read.key)?;
-            read.answer(|id| {
-                self.engine.get(ColumnFamily::Locks, &generation.page_key(id))?.map(decode_page).transpose()
-            })
+            let pages = self.stored_pages(read)?;
+            // A child of a split may have removed pages meanwhile.
+            self.check_unsealed()?;
+            Ok(pages)
         })
+    }
+
+    /// The pages that the engine has, whichever shard owns them.
+    pub(super) fn stored_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let generation = Generation::of_read(self.spec.keyspace, read);
+        read.answer(|id| self.engine.get(ColumnFamily::Locks, &generation.page_key(id))?.map(decode_page).transpose())
     }
 }

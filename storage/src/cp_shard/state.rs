@@ -179,7 +179,18 @@ impl ShardState {
         self.rebuild.is_some()
     }
 
+    /// The first placement key that the expiry index may lack.
+    pub(super) fn unindexed(&self) -> Option<&Bytes> {
+        self.rebuild.as_ref()?.unindexed.as_ref()
+    }
+
+    /// The engine key of the first page that the page count lacks.
+    pub(super) fn uncounted_page(&self) -> Option<&Bytes> {
+        self.rebuild.as_ref()?.uncounted_page.as_ref()
+    }
+
     /// Fails with `OutOfRange` if the shard has split.
+    #[inline]
     pub(super) fn check_unsealed(&self) -> Result<(), StorageError> {
         match &self.sealed {
             Some(sealed) => Err(StorageError::OutOfRange { epoch: sealed.epoch() }),
@@ -214,6 +225,7 @@ impl ShardState {
     }
 
     /// Fails with `OutOfRange` if the shard is configured and does not own a placement key.
+    #[inline]
     pub(super) fn check_owns(&self, key: &[u8]) -> Result<(), StorageError> {
         self.check_unsealed()?;
         match &self.settings {

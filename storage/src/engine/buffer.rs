@@ -155,14 +155,16 @@ impl Shared {
             // Wait for space here, because the lock below blocks every read.
             self.engine.flush()?;
         }
+        self.release_frozen();
         let mut memtables = self.memtables.write();
         if !memtables.active.is_empty() {
             self.engine.write_rows(&memtables.active.sorted_rows())?;
+            self.rows.take_over(&memtables.active);
             memtables.active = Memtable::default();
         }
-        // Drop both under one lock: some cached rows are older than the frozen memtable that hides them.
+        // Advance the generation so that reads that overlap the write do not fill the cache.
         memtables.drop_frozen();
-        self.rows.clear();
+        self.rows.evict_edited(edits);
         self.engine.write_edits(edits)
     }
 

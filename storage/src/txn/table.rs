@@ -231,6 +231,17 @@ impl Records {
         intents
     }
 
+    /// Whether any transaction holds a lock or a reservation. Deterministic, unlike [`TxnTable::has_locks`].
+    pub(crate) fn has_holders(&self) -> bool {
+        !self.holders.is_empty()
+    }
+
+    pub(crate) fn clear_lease_table(&mut self) {
+        self.leases.clear();
+        self.lease_checkpoint = None;
+        self.markers = Markers::default();
+    }
+
     pub(crate) fn set_lease_row(&mut self, key: Bytes, entry: Option<Entry>) {
         match entry {
             _ if key == lease::CHECKPOINT_KEY => self.lease_checkpoint = entry.and_then(|entry| entry.value),

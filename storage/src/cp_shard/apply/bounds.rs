@@ -27,7 +27,7 @@ use kvorum_api::PlacementRange;
 pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
 
 /// Such a step also ends with the row that brings it to this size.
-const STEP_BYTES_MAX: u64 = 4 << 20;
+pub(super) const STEP_BYTES_MAX: u64 = 4 << 20;
 
 /// The rows that the evictions of one log entry may pass over.
 pub(in crate::cp_shard) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
@@ -166,11 +166,13 @@ pub(super) fn maintain(
     Ok(usage_mut(context).has_work(bytes_max))
 }
 
-/// Counts some of the rows from before the bound.
+/// Counts some of the rows from before the bound. It stays behind a rebuild of the expiry index, which eviction needs.
 fn count(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
     let Some(start) = usage_mut(context).uncounted.take() else { return Ok(()) };
     let Some(own) = context.state.range() else { return Ok(()) };
-    let range = keys::data_range(context.spec.keyspace, &own.intersection(&PlacementRange { start, end: None }));
+    let end = context.state.unindexed().cloned();
+    let range = keys::data_range(context.spec.keyspace, &own.intersection(&PlacementRange { start, end: end.clone() }));
+    usage_mut(context).uncounted = end;
     let mut cursor = context.overlay.cursor(ColumnFamily::Data, range);
     let mut rows = 0;
     let mut bytes = 0;

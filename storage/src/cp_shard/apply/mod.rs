@@ -16,12 +16,14 @@ mod history;
 pub(crate) mod log_entry;
 pub(super) mod overlay;
 pub(super) mod pages;
+mod rebuild;
+mod split;
 pub(super) mod steps;
 mod txn;
 mod undo;
 
 use super::{
-    CpShard,
+    CpShard, claims,
     indexes::IndexWriter,
     state::{ShardSpec, ShardState},
 };
@@ -66,6 +68,8 @@ pub(super) struct ApplyContext<'a> {
     dedup: &'a mut DedupTable,
     txns: &'a TxnTable,
     state: ShardState,
+    /// The log index of the current entry.
+    index: u64,
     /// The state before the batch, which a planted bug writes instead.
     before: Option<ShardState>,
     /// A lower bound of the next expiry; `None` if nothing expires.
@@ -105,6 +109,7 @@ impl<'a> ApplyContext<'a> {
             dedup,
             txns,
             state,
+            index: 0,
             before,
             expiry_min_ms,
             is_expiry_head_moved: false,
@@ -141,6 +146,7 @@ impl<'a> ApplyContext<'a> {
             entry.position,
         );
         self.overlay.begin_entry(self.state.rolling_hash, entry.position);
+        self.index = entry.position.index;
         let outcomes = match &entry.payload {
             LogPayload::Blank => Vec::new(),
             LogPayload::Membership(members) => {
@@ -148,7 +154,7 @@ impl<'a> ApplyContext<'a> {
                 self.state.applied.membership = members.clone();
                 Vec::new()
             }
-            LogPayload::Commands(proposal) => self.proposal(proposal, entry.position.index)?,
+            LogPayload::Commands(proposal) => self.proposal(proposal)?,
         };
         self.end_page();
         let replicated = self.state.encode_replicated();
@@ -181,13 +187,15 @@ impl<'a> ApplyContext<'a> {
         Ok((batch, self.state, self.collected))
     }
 
-    fn proposal(&mut self, proposal: &Proposal, index: u64) -> Result<Vec<Outcome>, StorageError> {
+    fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
         self.skips_left = bounds::SKIPPED_PER_ENTRY_MAX;
         if self.state.history.is_some() {
             history::begin_entry(&mut self.state, proposal);
         }
-        self.dedup.evict_idle(&mut self.overlay, &self.state)?;
+        if self.state.sealed.is_none() {
+            self.dedup.evict_idle(&mut self.overlay, &self.state)?;
+        }
         // Before the commands, so that a new watcher of an idle shard gets no marker that is already due.
         if self.has_markers {
             self.remove_due_markers();
@@ -196,14 +204,25 @@ impl<'a> ApplyContext<'a> {
         for command in &proposal.commands {
             outcomes.push(self.command(proposal, command)?);
         }
-        self.dedup.end_entry(&mut self.overlay);
-        if self.undo.is_active(&self.state) {
-            self.undo.end_entry(&mut self.overlay, &mut self.state, proposal, index);
-        }
+        self.end_commands(proposal);
         Ok(outcomes)
     }
 
+    /// Writes what the commands of the entry have so far changed only in memory: clients, the undo index and holds.
+    #[inline]
+    fn end_commands(&mut self, proposal: &Proposal) {
+        self.dedup.end_entry(&mut self.overlay);
+        if self.undo.is_active(&self.state) {
+            self.undo.end_entry(&mut self.overlay, &mut self.state, proposal, self.index);
+        }
+    }
+
     fn command(&mut self, proposal: &Proposal, command: &Command) -> Result<Outcome, StorageError> {
+        if self.state.sealed.is_some()
+            && let Some(outcome) = split::answer_sealed(&mut self.state, command)?
+        {
+            return Ok(outcome);
+        }
         if let Command::Configure(settings) = command {
             return self.configure(proposal, settings);
         }
@@ -212,10 +231,11 @@ impl<'a> ApplyContext<'a> {
         match command {
             Command::Write(write) => self.request(proposal, write, images),
             Command::Expire { up_to_ms } => {
+                let is_rebuilding = rebuild::step(self)?;
                 let (removed, has_expired) = self.expire(proposal, *up_to_ms, images)?;
                 let has_excess = bounds::maintain(self, proposal, images)?;
                 let has_garbage = pages::sweep(self)?;
-                Ok(Outcome::Expired { removed, more: has_expired || has_excess || has_garbage })
+                Ok(Outcome::Expired { removed, more: is_rebuilding || has_expired || has_excess || has_garbage })
             }
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Configure(_) => unreachable!("handled above"),
@@ -249,6 +269,9 @@ impl<'a> ApplyContext<'a> {
         }
         if settings.history.keep_ms > 0 {
             history::start(&mut self.state, proposal);
+        }
+        if settings.feature_version >= crate::split::FEATURE_VERSION_MIN {
+            claims::put_keyspace(self.overlay.unhashed(), self.spec);
         }
         self.state.settings = Some(settings);
         bounds::configure(self)?;

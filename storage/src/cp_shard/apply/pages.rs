@@ -71,7 +71,7 @@ pub(super) fn mark_if_rootless(context: &mut ApplyContext<'_>, key: &[u8], store
 }
 
 /// Removes a bounded number of marked pages, and returns whether more remain. It goes page by page, because a range
-/// delete would clear the row cache of every shard.
+/// delete would write the buffer of every shard back.
 pub(super) fn sweep(context: &mut ApplyContext<'_>) -> Result<bool, StorageError> {
     let keyspace = context.spec.keyspace;
     let Some(range) = context.state.range().filter(|_| context.state.pages.marks > 0) else { return Ok(false) };
@@ -141,11 +141,22 @@ fn is_recorded(context: &ApplyContext<'_>, stamp: Stamp) -> bool {
 }
 
 fn add(context: &mut ApplyContext<'_>, generation: Generation<'_>, id: PageId, page: &Bytes) {
-    context.overlay.put(ColumnFamily::Locks, generation.page_key(id), encode_page(page));
-    context.state.pages.pages += 1;
+    let page_key = generation.page_key(id);
+    if is_counted(context, &page_key) {
+        context.state.pages.pages += 1;
+    }
+    context.overlay.put(ColumnFamily::Locks, page_key, encode_page(page));
 }
 
 fn remove(context: &mut ApplyContext<'_>, generation: Generation<'_>, id: PageId) {
-    context.overlay.delete(ColumnFamily::Locks, generation.page_key(id));
-    context.state.pages.pages = context.state.pages.pages.saturating_sub(1);
+    let page_key = generation.page_key(id);
+    if is_counted(context, &page_key) {
+        context.state.pages.pages = context.state.pages.pages.saturating_sub(1);
+    }
+    context.overlay.delete(ColumnFamily::Locks, page_key);
+}
+
+/// The count of a split's child finds the other pages as they are by then.
+fn is_counted(context: &ApplyContext<'_>, page_key: &Bytes) -> bool {
+    context.state.uncounted_page().is_none_or(|uncounted| page_key < uncounted)
 }

@@ -6,7 +6,7 @@
 use super::{
     ApplyContext, Author, bounds,
     evaluate::RowChange,
-    history, pages,
+    history, pages, split,
     steps::{Evaluation, engine_key, evaluate_steps, is_in_range},
 };
 use crate::{
@@ -52,6 +52,8 @@ pub(super) fn apply(
         TxnCommand::Load { rows } => apply.load(rows),
         TxnCommand::LoadPages { pages } => apply.load_pages(pages),
         TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
+        TxnCommand::Seal(plan) => split::seal(apply.context, proposal, plan).map(outcome),
+        TxnCommand::CancelSplit { operator } => Ok(outcome(split::cancel(&mut apply.context.state, *operator))),
         TxnCommand::History(command) => {
             Ok(outcome(TxnOutcome::History(history::apply(&mut apply.context.state, proposal, command))))
         }

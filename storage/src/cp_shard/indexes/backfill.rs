@@ -48,7 +48,7 @@ impl CpShard {
     #[must_use]
     pub fn needs_index_build(&self) -> bool {
         let is_building = self.indexes.indexes.lock().maintained.iter().any(|index| index.state.stage != Stage::Ready);
-        is_building && !self.is_installing() && self.state.read().settings.is_some()
+        is_building && !self.is_installing() && self.state.read().range().is_some()
     }
 
     /// Adds up to `rows_max` rows to the first index that is not ready. May block on disk I/O.
@@ -103,7 +103,7 @@ impl CpShard {
         Ok(None)
     }
 
-    /// An empty range is skipped, because a range delete clears the row cache of every shard.
+    /// An empty range is skipped, because a range delete writes the buffer of every shard back.
     fn delete_index_rows(&self, view: &dyn View, batch: &mut Batch, id: u64) -> Result<(), StorageError> {
         let range = keys::index_range(self.spec.shard, id);
         if view.cursor(ColumnFamily::Meta, range.clone(), Direction::Forward).next()?.is_some() {

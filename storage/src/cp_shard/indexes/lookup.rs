@@ -145,13 +145,14 @@ impl CpShard {
     /// index. May block on disk I/O.
     ///
     /// # Errors
-    /// An engine error, or `Installing`.
+    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
     pub fn lookup(
         &self,
         spec: &IndexSpec,
         terms: &[Bytes],
         range: &ScanRange,
     ) -> Result<Option<IndexScan>, StorageError> {
+        self.check_unsealed()?;
         let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else { return Ok(None) };
         let mut hashes: Vec<u64> = terms.iter().map(|term| definition.hash(term)).collect();
         hashes.sort_unstable();
@@ -205,7 +206,7 @@ impl CpShard {
 
     fn lookup_pinned(&self, request: &Request<'_>) -> Result<Option<IndexScan>, StorageError> {
         let batches = self.batches.load(Ordering::SeqCst);
-        let (view, state) = self.pinned()?;
+        let (view, state) = self.pinned_rows()?;
         self.indexes.indexes.lock().buffered.written_back(batches);
         let state_key = keys::index_state_key(self.spec.shard, request.definition.spec.id);
         let Some(stored) = view.get(ColumnFamily::Meta, &state_key)? else { return Ok(None) };

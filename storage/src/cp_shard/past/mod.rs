@@ -44,9 +44,9 @@ impl CpShard {
     /// The shard at a moment, or why this replica cannot show it. May block on disk I/O.
     ///
     /// # Errors
-    /// An engine error, or `Installing`.
+    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
     pub fn read_at(&self, at: Moment) -> Result<Result<PastView, HistoryRefusal>, StorageError> {
-        let (view, mut state) = self.pinned()?;
+        let (view, mut state) = self.pinned_rows()?;
         if let Err(refusal) = state.check_moment(at) {
             return Ok(Err(refusal));
         }

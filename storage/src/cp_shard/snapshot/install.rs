@@ -7,15 +7,15 @@
 //! ```
 //!
 //! It deletes both the replica's current range and the snapshot's. A replica without settings has only the rows of an
-//! interrupted install, and other shards of the keyspace must stay untouched.
+//! interrupted install, and other shards of the keyspace must stay untouched. A sealed replica or snapshot has no range.
 //!
 //! **Invariant.** The install is idempotent: a retry reaches the same state whatever an interrupted attempt left. The
 //! shard serves nothing until one succeeds. The caller journals `InstallBegin` before and `InstallDone` after.
 
 use super::receive::StagedSnapshot;
 use crate::{
-    cp_shard::{CpShard, state::ShardState},
-    engine::{Batch, ColumnFamily, Direction},
+    cp_shard::{CpShard, claims, state::ShardState},
+    engine::{Batch, ColumnFamily},
     error::StorageError,
     keys::{self, MetaKind},
 };
@@ -26,13 +26,19 @@ impl CpShard {
     /// writes `InstallDone` after. Reads and applies are refused during the install and after a failed one.
     ///
     /// # Errors
-    /// An engine error, or a stage that fails verification.
+    /// An engine error, a stage that fails verification, or `Refused` for rows that a sealed shard has given up.
     ///
     /// # Panics
     /// If the snapshot is of another shard.
     pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         assert_eq!(staged.spec, self.spec, "a snapshot is installed into its own shard");
         let mut dedup = self.writer.lock();
+        if staged.range.is_some() && self.sealed().is_some() {
+            let shard = self.spec.shard;
+            return Err(StorageError::Refused(format!(
+                "shard {shard} has split, and the snapshot is from before that"
+            )));
+        }
         self.begin_installing();
         self.engine.verify_stage(&staged.manifest)?;
         self.remove_rows(staged.range.as_ref())?;
@@ -48,20 +54,14 @@ impl CpShard {
 
     /// Deletes all of the shard's data, and the rows in `range`. One batch, so that the rows go together with the
     /// settings that name their range. Durable with the next flush or ingest.
-    ///
-    /// Empty ranges are skipped: a range tombstone would force later ingested files into an upper level, from where
-    /// they would have to be compacted down.
     pub(crate) fn remove_rows(&self, range: Option<&PlacementRange>) -> Result<(), StorageError> {
         let view = self.engine.view();
-        let state = ShardState::in_view(&*view, self.spec)?;
         let mut batch = Batch::new();
-        let ranges = keys::shard_ranges(self.spec, state.range());
-        let more = range.map(|range| keys::placed_ranges(self.spec.keyspace, range));
-        for (column, range) in ranges.chain(more.into_iter().flatten()) {
-            if view.cursor(column, range.clone(), Direction::Forward).next()?.is_some() {
-                let end = range.end.expect("the last shard and the last keyspace are reserved");
-                batch.delete_range(column, range.start, end);
-            }
+        claims::delete_shard(&*view, &mut batch, self.spec.shard, Some(self.spec.keyspace))?;
+        if let Some(range) = range
+            && self.sealed().is_none()
+        {
+            claims::delete_ranges(&*view, &mut batch, keys::placed_ranges(self.spec.keyspace, range))?;
         }
         self.engine.write(&batch)
     }

@@ -8,7 +8,7 @@
 //! memory.
 //!
 //! A snapshot is just a pinned view, with no file. It does not carry the changelog, and the sender's journal batch
-//! number means nothing to the receiver.
+//! number means nothing to the receiver. That of a sealed shard has no rows.
 
 mod chunk;
 #[cfg(test)]
@@ -47,13 +47,14 @@ pub struct ShardSnapshot {
 
 impl ShardSnapshot {
     pub(super) fn over(view: Arc<dyn View>, spec: ShardSpec) -> Result<Self, StorageError> {
-        let ShardState { mut applied, settings, .. } = ShardState::in_view(&*view, spec)?;
+        let state = ShardState::in_view(&*view, spec)?;
+        let range = state.range().cloned();
+        let mut applied = state.applied;
         if planted!("snapshot-one-off")
             && let Some(position) = &mut applied.position
         {
             position.index = position.index.saturating_sub(1);
         }
-        let range = settings.map(|settings| settings.range);
         let mut ranges: VecDeque<_> = keys::snapshot_ranges(spec, range.as_ref()).collect();
         if planted!("history-not-in-snapshot") {
             ranges.retain(|(column, _)| *column != ColumnFamily::History);

@@ -4,7 +4,10 @@
 //! a layer's keys are updated or evicted here before the layer is dropped.
 
 use super::memtable::{Memtable, ROW_OVERHEAD_BYTES};
-use crate::{engine::ColumnFamily, keys};
+use crate::{
+    engine::{ColumnFamily, Edit},
+    keys,
+};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, RowCachePolicy};
 use parking_lot::RwLock;
@@ -156,6 +159,20 @@ impl RowCache {
                     cache.insert(key.clone(), Some(value.clone()));
                 }
                 _ => drop(cache.remove(key)),
+            }
+        }
+    }
+
+    /// Evicts the rows that edits change; all of them if one deletes a range of rows.
+    pub(super) fn evict_edited(&self, edits: &[Edit]) {
+        let Some(cache) = &self.cache else { return };
+        for edit in edits {
+            match edit {
+                Edit::DeleteRange(ColumnFamily::Data, ..) => return cache.clear(),
+                Edit::Put(ColumnFamily::Data, key, _)
+                | Edit::PutNew(ColumnFamily::Data, key, _)
+                | Edit::Delete(ColumnFamily::Data, key) => drop(cache.remove(key)),
+                Edit::Put(..) | Edit::PutNew(..) | Edit::Delete(..) | Edit::DeleteRange(..) => {}
             }
         }
     }
