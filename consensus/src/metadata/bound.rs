@@ -1,13 +1,21 @@
 //! A keyspace's bound and default time to live, and how its shards share the bound.
 //!
-//! Shares are equal at first. Hashing fills shards evenly, so theirs stay equal. Ranges do not, so [`divide`] moves
-//! room to the shards that need it, by max-min fairness.
+//! Shares are equal at first. Hashing fills shards by their width, so theirs follow it. Ranges fill unevenly, so
+//! [`divide`] moves room to the shards that need it, by max-min fairness.
 //!
 //! **Invariant.** The shares sum to at most the bound, and a shard is given only room that no other shard still uses.
+//! The exception lasts from the split of a range to the next [`divide`]: both halves have their parent's share, because
+//! the map does not know which of them has the rows.
 
-use super::{ClusterMap, ClusterVersion, KeyspaceRow, options::require_version, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, Mode, ShardId, bound};
+use super::{
+    ClusterMap, ClusterVersion, KeyspaceRow, ShardRow, ShardStage,
+    model::layout::{HASH_POSITIONS, hash_positions},
+    options::require_version,
+    plan::keyspace_spec::invalid,
+};
+use kvorum_api::{AdminError, Mode, Sharding, bound};
 use kvorum_storage::{bounds::BoundSettings, record};
+use std::collections::BTreeMap;
 
 /// The limit in bytes and the default time to live of a CP keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,15 +74,68 @@ pub fn check_bound(map: &ClusterMap, row: &KeyspaceRow, options: BoundOptions) -
     }
 }
 
+/// The fraction of a keyspace's limit that one shard gets by default.
+#[derive(Clone, Copy)]
+pub(super) struct Part {
+    own: u128,
+    whole: u128,
+}
+
+impl Part {
+    /// Equal parts, unless splits have left hash shards of unequal width.
+    pub(super) fn of(map: &ClusterMap, row: &KeyspaceRow, shard: &ShardRow) -> Self {
+        if row.sharding == Sharding::Hash && map.has_splits(row.id) {
+            return Part { own: hash_positions(&shard.range).len() as u128, whole: u128::from(HASH_POSITIONS) };
+        }
+        Part { own: 1, whole: map.shard_count(row.id).max(1) as u128 }
+    }
+
+    fn rounded_down(self, bytes: u64) -> u64 {
+        (u128::from(bytes) * self.own / self.whole) as u64
+    }
+
+    pub(super) fn rounded_up(self, bytes: u64) -> u64 {
+        (u128::from(bytes) * self.own).div_ceil(self.whole) as u64
+    }
+}
+
 /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
-pub(super) fn shard_settings(map: &ClusterMap, row: &KeyspaceRow, shard: ShardId) -> BoundSettings {
+pub(super) fn shard_settings(map: &ClusterMap, row: &KeyspaceRow, shard: &ShardRow) -> BoundSettings {
     let options = row.options.bound;
-    let bytes_max = match row.options.bound_shares.get(&shard) {
-        Some(share) => *share,
-        None if options.bytes_max == 0 => 0,
-        None => options.bytes_max / map.shard_count(row.id).max(1) as u64,
-    };
+    let bytes_max = if options.bytes_max == 0 { 0 } else { share_of(map, row, shard) };
     BoundSettings { bytes_max, default_ttl_ms: options.ttl_ms(), changed_ms: options.changed_ms }
+}
+
+fn share_of(map: &ClusterMap, row: &KeyspaceRow, shard: &ShardRow) -> u64 {
+    let owner = match shard.parent {
+        Some(parent) if shard.stage == ShardStage::Pending => parent,
+        Some(_) | None => shard.shard,
+    };
+    match row.options.bound_shares.get(&owner) {
+        Some(share) => *share,
+        // 0 would mean no bound.
+        None => Part::of(map, row, shard).rounded_down(row.options.bound.bytes_max).max(1),
+    }
+}
+
+/// Changes the shares in `row` for the seal of `parent`, which still serves in `map`. The other shards keep theirs.
+pub(super) fn pass_share_on(map: &ClusterMap, row: &mut KeyspaceRow, parent: &ShardRow) {
+    if row.options.bound.bytes_max == 0 {
+        return;
+    }
+    row.options.bound.changed_ms += 1;
+    if row.sharding == Sharding::Hash {
+        row.options.bound_shares.clear();
+        return;
+    }
+    let mut shares = BTreeMap::new();
+    for shard in map.shards_of(row.id) {
+        shares.insert(shard.shard, share_of(map, row, shard));
+    }
+    if let Some(share) = shares.remove(&parent.shard) {
+        shares.extend(parent.children.into_iter().flatten().map(|child| (child, share)));
+    }
+    row.options.bound_shares = shares;
 }
 
 /// A shard's share of the bound, and the bytes that it holds.
@@ -84,7 +145,8 @@ pub struct ShardFill {
     pub used: u64,
 }
 
-/// New shares of `bytes_max`, in the order of `shards`, if one of them needs more and there is a change to make.
+/// New shares of `bytes_max`, in the order of `shards`, if one of them needs more and there is a change to make, or if
+/// a split has left them above the bound.
 ///
 /// A shard keeps a quarter of an equal share, and room for two of the largest values as far as an equal share has it.
 #[must_use]
@@ -92,6 +154,7 @@ pub fn divide(bytes_max: u64, value_bytes_max: u64, shards: &[ShardFill]) -> Opt
     let equal = bytes_max.checked_div(shards.len() as u64)?;
     let floor = (2 * value_bytes_max).clamp(equal / 4, equal);
     let targets = fair_shares(bytes_max, floor, shards);
+    let total: u128 = shards.iter().map(|shard| u128::from(shard.share)).sum();
     let mut needs_more = false;
     let mut free = bytes_max;
     for (shard, target) in shards.iter().zip(&targets) {
@@ -108,7 +171,7 @@ pub fn divide(bytes_max: u64, value_bytes_max: u64, shards: &[ShardFill]) -> Opt
         shares.push(held + gain);
     }
     let is_changed = shards.iter().zip(&shares).any(|(shard, share)| shard.share != *share);
-    if needs_more && is_changed { Some(shares) } else { None }
+    if (needs_more && is_changed) || total > u128::from(bytes_max) { Some(shares) } else { None }
 }
 
 /// Max-min fair shares, where each shard asks for twice what it holds. What is left is divided equally.
@@ -147,6 +210,12 @@ mod tests {
     fn shares_stay_while_all_shards_have_room_or_all_are_full() {
         assert_eq!(divided(800, &[(400, 200), (400, 0)]), None);
         assert_eq!(divided(800, &[(400, 400), (400, 390)]), None);
+    }
+
+    #[test]
+    fn shares_that_a_split_has_doubled_return_to_the_bound_and_follow_the_rows() {
+        assert_eq!(divided(800, &[(800, 500), (800, 50)]), Some(vec![700, 100]));
+        assert_eq!(divided(800, &[(800, 0), (800, 0)]), Some(vec![400, 400]));
     }
 
     #[test]

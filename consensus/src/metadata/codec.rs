@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
-//!           r │ stamp (8) │ node (8)      a │ id (16)
+//!           r │ stamp (8) │ node (8)      a │ id (16)      p │ parent shard (8)
 //!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
@@ -10,13 +10,19 @@
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
 //!            │                                   the drop state, format 6 the history settings (3 × 8),
-//!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type, and
-//!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …
+//!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type,
+//!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …,
+//!            │                                   and format 9 (any mode) the layout
+//!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
+//!            │ leader zone
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
 //!   shard    │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ initial │ preferred leader (8)
 //!            │ stage │ replicas                             format 1: without replicas, which equal initial
+//!            │                                              format 3 adds │ flags │ parent (8)? │ flags │ children (16)?
+//!   split    │ 1 │ keyspace (4) │ flags │ start │ end? │ incarnation (4) │ flags │ parent (8)? │ children (16)
+//!            │ sealed ms (8) │ next replica (8)
 //!   metadata │ 2 │ replicas                                 format 1: initial
 //!   operator │ 1 │ shard (8) │ task │ origin │ cause │ state │ why? │ created (8) │ ended (8)
 //!   recovery │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ shard …
@@ -34,7 +40,7 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    BoundOptions, DropState, HistoryOptions, KeyspaceOptions,
+    BoundOptions, DropState, HistoryOptions, KeyspaceOptions, LayoutOptions, SplitRow,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -63,7 +69,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 8;
+const ROW_FORMAT_MAX: u8 = 9;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -82,6 +88,7 @@ tagged!(RowKey {
     b'o' => Operator { 0: id },
     b'r' => Recovery { 0: id },
     b'a' => Access { 0: id },
+    b'p' => Split { 0: id },
     b'm' => Metadata {},
     b'i' => Counters {},
     b'b' => ClusterVersion {},
@@ -107,7 +114,12 @@ record!(ShardRow as Format1 {
 } skip {
     shard: ShardId::default(),
     replicas: Vec::new(),
+    parent: None,
+    children: None,
 });
+record!(SplitRow as Format1 {
+    keyspace, range as Meta, incarnation, parent, children as Meta, sealed_ms, next_replica
+} skip { shard: ShardId::default() });
 record!(OperatorRow as Format1 { shard, task, origin, cause, state, created_ms, ended_ms } skip {
     id: OperatorId::default(),
 });
@@ -128,9 +140,9 @@ tagged!(WriteAck as Meta { 1 => One {}, 2 => Quorum {}, 3 => All {}, 4 => LocalQ
 tagged!(MergeRule as Meta { 0 => Lww {}, 1 => Siblings {}, 2 => Counter {}, 3 => Set {} });
 tagged!(ChangeImages as Meta { 1 => Keys {}, 2 => New {}, 3 => NewAndOld {} });
 tagged!(NodeState { 1 => Active {}, 2 => Draining {}, 3 => Forgetting {} });
-tagged!(ShardStage { 1 => Creating {}, 2 => Ready {} });
+tagged!(ShardStage { 1 => Creating {}, 2 => Ready {}, 3 => Pending {}, 4 => Starting {}, 5 => Retired {} });
 tagged!(ReplicaState { 1 => Member {}, 2 => Joining {}, 3 => Leaving {} });
-tagged!(Origin { 1 => User {}, 2 => Drain {}, 3 => Repair {}, 4 => Balance {} });
+tagged!(Origin { 1 => User {}, 2 => Drain {}, 3 => Repair {}, 4 => Balance {}, 5 => Split {} });
 tagged!(OperatorState {
     1 => Running {},
     2 => Cancelling {},
@@ -140,6 +152,7 @@ tagged!(OperatorState {
 });
 tagged!(Task {
     2 => Lead { 0: node },
+    3 => Split { children as Meta },
 } put(writer) {
     Task::Change { add, remove } => put_change(writer, *add, *remove),
 } get(reader) {
@@ -179,7 +192,12 @@ impl Row {
             Row::Shard(row) => {
                 row.put(&mut writer);
                 row.replicas.put(&mut writer);
+                if format >= 3 {
+                    row.parent.put(&mut writer);
+                    Field::<Meta>::put(&row.children, &mut writer);
+                }
             }
+            Row::Split(row) => row.put(&mut writer),
             Row::Metadata(replicas) => replicas.put(&mut writer),
             Row::Operator(row) => row.put(&mut writer),
             Row::ClusterVersion(version) => version.put(&mut writer),
@@ -196,6 +214,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.layout != LayoutOptions::default() => 9,
             Row::Keyspace(row) if row.options.bound != BoundOptions::default() => 8,
             Row::Keyspace(row) if !row.options.indexes.is_empty() => 7,
             Row::Keyspace(row) if row.options.history != HistoryOptions::default() => 6,
@@ -205,6 +224,8 @@ impl Row {
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Recovery(row) if row.torn.is_some() => 2,
+            Row::Shard(row) if row.parent.is_some() || row.children.is_some() => 3,
+            Row::Split(_) => 1,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
@@ -232,8 +253,13 @@ impl Row {
                 let mut row = ShardRow { shard, ..Field::get(reader)? };
                 row.replicas =
                     if format == 1 { ReplicaRow::members(&row.initial_members) } else { Field::get(reader)? };
+                if format >= 3 {
+                    row.parent = Field::get(reader)?;
+                    row.children = Field::<Meta>::get(reader)?;
+                }
                 Row::Shard(row)
             }
+            RowKey::Split(shard) => Row::Split(SplitRow { shard, ..Field::get(reader)? }),
             RowKey::Metadata if format == 1 => Row::Metadata(ReplicaRow::members(&Vec::<Address>::get(reader)?)),
             RowKey::Metadata => Row::Metadata(Field::get(reader)?),
             RowKey::Operator(id) => Row::Operator(OperatorRow { id, ..Field::get(reader)? }),
@@ -334,11 +360,14 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
         row.options.bound.put(writer);
         row.options.bound_shares.put(writer);
     }
+    if format >= 9 {
+        row.options.layout.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -363,6 +392,9 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     if format >= 8 {
         row.options.bound = Field::get(reader)?;
         row.options.bound_shares = Field::get(reader)?;
+    }
+    if format >= 9 {
+        row.options.layout = Field::get(reader)?;
     }
     Ok(row)
 }
@@ -411,6 +443,18 @@ impl Field<Meta> for usize {
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let size = reader.u64()?;
         usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
+    }
+}
+
+impl Field<Meta> for [ShardId; 2] {
+    fn put(&self, writer: &mut Writer) {
+        for shard in self {
+            writer.u64(shard.0);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        Ok([ShardId(reader.u64()?), ShardId(reader.u64()?)])
     }
 }
 
@@ -626,6 +670,8 @@ pub(super) mod tests {
                     replicas,
                     preferred_leader: NodeId(leader),
                     stage: if is_ready { ShardStage::Ready } else { ShardStage::Creating },
+                    parent: (epoch & 1 == 1).then_some(ShardId(leader)),
+                    children: (epoch & 2 == 2).then_some([ShardId(epoch), ShardId(leader)]),
                 }
             },
         )
@@ -1028,6 +1074,8 @@ pub(super) mod tests {
             ],
             preferred_leader: NodeId(6),
             stage: ShardStage::Ready,
+            parent: None,
+            children: None,
         })
     }
 

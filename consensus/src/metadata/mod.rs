@@ -19,8 +19,12 @@ mod wire;
 pub use crate::config::METADATA_SHARD;
 pub use bound::{BoundOptions, ShardFill, check_bound, divide};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
+pub use model::layout::{
+    LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitMode, SplitNotice,
+};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
+pub use model::split::{SplitCommand, SplitRequest, SplitRow};
 pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,
@@ -34,6 +38,7 @@ pub use plan::keyspace_spec::check_name;
 pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
 pub use plan::recovery::Recovery;
+pub use plan::split::check_split;
 pub use scheduler::dry_run::{DryRun, PlannedMove};
 pub(crate) use service::report_operator_result;
 pub use service::{MetadataError, MetadataService};
@@ -151,6 +156,8 @@ pub enum MetadataCommand {
         /// A human-readable reason.
         cause: String,
     },
+    /// Takes one step of a split.
+    Split(SplitCommand),
     /// Rolls an operator back.
     CancelOperator {
         /// The operator.
@@ -183,7 +190,8 @@ pub enum MetadataCommand {
     RecordBackup(Vec<(KeyspaceId, u64)>),
     /// Gives a keyspace that has been restored its name.
     FinishRestore(KeyspaceId, String),
-    /// Reports that the leaders of these shards have applied their initial `Configure`.
+    /// Reports that new shards have applied their initial `Configure`, or that a majority of each of these children of
+    /// a split has its state durably.
     ShardsReady {
         /// The shards.
         shards: Vec<ShardId>,
@@ -248,7 +256,7 @@ pub struct KeyspaceSpec {
     pub merge: Option<kvorum_api::MergeRule>,
     /// How long an acknowledged write may be in memory only, in milliseconds (AP); 0 means fsync first.
     pub interval_ms: Option<u32>,
-    /// Options that need feature version 4.
+    /// Options that need feature version 4 or 5.
     pub options: OptionsSpec,
 }
 

@@ -1,8 +1,9 @@
 //! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! and history, indexes and the bound, which need version 5.
+//! and history, indexes, the bound and the layout, which need version 5.
 
 use super::{
-    BoundOptions, ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid,
+    BoundOptions, ClusterMap, ClusterVersion, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, bound::Part,
+    codec::Meta, plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
     AdminError, Mode, RowCachePolicy, ShardId,
@@ -34,6 +35,7 @@ const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
 const IS_RESTORING: u8 = 4;
 const HAS_BACKUP: u8 = 8;
+const HAS_LAYOUT: u8 = 16;
 
 /// The options of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,6 +62,8 @@ pub struct KeyspaceOptions {
     pub bound: BoundOptions,
     /// Each shard's part of the bound in bytes; empty = equal parts. Encoded as `drop` is.
     pub bound_shares: BTreeMap<ShardId, u64>,
+    /// As `drop`.
+    pub layout: LayoutOptions,
 }
 
 /// How much of its past a CP keyspace keeps.
@@ -88,9 +92,8 @@ impl HistoryOptions {
     }
 
     /// Each shard's share. A keyspace that was never configured leaves its shards' settings as before version 5.
-    pub(crate) fn shard_settings(&self, count_shards: impl FnOnce() -> usize) -> HistorySettings {
-        let bytes_max =
-            if self.has_shared_limit() { self.bytes_limit().div_ceil(count_shards().max(1) as u64) } else { 0 };
+    pub(super) fn shard_settings(&self, part: impl FnOnce() -> Part) -> HistorySettings {
+        let bytes_max = if self.has_shared_limit() { part().rounded_up(self.bytes_limit()) } else { 0 };
         HistorySettings { keep_ms: self.keep_ms, bytes_max, changed_ms: self.changed_ms }
     }
 }
@@ -139,10 +142,12 @@ pub struct OptionsSpec {
     pub row_cache: Option<RowCachePolicy>,
     /// Sets [`KeyspaceOptions::is_restoring`].
     pub is_restoring: bool,
+    /// See [`KeyspaceOptions::layout`].
+    pub layout: LayoutSpec,
 }
 
 impl KeyspaceOptions {
-    /// These options after `spec` is applied to a keyspace of that mode.
+    /// These options after `spec` is applied to a keyspace of that mode. The planner applies the layout.
     pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode) -> Result<Self, AdminError> {
         let options = &spec.options;
         if options.drop_changelog && mode == Mode::Cp {
@@ -199,21 +204,30 @@ impl Field for KeyspaceOptions {
 
 impl Field for OptionsSpec {
     fn put(&self, writer: &mut Writer) {
-        writer.u8(flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring));
+        let has_layout = self.layout != LayoutSpec::default();
+        let flags = flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring);
+        writer.u8(flags | flag(HAS_LAYOUT, has_layout));
         self.columnar.put(writer);
         self.row_cache.put(writer);
         self.schema.put(writer);
+        if has_layout {
+            self.layout.put(writer);
+        }
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING)?;
+        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT)?;
         let spec = OptionsSpec {
             drop_changelog: flags & HAS_CHANGELOG != 0,
             is_restoring: flags & IS_RESTORING != 0,
             columnar: Field::get(reader)?,
             row_cache: Field::get(reader)?,
             schema: Field::get(reader)?,
+            layout: if flags & HAS_LAYOUT != 0 { Field::get(reader)? } else { LayoutSpec::default() },
         };
+        if flags & HAS_LAYOUT != 0 && spec.layout == LayoutSpec::default() {
+            return Err(reader.format_error("empty layout options"));
+        }
         if spec == OptionsSpec::default() { Err(reader.format_error("empty keyspace options")) } else { Ok(spec) }
     }
 }

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 36] = [
+const FIELDS: [&str; 42] = [
     "name",
     "mode",
     "shard_by",
@@ -74,6 +74,12 @@ const FIELDS: [&str; 36] = [
     "index",
     "max_bytes",
     "default_ttl",
+    "split",
+    "split_bytes",
+    "keep_together",
+    "region",
+    "leader_zone",
+    "at",
 ];
 
 /// A request to a metadata replica.
@@ -208,6 +214,7 @@ tagged!(MetadataCommand {
     25 => DropIndex { keyspace, field },
     26 => ConfigureBound { name, bytes_max, default_ttl_ms },
     27 => ShareBound { keyspace, changed_ms, shares },
+    28 => Split { 0: command },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -438,6 +445,11 @@ mod tests {
                 columnar: mode,
                 schema: shards.map(|shards| shards.to_string()),
                 row_cache: replicas.and_then(|number| kvorum_api::RowCachePolicy::from_number(number as u8 % 4)),
+                layout: crate::metadata::LayoutSpec {
+                    split_bytes: rest.1,
+                    leader_zone: shards.map(|shards| shards.to_string()),
+                    ..Default::default()
+                },
             },
         })
     }

@@ -126,6 +126,8 @@ mod tests {
             initial_members,
             preferred_leader: NodeId(1),
             stage: ShardStage::Ready,
+            parent: None,
+            children: None,
         };
         let counters = Counters { serial: 1, next_replica: ReplicaId(30), ..Counters::default() };
         ClusterMap { shards: BTreeMap::from([(SHARD, row)]), counters, ..ClusterMap::default() }

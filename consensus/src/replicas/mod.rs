@@ -293,7 +293,9 @@ impl ReplicaRegistry {
         let mut creating = self.creating.lock();
         match replica.assignment().stage {
             ShardStage::Creating => drop(creating.insert(replica.group_id(), replica.clone())),
-            ShardStage::Ready => drop(creating.remove(&replica.group_id())),
+            ShardStage::Ready | ShardStage::Pending | ShardStage::Starting | ShardStage::Retired => {
+                drop(creating.remove(&replica.group_id()))
+            }
         }
     }
 

@@ -90,6 +90,8 @@ pub fn map_of(shards: u64) -> ClusterMap {
             initial_members,
             preferred_leader: NodeId(1 + shard % 3),
             stage: ShardStage::Creating,
+            parent: None,
+            children: None,
         };
         (row.shard, row)
     });

@@ -337,6 +337,8 @@ pub(crate) mod tests {
                 replicas: ReplicaRow::members(&initial_members),
                 initial_members,
                 stage: ShardStage::Ready,
+                parent: None,
+                children: None,
             };
             map.shards.insert(shard, row);
         }

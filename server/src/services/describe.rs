@@ -95,6 +95,9 @@ fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
         state: match row.stage {
             ShardStage::Creating => "creating",
             ShardStage::Ready => "ready",
+            ShardStage::Pending => "pending",
+            ShardStage::Starting => "starting",
+            ShardStage::Retired => "retired",
         }
         .to_owned(),
         replicas: row.replicas.iter().map(shard_replica).collect(),

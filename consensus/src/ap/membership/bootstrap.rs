@@ -116,6 +116,7 @@ impl Change<'_> {
         }
         match self.operator.task {
             Task::Lead(_) => end(OperatorResult::Failed("replicas of an ap shard have no leader".to_owned())),
+            Task::Split { .. } => end(OperatorResult::Failed("an ap shard does not split".to_owned())),
             Task::Change { add: Some((joining, _)), .. } => {
                 if joining == me {
                     ReconfigRole::Join

@@ -1,11 +1,13 @@
 //! The cluster map: nodes, keyspaces and shards at one revision, as a plain value.
 //!
-//! **Invariant.** The shards of a keyspace cover every placement key exactly once. A node holds at most one replica of
-//! a shard.
+//! **Invariant.** The serving shards of a keyspace cover every placement key exactly once. A node holds at most one
+//! replica of a shard.
 
 pub mod drop_state;
+pub mod layout;
 pub mod operator;
 pub mod recovery;
+pub mod split;
 
 use super::{METADATA_SHARD, bound};
 use bytes::Bytes;
@@ -19,6 +21,7 @@ use kvorum_storage::{
 };
 use operator::OperatorRow;
 use recovery::{RecoveryId, RecoveryRow};
+use split::SplitRow;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use crate::config::{ReplicaRow, ReplicaState};
@@ -32,8 +35,10 @@ pub struct ClusterMap {
     pub nodes: BTreeMap<NodeId, NodeRow>,
     /// Every keyspace, also the dropped ones that are not purged yet.
     pub keyspaces: BTreeMap<KeyspaceId, KeyspaceRow>,
-    /// Every shard of every keyspace.
+    /// Every shard of every keyspace, also the pending children and retired parents of splits.
     pub shards: BTreeMap<ShardId, ShardRow>,
+    /// Every split that has happened in these keyspaces, by its parent.
+    pub splits: BTreeMap<ShardId, SplitRow>,
     /// The replicas of the metadata group.
     pub metadata: Vec<ReplicaRow>,
     /// Open operators and the most recently finished ones.
@@ -109,6 +114,8 @@ pub enum Row {
     Recovery(RecoveryRow),
     /// An access control row.
     Access(u128, Bytes),
+    /// A split.
+    Split(SplitRow),
 }
 
 /// The key of one row.
@@ -132,6 +139,8 @@ pub enum RowKey {
     Recovery(RecoveryId),
     /// An access control row.
     Access(u128),
+    /// The split of this shard.
+    Split(ShardId),
 }
 
 /// A change to one row.
@@ -157,6 +166,7 @@ impl Row {
             Row::ClusterVersion(_) => RowKey::ClusterVersion,
             Row::Recovery(row) => RowKey::Recovery(row.id),
             Row::Access(id, _) => RowKey::Access(*id),
+            Row::Split(row) => RowKey::Split(row.shard),
         }
     }
 }
@@ -248,13 +258,19 @@ pub struct KeyspaceRow {
 /// No node: ids begin at 1.
 pub const NO_NODE: NodeId = NodeId(0);
 
-/// Whether a shard has been bootstrapped.
+/// Where a shard is in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardStage {
     /// Its first initial member may initialize the group.
     Creating,
     /// The group is bootstrapped and is never initialized again. AP shards have no group and start in this stage.
     Ready,
+    /// The child of a split that is planned. Its parent still serves the range.
+    Pending,
+    /// The child of a sealed parent. It serves, and is `Ready` once a majority of its replicas has its state durably.
+    Starting,
+    /// It has been split. It has no rows, and only answers for its transactions and its changelog.
+    Retired,
 }
 
 /// One shard.
@@ -268,7 +284,7 @@ pub struct ShardRow {
     pub range: PlacementRange,
     /// Grows with every change of the range; in AP with every change of the replicas, too.
     pub epoch: u64,
-    /// Grows when a lost majority is recovered by a new group.
+    /// Grows when a lost majority is recovered by a new group, and from a parent to its children.
     pub incarnation: u32,
     /// The initial replicas; immutable. The first one initializes the group.
     pub initial_members: Vec<(ReplicaId, NodeId)>,
@@ -276,8 +292,12 @@ pub struct ShardRow {
     pub replicas: Vec<ReplicaRow>,
     /// The node that should lead, to spread leaders evenly; [`NO_NODE`] in AP.
     pub preferred_leader: NodeId,
-    /// Whether it has been bootstrapped.
+    /// Where it is in its life cycle.
     pub stage: ShardStage,
+    /// The shard that it was split from.
+    pub parent: Option<ShardId>,
+    /// Its lower and its upper half, from when a split is planned.
+    pub children: Option<[ShardId; 2]>,
 }
 
 impl ClusterMap {
@@ -348,6 +368,8 @@ impl ClusterMap {
             RowEdit::Put(Row::ClusterVersion(feature_version)) => self.feature_version = feature_version,
             RowEdit::Put(Row::Recovery(row)) => drop(self.recoveries.insert(row.id, row)),
             RowEdit::Put(Row::Access(id, value)) => drop(self.access.insert(id, value)),
+            RowEdit::Put(Row::Split(row)) => drop(self.splits.insert(row.shard, row)),
+            RowEdit::Remove(RowKey::Split(shard)) => drop(self.splits.remove(&shard)),
             RowEdit::Remove(RowKey::Access(id)) => drop(self.access.remove(&id)),
             RowEdit::Remove(RowKey::Node(node)) => drop(self.nodes.remove(&node)),
             RowEdit::Remove(RowKey::Keyspace(keyspace)) => drop(self.keyspaces.remove(&keyspace)),
@@ -377,6 +399,7 @@ impl ClusterMap {
             .chain(operators)
             .chain(recoveries)
             .chain(access)
+            .chain(self.splits.values().cloned().map(Row::Split))
             .chain(last)
     }
 
@@ -386,22 +409,31 @@ impl ClusterMap {
         self.keyspaces.values().find(|row| row.name == name && !row.is_dropped())
     }
 
-    /// The shards of a keyspace, in placement order.
+    /// The serving shards of a keyspace, in placement order.
     #[must_use]
     pub fn shards_of(&self, keyspace: KeyspaceId) -> Vec<&ShardRow> {
-        let mut shards: Vec<&ShardRow> = self.shards.values().filter(|row| row.keyspace == keyspace).collect();
+        let mut shards: Vec<&ShardRow> = self.serving_shards().filter(|row| row.keyspace == keyspace).collect();
         shards.sort_by(|left, right| left.range.start.cmp(&right.range.start));
         shards
     }
 
-    pub(super) fn shard_count(&self, keyspace: KeyspaceId) -> usize {
-        self.shards.values().filter(|row| row.keyspace == keyspace).count()
+    /// How many shards serve a keyspace.
+    #[must_use]
+    pub fn shard_count(&self, keyspace: KeyspaceId) -> usize {
+        self.serving_shards().filter(|row| row.keyspace == keyspace).count()
     }
 
-    /// The shard of a placement key.
+    /// The nodes with a replica of a shard that serves the keyspace.
+    #[must_use]
+    pub fn nodes_of(&self, keyspace: KeyspaceId) -> BTreeSet<NodeId> {
+        let shards = self.serving_shards().filter(|row| row.keyspace == keyspace);
+        shards.flat_map(|row| &row.replicas).map(|replica| replica.node).collect()
+    }
+
+    /// The shard that serves a placement key.
     #[must_use]
     pub fn shard_of(&self, keyspace: KeyspaceId, placement: &Bytes) -> Option<&ShardRow> {
-        self.shards.values().find(|row| row.keyspace == keyspace && row.range.contains(placement))
+        self.serving_shards().find(|row| row.keyspace == keyspace && row.range.contains(placement))
     }
 
     /// The replica of a shard on a node, if it has one there.
@@ -422,7 +454,7 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         range: shard.range.clone(),
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
-        history: keyspace.options.history.shard_settings(|| map.shard_count(keyspace.id)),
-        bounds: bound::shard_settings(map, keyspace, shard.shard),
+        history: keyspace.options.history.shard_settings(|| bound::Part::of(map, keyspace, shard)),
+        bounds: bound::shard_settings(map, keyspace, shard),
     }
 }

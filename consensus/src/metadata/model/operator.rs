@@ -1,4 +1,4 @@
-//! Operator rows: replica and leader changes that can be listed, inspected and cancelled.
+//! Operator rows: replica changes, leader changes and splits that can be listed, inspected and cancelled.
 //!
 //! ```text
 //!                 ┌─ the shard's leader has carried it out ─▶ Done
@@ -12,7 +12,7 @@
 use kvorum_api::{NodeId, OperatorId, ReplicaId, ShardId};
 use std::fmt;
 
-/// One change of the replicas or of the leader of one shard.
+/// One change of the replicas or of the leader of one shard, or its split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorRow {
     /// Its id, never reused.
@@ -45,6 +45,11 @@ pub enum Task {
     },
     /// The replica on this node should lead.
     Lead(NodeId),
+    /// Seals the shard, so that its children serve its range.
+    Split {
+        /// The lower half, then the upper one.
+        children: [ShardId; 2],
+    },
 }
 
 /// What requested an operator.
@@ -56,8 +61,10 @@ pub enum Origin {
     Drain,
     /// The balancer: a node has been lost for too long.
     Repair,
-    /// The balancer: the load is uneven.
+    /// The balancer: the load is uneven, or a replica is out of place.
     Balance,
+    /// The automatic split policy: a shard is large or busy.
+    Split,
 }
 
 /// The state of an operator.
@@ -86,6 +93,17 @@ pub enum OperatorResult {
     Failed(String),
 }
 
+impl OperatorResult {
+    /// The state in which it leaves the operator.
+    pub(in crate::metadata) fn state(&self) -> OperatorState {
+        match self {
+            OperatorResult::Done => OperatorState::Done,
+            OperatorResult::Cancelled => OperatorState::Cancelled,
+            OperatorResult::Failed(why) => OperatorState::Failed(why.clone()),
+        }
+    }
+}
+
 impl OperatorRow {
     /// Whether it has not finished yet.
     #[must_use]
@@ -100,7 +118,7 @@ impl Task {
     pub fn added(&self) -> Option<(ReplicaId, NodeId)> {
         match self {
             Task::Change { add, .. } => *add,
-            Task::Lead(_) => None,
+            Task::Lead(_) | Task::Split { .. } => None,
         }
     }
 
@@ -109,7 +127,7 @@ impl Task {
     pub fn removed(&self) -> Option<(ReplicaId, NodeId)> {
         match self {
             Task::Change { remove, .. } => *remove,
-            Task::Lead(_) => None,
+            Task::Lead(_) | Task::Split { .. } => None,
         }
     }
 }
@@ -124,6 +142,7 @@ impl fmt::Display for Task {
             Task::Change { add: None, remove: Some((_, from)) } => write!(f, "remove the replica on node {from}"),
             Task::Change { add: None, remove: None } => write!(f, "nothing"),
             Task::Lead(node) => write!(f, "let node {node} lead"),
+            Task::Split { children: [low, high] } => write!(f, "split into shards {low} and {high}"),
         }
     }
 }
@@ -135,6 +154,7 @@ impl fmt::Display for Origin {
             Origin::Drain => "drain",
             Origin::Repair => "repair",
             Origin::Balance => "balance",
+            Origin::Split => "split",
         })
     }
 }

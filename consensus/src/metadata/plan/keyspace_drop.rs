@@ -22,6 +22,7 @@ impl<'a> PlanBuilder<'a> {
                 let row = self.existing(name)?;
                 check_unprotected(row)?;
                 self.put_drop_state(row, DropState { epoch: row.options.drop.epoch | 1, ..row.options.drop });
+                self.cancel_splits_of(row.id);
             }
             DropCommand::Cancel(id) => {
                 if let Some(row) = self.frozen(*id).filter(|row| !row.is_dropped()) {
@@ -60,7 +61,8 @@ impl<'a> PlanBuilder<'a> {
             if excess == 0 {
                 break;
             }
-            excess = excess.saturating_sub(self.map.shards_of(row.id).len());
+            let shards = self.map.shards.values().filter(|shard| shard.keyspace == row.id);
+            excess = excess.saturating_sub(shards.count());
             self.purge(row.id, now_ms);
             purged.push(row.id);
         }
@@ -149,6 +151,8 @@ impl<'a> PlanBuilder<'a> {
         self.end_operators_of(id, now_ms);
         let shards = self.map.shards.values().filter(|row| row.keyspace == id);
         self.edits.extend(shards.map(|row| RowEdit::Remove(RowKey::Shard(row.shard))));
+        let splits = self.map.splits.values().filter(|row| row.keyspace == id);
+        self.edits.extend(splits.map(|row| RowEdit::Remove(RowKey::Split(row.shard))));
         self.edits.push(RowEdit::Remove(RowKey::Keyspace(id)));
     }
 }

@@ -13,6 +13,7 @@ use kvorum_api::{
     limits::{INTERVAL_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_CEILING},
     placement::SHARDS_MAX,
 };
+use std::collections::BTreeSet;
 
 pub use kvorum_api::limits::{CLUSTER_SHARDS_MAX, KEYSPACE_NAME_BYTES_MAX as NAME_BYTES_MAX, SPLIT_BYTES_MAX};
 
@@ -137,8 +138,8 @@ fn check_level(level: Option<ReadLevel>, mode: Mode) -> Result<(), AdminError> {
     }
 }
 
-/// Computes the shard ranges of a new keyspace.
-pub(crate) fn shard_layout(spec: &KeyspaceSpec) -> Result<ShardLayout, AdminError> {
+/// Computes the shard ranges of a new keyspace. One that is sharded by range is also cut at `boundaries`.
+pub(crate) fn shard_layout(spec: &KeyspaceSpec, mut boundaries: BTreeSet<Bytes>) -> Result<ShardLayout, AdminError> {
     let sharding = spec.sharding.unwrap_or(Sharding::Range);
     let ranges = match sharding {
         Sharding::Hash => {
@@ -165,9 +166,12 @@ pub(crate) fn shard_layout(spec: &KeyspaceSpec) -> Result<ShardLayout, AdminErro
         }
         Sharding::Range => {
             check_split_points(&spec.split_at)?;
-            let shard_count = spec.split_at.len() as u64 + 1;
+            boundaries.extend(spec.split_at.iter().cloned());
+            let boundaries = Vec::from_iter(boundaries);
+            check_split_points(&boundaries)?;
+            let shard_count = boundaries.len() as u64 + 1;
             if let Some(shards) = spec.shards.filter(|shards| u64::from(*shards) != shard_count) {
-                let points = spec.split_at.len();
+                let points = boundaries.len();
                 let suggestion = if points == 0 && (2..=SHARDS_MAX).contains(&shards) {
                     format!("give {} split points, or shard by hash:{shards}", shards - 1)
                 } else {
@@ -176,7 +180,7 @@ pub(crate) fn shard_layout(spec: &KeyspaceSpec) -> Result<ShardLayout, AdminErro
                 let problem = format!("{points} split points make {shard_count} shards, not {shards}: {suggestion}");
                 return Err(invalid("shards", problem));
             }
-            PlacementRange::cut(&spec.split_at)
+            PlacementRange::cut(&boundaries)
         }
     };
     Ok(ShardLayout { sharding, ranges })

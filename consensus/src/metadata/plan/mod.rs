@@ -15,17 +15,19 @@ mod history;
 mod index;
 mod keyspace_drop;
 pub mod keyspace_spec;
+mod layout;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
+pub(super) mod split;
 
 use super::{
-    BootstrapConfig, KeyspaceSpec, MetadataCommand,
+    BootstrapConfig, KeyspaceSpec, LayoutOptions, MetadataCommand, SplitMode, SplitNotice,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit,
         ShardRow, ShardStage,
     },
-    scheduler::placement::{Candidate, ShardPlacement, place},
+    scheduler::placement::{Candidate, ShardPlacement},
 };
 use keyspace_spec::{CLUSTER_SHARDS_MAX, ShardLayout};
 use kvorum_api::{AdminError, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck};
@@ -104,6 +106,7 @@ pub fn plan(
             let request = operator::OperatorRequest { shard: *shard, spec: *spec, origin: *origin, cause };
             builder.operate(request, now_ms, lost)?;
         }
+        MetadataCommand::Split(command) => builder.change_splits(command, now_ms, lost)?,
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
         MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, lost)?,
@@ -243,11 +246,16 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_values(spec, mode)?;
         self.check_mode(mode)?;
         super::check_feature_version(self.map, spec, mode)?;
-        let options = super::KeyspaceOptions::default().with(spec, mode)?;
+        let mut options = super::KeyspaceOptions::default().with(spec, mode)?;
+        options.layout = layout::merged(self.map, &LayoutOptions::default(), &spec.options.layout)?;
+        if options.layout.split != SplitMode::Off {
+            // A node cannot know the keyspace without knowing this.
+            options.layout.notice = SplitNotice::Known;
+        }
         if self.map.keyspace(name).is_some() {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
-        let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec)?;
+        let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec, options.layout.region_boundaries())?;
         let live = self.map.shards.keys().filter(|shard| self.map.drop_of(**shard).is_none()).count();
         let total = live + ranges.len();
         if total > CLUSTER_SHARDS_MAX {
@@ -285,8 +293,9 @@ impl<'a> PlanBuilder<'a> {
             created_ms: now_ms,
         };
         keyspace_spec::check_interval(&row)?;
+        layout::check_new(self.map, &row, &ranges)?;
+        let placed = layout::place_shards(candidates(self.map, lost), &row, &ranges);
         self.put(Row::Keyspace(row));
-        let placed = place(&candidates(self.map, lost), ranges.len(), replicas as usize);
         for (range, placed) in ranges.into_iter().zip(placed) {
             let shard = ShardRow { keyspace: id, range, ..self.new_shard(&placed) };
             self.put(Row::Shard(match mode {
@@ -337,6 +346,8 @@ impl<'a> PlanBuilder<'a> {
             initial_members,
             preferred_leader: placed.preferred_leader(),
             stage: ShardStage::Creating,
+            parent: None,
+            children: None,
         }
     }
 
@@ -349,7 +360,7 @@ impl<'a> PlanBuilder<'a> {
             Some(replicas) if replicas != row.replicas => keyspace_spec::replicas(spec, self.active_nodes())?,
             Some(_) | None => row.replicas,
         };
-        let altered = KeyspaceRow {
+        let mut altered = KeyspaceRow {
             replicas,
             options: row.options.with(spec, row.mode)?,
             read_level: spec.read_level.unwrap_or(row.read_level),
@@ -360,6 +371,7 @@ impl<'a> PlanBuilder<'a> {
             ..row.clone()
         };
         keyspace_spec::check_interval(&altered)?;
+        layout::alter(self.map, row, &mut altered, &spec.options.layout)?;
         self.keyspace = Some(row.id);
         if altered != *row {
             self.put(Row::Keyspace(altered));
@@ -474,10 +486,11 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
-    /// Ignores shards that are gone or already ready.
+    /// Ignores shards that are gone, pending or already ready.
     fn shards_ready(&mut self, shards: &[ShardId]) {
         for shard in shards.iter().collect::<BTreeSet<_>>() {
-            if let Some(row) = self.map.shards.get(shard).filter(|row| row.stage == ShardStage::Creating) {
+            let Some(row) = self.map.shards.get(shard) else { continue };
+            if matches!(row.stage, ShardStage::Creating | ShardStage::Starting) {
                 self.put(Row::Shard(ShardRow { stage: ShardStage::Ready, ..row.clone() }));
             }
         }
@@ -487,7 +500,7 @@ impl<'a> PlanBuilder<'a> {
 /// The nodes with their current load. Nodes that are not active count as down, so that they get nothing new.
 pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candidate> {
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
-    for row in map.shards.values() {
+    for row in map.serving_shards() {
         for replica in &row.replicas {
             loads.entry(replica.node).or_default().0 += 1;
         }

@@ -72,8 +72,30 @@ impl PlanBuilder<'_> {
             );
             return Err(invalid("node", problem));
         }
+        self.check_regions_without(leaving, lost)?;
         if left == 0 {
             return Err(invalid("node", format!("node {} is the last one that is up: add a node first", leaving.node)));
+        }
+        Ok(())
+    }
+
+    /// Checks that the regions of this node's replicas keep enough nodes.
+    fn check_regions_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+        let map = self.map;
+        let node = leaving.node;
+        for row in map.serving_shards().filter(|row| map.replica_on(row.shard, node).is_some()) {
+            let Some(region) = map.region_of(row.shard) else { continue };
+            let Some(keyspace) = map.keyspaces.get(&row.keyspace).filter(|row| !row.is_dropped()) else { continue };
+            let others = map.nodes.values().filter(|other| other.node != node && region.has_zone(&other.zone));
+            let left = others.filter(|other| other.state == NodeState::Active && !lost.contains(&other.node)).count();
+            if left < keyspace.replicas as usize {
+                let problem = format!(
+                    "keyspace {:?} keeps {} replicas in the region {region}, where without node {node} only {left} \
+                     nodes are up: add a node there first, or a zone to the region",
+                    keyspace.name, keyspace.replicas
+                );
+                return Err(invalid("node", problem));
+            }
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 //! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
 //! its replacement) has reported it removed.
 
-use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node};
+use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node, split::already_split};
 use crate::{
     metadata::{
         METADATA_SHARD, OperatorSpec,
@@ -68,6 +68,13 @@ impl PlanBuilder<'_> {
         if planted!("dropped-too-early") {
             replicas.retain(|row| row.state != ReplicaState::Leaving);
         }
+        self.start_operator(shard, task, origin, cause, now_ms);
+        self.put_replicas(shard, replicas, None);
+        self.prune_finished();
+        Ok(())
+    }
+
+    pub(super) fn start_operator(&mut self, shard: ShardId, task: Task, origin: Origin, cause: &str, now_ms: u64) {
         let id = self.counters.next_operator;
         self.counters.next_operator = OperatorId(id.0 + 1);
         self.operator = Some(id);
@@ -75,9 +82,6 @@ impl PlanBuilder<'_> {
         cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
         let state = OperatorState::Running;
         self.put(Row::Operator(OperatorRow { id, shard, task, origin, cause, state, created_ms: now_ms, ended_ms: 0 }));
-        self.put_replicas(shard, replicas, None);
-        self.prune_finished();
-        Ok(())
     }
 
     /// Marks an operator for rollback. Fails if it has already finished.
@@ -103,6 +107,10 @@ impl PlanBuilder<'_> {
     pub(crate) fn finish_operator(&mut self, operator: OperatorId, result: &OperatorResult, now_ms: u64) {
         let Some(row) = self.map.operators.get(&operator).filter(|row| row.is_open()) else { return };
         self.operator = Some(operator);
+        if matches!(row.task, Task::Split { .. }) {
+            self.finish_split(row, result, now_ms);
+            return;
+        }
         let added = row.task.added();
         let removed = row.task.removed();
         let is_done = *result == OperatorResult::Done;
@@ -121,12 +129,7 @@ impl PlanBuilder<'_> {
             let others = || replicas.iter().find(|replica| replica.is_member()).map(|replica| replica.node);
             if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
         });
-        let state = match result {
-            OperatorResult::Done => OperatorState::Done,
-            OperatorResult::Cancelled => OperatorState::Cancelled,
-            OperatorResult::Failed(why) => OperatorState::Failed(why.clone()),
-        };
-        self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
+        self.put(Row::Operator(OperatorRow { state: result.state(), ended_ms: now_ms, ..row.clone() }));
         self.put_replicas(row.shard, replicas, preferred_leader);
     }
 
@@ -159,12 +162,54 @@ impl PlanBuilder<'_> {
     }
 
     /// Removes the oldest finished operators beyond the limit.
-    fn prune_finished(&mut self) {
+    pub(super) fn prune_finished(&mut self) {
         let finished: Vec<OperatorId> =
             self.map.operators.values().filter(|row| !row.is_open()).map(|row| row.id).collect();
         let excess = finished.len().saturating_sub(FINISHED_MAX);
         self.edits.extend(finished.into_iter().take(excess).map(|id| RowEdit::Remove(RowKey::Operator(id))));
     }
+}
+
+/// The row of a shard on which an operator may start, as far as its stage decides that.
+pub(super) fn settled_shard(map: &ClusterMap, shard: ShardId) -> Result<&ShardRow, AdminError> {
+    let Some(row) = map.shards.get(&shard) else {
+        if map.was_split(shard) {
+            return Err(already_split(map, shard));
+        }
+        return Err(AdminError::NotFound { what: format!("shard {shard}: kvctl shard list KEYSPACE shows them") });
+    };
+    let state = match row.stage {
+        ShardStage::Ready => return Ok(row),
+        ShardStage::Retired if map.has_ready_children(shard) => return Ok(row),
+        ShardStage::Retired => "has been split, and its halves are still starting",
+        ShardStage::Creating => "is still being created",
+        ShardStage::Pending | ShardStage::Starting => "is a half of a split that is still under way",
+    };
+    Err(invalid("shard", format!("shard {shard} {state}: try again in a moment")))
+}
+
+/// Refuses a shard that has an open operator.
+pub(super) fn check_idle(map: &ClusterMap, shard: ShardId) -> Result<(), AdminError> {
+    let Some(OperatorRow { id, task, .. }) = map.operator_of(shard) else { return Ok(()) };
+    let problem = format!(
+        "operator {id} ({task}) is under way on shard {shard}: wait for it (kvctl operator show {id}), or cancel it \
+         (kvctl operator cancel {id})"
+    );
+    Err(invalid("shard", problem))
+}
+
+pub(super) fn check_live_majority(shard: ShardId, nodes: &[NodeId], lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+    let dead: Vec<NodeId> = nodes.iter().copied().filter(|node| lost.contains(node)).collect();
+    if nodes.len() - dead.len() >= majority(nodes.len()) {
+        return Ok(());
+    }
+    let problem = format!(
+        "shard {shard} would need {} of nodes {} to agree, and {} do not answer: start one of them first",
+        majority(nodes.len()),
+        names(nodes),
+        names(&dead)
+    );
+    Err(invalid("shard", problem))
 }
 
 /// Validates a requested change of one shard.
@@ -182,24 +227,10 @@ impl<'a> OperatorCheck<'a> {
         let desired_replicas = if shard == METADATA_SHARD {
             metadata_replicas(map.nodes.values().filter(|row| row.state == NodeState::Active).count())
         } else {
-            let Some(row) = map.shards.get(&shard) else {
-                let what = format!("shard {shard}: kvctl shard list KEYSPACE shows them");
-                return Err(AdminError::NotFound { what });
-            };
-            if row.stage == ShardStage::Creating {
-                let problem = format!("shard {shard} is still being created: try again in a moment");
-                return Err(invalid("shard", problem));
-            }
+            let row = settled_shard(map, shard)?;
             map.keyspaces.get(&row.keyspace).map_or(1, |keyspace| keyspace.replicas as usize)
         };
-        if let Some(operator) = map.operator_of(shard) {
-            let id = operator.id;
-            let task = operator.task;
-            let problem = format!(
-                "operator {id} ({task}) is under way on shard {shard}: wait for it (kvctl operator show {id}), or cancel it (kvctl operator cancel {id})"
-            );
-            return Err(invalid("shard", problem));
-        }
+        check_idle(map, shard)?;
         Ok(OperatorCheck { map, shard, replicas: map.replicas_of(shard), desired_replicas, lost })
     }
 
@@ -250,6 +281,7 @@ impl<'a> OperatorCheck<'a> {
             }
             OperatorSpec::Lead(node) => {
                 self.check_holds("to", node)?;
+                self.check_leader_zone(node)?;
                 self.check_available("to", node)
             }
         }
@@ -272,7 +304,32 @@ impl<'a> OperatorCheck<'a> {
             };
             return Err(invalid("to", problem));
         }
-        self.check_available("to", node)
+        self.check_available("to", node)?;
+        let zone = self.map.zone_of(node);
+        let Some(region) = self.map.region_of(self.shard).filter(|region| !region.has_zone(zone)) else {
+            return Ok(());
+        };
+        let problem = format!(
+            "node {node} is in zone {zone:?}, and shard {} is in the region {region}: take a node in one of its zones, \
+             or alter the region",
+            self.shard
+        );
+        Err(invalid("to", problem))
+    }
+
+    /// Refuses a leader outside the leader zone while one inside is available: the balancer would move it back.
+    fn check_leader_zone(&self, node: NodeId) -> Result<(), AdminError> {
+        let Some(zone) = self.map.leader_zone_of(self.shard) else { return Ok(()) };
+        let mut inside = self.holders();
+        inside.retain(|holder| self.map.zone_of(*holder) == zone && self.check_available("to", *holder).is_ok());
+        if inside.is_empty() || inside.contains(&node) {
+            return Ok(());
+        }
+        let problem = format!(
+            "node {node} is outside the keyspace's leader zone {zone:?}: take node {}, or alter --leader-zone",
+            names(&inside)
+        );
+        Err(invalid("to", problem))
     }
 
     /// Checks that a node is up and active, so that it may receive a replica or lead.
@@ -296,12 +353,12 @@ impl<'a> OperatorCheck<'a> {
     /// Nodes that could take a replica.
     fn free(&self) -> Vec<NodeId> {
         let is_free = |node: &NodeId| self.replica_on(*node).is_none() && self.check_available("to", *node).is_ok();
-        self.map.nodes.keys().copied().filter(is_free).collect()
+        self.map.nodes.keys().copied().filter(is_free).filter(|node| self.map.may_hold(self.shard, *node)).collect()
     }
 
     /// Refuses a user's move that would reduce zone spread when a better target exists.
     fn check_zones(&self, from: NodeId, to: NodeId) -> Result<(), AdminError> {
-        let zone = |node: NodeId| self.map.nodes.get(&node).map_or("", |row| row.zone.as_str());
+        let zone = |node: NodeId| self.map.zone_of(node);
         let remaining_zones: BTreeSet<&str> =
             self.holders().into_iter().filter(|node| *node != from).map(zone).collect();
         let loses_one = !remaining_zones.contains(zone(from)) && remaining_zones.contains(zone(to));
@@ -324,24 +381,11 @@ impl<'a> OperatorCheck<'a> {
     fn check_majority(&self, from: Option<NodeId>, to: Option<NodeId>) -> Result<(), AdminError> {
         let before = self.holders();
         let after: Vec<NodeId> = before.iter().copied().filter(|node| Some(*node) != from).chain(to).collect();
-        for replicas in [&before, &after] {
-            let (dead, live): (Vec<NodeId>, Vec<NodeId>) =
-                replicas.iter().copied().partition(|node| self.lost.contains(node));
-            if live.len() < majority(replicas.len()) {
-                let problem = format!(
-                    "shard {} would need {} of nodes {} to agree, and {} do not answer: start one of them first",
-                    self.shard,
-                    majority(replicas.len()),
-                    names(replicas),
-                    names(&dead)
-                );
-                return Err(invalid("shard", problem));
-            }
-        }
-        Ok(())
+        check_live_majority(self.shard, &before, self.lost)?;
+        check_live_majority(self.shard, &after, self.lost)
     }
 }
 
-fn names(nodes: &[NodeId]) -> String {
+pub(super) fn names(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -6,7 +6,7 @@
 //! **Invariant.** No move makes the replica counts less even, so count balancing never undoes it. Each move closes at
 //! least a quarter of the gap between two nodes, so the sum of squared sizes falls and the process terminates.
 
-use super::{BalanceState, METADATA_SHARD, MetadataCommand, Origin, shards};
+use super::{BalanceState, MetadataCommand, Origin};
 use crate::metadata::{OperatorSpec, plan::plan};
 use kvorum_api::{NodeId, ShardId};
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl BalanceState<'_> {
     /// Bytes per node; `None` while any shard's size is unknown.
     fn weights(&self) -> Option<BTreeMap<NodeId, u64>> {
         let mut weights: BTreeMap<NodeId, u64> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
-        for row in self.map.shards.values() {
+        for row in self.map.serving_shards() {
             let bytes = self.stats.bytes.get(&row.shard)?;
             for replica in &row.replicas {
                 *weights.entry(replica.node).or_default() += bytes;
@@ -91,17 +91,16 @@ impl BalanceState<'_> {
     /// The shards, with their sizes, that may move from `from` to `to` without worse zone spread and that `plan`
     /// accepts.
     fn movable(&self, from: NodeId, to: NodeId) -> Vec<(u64, ShardId)> {
-        let held = shards(self.map).filter(|(shard, replicas)| {
-            let is_on = |node| replicas.iter().any(|row| row.node == node);
-            let is_as_spread = self.zone(to) == self.zone(from) || !self.is_zone_used(replicas, from, to);
-            *shard != METADATA_SHARD && is_on(from) && !is_on(to) && is_as_spread && !self.is_creating(*shard)
+        let held = self.map.serving_shards().map(|row| row.shard).filter(|shard| {
+            let is_on = |node| self.map.replica_on(*shard, node).is_some();
+            is_on(from) && !is_on(to) && self.may_balance(*shard, from) && self.keeps_zones(*shard, from, to)
         });
         let is_planned = |shard| {
             let spec = OperatorSpec::Move { from, to };
             let command = MetadataCommand::Operate { shard, spec, origin: Origin::Balance, cause: String::new() };
             plan(self.map, &command, 0, &self.lost).is_ok()
         };
-        let weighed = held.filter(|(shard, _)| is_planned(*shard));
-        weighed.filter_map(|(shard, _)| Some((*self.stats.bytes.get(&shard)?, shard))).collect()
+        let weighed = held.filter(|shard| is_planned(*shard));
+        weighed.filter_map(|shard| Some((*self.stats.bytes.get(&shard)?, shard))).collect()
     }
 }

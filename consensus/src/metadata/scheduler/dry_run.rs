@@ -10,7 +10,7 @@ use super::{BalanceConfig, ClusterStats, balance};
 use crate::{
     metadata::{
         METADATA_SHARD, MetadataCommand, OperatorSpec,
-        model::{ClusterMap, NodeState, operator::OperatorResult},
+        model::{ClusterMap, NodeState, ShardStage, operator::OperatorResult},
         plan::{Plan, plan},
     },
     net::handshake::majority,
@@ -64,6 +64,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::AlterKeyspace { .. }
         | MetadataCommand::DropKeyspace { .. }
         | MetadataCommand::Drop(_)
+        | MetadataCommand::Split(_)
         | MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }
         | MetadataCommand::CancelOperator { .. }
@@ -94,6 +95,9 @@ fn simulate_evacuation(mut map: ClusterMap, stats: &ClusterStats, lost: &BTreeSe
         let before = result.moves.len();
         for command in output.commands {
             let MetadataCommand::Operate { shard, spec, .. } = &command else { continue };
+            if matches!(spec, OperatorSpec::Lead(_)) {
+                continue;
+            }
             let next = planned_move(&map, stats, *shard, *spec);
             if let Ok(planned) = plan(&map, &command, 0, lost) {
                 apply_plan(&mut map, planned);
@@ -114,6 +118,11 @@ fn finish_operators(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
         if let Ok(planned) = plan(map, &ended, 0, lost) {
             apply_plan(map, planned);
         }
+    }
+    let starting = map.shards.values().filter(|row| row.stage == ShardStage::Starting);
+    let ready = MetadataCommand::ShardsReady { shards: starting.map(|row| row.shard).collect() };
+    if let Ok(planned) = plan(map, &ready, 0, lost) {
+        apply_plan(map, planned);
     }
 }
 

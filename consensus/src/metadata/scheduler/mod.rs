@@ -4,12 +4,16 @@
 //! - Cancels operators whose target node is gone.
 //! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in the least used zone.
 //! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
+//! - Splits at the boundaries of regions, and moves replicas into their regions and leaders into their zone.
 //! - Removes nodes that are marked for removal and hold nothing.
 //! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
+//!
+//! A retired shard is repaired and drained, but neither counted nor balanced. A pending one is left alone.
 //!
 //! **Invariant.** The result is deterministic, and repeated application terminates: each balancing move is a strict
 //! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would refuse.
 
+mod by_layout;
 mod by_size;
 pub mod dry_run;
 pub mod placement;
@@ -17,7 +21,7 @@ pub mod placement;
 use super::{
     METADATA_SHARD, MetadataCommand, OperatorSpec,
     model::{
-        ClusterMap, NodeState, ReplicaRow, ShardStage,
+        ClusterMap, NodeState, ReplicaRow, ShardRow, ShardStage,
         operator::{OperatorRow, OperatorState, Origin, Task},
     },
     plan::{metadata_replicas, plan},
@@ -44,6 +48,9 @@ pub struct ClusterStats {
     pub lost: BTreeMap<NodeId, Duration>,
     /// Approximate size of each shard that has been reported.
     pub bytes: BTreeMap<ShardId, u64>,
+    /// Shards whose leaders are placed by load. Those leaders are neither counted nor moved to even out counts or
+    /// sizes.
+    pub busy: BTreeSet<ShardId>,
 }
 
 /// The result of one balancer run.
@@ -60,6 +67,8 @@ pub struct BalancePlan {
 enum NoTarget {
     #[error("no other node is up that could take it")]
     NoNode,
+    #[error("no other node of its region is up that could take it")]
+    NoNodeInRegion,
     #[error("waits its turn: node {nodes} takes in {moves_max} at a time")]
     Busy { nodes: String, moves_max: usize },
 }
@@ -71,6 +80,9 @@ pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) ->
     balancer.cancel_stuck_operators();
     balancer.evacuate_nodes();
     balancer.fix_replica_counts();
+    balancer.split_at_regions();
+    balancer.move_into_regions();
+    balancer.move_into_leader_zones();
     balancer.remove_empty_nodes();
     if config.is_enabled && balancer.is_quiescent() {
         balancer.spread_zones();
@@ -91,7 +103,8 @@ struct BalanceState<'a> {
     stats: &'a ClusterStats,
     config: BalanceConfig,
     lost: BTreeSet<NodeId>,
-    /// Replicas per node once pending operators finish, including metadata replicas.
+    /// Replicas per node once pending operators finish, including metadata replicas but not those of shards that do not
+    /// serve.
     loads: BTreeMap<NodeId, usize>,
     /// Replicas being added to each node.
     incoming: BTreeMap<NodeId, usize>,
@@ -115,7 +128,7 @@ impl<'a> BalanceState<'a> {
         for (shard, replicas) in shards(map) {
             let removed = map.operator_of(shard).and_then(|operator| operator.task.removed());
             for replica in replicas.iter().filter(|replica| Some(replica.address()) != removed) {
-                *balancer.loads.entry(replica.node).or_default() += 1;
+                *balancer.loads.entry(replica.node).or_default() += weight(map, shard);
                 *balancer.incoming.entry(replica.node).or_default() += usize::from(!replica.is_member());
             }
         }
@@ -136,7 +149,7 @@ impl<'a> BalanceState<'a> {
             }
             let to = match row.task {
                 Task::Change { add: Some((_, to)), .. } | Task::Lead(to) => to,
-                Task::Change { add: None, .. } => continue,
+                Task::Change { add: None, .. } | Task::Split { .. } => continue,
             };
             let is_gone = self.stats.lost.get(&to).is_some_and(|lost_for| *lost_for > TARGET_DOWN_TIMEOUT);
             let is_leaving = self.map.nodes.get(&to).is_none_or(|node| node.state != NodeState::Active);
@@ -177,7 +190,7 @@ impl<'a> BalanceState<'a> {
         for (shard, replicas) in shards(self.map) {
             let leaving = replicas.iter().find_map(|replica| Some((replica.node, self.eviction_reason(replica.node)?)));
             let Some((from, (origin, cause))) = leaving else { continue };
-            if self.busy.contains(&shard) || self.is_creating(shard) {
+            if !self.is_idle(shard) {
                 continue;
             }
             // The metadata group may shrink instead.
@@ -187,7 +200,7 @@ impl<'a> BalanceState<'a> {
             }
             // A dropped keyspace must not keep a node in the cluster.
             let may_shrink = origin == Origin::Drain && replicas.len() > 1 && self.map.drop_of(shard).is_some();
-            match self.best_target(replicas, from) {
+            match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
                 Err(_) if may_shrink => self.propose(shard, OperatorSpec::Remove(from), origin, cause),
                 Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
@@ -205,7 +218,7 @@ impl<'a> BalanceState<'a> {
                 None => self.desired_metadata_replicas(),
                 Some(row) => self.map.keyspaces.get(&row.keyspace).map_or(replicas.len(), |row| row.replicas as usize),
             };
-            if self.busy.contains(&shard) || self.is_creating(shard) || replicas.len() == desired {
+            if !self.is_idle(shard) || replicas.len() == desired {
                 continue;
             }
             let cause = format!("it has {} replicas and should have {desired}", replicas.len());
@@ -217,7 +230,7 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             if replicas.len() < desired {
-                match self.best_target(replicas, NodeId(0)) {
+                match self.best_target(shard, NodeId(0)) {
                     Ok(to) => self.propose(shard, OperatorSpec::Add(to), Origin::Repair, cause),
                     Err(_) if is_dropped => {}
                     Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
@@ -225,7 +238,8 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
-                (self.lost.contains(node), self.same_zone_count(replicas, *node), self.loads[node], *node)
+                let is_misplaced = !self.map.may_hold(shard, *node);
+                (self.lost.contains(node), is_misplaced, self.same_zone_count(replicas, *node), self.loads[node], *node)
             });
             if let Some(from) = most {
                 self.propose(shard, OperatorSpec::Remove(from), Origin::Balance, cause);
@@ -244,13 +258,13 @@ impl<'a> BalanceState<'a> {
     /// Moves a replica from its shard's most used zone to one that has at least two fewer.
     fn spread_zones(&mut self) {
         for (shard, replicas) in shards(self.map) {
-            if self.busy.contains(&shard) || self.is_creating(shard) {
+            if !self.is_idle(shard) || weight(self.map, shard) == 0 {
                 continue;
             }
             let crowded = replicas.iter().map(|row| row.node).filter(|node| self.same_zone_count(replicas, *node) > 0);
             let from = crowded.max_by_key(|node| (self.same_zone_count(replicas, *node), self.loads[node], *node));
             let Some(from) = from else { continue };
-            let Ok(to) = self.best_target(replicas, from) else { continue };
+            let Ok(to) = self.best_target(shard, from) else { continue };
             let staying = self.same_zone_count(replicas, from);
             if self.target_zone_count(replicas, from, to) < staying {
                 let cause = format!("{} of its replicas are in zone {:?}", staying + 1, self.zone(from));
@@ -262,15 +276,12 @@ impl<'a> BalanceState<'a> {
     /// Moves replicas from the most loaded nodes to nodes that hold at least two fewer.
     fn spread_replicas(&mut self) {
         for (shard, replicas) in shards(self.map) {
-            if shard == METADATA_SHARD || self.busy.contains(&shard) || self.is_creating(shard) {
-                continue;
-            }
             let mut holders: Vec<NodeId> = replicas.iter().map(|row| row.node).collect();
+            holders.retain(|node| self.may_balance(shard, *node));
             holders.sort_by_key(|node| (std::cmp::Reverse(self.loads[node]), *node));
             let moves = holders.into_iter().filter_map(|from| {
-                let to = self.best_target(replicas, from).ok()?;
-                let is_as_spread = self.zone(to) == self.zone(from) || !self.is_zone_used(replicas, from, to);
-                (self.loads[&to] + 2 <= self.loads[&from] && is_as_spread).then_some((from, to))
+                let to = self.best_target(shard, from).ok()?;
+                (self.loads[&to] + 2 <= self.loads[&from] && self.keeps_zones(shard, from, to)).then_some((from, to))
             });
             let Some((from, to)) = moves.into_iter().next() else { continue };
             let cause = format!("node {from} holds {} replicas and node {to} {}", self.loads[&from], self.loads[&to]);
@@ -278,25 +289,25 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Moves leadership to nodes that are the preferred leader of at least two fewer shards.
+    /// Moves leadership to nodes that are the preferred leader of at least two fewer shards. One fewer is enough to
+    /// separate the halves of a split.
     fn spread_leaders(&mut self) {
-        let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
+        let mut leads = self.leads();
         let map = self.map;
-        let live = || map.shards.values().filter(|row| map.drop_of(row.shard).is_none());
-        for row in live() {
-            *leads.entry(row.preferred_leader).or_default() += 1;
-        }
-        for row in live() {
+        for row in map.serving_shards().filter(|row| map.drop_of(row.shard).is_none()) {
             if self.output.commands.len() >= LEADER_TRANSFERS_MAX {
                 return;
             }
             let has_leader = self.map.mode_of(row.shard) == Mode::Cp;
-            if self.busy.contains(&row.shard) || row.stage == ShardStage::Creating || !has_leader {
+            if !self.may_balance(row.shard, row.preferred_leader) || !has_leader {
                 continue;
             }
             let from = row.preferred_leader;
-            let to = row.replicas.iter().map(|replica| replica.node).min_by_key(|node| (leads[node], *node));
-            let Some(to) = to.filter(|to| leads[to] + 2 <= leads[&from]) else { continue };
+            let eligible =
+                row.replicas.iter().map(|replica| replica.node).filter(|node| map.may_lead(row.shard, *node));
+            let to = eligible.min_by_key(|node| (leads[node], *node));
+            let gap = if self.shares_leader_with_sibling(row) { 1 } else { 2 };
+            let Some(to) = to.filter(|to| leads[to] + gap <= leads[&from]) else { continue };
             let cause = format!("node {from} leads {} shards and node {to} {}", leads[&from], leads[&to]);
             *leads.entry(from).or_default() -= 1;
             *leads.entry(to).or_default() += 1;
@@ -304,12 +315,46 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    fn is_creating(&self, shard: ShardId) -> bool {
-        self.map.shards.get(&shard).is_some_and(|row| row.stage == ShardStage::Creating)
+    /// Of how many shards each node is the preferred leader.
+    fn leads(&self) -> BTreeMap<NodeId, usize> {
+        let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
+        for row in self.map.serving_shards().filter(|row| self.map.drop_of(row.shard).is_none()) {
+            *leads.entry(row.preferred_leader).or_default() += usize::from(!self.stats.busy.contains(&row.shard));
+        }
+        leads
+    }
+
+    /// Whether the other half of the shard's split has the same preferred leader, and no operator that may change it.
+    fn shares_leader_with_sibling(&self, row: &ShardRow) -> bool {
+        let Some(split) = row.parent.and_then(|parent| self.map.splits.get(&parent)) else { return false };
+        let [low, high] = split.children;
+        let Some(sibling) = self.map.shards.get(if row.shard == low { &high } else { &low }) else { return false };
+        sibling.is_serving() && sibling.preferred_leader == row.preferred_leader && !self.busy.contains(&sibling.shard)
+    }
+
+    /// Whether an operator may start on the shard.
+    fn is_idle(&self, shard: ShardId) -> bool {
+        let is_settled = self.map.shards.get(&shard).is_none_or(|row| row.stage == ShardStage::Ready);
+        (is_settled || self.map.has_ready_children(shard)) && !self.busy.contains(&shard)
+    }
+
+    /// Whether the shard's replica or leadership may leave `from` now to even out counts or sizes.
+    fn may_balance(&self, shard: ShardId, from: NodeId) -> bool {
+        let Some(row) = self.map.shards.get(&shard) else { return false };
+        let is_pinned = from == row.preferred_leader && self.stats.busy.contains(&shard);
+        row.stage == ShardStage::Ready && !self.busy.contains(&shard) && !is_pinned
+    }
+
+    /// Whether a move leaves the shard in as many zones as before, and in its leader zone.
+    fn keeps_zones(&self, shard: ShardId, from: NodeId, to: NodeId) -> bool {
+        if self.zone(to) == self.zone(from) {
+            return true;
+        }
+        !self.is_zone_used(self.map.replicas_of(shard), from, to) && !self.misses_leader_zone(shard, from, to)
     }
 
     fn zone(&self, node: NodeId) -> &'a str {
-        self.map.nodes.get(&node).map_or("", |row| row.zone.as_str())
+        self.map.zone_of(node)
     }
 
     /// How many other replicas are in the zone of `node`.
@@ -327,18 +372,24 @@ impl<'a> BalanceState<'a> {
     }
 
     /// The best node for the replica that leaves `from`.
-    fn best_target(&self, replicas: &[ReplicaRow], from: NodeId) -> Result<NodeId, NoTarget> {
+    fn best_target(&self, shard: ShardId, from: NodeId) -> Result<NodeId, NoTarget> {
+        let replicas = self.map.replicas_of(shard);
+        let region = self.map.region_of(shard);
         let free = self.map.nodes.values().filter(|row| {
             let is_available = row.state == NodeState::Active && !self.lost.contains(&row.node);
-            is_available && replicas.iter().all(|replica| replica.node != row.node)
+            let is_in_region = region.is_none_or(|region| region.has_zone(&row.zone));
+            is_available && is_in_region && replicas.iter().all(|replica| replica.node != row.node)
         });
         let free: Vec<NodeId> = free.map(|row| row.node).collect();
         if free.is_empty() {
-            return Err(NoTarget::NoNode);
+            return Err(if region.is_some() { NoTarget::NoNodeInRegion } else { NoTarget::NoNode });
         }
         let ready =
             free.iter().copied().filter(|node| self.incoming.get(node).copied().unwrap_or(0) < self.config.moves_max);
-        let best = ready.min_by_key(|node| (self.target_zone_count(replicas, from, *node), self.loads[node], *node));
+        let best = ready.min_by_key(|node| {
+            let crowding = self.target_zone_count(replicas, from, *node);
+            (crowding, self.misses_leader_zone(shard, from, *node), self.loads[node], *node)
+        });
         best.ok_or_else(|| {
             let names: Vec<String> = free.iter().map(ToString::to_string).collect();
             NoTarget::Busy { nodes: names.join(", "), moves_max: self.config.moves_max }
@@ -359,15 +410,20 @@ impl<'a> BalanceState<'a> {
             OperatorSpec::Lead(_) => (None, None),
         };
         if let Some(node) = from {
-            *self.loads.entry(node).or_default() -= 1;
+            *self.loads.entry(node).or_default() -= weight(self.map, shard);
         }
         if let Some(node) = to {
-            *self.loads.entry(node).or_default() += 1;
+            *self.loads.entry(node).or_default() += weight(self.map, shard);
             *self.incoming.entry(node).or_default() += 1;
         }
         self.busy.insert(shard);
         self.output.commands.push(command);
     }
+}
+
+/// What a replica of the shard adds to the load of its node.
+fn weight(map: &ClusterMap, shard: ShardId) -> usize {
+    usize::from(map.shards.get(&shard).is_none_or(ShardRow::is_serving))
 }
 
 /// Every shard and its replicas, the metadata first.
@@ -380,7 +436,7 @@ fn shards(map: &ClusterMap) -> impl Iterator<Item = (ShardId, &[ReplicaRow])> {
 pub(super) mod tests {
     use super::*;
     use crate::metadata::{
-        BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, OperatorResult, Row, RowEdit, ShardRow,
+        BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, OperatorResult, Row, RowEdit,
         plan::{Plan, plan_bootstrap},
     };
     use kvorum_api::{ReplicaId, Sharding};

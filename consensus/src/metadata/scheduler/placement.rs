@@ -63,6 +63,24 @@ pub fn place(nodes: &[Candidate], shards: usize, replicas: usize) -> Vec<ShardPl
     with_leader.collect()
 }
 
+/// Like [`place`], but every shard gets a replica and its preferred leader in `zone`, if a node there is up.
+#[must_use]
+pub fn place_led_from(nodes: &[Candidate], shards: usize, replicas: usize, zone: &str) -> Vec<ShardPlacement> {
+    let mut placed = place(nodes, shards, replicas);
+    let inside = nodes.iter().filter(|node| !zone.is_empty() && node.zone == zone && !node.is_lost);
+    let mut leads: BTreeMap<NodeId, usize> = inside.map(|node| (node.node, node.leads)).collect();
+    for placement in &mut placed {
+        let best = leads.iter().min_by_key(|(node, count)| (!placement.nodes.contains(node), **count));
+        let Some(leader) = best.map(|(node, _)| *node) else { break };
+        *leads.entry(leader).or_default() += 1;
+        match placement.nodes.iter().position(|node| *node == leader) {
+            Some(at) => placement.nodes.swap(0, at),
+            None => placement.nodes[0] = leader,
+        }
+    }
+    placed
+}
+
 /// Zones and loads during placement, indexed by the node's position.
 struct PlacementState {
     /// Zone index of each node.

@@ -8,7 +8,7 @@
 use super::MetadataService;
 use crate::{
     metadata::{
-        MetadataCommand,
+        MetadataCommand, ShardRow,
         scheduler::{
             BalanceConfig, ClusterStats, balance,
             dry_run::{DryRun, dry_run},
@@ -58,8 +58,10 @@ impl MetadataService {
             return Ok(());
         }
         self.poll_shard_sizes().await;
+        let unconfirmed = self.confirm_notices(&map).await;
         let stats = self.stats();
-        let output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
+        let mut output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
+        output.blocked.extend(unconfirmed);
         *self.blocked_moves.lock() = output.blocked;
         for command in output.commands {
             match self.command(command, BALANCE_COMMAND_TIMEOUT).await {
@@ -94,7 +96,7 @@ impl MetadataService {
         let me = self.me;
         let engine = Arc::clone(&self.env.engine);
         let local_shard_sizes = move || {
-            let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
+            let held = map.serving_shards().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
             let rows: Vec<_> = held.clone().map(|row| keys::data_range(row.keyspace, &row.range)).collect();
             let undo_rows: Vec<_> = held.clone().map(|row| keys::history_range(row.keyspace, &row.range)).collect();
             let pages: Vec<_> = held.clone().map(|row| keys::pages_range(row.keyspace, &row.range)).collect();
@@ -124,13 +126,13 @@ impl MetadataService {
             *largest = bytes.max(*largest);
         }
         let mut sizes = self.shard_sizes.lock();
-        sizes.shards.retain(|shard, _| map.shards.contains_key(shard));
         sizes.shards.extend(shards);
+        sizes.shards.retain(|shard, _| map.shards.get(shard).is_some_and(ShardRow::is_serving));
     }
 
     /// The balancer's inputs. A new leader starts without them.
     fn stats(&self) -> ClusterStats {
-        ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone() }
+        ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone(), ..ClusterStats::default() }
     }
 
     async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {

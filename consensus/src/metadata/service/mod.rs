@@ -10,11 +10,13 @@
 mod balancer;
 pub(crate) mod drop_timers;
 mod leader_discovery;
+mod splits;
 mod sync;
 mod usage;
 
 use super::{
     BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult, OperatorRow,
+    SplitCommand,
     model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
     plan::{Plan, plan, plan_bootstrap},
     wire::{CommandResult, MetadataRequest, MetadataResponse},
@@ -121,6 +123,10 @@ pub struct MetadataService {
     pub(super) liveness: Arc<Liveness>,
     bootstrap: BootstrapConfig,
     map: watch::Sender<Arc<ClusterMap>>,
+    /// `map` after `seals`.
+    routing: watch::Sender<Arc<ClusterMap>>,
+    /// Locked while either map is published.
+    seals: Mutex<splits::Seals>,
     pub(super) local_replica: ArcSwapOption<LocalReplica>,
     /// Serializes plans on this node; a concurrent one would only fail its condition.
     plan_lock: tokio::sync::Mutex<()>,
@@ -152,12 +158,15 @@ pub(super) struct LocalReplica {
 impl MetadataService {
     /// Starts from the persisted map, or else from the bootstrap configuration.
     pub(crate) fn new(context: &NodeContext, bootstrap: BootstrapConfig, persisted: Option<ClusterMap>) -> Arc<Self> {
+        let map = Arc::new(initial_map(&bootstrap, persisted));
         let service = Arc::new(MetadataService {
             me: context.me(),
             env: context.env.clone(),
             peers: Arc::clone(&context.peers),
             liveness: Arc::clone(&context.liveness),
-            map: watch::Sender::new(Arc::new(initial_map(&bootstrap, persisted))),
+            routing: watch::Sender::new(Arc::clone(&map)),
+            map: watch::Sender::new(map),
+            seals: Mutex::default(),
             bootstrap,
             local_replica: ArcSwapOption::empty(),
             plan_lock: tokio::sync::Mutex::default(),
@@ -246,8 +255,12 @@ impl MetadataService {
 
     /// Waits a short time for every node's map to reach `revision`. Returns the nodes that did not confirm it.
     pub async fn nodes_behind(&self, revision: u64, time_limit: Duration) -> Vec<NodeId> {
-        let time_limit = time_limit.min(REVISION_TIMEOUT);
         let nodes: Vec<NodeId> = self.map().nodes.keys().copied().collect();
+        self.behind_among(nodes, revision, time_limit).await
+    }
+
+    async fn behind_among(&self, nodes: Vec<NodeId>, revision: u64, time_limit: Duration) -> Vec<NodeId> {
+        let time_limit = time_limit.min(REVISION_TIMEOUT);
         let confirm = |node: NodeId| async move {
             let request = MetadataRequest::WaitForRevision(revision);
             let has_it = match node == self.me {
@@ -349,16 +362,14 @@ impl MetadataService {
             return;
         }
         let map = Arc::new(map);
-        let is_newer = self.map.send_if_modified(|current| {
-            let is_newer = map.revision > current.revision;
-            if is_newer {
-                *current = Arc::clone(&map);
-            }
-            is_newer
-        });
-        if is_newer {
-            self.update_peers(&map);
+        let mut seals = self.seals.lock();
+        if map.revision <= self.map().revision {
+            return;
         }
+        self.routing.send_replace(splits::with_seals(Arc::clone(&map), &mut seals));
+        self.map.send_replace(Arc::clone(&map));
+        drop(seals);
+        self.update_peers(&map);
     }
 
     /// Updates the peer table and the transport with the cluster's nodes and addresses.
@@ -500,6 +511,7 @@ impl MetadataService {
 
 fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
+        MetadataCommand::Split(command) => !matches!(command, SplitCommand::Begin(_)),
         MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }
         | MetadataCommand::CancelOperator { .. }

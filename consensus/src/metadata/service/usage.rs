@@ -37,7 +37,7 @@ impl MetadataService {
         keyspaces: &BTreeSet<KeyspaceId>,
     ) -> Result<BTreeMap<KeyspaceId, u64>, StorageError> {
         let map = self.map();
-        let shards = || map.shards.values().filter(|row| keyspaces.contains(&row.keyspace));
+        let shards = || map.serving_shards().filter(|row| keyspaces.contains(&row.keyspace));
         let mut local = BTreeMap::new();
         for row in shards().filter(|row| map.replica_on(row.shard, self.me).is_some()) {
             let rows = self.count_range(ColumnFamily::Data, keys::data_range(row.keyspace, &row.range)).await?;
@@ -56,8 +56,10 @@ impl MetadataService {
         }
         let mut usage = BTreeMap::new();
         for row in shards() {
-            let largest = counts.iter().filter_map(|sizes| sizes.get(&row.shard)).max();
-            *usage.entry(row.keyspace).or_default() += largest.copied().unwrap_or_default();
+            let largest = |shard: ShardId| counts.iter().filter_map(|sizes| sizes.get(&shard)).max().copied();
+            // The last count of the other nodes may be from before a split.
+            let inherited = || Some(largest(row.parent?)? / 2);
+            *usage.entry(row.keyspace).or_default() += largest(row.shard).or_else(inherited).unwrap_or_default();
         }
         Ok(usage)
     }

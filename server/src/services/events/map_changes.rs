@@ -79,6 +79,7 @@ fn ended_move(row: &OperatorRow) -> Option<EventRecord> {
     let to = match task {
         Task::Lead(node) => Some(*node),
         Task::Change { add, .. } => add.map(|(_, node)| node),
+        Task::Split { .. } => None,
     };
     let (kind, what) = match (&row.state, from, to) {
         (OperatorState::Running | OperatorState::Cancelling, ..) => return None,
