@@ -228,6 +228,7 @@ fn task_fields(task: Task) -> (&'static str, Option<NodeId>, Option<NodeId>) {
             (name, from, to)
         }
         Task::Lead(to) => ("lead", None, Some(to)),
+        Task::Split { .. } => ("split", None, None),
     }
 }
 
