@@ -62,6 +62,8 @@ mod proptests;
 mod scan;
 mod snapshot;
 mod split_point;
+#[cfg(test)]
+mod split_proptests;
 mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;

@@ -407,6 +407,7 @@ mod tests {
     use super::*;
     use crate::{
         command::ChangeImages,
+        cp_shard::suite::splits::plan,
         engine::{Engine, mem::MemEngine},
         mutate::raw_and_mutated,
     };
@@ -496,6 +497,22 @@ mod tests {
         assert_eq!(bounded_state().encode_replicated(), bytes);
     }
 
+    fn split_state() -> ShardState {
+        let sealed = Some(Arc::new(Sealed { plan: plan("k", 2), index: 6, last_seq: 7 }));
+        let rebuild = Some(Box::new(Rebuild { unindexed: Some("u".into()), uncounted_page: None }));
+        ShardState { cancelled_split: Some(OperatorId(1)), sealed, rebuild, ..ShardState::default() }
+    }
+
+    #[test]
+    fn split_golden_bytes() {
+        let bytes = crate::golden::golden(
+            "1 224 u64:0 u64:0 u64:0 u64:1 u64:0 u64:0 u128:0  u64:1  u64:2 text:k \
+             u64:2 u64:2 u64:1 u64:5 text:members  u64:3 u64:2 u64:1 u64:5 text:members  u64:6 u64:7  1 text:u 0",
+        );
+        assert_eq!(split_state().encode_replicated(), bytes);
+        assert_eq!(ShardState::of_record(bytes).unwrap(), split_state());
+    }
+
     #[test]
     fn format_1_golden_bytes() {
         let mut batch = Batch::new();
@@ -521,7 +538,8 @@ mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         let state = state();
         let applied = state.applied.encode();
-        let replicated = [&state, &recording_state(), &bounded_state()].map(ShardState::encode_replicated);
+        let replicated =
+            [&state, &recording_state(), &bounded_state(), &split_state()].map(ShardState::encode_replicated);
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&applied, input) {
                 if let Ok(read) = AppliedState::decode(bytes.clone()) {

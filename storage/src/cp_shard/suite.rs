@@ -7,6 +7,7 @@
 //!   ranges     shards of one keyspace                   orphans     leftovers of dropped shards
 //!   transactions   locks and decisions                  history     reads in the past, holds, floor, sweep
 //!   collections    pages, marks, their sweep            bounds      byte count, default time to live, eviction
+//!   splits         the seal, what children inherit, claims
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -26,6 +27,7 @@ mod orphans;
 mod ranges;
 mod requests;
 mod snapshots;
+pub(super) mod splits;
 mod transactions;
 mod writes;
 
@@ -49,7 +51,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 #[must_use]
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
-    let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
+    let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES, splits::CASES].concat();
     [&data, &lifecycle, history::CASES, holds::CASES, collections::CASES, bounds::CASES].concat()
 }
 

@@ -357,8 +357,9 @@ impl ReadPath {
     fn is_time_overdue(&self) -> bool {
         let state = self.core.store.shard.state();
         let now_ms = self.core.context.hlc.physical_ms();
-        state.next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms)
-            && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
+        // The child of a split does not know its next expiry until it has rebuilt the index.
+        let may_be_due = state.is_rebuilding() || state.next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        may_be_due && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
     }
 
     /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.

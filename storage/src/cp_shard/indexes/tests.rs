@@ -7,13 +7,14 @@ use crate::{
     bounds::BoundSettings,
     command::{Command, Operation, Outcome, Settings},
     cp_shard::{
-        CpShard, Row, ScanRange,
+        CpShard, Row, ScanRange, ShardSpec,
         suite::{
             Fixture, SPEC, TestReplica,
             collections::{commit_command, paged, small, step},
             delete,
             history::transfer,
             increment, put, put_ttl, settings,
+            splits::seal,
         },
     },
     engine::{Buffer, BufferOptions, ColumnFamily, Direction, Engine, KeyRange, mem::MemDisk},
@@ -375,4 +376,28 @@ fn index_key_golden_bytes() {
     let number = |number: u64| number.to_be_bytes();
     assert_eq!(keys::index_state_key(ShardId(2), 3), [&[16][..], &number(2), &number(3)].concat());
     assert_eq!(keys::index_key(ShardId(2), 3, 4, b"k"), [&[17][..], &number(2), &number(3), &number(4), b"k"].concat());
+}
+
+#[test]
+fn children_of_a_split_build_their_own_indexes() {
+    let mut fixture = BufferedFixture::default();
+    let mut replica = TestReplica::new(&mut fixture);
+    let build = |shard: &CpShard| {
+        shard.set_indexes(&[spec(1)], &indexing());
+        while shard.needs_index_build() {
+            shard.build_indexes(2).expect("the engine works");
+        }
+    };
+    let lookup = |shard: &CpShard| shard.lookup(&spec(1), &["a".into()], &ScanRange::default());
+    replica.write_ok(vec![put("k1", "a"), put("k7", "a")]);
+    build(&replica.shard);
+    replica.apply(vec![seal("k5", 20)]);
+    assert!(!replica.shard.needs_index_build() && lookup(&replica.shard).is_err());
+    assert_eq!(stored_rows(&*replica.engine, ColumnFamily::Meta, keys::meta_range(MetaKind::Index, SPEC.shard)), []);
+    for (shard, key) in [(20, "k1"), (21, "k7")] {
+        let child = CpShard::open(replica.engine.clone(), ShardSpec { shard: ShardId(shard), ..SPEC }).unwrap();
+        build(&child);
+        let rows = lookup(&child).unwrap().unwrap().next(100, 100).unwrap();
+        assert_eq!(rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), [key]);
+    }
 }

@@ -184,6 +184,23 @@ fn repeated_read_is_served_from_the_row_cache() {
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("2".into()), "a range delete clears the cache");
 }
 
+#[test]
+fn range_delete_in_another_column_evicts_only_the_edited_rows() {
+    let (engine, buffer) = engine_and_buffer();
+    let read = |key: &str| buffer.get(ColumnFamily::Data, key.as_bytes()).unwrap().unwrap();
+    for key in ["kept", "buffered", "edited"] {
+        engine.write(&put(key, "1")).unwrap();
+        assert_eq!(read(key), "1");
+    }
+    // Bypass the buffer to distinguish cached reads from engine reads.
+    engine.write(&put("kept", "2")).unwrap();
+    buffer.write(&put("buffered", "2")).unwrap();
+    let mut batch = put("edited", "2");
+    batch.delete_range(ColumnFamily::Meta, "a", "z");
+    buffer.write(&batch).unwrap();
+    assert_eq!(["kept", "buffered", "edited"].map(read), ["1", "2", "2"]);
+}
+
 /// A changelog at its retention limit is trimmed every second.
 #[test]
 fn changelog_trimming_does_not_clear_the_row_cache() {
