@@ -249,6 +249,7 @@ impl Field<Meta> for RowCachePolicy {
 /// `spec` sets an option and the upgrade is not finalized.
 pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
     let options = &spec.options;
+    super::plan::layout::check_version(map, &options.layout)?;
     let set = [
         ("columnar", options.columnar.is_some()),
         ("schema", options.schema.is_some()),

@@ -23,8 +23,8 @@ const DELIMITER_BYTES_MAX: usize = 16;
 /// Regions of one keyspace, at most.
 const REGIONS_MAX: usize = 64;
 
-/// The options after `spec` is applied to `before`, checked as far as that is possible without the keyspace.
-pub(super) fn merged(map: &ClusterMap, before: &LayoutOptions, spec: &LayoutSpec) -> Result<LayoutOptions, AdminError> {
+/// Refuses any layout option until the upgrade is finalized.
+pub(in crate::metadata) fn check_version(map: &ClusterMap, spec: &LayoutSpec) -> Result<(), AdminError> {
     let fields = [
         ("split", spec.split.is_some()),
         ("split_bytes", spec.split_bytes.is_some()),
@@ -35,6 +35,12 @@ pub(super) fn merged(map: &ClusterMap, before: &LayoutOptions, spec: &LayoutSpec
     if let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) {
         require_version(map, FEATURE_VERSION_MIN, field)?;
     }
+    Ok(())
+}
+
+/// The options after `spec` is applied to `before`, checked as far as that is possible without the keyspace.
+pub(super) fn merged(map: &ClusterMap, before: &LayoutOptions, spec: &LayoutSpec) -> Result<LayoutOptions, AdminError> {
+    check_version(map, spec)?;
     let mut layout = LayoutOptions {
         split: spec.split.unwrap_or(before.split),
         split_bytes: spec.split_bytes.unwrap_or(before.split_bytes),

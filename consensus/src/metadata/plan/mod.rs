@@ -15,7 +15,7 @@ mod history;
 mod index;
 mod keyspace_drop;
 pub mod keyspace_spec;
-mod layout;
+pub(super) mod layout;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
