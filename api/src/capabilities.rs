@@ -97,6 +97,8 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("indexes", Yes, Refused),
         Capability::of("hashes, sets, sorted sets and lists", Yes, Refused),
         Capability::of("bounds and a default time to live", Yes, Refused),
+        Capability::of("shard splits", Yes, Refused),
+        Capability::of("regions", Yes, Yes),
         Capability::of("merge rule lww", Refused, Default),
         Capability::of("merge rule siblings", Refused, Yes),
         Capability::of("merge rule counter", Refused, Yes),

@@ -34,7 +34,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
             fields.push(format!("{field} is {actual}, listed {listed}"));
         }
     };
-    let ranges: Vec<&PlacementRange> = map.shards_of(row.id).into_iter().map(|shard| &shard.range).collect();
+    let ranges = initial_ranges(map, row);
     compare("shard_by", spec.sharding.map(|sharding| sharding.to_string()), row.sharding.to_string());
     compare("shards", spec.shards.map(|shards| shards.to_string()), ranges.len().to_string());
     if spec.sharding == Some(Sharding::Range) && row.sharding == Sharding::Range {
@@ -61,6 +61,17 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields
+}
+
+/// The ranges that the keyspace was created with, in order. Splits are no drift.
+fn initial_ranges<'a>(map: &'a ClusterMap, row: &KeyspaceRow) -> Vec<&'a PlacementRange> {
+    let mut ranges = Vec::new();
+    for shard in map.shards_of(row.id) {
+        let root = map.ancestors_of(shard.shard).pop().and_then(|root| map.extent_of(root));
+        ranges.push(root.map_or(&shard.range, |(_, range)| range));
+    }
+    ranges.dedup();
+    ranges
 }
 
 /// Formats the value as in the configuration file.

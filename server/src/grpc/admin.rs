@@ -10,7 +10,7 @@ use crate::{
         ServerContext,
         admin::{
             AdminCall, bounds, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery,
-            repair, snapshots, upgrade,
+            repair, snapshots, splits, upgrade,
         },
         auth, backup,
         snapshot::point_read,
@@ -128,6 +128,15 @@ serve! {
         configure_bound(ConfigureBoundRequest) -> BoundSettings = bounds::configure;
         describe_bound(DescribeBoundRequest) -> BoundDescription = bounds::describe;
         list_bounds(ListBoundsRequest) -> ListBoundsReply = bounds::list;
+    }
+}
+
+serve! {
+    proto::splits_server::Splits {
+        split_shard(SplitShardRequest) -> SplitShardReply = splits::split;
+        create_placed(PlaceKeyspaceRequest) -> KeyspaceDescription = splits::create;
+        alter_placed(PlaceKeyspaceRequest) -> KeyspaceDescription = splits::alter;
+        list_placements(ListPlacementsRequest) -> ListPlacementsReply = splits::list;
     }
 }
 

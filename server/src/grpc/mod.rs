@@ -29,8 +29,8 @@ use kvorum_api::proto::{
     monitor_server::MonitorServer, query_server::QueryServer, recoveries_server::RecoveriesServer,
     restores_server::RestoresServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, sql_server::SqlServer, transaction_watch_server::TransactionWatchServer,
-    txn_server::TxnServer, watch_server::WatchServer,
+    snapshots_server::SnapshotsServer, splits_server::SplitsServer, sql_server::SqlServer,
+    transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -66,6 +66,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(HistoryServer::new(admin.clone()))
         .add_service(IndexesServer::new(admin.clone()))
         .add_service(BoundsServer::new(admin.clone()))
+        .add_service(SplitsServer::new(admin.clone()))
         .add_service(AuthServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(DropsServer::new(admin.clone()))

@@ -17,6 +17,9 @@ use std::sync::Arc;
 /// Maximum under-replicated shards listed individually.
 const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
 
+/// What stands for a key that the caller may not see.
+pub const HIDDEN_KEY: &[u8] = b"(hidden)";
+
 /// The named keyspaces; all if `names` is empty.
 pub fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
     table.keyspaces().filter(move |keyspace| names.is_empty() || names.contains(&keyspace.row.name))
@@ -40,7 +43,7 @@ pub fn hide_keys(keyspace: &mut proto::KeyspaceDescription) {
     let Some(spec) = keyspace.wish.as_mut().filter(|spec| !spec.split_at.is_empty()) else { return };
     let bounds = keyspace.shards.iter_mut().flat_map(|shard| [Some(&mut shard.start), shard.end.as_mut()]).flatten();
     for key in bounds.chain(&mut spec.split_at).filter(|key| !key.is_empty()) {
-        *key = bytes::Bytes::from_static(b"(hidden)");
+        *key = bytes::Bytes::from_static(HIDDEN_KEY);
     }
 }
 
@@ -85,7 +88,12 @@ pub fn merge_name(row: &KeyspaceRow) -> String {
 }
 
 fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
-    let row = &route.row;
+    proto::ShardDescription { leader: route.leader().map(|node| node.0), ..shard_row(&route.row) }
+}
+
+/// A shard as the map has it, without its current leader.
+#[must_use]
+pub fn shard_row(row: &ShardRow) -> proto::ShardDescription {
     proto::ShardDescription {
         id: row.shard.0,
         start: row.range.start.clone(),
@@ -102,7 +110,7 @@ fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
         .to_owned(),
         replicas: row.replicas.iter().map(shard_replica).collect(),
         leader_wish: row.preferred_leader.0,
-        leader: route.leader().map(|node| node.0),
+        leader: None,
     }
 }
 

@@ -10,6 +10,7 @@ const CATEGORIES = new Map([
   ["node", "Nodes"],
   ["leader", "Leaders"],
   ["move", "Moves"],
+  ["split", "Splits"],
   ["keyspace", "Keyspaces"],
   ["backup", "Backups"],
   ["restore", "Restores"],
@@ -20,6 +21,7 @@ const CATEGORIES = new Map([
 const TONES = {
   node_down: "bad",
   move_failed: "bad",
+  split_failed: "bad",
   recovery_done: "bad",
   node_draining: "warn",
   node_removing: "warn",

@@ -74,14 +74,25 @@ async fn change_with_options(
     command: fn(String, KeyspaceSpec) -> MetadataCommand,
 ) -> Result<proto::KeyspaceDescription, Error> {
     call.authorize(&request, &request.name).await?;
-    let existing = call.frontend().router.table().keyspace(&request.name).map(|it| it.row.merge).ok();
-    let spec = parsed(request.spec, request.options, existing)?;
+    let spec = parsed_for(call, &request.name, request.spec, request.options)?;
+    Ok(call.change_keyspace(command(request.name, spec)).await?)
+}
+
+/// As [`parsed`], checked against the keyspace `name` if it exists.
+pub(super) fn parsed_for(
+    call: &AdminCall,
+    name: &str,
+    spec: Option<proto::KeyspaceSpec>,
+    options: Option<proto::KeyspaceOptions>,
+) -> Result<KeyspaceSpec, Error> {
+    let existing = call.frontend().router.table().keyspace(name).map(|it| it.row.merge).ok();
+    let spec = parsed(spec, options, existing)?;
     if let Some(schema) = &spec.options.schema
-        && let Some(row) = call.frontend().node.map().keyspace(&request.name)
+        && let Some(row) = call.frontend().node.map().keyspace(name)
     {
         indexes::check_schema(schema, &row.options.indexes)?;
     }
-    Ok(call.change_keyspace(command(request.name, spec)).await?)
+    Ok(spec)
 }
 
 /// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered.

@@ -27,6 +27,7 @@ mod operator;
 pub mod recovery;
 pub mod repair;
 pub mod snapshots;
+pub mod splits;
 pub mod upgrade;
 
 use super::{context::ServerContext, describe};
@@ -73,13 +74,18 @@ impl AdminCall {
         frontend.check_running()?;
         let deadline = self.deadline();
         let reply = frontend.node.change_metadata(command, deadline.shard_timeout).await?;
-        let Some(table) = self.table_once(deadline, |map| map.revision >= reply.revision).await else {
-            let revision = reply.revision;
+        let table = self.table_with(reply.revision, deadline).await?;
+        Ok((reply, table))
+    }
+
+    /// The routing table, once it includes the committed change with this revision.
+    async fn table_with(&self, revision: u64, deadline: Deadline) -> Result<Arc<RoutingTable>, AdminError> {
+        let Some(table) = self.table_once(deadline, |map| map.revision >= revision).await else {
             let why =
                 format!("the change was committed (revision {revision}), but this node's map does not have it yet");
             return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
         };
-        Ok((reply, table))
+        Ok(table)
     }
 
     /// The routing table, once the local map has a change; `None` if the deadline passes first.

@@ -1,4 +1,4 @@
-//! Admin API for operators (replica and leader moves): converts requests to metadata commands, and operators and dry
+//! Admin API for operators (moves and splits): converts requests to metadata commands, and operators and dry
 //! runs to protobuf.
 //!
 //! An operator's state comes from the cluster map; what it is waiting for is known only on its shard's leader.
@@ -15,7 +15,7 @@ use kvorum_consensus::metadata::{
 use std::collections::BTreeMap;
 
 /// The recorded cause of an operator requested by a user.
-const USER_CAUSE: &str = "asked for";
+pub const USER_CAUSE: &str = "asked for";
 
 /// Operator state names accepted in requests.
 const STATES: [&str; 5] = ["running", "cancelling", "done", "cancelled", "failed"];
@@ -33,7 +33,10 @@ pub fn operators(
         let problem = format!("{:?}: use one of {}", request.state, STATES.join(", "));
         return Err(AdminError::Invalid { field: "state", problem });
     }
-    if let Some(shard) = request.shard.map(ShardId).filter(|shard| !shard_exists(table, *shard)) {
+    if let Some(shard) = request.shard.map(ShardId)
+        && !shard_exists(table, shard)
+        && !table.map.was_split(shard)
+    {
         return Err(unknown_shard(table, shard));
     }
     for id in &request.ids {
@@ -161,18 +164,21 @@ fn user_operator(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
     MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: USER_CAUSE.to_owned() }
 }
 
-/// Picks the live member, other than the current leader, that is the preferred leader of the fewest shards.
+/// Picks the live member, other than the current leader, that is the preferred leader of the fewest shards. One in
+/// the keyspace's leader zone comes first.
 fn best_transferee(frontend: &Frontend, table: &RoutingTable, shard: ShardId) -> Result<NodeId, AdminError> {
     let preferred = table.map.shards.get(&shard).map(|row| row.preferred_leader);
     let leader = frontend.node.replicator(shard).and_then(|replica| replica.status().leader).or(preferred);
     let mut leader_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for row in table.map.shards.values() {
+    for row in table.map.serving_shards() {
         *leader_counts.entry(row.preferred_leader).or_default() += 1;
     }
     let members = table.map.replicas_of(shard).iter().filter(|replica| replica.state == ReplicaState::Member);
     let others = members.map(|replica| replica.node).filter(|node| Some(*node) != leader);
     let candidates = others.filter(|node| *node == frontend.id || frontend.node.liveness().is_alive(*node));
-    candidates.min_by_key(|node| (leader_counts.get(node).copied().unwrap_or(0), *node)).ok_or_else(|| {
+    let rank =
+        |node: &NodeId| (!table.map.may_lead(shard, *node), leader_counts.get(node).copied().unwrap_or(0), *node);
+    candidates.min_by_key(rank).ok_or_else(|| {
         let holders: Vec<String> = table.map.replicas_of(shard).iter().map(|row| row.node.to_string()).collect();
         let problem = format!(
             "shard {shard} has no other live replica to lead it (it is on nodes {}): start one, or move a replica to \
@@ -211,7 +217,11 @@ fn unknown_operator(table: &RoutingTable, id: u64) -> AdminError {
 pub fn keyspace_of(table: &RoutingTable, shard: ShardId) -> String {
     match shard {
         METADATA_SHARD => METADATA_NAME.to_owned(),
-        shard => table.keyspace_of(shard).map_or_else(String::new, |row| row.label()),
+        // The operator of a split can outlive its shard's row.
+        shard => {
+            let row = table.map.extent_of(shard).and_then(|(keyspace, _)| table.map.keyspaces.get(&keyspace));
+            row.map_or_else(String::new, |row| row.label())
+        }
     }
 }
 

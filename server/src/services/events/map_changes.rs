@@ -6,12 +6,14 @@
 use super::{of_shard, record};
 use crate::text::images_name;
 use kvorum_api::{
-    Mode,
+    Mode, ShardId,
     proto::EventRecord,
     text::{self, named},
 };
 use kvorum_client::doctor::is_restore_checkpoint;
-use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, NodeState, OperatorRow, OperatorState, Task};
+use kvorum_consensus::metadata::{
+    ClusterMap, KeyspaceRow, NodeState, OperatorRow, OperatorState, Origin, SplitMode, Task,
+};
 
 /// The events from `before` to `after`. If `before` is not bootstrapped, only those whose time the map holds.
 pub fn between(before: &ClusterMap, after: &ClusterMap, now_ms: u64) -> Vec<EventRecord> {
@@ -61,7 +63,7 @@ fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
     }
     for (id, row) in &after.operators {
         if before.operators.get(id).is_none_or(OperatorRow::is_open) {
-            records.extend(ended_move(row).map(|record| of_shard(record, after, row.shard)));
+            records.extend(ended_operator(row).map(|record| of_shard(record, after, row.shard)));
         }
     }
     for (id, row) in after.recoveries.iter().filter(|(id, _)| !before.recoveries.contains_key(*id)) {
@@ -73,13 +75,13 @@ fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
     records
 }
 
-fn ended_move(row: &OperatorRow) -> Option<EventRecord> {
+fn ended_operator(row: &OperatorRow) -> Option<EventRecord> {
     let OperatorRow { task, origin, .. } = row;
     let from = task.removed().map(|(_, node)| node);
     let to = match task {
         Task::Lead(node) => Some(*node),
         Task::Change { add, .. } => add.map(|(_, node)| node),
-        Task::Split { .. } => None,
+        Task::Split { children } => return ended_split(row, *children),
     };
     let (kind, what) = match (&row.state, from, to) {
         (OperatorState::Running | OperatorState::Cancelling, ..) => return None,
@@ -96,6 +98,18 @@ fn ended_move(row: &OperatorRow) -> Option<EventRecord> {
     let nodes = [from, to].into_iter().flatten().map(|node| node.0).collect();
     let ended = record(format!("operator/{}/{}", row.id, row.created_ms), kind, format!("{what} ({origin}) in"));
     Some(EventRecord { time_ms: row.ended_ms, nodes, ..ended })
+}
+
+fn ended_split(row: &OperatorRow, [low, high]: [ShardId; 2]) -> Option<EventRecord> {
+    let split = if row.origin == Origin::User { "a requested split" } else { "an automatic split" };
+    let (kind, text) = match row.state {
+        OperatorState::Running | OperatorState::Cancelling => return None,
+        OperatorState::Done => ("split_done", format!("{split} made shards {low} and {high} of")),
+        OperatorState::Cancelled => ("split_cancelled", format!("{split} was cancelled in")),
+        OperatorState::Failed(_) => ("split_failed", format!("{split} failed in")),
+    };
+    let ended = record(format!("operator/{}/{}", row.id, row.created_ms), kind, text);
+    Some(EventRecord { time_ms: row.ended_ms, ..ended })
 }
 
 fn node_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
@@ -172,9 +186,17 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> [String; 10] {
+fn settings(row: &KeyspaceRow) -> [String; 14] {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
+    let layout = &options.layout;
+    let or_off = |text: String| if text.is_empty() { "off".to_owned() } else { text };
+    // Prefixes are user data, which those who monitor the cluster may not see.
+    let regions: Vec<String> = layout.regions.iter().map(ToString::to_string).collect();
+    let split = match layout.split {
+        SplitMode::Auto => format!("split auto at {}", text::size(layout.split_bytes_limit())),
+        mode => format!("split {mode}"),
+    };
     let has_changelog = row.mode == Mode::Cp || options.ap_changelog;
     [
         format!("replicas {}", row.replicas),
@@ -187,5 +209,13 @@ fn settings(row: &KeyspaceRow) -> [String; 10] {
         format!("schema with checksum {:08x}", crc32fast::hash(options.schema.as_bytes())),
         format!("row-cache {}", options.row_cache),
         format!("protection {}", state(options.drop.is_protected)),
+        split,
+        format!("keep-together {}", or_off(layout.keep_together.escape_ascii().to_string())),
+        format!(
+            "{} with checksum {:08x}",
+            text::plural(regions.len(), "region"),
+            crc32fast::hash(regions.concat().as_bytes())
+        ),
+        format!("leader-zone {}", or_off(layout.leader_zone.clone())),
     ]
 }

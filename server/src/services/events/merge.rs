@@ -12,7 +12,8 @@ use std::{
 };
 
 /// The first word of each kind of event.
-pub const CATEGORIES: [&str; 8] = ["node", "leader", "move", "keyspace", "backup", "restore", "upgrade", "recovery"];
+pub const CATEGORIES: [&str; 9] =
+    ["node", "leader", "move", "split", "keyspace", "backup", "restore", "upgrade", "recovery"];
 
 /// Records of each category, so that thousands of elections do not push out the failure that caused them.
 const RECORDS_MAX: usize = 1_000;

@@ -142,7 +142,7 @@ fn record(key: String, kind: &str, text: String) -> EventRecord {
 
 /// Makes a shard the subject of a record.
 fn of_shard(record: EventRecord, map: &ClusterMap, shard: ShardId) -> EventRecord {
-    let keyspace = map.shards.get(&shard).and_then(|row| map.keyspaces.get(&row.keyspace));
+    let keyspace = map.extent_of(shard).and_then(|(keyspace, _)| map.keyspaces.get(&keyspace));
     match keyspace {
         Some(row) => EventRecord { subject: format!("{}/{shard}", row.name), keyspace: row.name.clone(), ..record },
         None if shard == METADATA_SHARD => EventRecord { subject: format!("{shard} {METADATA_NAME}"), ..record },

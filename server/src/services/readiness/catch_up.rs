@@ -14,7 +14,7 @@ use kvorum_api::{Mode, NodeId, ShardId, VersionVector};
 use kvorum_consensus::{
     Replicator as _,
     ap::ApReplica,
-    metadata::{ClusterMap, METADATA_SHARD, ReplicaRow},
+    metadata::{ClusterMap, METADATA_SHARD, ReplicaRow, ShardStage},
     net::{handshake::majority, liveness::SILENCE_MAX},
     replicator::Role,
 };
@@ -117,7 +117,9 @@ impl CatchUp {
     /// Taken from the map in each round, because a newer map may place other replicas here.
     fn open_subjects(&self, map: &ClusterMap) -> Vec<Subject> {
         let mut subjects = vec![Subject::Map];
-        for shard in std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied()) {
+        // The children of a split have no replicas until their parent is sealed.
+        let started = map.shards.values().filter(|row| row.stage != ShardStage::Pending);
+        for shard in std::iter::once(METADATA_SHARD).chain(started.map(|row| row.shard)) {
             let is_local = members(map, shard).iter().any(|row| row.node == self.frontend.id);
             if is_local && map.drop_of(shard).is_none() {
                 subjects.push(Subject::Shard(shard));

@@ -15,7 +15,8 @@ use tonic_reflection::pb::v1::{
 };
 
 /// What any user may call. The replies name only keyspaces that it has a grant on.
-const FOR_ANY_USER: [&str; 9] = [
+const FOR_ANY_USER: [&str; 10] = [
+    "Splits/ListPlacements",
     "Bounds/ListBounds",
     "Kv/Handshake",
     "Admin/ListKeyspaces",
@@ -92,6 +93,8 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "History/DescribeHistory",
     "Bounds/ConfigureBound",
     "Bounds/DescribeBound",
+    "Splits/CreatePlaced",
+    "Splits/AlterPlaced",
     "Admin/CreateKeyspace",
     "Admin/AlterKeyspace",
     "Admin/DropKeyspace",

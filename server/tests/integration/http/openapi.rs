@@ -21,6 +21,10 @@ include-operation-id = "BoundsConfigureBound"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]
+include-operation-id = "SplitsAlterPlaced"
+parameters = { "path.keyspace" = "spare" }
+
+[[operations]]
 include-operation-id = "WatchWatch"
 parameters = { "query.timeout" = "5ms" }
 "#;

@@ -1,0 +1,202 @@
+//! The admin API for shard splits, and for the settings that place a keyspace's shards and leaders.
+
+use super::{AdminCall, keyspaces, operator};
+use crate::{
+    error::Error,
+    frontend::{Deadline, Frontend},
+    services::{describe, snapshot::moment::refresh_map},
+};
+use bytes::Bytes;
+use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, proto};
+use kvorum_consensus::metadata::{
+    ClusterMap, KeyspaceRow, KeyspaceSpec, LayoutSpec, MetadataCommand, Origin, Region, SplitMode, SplitRequest, Task,
+    check_split,
+};
+use std::collections::BTreeSet;
+
+/// Returns once the split is planned. Its operator carries it out.
+pub async fn split(call: &AdminCall, request: proto::SplitShardRequest) -> Result<proto::SplitShardReply, Error> {
+    call.authorize(&request, "").await?;
+    let frontend = call.frontend();
+    frontend.check_running()?;
+    let deadline = call.deadline();
+    refresh_map(frontend, deadline.time_left()).await;
+    let shard = ShardId(request.shard);
+    let point = Box::pin(find_point(frontend, shard, request.at, deadline)).await?;
+    let keyspace = operator::keyspace_of(&frontend.router.table(), shard);
+    let mut reply = proto::SplitShardReply { keyspace, point: point.clone(), ..Default::default() };
+    if request.dry_run {
+        return Ok(reply);
+    }
+    let cause = operator::USER_CAUSE.to_owned();
+    let split = SplitRequest { shard, at: Some(point), origin: Origin::User, cause };
+    let planned = Box::pin(frontend.node.metadata().split_shard(split, deadline.time_left())).await?;
+    let table = call.table_with(planned.revision, deadline).await?;
+    let Some(row) = planned.operator.and_then(|id| table.map.operators.get(&id)) else {
+        let why = "the split was planned, but its operator is no longer listed: see `kvctl shard list`".to_owned();
+        return Err(AdminError::Unavailable { why, effect: Effect::Unknown }.into());
+    };
+    reply.operator = Some(operator::operator(frontend, &table, row));
+    if let Task::Split { children } = row.task {
+        let rows = children.iter().filter_map(|child| table.map.shards.get(child));
+        reply.children = rows.map(describe::shard_row).collect();
+    }
+    Ok(reply)
+}
+
+/// The placement key at which the shard can be split: that of `key`, or else its middle.
+///
+/// The metadata leader checks the split too, but one of an older build could not even decode the command.
+async fn find_point(
+    frontend: &Frontend,
+    shard: ShardId,
+    key: Option<Bytes>,
+    deadline: Deadline,
+) -> Result<Bytes, AdminError> {
+    let map = frontend.node.map();
+    let lost: BTreeSet<NodeId> =
+        map.nodes.keys().copied().filter(|node| frontend.node.liveness().is_lost(*node)).collect();
+    let keyspace = map.shards.get(&shard).and_then(|row| map.keyspaces.get(&row.keyspace));
+    let sharding = keyspace.map_or(Sharding::Range, |row| row.sharding);
+    if let Some(key) = key {
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+            let problem = format!(
+                "a key has 1 to {KEY_BYTES_MAX} bytes, and this has {}: leave it out for the middle",
+                key.len()
+            );
+            return Err(AdminError::Invalid { field: "at", problem });
+        }
+        return check_split(&map, shard, Some(&sharding.placement_key(&key)), &lost);
+    }
+    match check_split(&map, shard, None, &lost) {
+        // Only the key is missing, and only a replica knows the middle of a range.
+        Err(AdminError::Invalid { field: "at", .. }) if sharding == Sharding::Range => {
+            let middle = frontend.node.load().split_point(shard, deadline.time_left()).await?;
+            check_split(&map, shard, Some(&middle), &lost)
+        }
+        checked => checked,
+    }
+}
+
+pub async fn create(
+    call: &AdminCall,
+    request: proto::PlaceKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    change(call, request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await
+}
+
+pub async fn alter(
+    call: &AdminCall,
+    request: proto::PlaceKeyspaceRequest,
+) -> Result<proto::KeyspaceDescription, Error> {
+    change(call, request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await
+}
+
+async fn change(
+    call: &AdminCall,
+    request: proto::PlaceKeyspaceRequest,
+    command: fn(String, KeyspaceSpec) -> MetadataCommand,
+) -> Result<proto::KeyspaceDescription, Error> {
+    call.authorize(&request, &request.name).await?;
+    let mut spec = keyspaces::parsed_for(call, &request.name, request.spec, request.options)?;
+    spec.options.layout = layout_spec(request.placement.unwrap_or_default())?;
+    Ok(call.change_keyspace(command(request.name, spec)).await?)
+}
+
+/// Parses placement options. Whether they suit the keyspace and the cluster is checked by the metadata service.
+///
+/// # Errors
+/// An unknown split mode, or regions that are both given and cleared.
+pub fn layout_spec(options: proto::PlacementOptions) -> Result<LayoutSpec, AdminError> {
+    if options.clear_regions && !options.regions.is_empty() {
+        let problem = "is given together with regions, which replace the others anyway: keep one".to_owned();
+        return Err(AdminError::Invalid { field: "clear_regions", problem });
+    }
+    let has_regions = options.clear_regions || !options.regions.is_empty();
+    let regions = options.regions.into_iter().map(|region| Region { prefix: region.prefix, zones: region.zones });
+    Ok(LayoutSpec {
+        split: options.split.as_deref().map(split_mode).transpose()?,
+        split_bytes: options.split_bytes,
+        keep_together: options.keep_together,
+        regions: if has_regions { Some(regions.collect()) } else { None },
+        leader_zone: options.leader_zone,
+    })
+}
+
+fn split_mode(name: &str) -> Result<SplitMode, AdminError> {
+    SplitMode::parse(name).ok_or_else(|| {
+        let shown: String = name.chars().take(64).collect();
+        AdminError::Invalid { field: "split", problem: format!("{shown:?} is unknown: use auto, manual or off") }
+    })
+}
+
+pub async fn list(
+    call: &AdminCall,
+    request: proto::ListPlacementsRequest,
+) -> Result<proto::ListPlacementsReply, Error> {
+    let frontend = call.frontend();
+    let authorizer = call.caller.authorizer()?;
+    let name = &request.keyspace;
+    if !name.is_empty() {
+        if !authorizer.lists(name) {
+            authorizer.require_visible(name)?;
+        }
+        frontend.keyspace(name).await?;
+    }
+    let table = frontend.router.table();
+    let mut keyspaces = Vec::new();
+    for keyspace in table.keyspaces() {
+        let row = &keyspace.row;
+        if (name.is_empty() || *name == row.name) && authorizer.lists(&row.name) {
+            let mut placement = placement(&table.map, row);
+            if row.sharding == Sharding::Range && !authorizer.sees(&row.name) {
+                hide_keys(&mut placement);
+            }
+            keyspaces.push(placement);
+        }
+    }
+    Ok(proto::ListPlacementsReply { keyspaces })
+}
+
+fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
+    let layout = &row.options.layout;
+    let mut placement = proto::KeyspacePlacement {
+        keyspace: row.name.clone(),
+        split: layout.split.to_string(),
+        split_bytes: layout.split_bytes_limit(),
+        keep_together: layout.keep_together.clone(),
+        leader_zone: layout.leader_zone.clone(),
+        ..Default::default()
+    };
+    for region in &layout.regions {
+        placement.regions.push(proto::Region { prefix: region.prefix.clone(), zones: region.zones.clone() });
+    }
+    for replica in map.misplaced_replicas(row.id) {
+        placement.misplaced.push(proto::MisplacedReplica {
+            shard: replica.shard.0,
+            node: replica.node.0,
+            zone: replica.zone,
+            allowed_zones: replica.region.zones,
+        });
+    }
+    let inactive = map.shards.values().filter(|shard| shard.keyspace == row.id && !shard.is_serving());
+    placement.inactive_shards = inactive.map(describe::shard_row).collect();
+    placement.splits = map.splits.values().filter(|split| split.keyspace == row.id).count() as u64;
+    placement
+}
+
+/// The bounds of range shards are keys, and so are the prefixes of regions.
+fn hide_keys(placement: &mut proto::KeyspacePlacement) {
+    let hidden = Bytes::from_static(describe::HIDDEN_KEY);
+    for region in &mut placement.regions {
+        region.prefix = hidden.clone();
+    }
+    for shard in &mut placement.inactive_shards {
+        if !shard.start.is_empty() {
+            shard.start = hidden.clone();
+        }
+        if shard.end.is_some() {
+            shard.end = Some(hidden.clone());
+        }
+    }
+}
