@@ -90,6 +90,9 @@ impl<'a> ShardStatuses<'a> {
     /// Describes how a shard's reported state differs from the desired one. Empty if nothing is known to differ.
     pub fn differences(&self, keyspace: &KeyspaceDescription, shard: &ShardDescription) -> Vec<String> {
         let mut differences = Vec::new();
+        if is_inactive(shard) {
+            return differences;
+        }
         if shard.state != "ready" {
             differences.push(format!("is {}", shard.state));
         }
@@ -114,6 +117,11 @@ impl<'a> ShardStatuses<'a> {
         }
         differences
     }
+}
+
+/// Whether the shard serves no key, because it was split or is the child of a running split.
+pub fn is_inactive(shard: &ShardDescription) -> bool {
+    ["pending", "retired"].contains(&shard.state.as_str())
 }
 
 fn differences_of(

@@ -29,7 +29,7 @@ pub struct ClusterStatus {
 #[derive(Debug, Args)]
 pub struct ClusterEvents {
     /// Only events of this category
-    #[arg(long, value_parser = ["node", "leader", "move", "keyspace", "backup", "restore", "upgrade", "recovery"])]
+    #[arg(long, value_parser = ["node", "leader", "move", "split", "keyspace", "backup", "restore", "upgrade", "recovery"])]
     pub category: Option<String>,
     /// Only events about this node
     #[arg(long, value_name = "ID", value_parser = parse::node)]

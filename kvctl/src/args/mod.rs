@@ -35,7 +35,7 @@ use kvorum_client::{ReadLevel, RequestId, Security};
 pub use moment::Moment;
 pub use operator::{
     Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList,
-    PurgeKeyspace, Shard, ShardName, Transfer, UndropKeyspace, Workers,
+    PurgeKeyspace, Shard, ShardName, SplitShard, Transfer, UndropKeyspace, Workers,
 };
 pub use reading::Reading;
 pub use recover::{Execute, Recover};
@@ -84,7 +84,7 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
     /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply, keyspace
-    /// create and snapshot create: 30s; aggregate: as long as the nodes work on it]
+    /// create, shard split and snapshot create: 30s; aggregate: as long as the nodes work on it]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
@@ -192,10 +192,10 @@ pub enum Command {
     /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
-    /// List and move shards, and transfer leaders
+    /// List, split and move shards, and transfer leaders
     #[command(subcommand)]
     Shard(Shard),
-    /// List and cancel operators: replica moves and leader transfers
+    /// List and cancel operators: splits, replica moves and leader transfers
     #[command(subcommand)]
     Operator(Operator),
     /// Recover from the permanent loss of a majority of nodes (may lose data)
@@ -266,7 +266,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Backup(Backup::List(_) | Backup::Verify(_)) => {
             &["level", "request_id", "keyspace", "endpoints", "session", "transport"]
         }
-        Command::Shard(Shard::List)
+        Command::Shard(Shard::List { .. })
         | Command::History(_)
         | Command::Snapshot(SnapshotCommand::Create { .. } | SnapshotCommand::List(_))
         | Command::Backup(Backup::Create(_) | Backup::Restore(_))
@@ -294,7 +294,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Operator(_)
         | Command::Recover(_)
         | Command::Repair(_)
-        | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::TransferLeader(_))
+        | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::Split(_) | Shard::TransferLeader(_))
         | Command::Workers(_) => &["level", "request_id", "keyspace", "session", "transport"],
         Command::Aggregate(Aggregate { from: Some(_), .. }) | Command::Correlate(Correlate { from: Some(_), .. }) => {
             UNUSED_BY_FILES
@@ -494,6 +494,9 @@ mod tests {
             "kvctl node status 2",
             "kvctl shard list -k orders",
             "kvctl shard list --keyspace orders",
+            "kvctl shard list --all",
+            "kvctl shard split orders/5 --at m --wait=5m",
+            "kvctl shard split 5 --dry-run",
             "kvctl shard transfer-leader 5 --to 2",
             "kvctl shard transfer-leader orders/5 --no-wait",
             "kvctl shard move orders/5 --from 2 --to 4 --wait",

@@ -64,6 +64,8 @@ pub struct KeyspaceFlags {
     pub history: crate::commands::keyspace::history::HistoryFlags,
     #[command(flatten)]
     pub bound: crate::commands::keyspace::bound::BoundFlags,
+    #[command(flatten)]
+    pub placement: crate::commands::keyspace::placement::PlacementFlags,
 }
 
 #[derive(Debug, Args)]
@@ -240,7 +242,11 @@ pub struct OperatorList {
 #[derive(Debug, Subcommand)]
 pub enum Shard {
     /// List the shards of all keyspaces, or of the one given with -k
-    List,
+    List {
+        /// Include the shards that serve no key: those that were split, and the children of a running split
+        #[arg(long)]
+        all: bool,
+    },
     /// Show a shard's range and the state of each replica
     Describe {
         #[arg(value_name = "SHARD", value_parser = parse::shard)]
@@ -250,6 +256,8 @@ pub enum Shard {
     Move(MoveReplica),
     /// Transfer a shard's leadership to another replica
     TransferLeader(Transfer),
+    /// Split a cp shard into two on the same nodes, and wait for them
+    Split(SplitShard),
 }
 
 /// A shard id, optionally qualified by its keyspace.
@@ -309,6 +317,32 @@ pub struct Transfer {
     pub no_wait: bool,
     /// Check whether the transfer is possible without changing anything
     #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SplitShard {
+    #[arg(value_name = "SHARD", value_parser = shard_name)]
+    pub shard: ShardName,
+    /// The first key of the second child; with hash sharding, the key whose hash begins it [default: the middle]
+    #[arg(long, value_name = "KEY")]
+    pub at: Option<OsString>,
+    /// Wait until both children are ready, at most TIME
+    #[arg(
+        long,
+        value_name = "TIME",
+        num_args = 0..=1,
+        require_equals = true,
+        default_value = "2m",
+        default_missing_value = "2m",
+        value_parser = parse::duration
+    )]
+    pub wait: Duration,
+    /// Do not wait
+    #[arg(long, conflicts_with = "wait")]
+    pub no_wait: bool,
+    /// Show where it would be split without changing anything
+    #[arg(long, conflicts_with_all = ["wait", "no_wait"])]
     pub dry_run: bool,
 }
 

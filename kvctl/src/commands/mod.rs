@@ -29,6 +29,7 @@ pub(crate) mod repair;
 pub(crate) mod scan;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
+mod split;
 pub(crate) mod top;
 pub(crate) mod txn;
 pub mod watch;

@@ -1,11 +1,11 @@
-//! `kvctl shard`: list and describe shards, move replicas and transfer leaders.
+//! `kvctl shard`: list, describe and split shards, move replicas and transfer leaders.
 
 use super::{
     keyspace::{find, keyspace_json, range_text, shards_table},
     operator::{self, operator_json, operator_line},
 };
 use crate::{
-    TIMEOUT_DEFAULT,
+    TIMEOUT_DEFAULT, TIMEOUT_LONG,
     args::{Globals, MoveReplica, OutputFormat, Shard, ShardName, Transfer, parse},
     client,
     exit::NotFound,
@@ -35,18 +35,37 @@ pub async fn run(
 ) -> anyhow::Result<ExitCode> {
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     match command {
-        Shard::List => {
-            let keyspaces = if is_keyspace_given {
+        Shard::List { all } => {
+            let mut keyspaces = if is_keyspace_given {
                 vec![find(&admin, &globals.keyspace).await?]
             } else {
                 admin.keyspaces(&[]).await?
             };
+            if all {
+                add_inactive_shards(&admin, &mut keyspaces).await?;
+            }
             list(&admin, output, &keyspaces).await
         }
         Shard::Describe { id } => describe(&admin, output, id).await,
         Shard::Move(args) => move_replica(&admin, output, args).await,
         Shard::TransferLeader(transfer) => transfer_leader(&admin, output, transfer).await,
+        Shard::Split(args) => {
+            let admin = admin.with_timeout(globals.timeout.unwrap_or(TIMEOUT_LONG));
+            Box::pin(super::split::run(&admin, output, args)).await
+        }
     }
+}
+
+/// Adds each keyspace's pending and retired shards after those that serve.
+async fn add_inactive_shards(admin: &Admin, keyspaces: &mut [KeyspaceDescription]) -> anyhow::Result<()> {
+    let mut placements = admin.placements().await?;
+    for keyspace in keyspaces {
+        let mut inactive = placements.remove(&keyspace.name).unwrap_or_default().inactive_shards;
+        // A split may have ended between the two lookups.
+        inactive.retain(|shard| keyspace.shards.iter().all(|listed| listed.id != shard.id));
+        keyspace.shards.append(&mut inactive);
+    }
+    Ok(())
 }
 
 async fn list(admin: &Admin, output: &Output, keyspaces: &[KeyspaceDescription]) -> anyhow::Result<ExitCode> {
@@ -63,7 +82,7 @@ async fn list(admin: &Admin, output: &Output, keyspaces: &[KeyspaceDescription])
 }
 
 /// A keyspace's shards as JSON, each with the keyspace's name.
-fn shards_json(keyspace: &KeyspaceDescription, statuses: &ShardStatuses<'_>) -> Vec<Value> {
+pub fn shards_json(keyspace: &KeyspaceDescription, statuses: &ShardStatuses<'_>) -> Vec<Value> {
     let mut document = keyspace_json(keyspace, Some(statuses));
     let mut shards = document["shards"].as_array_mut().map(std::mem::take).unwrap_or_default();
     for shard in &mut shards {
@@ -74,6 +93,7 @@ fn shards_json(keyspace: &KeyspaceDescription, statuses: &ShardStatuses<'_>) -> 
 
 async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<ExitCode> {
     let mut keyspaces = admin.keyspaces(&[]).await?;
+    add_inactive_shards(admin, &mut keyspaces).await?;
     for keyspace in &mut keyspaces {
         keyspace.shards.retain(|shard| shard.id == id);
     }
@@ -152,10 +172,13 @@ fn replicas(shard: &ShardDescription, statuses: &ShardStatuses<'_>) -> String {
 }
 
 /// Resolves a shard name. If it includes a keyspace, the shard must belong to it.
-async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
+pub async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
     if let Some(keyspace) = &name.keyspace {
         let found = find(admin, keyspace).await?;
-        if !found.shards.iter().any(|shard| shard.id == name.id) {
+        let is_named = |shard: &ShardDescription| shard.id == name.id;
+        if !found.shards.iter().any(is_named)
+            && !admin.placement(keyspace).await?.unwrap_or_default().inactive_shards.iter().any(is_named)
+        {
             let named = found.shards.iter().take(SHARDS_NAMED_MAX);
             let of: Vec<String> = named.map(|shard| shard.id.to_string()).collect();
             let more = if found.shards.len() > of.len() { ", …" } else { "" };

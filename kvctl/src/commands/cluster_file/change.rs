@@ -179,12 +179,14 @@ impl Change {
         let auth = client.auth();
         let reply = match &self.action {
             Action::CreateKeyspace(settings, _) => {
-                let created = admin.create_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+                let Settings { spec, options, placement, .. } = Settings::clone(settings);
+                let created = admin.create_keyspace_placed(name, spec, options, placement).await?;
                 aftermath.created.insert(name.clone(), created);
                 return Ok(());
             }
             Action::AlterKeyspace(settings, _) => {
-                admin.alter_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+                let Settings { spec, options, placement, .. } = Settings::clone(settings);
+                admin.alter_keyspace_placed(name, spec, options, placement).await?;
                 return Ok(());
             }
             Action::ConfigureHistory(options, _) => {

@@ -225,6 +225,7 @@ impl Reader {
     fn setting(&mut self, key: &str, node: &Node) -> Option<Vec<Vec<u8>>> {
         let text = match (settings::kind(key), &node.content) {
             (Kind::List, _) => return Some(items(node).iter().filter_map(|item| self.key(key, item)).collect()),
+            _ if key == "keep-together" => return Some(vec![self.key(key, node)?]),
             (Kind::Boolean, _) => self.parsed(key, node, boolean)?.to_string(),
             (_, Content::Text(text)) if key == "schema" => text.clone(),
             (Kind::Count | Kind::Text, _) => self.text(key, node)?.to_owned(),

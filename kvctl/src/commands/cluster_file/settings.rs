@@ -5,16 +5,19 @@
 
 use crate::{
     args::{Alter, Create},
-    commands::keyspace::{bound, history, level_text, spec},
+    commands::keyspace::{bound, history, level_text, placement, spec},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
 use kvorum_client::{
-    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec},
+    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
 use std::{error::Error as _, ffi::OsString, os::unix::ffi::OsStringExt as _, sync::LazyLock};
+
+/// The size at which `split: auto` splits a shard, unless the keyspace has its own.
+const SPLIT_SIZE_DEFAULT: u64 = 512 << 20;
 
 static CREATE: LazyLock<Command> = LazyLock::new(command::<Create>);
 static ALTER: LazyLock<Command> = LazyLock::new(command::<Alter>);
@@ -82,6 +85,9 @@ pub struct Setting {
 pub fn parse(given: &[Setting]) -> Result<Create, String> {
     let mut arguments = vec![OsString::from("name")];
     for setting in given {
+        if setting.name == "region" && setting.values.is_empty() {
+            arguments.push(format!("--region={}", placement::OFF).into());
+        }
         for value in &setting.values {
             arguments.push(OsString::from_vec([format!("--{}=", setting.name).as_bytes(), value].concat()));
         }
@@ -102,6 +108,7 @@ pub struct Settings {
     pub protect: Option<bool>,
     pub history: HistoryOptions,
     pub bound: BoundOptions,
+    pub placement: PlacementOptions,
 }
 
 impl Settings {
@@ -112,7 +119,8 @@ impl Settings {
         let protect = create.flags.protect;
         let history = create.flags.history.to_options();
         let bound = create.flags.bound.to_options();
-        Ok(Settings { spec: spec::of_create(create)?, options, protect, history, bound })
+        let placement = create.flags.placement.to_create_options()?;
+        Ok(Settings { spec: spec::of_create(create)?, options, protect, history, bound, placement })
     }
 
     /// The request that alters a keyspace.
@@ -122,12 +130,16 @@ impl Settings {
         let protect = flags.protect;
         let history = flags.history.to_options();
         let bound = flags.bound.to_options();
-        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history, bound })
+        let placement = flags.placement.to_options()?;
+        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history, bound, placement })
     }
 
     /// Every setting in one spelling, so that equal settings have equal values.
     pub fn values(&self) -> Vec<(&'static str, Value)> {
-        let Settings { spec, options, protect, history, bound } = self;
+        let Settings { spec, options, protect, history, bound, placement } = self;
+        let delimiter = placement.keep_together.as_deref().filter(|delimiter| !delimiter.is_empty());
+        let mut regions: Vec<Vec<u8>> = placement.regions.iter().flatten().map(placement::region_bytes).collect();
+        regions.sort();
         let max_bytes = bound.max_bytes.filter(|bytes| *bytes > 0).map(size_text);
         let or = |text: &str, default: &str| json!(if text.is_empty() { default } else { text });
         let is_hash = spec.shard_by == "hash";
@@ -142,6 +154,11 @@ impl Settings {
             ("shard-by", if is_hash { json!(format!("hash:{}", spec.shards)) } else { json!("range") }),
             ("shards", json!(self.shards())),
             ("split-at", spec.split_at.iter().map(|key| key_value(key)).collect()),
+            ("split", json!(placement.split.unwrap_or_default().as_str())),
+            ("split-size", json!(size_text(placement.split_bytes.unwrap_or(SPLIT_SIZE_DEFAULT)))),
+            ("keep-together", key_value(delimiter.unwrap_or(placement::OFF.as_bytes()))),
+            ("region", regions.iter().map(|region| key_value(region)).collect()),
+            ("leader-zone", or(placement.leader_zone.as_deref().unwrap_or_default(), placement::OFF)),
             ("replicas", json!(spec.replicas)),
             ("read-level", json!(level_text(spec))),
             ("write-ack", or(&spec.write_ack, "quorum")),
@@ -165,10 +182,24 @@ impl Settings {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
             "leases" | "history" | "history-bytes-max" | "max-bytes" | "default-ttl" => self.spec.mode == "cp",
             "split-at" => self.spec.shard_by == "range",
+            // Left out while they are off, so that the dump suits a cluster of an older release.
+            "split" => self.placement.split.is_some(),
+            "split-size" => self.placement.split == Some(SplitMode::Auto),
+            "keep-together" => self.placement.keep_together.is_some(),
+            "region" => self.placement.regions.is_some(),
+            "leader-zone" => self.placement.leader_zone.is_some(),
             "schema" => self.options.columnar == Some(true),
             "shards" => false,
             _ => true,
         }
+    }
+
+    /// Whether a keyspace that was created with the shards of `initial` can have got these by splits.
+    pub fn has_grown_from(&self, initial: &Settings) -> bool {
+        let has_key = |key| self.spec.split_at.binary_search(key).is_ok();
+        self.spec.shard_by == initial.spec.shard_by
+            && self.shards() >= initial.shards()
+            && initial.spec.split_at.iter().all(has_key)
     }
 
     pub fn shards(&self) -> usize {

@@ -35,6 +35,8 @@ pub struct State {
     /// By id. Empty unless they were read with [`catch_up`].
     pub tokens: BTreeMap<String, StoredToken>,
     pub active_nodes: usize,
+    /// The zone of each active node.
+    pub zones: Vec<String>,
     pub feature_version: u32,
 }
 
@@ -43,6 +45,8 @@ pub struct Keyspace {
     pub settings: Settings,
     pub description: KeyspaceDescription,
     pub indexes: Vec<Definition>,
+    /// Whether splits or regions have added to the shards that it was created with.
+    pub has_grown: bool,
 }
 
 #[derive(Debug, Default)]
@@ -122,9 +126,13 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
     let drops = admin.drops().await?;
     let mut options = admin.keyspace_options().await?;
     let mut bounds = admin.bounds().await?;
+    let mut placements = admin.placements().await?;
+    let mut nodes = admin.nodes().await?;
+    nodes.retain(|node| node.state == "active");
     let mut state = State {
         dropped: drops.dropped.into_iter().map(|keyspace| keyspace.name).collect(),
-        active_nodes: admin.nodes().await?.iter().filter(|node| node.state == "active").count(),
+        active_nodes: nodes.len(),
+        zones: nodes.into_iter().map(|node| node.zone).collect(),
         ..State::default()
     };
     let descriptions = admin.keyspaces(&[]).await?;
@@ -133,14 +141,19 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         descriptions.iter().filter(may_have_history).map(|keyspace| keyspace.name.as_str()).collect();
     let mut histories = Box::pin(history::settings_of(&admin, &names)).await?;
     for description in descriptions {
+        let placement = placements.remove(&description.name).unwrap_or_default();
+        let has_grown = placement.splits > 0 || !placement.regions.is_empty();
         let settings = Settings {
             spec: description.wish.clone().unwrap_or_default(),
             options: options.remove(&description.name).unwrap_or_default(),
             protect: Some(drops.protected.contains(&description.name)),
             history: history::options_of(histories.remove(&description.name).unwrap_or_default()),
             bound: bounds.remove(&description.name).unwrap_or_default().to_options(),
+            placement: placement.to_options(),
         };
-        state.keyspaces.insert(description.name.clone(), Keyspace { settings, description, indexes: Vec::new() });
+        state
+            .keyspaces
+            .insert(description.name.clone(), Keyspace { settings, description, indexes: Vec::new(), has_grown });
     }
     for index in admin.index_definitions().await? {
         if let Some(keyspace) = state.keyspaces.get_mut(&index.keyspace) {

@@ -3,7 +3,7 @@
 use super::{
     bound, find,
     history::{self, HistoryReport},
-    is_leaderless, merge_rule,
+    is_leaderless, merge_rule, placement,
 };
 use crate::{
     TIMEOUT_DEFAULT,
@@ -16,7 +16,7 @@ use crate::{
         non_empty, non_zero,
         table::{or_dash, staleness_text, table, text_or_dash},
     },
-    shard_status::ShardStatuses,
+    shard_status::{ShardStatuses, is_inactive},
 };
 use kvorum_api::proto::{KeyspaceDescription, KeyspaceSpec, ShardDescription, ShardReplica};
 use serde_json::{Value, json};
@@ -36,16 +36,19 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let history = Box::pin(HistoryReport::of(&admin, &keyspace)).await?;
     let indexes = admin.indexes(Some(name)).await?;
     let usage = admin.describe_bound(name).await?;
+    let placed = admin.placement(name).await?;
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
         document["indexes"] = index::list_json(&indexes);
         document["bound"] = bound::description_json(&usage);
+        document["placement"] = json!(placed.as_ref().map(placement::json));
         document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let mut spec = spec_text(&keyspace) + &super::options::text(&options);
+    let placed = placed.unwrap_or_default();
+    let mut spec = spec_text(&keyspace) + &placement::text(&placed) + &super::options::text(&options);
     if let Some(report) = history.as_ref().filter(|report| !history::is_default(report.options)) {
         spec += &history::settings_text(report.options);
     }
@@ -74,7 +77,7 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         let lost = statuses.lost_updates(&keyspace);
         output.line(&format!("\nlost updates: at least {lost}, replaced by writes that had not seen them"))?;
     }
-    let mut differences = Vec::new();
+    let mut differences = placement::differences(&placed);
     for shard in &keyspace.shards {
         let of_shard = statuses.differences(&keyspace, shard);
         if !of_shard.is_empty() {
@@ -132,20 +135,24 @@ pub fn spec_text(keyspace: &KeyspaceDescription) -> String {
     )
 }
 
-/// A shard's range for display: keys under range sharding, hexadecimal hashes under hash sharding.
+/// A shard's range for display.
 pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> String {
-    let is_hash = keyspace.wish.as_ref().is_some_and(|spec| spec.shard_by == "hash");
     let point = |bytes: &[u8]| {
-        if is_hash {
-            return bytes.iter().take(2).map(|byte| format!("{byte:02x}")).collect::<String>();
-        }
-        let text = escaped(bytes);
+        let text = point_text(keyspace, bytes);
         match text.char_indices().nth(POINT_CHARS_MAX) {
             Some((cut, _)) => format!("{}…", &text[..cut]),
             None => text,
         }
     };
     format!("{}..{}", point(&shard.start), shard.end.as_deref().map(point).unwrap_or_default())
+}
+
+/// A shard's bound for display: a key under range sharding, a hexadecimal hash under hash sharding.
+pub fn point_text(keyspace: &KeyspaceDescription, point: &[u8]) -> String {
+    if keyspace.wish.as_ref().is_some_and(|spec| spec.shard_by == "hash") {
+        return point.iter().take(2).map(|byte| format!("{byte:02x}")).collect();
+    }
+    escaped(point)
 }
 
 /// One row per shard. Differences from the desired state are marked with `!`.
@@ -185,7 +192,7 @@ fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &Shar
     let staleness = replicas.iter().map(|entry| entry.replica.staleness_ms).max().flatten();
     let is_unknown = replicas.iter().any(|entry| entry.replica.staleness_ms.is_none());
     // An AP shard has neither a leader nor a preferred one.
-    let has_preferred_leader = leader.unwrap_or_default() == shard.leader_wish;
+    let has_preferred_leader = is_inactive(shard) || leader.unwrap_or_default() == shard.leader_wish;
     let is_as_desired = statuses.differences(keyspace, shard).is_empty();
     [
         shard.id.to_string(),

@@ -6,6 +6,7 @@ pub(super) mod drops;
 pub mod history;
 mod mirrors;
 pub mod options;
+pub mod placement;
 pub(super) mod ready;
 pub(super) mod spec;
 
@@ -17,11 +18,11 @@ use crate::{
     output::{Output, table::table},
 };
 use anyhow::Context as _;
-pub use describe::{keyspace_json, level_text, range_text, shards_table};
+pub use describe::{keyspace_json, level_text, point_text, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,
-    admin::{Admin, BoundOptions, KeyspaceOptions, KeyspaceSpec},
+    admin::{Admin, BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -90,6 +91,9 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     let has_history = !history::is_default(history);
     let bound = create.flags.bound.to_options();
     let bound_flag = bound::flag_in_use(bound);
+    let placement = create.flags.placement.to_create_options().map_err(Usage)?;
+    let has_placement = placement != PlacementOptions::default();
+    let is_split_chosen = create.flags.placement.is_split_given();
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
@@ -99,7 +103,7 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     if let Some(flag) = bound_flag {
         require_version_5(&admin, flag).await?;
     }
-    let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
+    let created = admin.create_keyspace_placed(&name, spec, options.clone(), placement).await?;
     if protect {
         let unprotected =
             || format!("{name} was created, but not protected: run `kvctl keyspace alter {name} --protect`");
@@ -125,6 +129,9 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             if bound_flag.is_some() {
                 document["bound"] = bound::settings_json(bound);
             }
+            if has_placement && let Ok(Some(placed)) = admin.placement(&name).await {
+                document["placement"] = placement::json(&placed);
+            }
             output.json(&document)?;
         }
         OutputFormat::Table | OutputFormat::Raw => {
@@ -132,9 +139,22 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             let plural = if shards == 1 { "" } else { "s" };
             let how = if is_leaderless(&ready) { "ready" } else { "ready and led" };
             output.line(&format!("created {name} (id {}): {shards} shard{plural}, {how}", ready.id))?;
+            if !is_split_chosen && !is_leaderless(&ready) && !output.quiet {
+                recommend_splits(&admin, &name).await;
+            }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Only a cluster that can split shards gets this advice.
+async fn recommend_splits(admin: &Admin, name: &str) {
+    if admin.drops().await.is_ok_and(|drops| drops.is_enabled) {
+        print_stderr(&format!(
+            "note: {name} keeps its shards as it grows. To split them by size and load, which is recommended, run \
+             `kvctl keyspace alter {name} --split auto`"
+        ));
+    }
 }
 
 /// Refuses a flag before anything is changed. Undoable drops came with that version, and any user may ask for them.
@@ -153,6 +173,8 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     let changes_history = history != HistoryOptions::default();
     let bound = alter.flags.bound.to_options();
     let changes_bound = bound != BoundOptions::default();
+    let placement = alter.flags.placement.to_options().map_err(Usage)?;
+    let changes_placement = placement != PlacementOptions::default();
     let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let name = &alter.keyspace.name;
@@ -172,10 +194,10 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     if protect == Some(true) {
         admin.protect_keyspace(name, true).await?;
     }
-    let altered = if spec == KeyspaceSpec::default() && options == KeyspaceOptions::default() {
+    let altered = if spec == KeyspaceSpec::default() && options == KeyspaceOptions::default() && !changes_placement {
         find(&admin, name).await?
     } else {
-        admin.alter_keyspace_with(name, spec, options.clone()).await?
+        admin.alter_keyspace_placed(name, spec, options.clone(), placement).await?
     };
     // After the changes that may be refused, because evictions and a shorter history cannot be undone.
     let mut new_bound = None;
@@ -192,11 +214,15 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     }
     // The change is made: a failure to read the other options back must not hide that.
     let options = options::of(&admin, &altered.name).await.unwrap_or(options);
+    let placed = if changes_placement { admin.placement(name).await.unwrap_or_default() } else { None };
     match output.format {
         OutputFormat::Json => {
             let mut document = options::add_to(keyspace_json(&altered, None), &options);
             if let Some(history) = new_history {
                 document["history"] = history::settings_json(history);
+            }
+            if let Some(placed) = &placed {
+                document["placement"] = placement::json(placed);
             }
             if let Some(bound) = new_bound {
                 document["bound"] = bound::settings_json(bound);
@@ -211,12 +237,15 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
             };
             let history = new_history.map(history::settings_text).unwrap_or_default();
             let bound = new_bound.map(bound::settings_text).unwrap_or_default();
-            let settings = describe::spec_text(&altered) + &options::text(&options) + &history + &bound + protection;
+            let placement = placed.as_ref().map(placement::text).unwrap_or_default();
+            let others = placement + &options::text(&options) + &history + &bound + protection;
+            let settings = describe::spec_text(&altered) + &others;
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }
     let is_changing = |count| altered.shards.iter().any(|shard| shard.replicas.len() != count as usize);
-    if alter.replicas.is_some_and(is_changing) && !output.quiet {
+    let is_moving = placed.is_some_and(|placed| !placed.misplaced.is_empty());
+    if (alter.replicas.is_some_and(is_changing) || is_moving) && !output.quiet {
         print_stderr(&format!(
             "note: the balancer adds or removes the replicas in the background; `kvctl keyspace describe {}` shows them",
             altered.name

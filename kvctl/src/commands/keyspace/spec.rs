@@ -48,12 +48,14 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceS
     let has_options = flags.options.to_options() != Default::default()
         || flags.history.to_options() != Default::default()
         || flags.bound.to_options() != Default::default()
+        || flags.placement.to_options()? != Default::default()
         || flags.protect.is_some();
     let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
-             --row-cache, --history, --max-bytes or --default-ttl";
-        return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
+             --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region or \
+             --leader-zone";
+        return Err(format!("nothing to alter: pass {flag_names}. The mode and --shard-by cannot be changed"));
     }
     Ok(flags)
 }

@@ -5,7 +5,7 @@ use crate::commands::cluster_file::{
     change::{Action, Change, Difference},
     file::{END_MARK, Ending, KeyspaceEntry},
     settings::{Setting, Settings, has_own_request, is_alterable, is_of_bound, is_of_history},
-    state::State,
+    state::{Keyspace, State},
     yaml::{flow, quoted},
 };
 use kvorum_api::{Mode, limits::CLUSTER_SHARDS_MAX};
@@ -18,6 +18,9 @@ const DEFAULT_KEYSPACE: &str = "default";
 
 /// Whatever may belong to a restore, of any release, is never pruned either.
 const RESTORING_PREFIX: &str = "restoring-";
+
+/// The settings that give a keyspace's first shards.
+const SHARDING: [&str; 3] = ["shard-by", "shards", "split-at"];
 
 /// A keyspace of the file.
 struct FileKeyspace<'a> {
@@ -35,7 +38,7 @@ pub fn create_and_alter(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
             continue;
         }
         match state.keyspaces.get(name) {
-            Some(current) => listed.alter(&current.settings, plan),
+            Some(current) => listed.alter(current, plan),
             None => listed.create(plan),
         }
     }
@@ -81,7 +84,8 @@ impl FileKeyspace<'_> {
         }
     }
 
-    fn alter(&self, current: &Settings, plan: &mut Plan) {
+    fn alter(&self, keyspace: &Keyspace, plan: &mut Plan) {
+        let current = &keyspace.settings;
         let mut given = self.entry.settings.clone();
         let mode = current.spec.mode.as_bytes();
         match given.iter_mut().find(|setting| setting.name == "mode") {
@@ -103,6 +107,10 @@ impl FileKeyspace<'_> {
             }
         }
         let Some(wanted) = self.parse(&mut given, plan) else { return };
+        // The file gives the shards that the keyspace begins with.
+        if keyspace.has_grown && current.has_grown_from(&wanted) {
+            given.retain(|setting| !SHARDING.contains(&setting.name));
+        }
         let mut after: BTreeMap<&'static str, Value> = current.values().into_iter().collect();
         let mut changed = Vec::new();
         let mut differences: Vec<Difference> = Vec::new();
@@ -181,7 +189,7 @@ impl FileKeyspace<'_> {
             self.refuse(line, &problem.replace("--", ""), plan);
             let related: &[&str] = match refused?.name {
                 "mode" => return None,
-                "shard-by" | "shards" | "split-at" => &["shard-by", "shards", "split-at"],
+                name if SHARDING.contains(&name) => &SHARDING,
                 name => &[name],
             };
             given.retain(|setting| !related.contains(&setting.name));
@@ -190,7 +198,8 @@ impl FileKeyspace<'_> {
 
     /// Checks the settings that would be `sent`, which `wanted` holds, in a keyspace that would then be `after`.
     fn check_rules(&self, wanted: &Settings, sent: &[Setting], after: BTreeMap<&'static str, Value>, plan: &mut Plan) {
-        let keyspace = rules::Keyspace { wanted, after, active_nodes: self.state.active_nodes };
+        let keyspace =
+            rules::Keyspace { wanted, after, active_nodes: self.state.active_nodes, zones: &self.state.zones };
         for Setting { name, line, .. } in sent {
             if let Some(problem) = keyspace.problem(name) {
                 self.refuse(*line, &format!("{name}: {problem}"), plan);

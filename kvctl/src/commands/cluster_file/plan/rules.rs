@@ -5,7 +5,7 @@
 
 use crate::commands::{
     cluster_file::settings::{Settings, size_text},
-    keyspace::{bound, history},
+    keyspace::{bound, history, placement},
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
@@ -15,6 +15,8 @@ use kvorum_api::{
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+const SPLIT_SIZE_MIN: u64 = 64 << 10;
+
 /// A keyspace that is created or altered.
 pub struct Keyspace<'a> {
     /// What the file gives.
@@ -22,6 +24,8 @@ pub struct Keyspace<'a> {
     /// Every setting after the change.
     pub after: BTreeMap<&'static str, Value>,
     pub active_nodes: usize,
+    /// The zone of each active node.
+    pub zones: &'a [String],
 }
 
 impl Keyspace<'_> {
@@ -40,6 +44,9 @@ impl Keyspace<'_> {
             "max-bytes" => {
                 let shards = self.after["shards"].as_u64().unwrap_or(1) as usize;
                 return kvorum_api::bound::size_problem(self.wanted.bound.max_bytes.unwrap_or(0), shards);
+            }
+            "split" | "split-size" | "keep-together" | "region" | "leader-zone" => {
+                return self.placement_problem(setting);
             }
             "schema" if is_columnar => return self.schema_problem(),
             "schema" if !self.is("schema", &[""]) => {
@@ -77,6 +84,8 @@ impl Keyspace<'_> {
             "protect" if self.after["protect"] == true => 5,
             "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => 5,
             "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => 5,
+            "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => 5,
+            "region" if self.wanted.placement.regions.is_some() => 5,
             _ => 0,
         }
     }
@@ -102,6 +111,47 @@ impl Keyspace<'_> {
         } else {
             None
         }
+    }
+
+    fn placement_problem(&self, setting: &str) -> Option<String> {
+        let wanted = &self.wanted.placement;
+        let is_off = self.is(setting, &[placement::OFF]) || (setting == "region" && wanted.regions.is_none());
+        let problem = match setting {
+            _ if is_off => return None,
+            "split" if self.is("mode", &["ap"]) => "ap shards do not split: leave it out, and give enough shards",
+            "leader-zone" if self.is("mode", &["ap"]) => "an ap keyspace has no leaders: leave it out",
+            "split-size" if !self.is("split", &["auto"]) => "it is for automatic splits: write split: auto",
+            "split-size" if wanted.split_bytes.is_some_and(|bytes| bytes < SPLIT_SIZE_MIN) => {
+                return Some(format!("the minimum is {}", size_text(SPLIT_SIZE_MIN)));
+            }
+            "keep-together" | "region" if !self.is("shard-by", &["range"]) => {
+                "a hash scatters the keys of a prefix: write shard-by: range"
+            }
+            "region" => return self.region_problem(),
+            "leader-zone" if !self.zones.iter().any(|zone| self.after["leader-zone"] == *zone) => {
+                "no active node is in that zone: see `kvctl node list`"
+            }
+            _ => return None,
+        };
+        Some(problem.to_owned())
+    }
+
+    fn region_problem(&self) -> Option<String> {
+        let replicas = match self.after["replicas"].as_u64().unwrap_or(0) as usize {
+            0 if self.active_nodes >= 3 => 3,
+            0 => 1,
+            replicas => replicas,
+        };
+        for region in self.wanted.placement.regions.iter().flatten() {
+            let nodes = self.zones.iter().filter(|zone| region.zones.contains(zone)).count();
+            if nodes < replicas {
+                let zones = region.zones.join(", ");
+                return Some(format!(
+                    "{replicas} replicas need as many nodes, and {zones} has {nodes}: add nodes there"
+                ));
+            }
+        }
+        None
     }
 
     fn schema_problem(&self) -> Option<String> {

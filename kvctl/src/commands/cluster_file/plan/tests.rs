@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::commands::cluster_file::{
-    settings::Settings,
+    settings::{Setting, Settings},
     state::{Access, Keyspace},
 };
 use crate::commands::index::Definition;
@@ -99,6 +99,48 @@ fn history_is_a_change_of_its_own() {
     assert!(pruning(&unfinalized, "keyspaces:\n  orders: {}\n  new: {history: off}\n").is_ok());
     let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, history: 1h}\n";
     assert!(pruning(&state(), leaderless).unwrap_err()[0].contains("mode cp"));
+}
+
+#[test]
+fn splits_are_no_drift() {
+    let grown = |flag: &'static str, values: &[&str]| {
+        let mut state = state();
+        let values = values.iter().map(|value| value.as_bytes().to_vec()).collect();
+        let settings = Settings::of_create(&[Setting { name: flag, line: 1, values }]).unwrap();
+        state.keyspaces.insert("orders".to_owned(), Keyspace { settings, has_grown: true, ..Keyspace::default() });
+        state
+    };
+    let plan = |state: &State, settings: &str| pruning(state, &format!("keyspaces:\n  orders: {{{settings}}}\n"));
+    let ranges = grown("split-at", &["g", "m", "p"]);
+    for settings in ["split-at: [g, p]", "split-at: []", "shard-by: range, shards: 1"] {
+        assert_eq!(plan(&ranges, settings), Ok(Vec::new()), "{settings}");
+    }
+    assert!(plan(&ranges, "split-at: [h]").unwrap_err()[0].contains("cannot become"));
+    let mut hashes = grown("shard-by", &["hash:3"]);
+    assert_eq!(plan(&hashes, "shard-by: 'hash:2'"), Ok(Vec::new()));
+    assert!(plan(&hashes, "shard-by: 'hash:4'").is_err() && plan(&hashes, "shard-by: range").is_err());
+    hashes.keyspaces.get_mut("orders").unwrap().has_grown = false;
+    assert!(plan(&hashes, "shard-by: 'hash:2'").is_err());
+}
+
+#[test]
+fn placement_is_checked_before_any_change() {
+    let state = State { zones: ["a", "a", "b"].map(str::to_owned).into(), ..state() };
+    let file = |settings: &str| format!("keyspaces:\n  orders: {{}}\n  new: {{{settings}}}\n");
+    let valid = file("split: auto, split-size: 1MiB, keep-together: /, region: ['eu/=b,a'], leader-zone: b");
+    assert_eq!(pruning(&state, &valid).unwrap().len(), 1);
+    for (settings, reason) in [
+        ("mode: ap, split: auto", "do not split"),
+        ("split-size: 1MiB", "split: auto"),
+        ("shard-by: 'hash:2', keep-together: /", "shard-by: range"),
+        ("region: [eu/=a]", "a has 2"),
+        ("leader-zone: c", "no active node"),
+    ] {
+        assert!(pruning(&state, &file(settings)).unwrap_err()[0].contains(reason), "{settings}");
+    }
+    let unfinalized = State { feature_version: 4, ..state };
+    assert!(pruning(&unfinalized, &valid).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
+    assert!(pruning(&unfinalized, &file("split: off, region: [], leader-zone: off")).is_ok());
 }
 
 #[test]
