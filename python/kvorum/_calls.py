@@ -194,17 +194,27 @@ class Client(Resource[_native.Client]):
         changes: Literal["keys", "new", "new_and_old"] | None = None,
         columnar: bool = False,
         schema: str = "",
+        split: Literal["auto", "manual", "off"] | None = None,
+        split_size: int | None = None,
+        keep_together: Data | None = None,
+        regions: Mapping[str, Sequence[str]] | Mapping[bytes, Sequence[str]] | None = None,
+        leader_zone: str | None = None,
     ) -> Op[None]:
         """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
 
         `schema` declares the types of fields, such as "day:date, tags:json", for queries and data frames. It needs
         `columnar`.
+
+        With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
+        `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         """
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
         spec = {"mode": mode, "shard_by": "hash" if shards else "", "shards": shards or 0, "replicas": replicas or 0}
         more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
-        return self._native.create_keyspace(name, {**spec, **more})
+        splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
+        zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone}
+        return self._native.create_keyspace(name, {**spec, **more, **splits, **zones})
 
     def _drop_keyspace(self, name: str) -> Op[None]:
         """Drops a keyspace and all its data."""

@@ -11,7 +11,7 @@ use crate::{
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
-    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec},
+    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, PlacementOptions, Region, SplitMode},
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
@@ -42,6 +42,29 @@ struct Spec {
     changes: String,
     columnar: bool,
     schema: String,
+    split: Option<String>,
+    split_size: Option<u64>,
+    keep_together: Option<Data>,
+    regions: Vec<(Data, Vec<String>)>,
+    leader_zone: Option<String>,
+}
+
+impl Spec {
+    fn placement(&self) -> PyResult<PlacementOptions> {
+        let mut placement = PlacementOptions::default();
+        if let Some(word) = &self.split {
+            placement.split = Some(SplitMode::parse(word).ok_or_else(|| invalid("split is auto, manual or off"))?);
+        }
+        placement.split_bytes = self.split_size;
+        placement.leader_zone.clone_from(&self.leader_zone);
+        if let Some(delimiter) = &self.keep_together {
+            placement = placement.keep_together(&delimiter.0);
+        }
+        if !self.regions.is_empty() {
+            placement = placement.regions(self.regions.iter().map(|(prefix, zones)| Region::new(&prefix.0, zones)));
+        }
+        Ok(placement)
+    }
 }
 
 #[pyclass(frozen, module = "kvorum._native")]
@@ -124,15 +147,15 @@ impl Client {
 
     fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
-        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema } = spec;
+        let placement = spec.placement()?;
+        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema, .. } = spec;
         let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
+        let mut options = KeyspaceOptions::default();
+        if columnar || !schema.is_empty() {
+            options = options.columnar(columnar).schema(schema);
+        }
         Ok(Op::new(async move {
-            if columnar || !schema.is_empty() {
-                let options = KeyspaceOptions::default().columnar(columnar).schema(schema);
-                admin.create_keyspace_with(&name, spec, options).await?;
-            } else {
-                admin.create_keyspace(&name, spec).await?;
-            }
+            admin.create_keyspace_placed(&name, spec, options, placement).await?;
             Ok(NONE)
         }))
     }
