@@ -6,7 +6,7 @@ use kvorum_jepsen::{
     sim::{
         replay::{self, LENGTH, Options},
         report::Report,
-        scenario::Scenario,
+        scenario::{Scenario, splits::FIRST_SPLIT_SEED},
     },
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -142,4 +142,18 @@ fn seeds_with_a_wrong_clock_pass_the_expiry_check() {
         checked += (check::find("expiry").unwrap().run)(&history, &check::Options::default()).unwrap().coverage.checked;
     }
     assert!(checked > 50, "{checked} reads checked");
+}
+
+/// Shards split under faults, and such a run repeats too.
+#[test]
+fn seeds_with_splits_pass() {
+    let options = Options { length: Duration::from_secs(10), prints: false };
+    let mut splits = 0;
+    for seed in FIRST_SPLIT_SEED..FIRST_SPLIT_SEED + 3 {
+        let run = if seed == FIRST_SPLIT_SEED { replay::run_twice } else { replay::run };
+        let report = run(seed, options);
+        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        splits += report.splits.unwrap();
+    }
+    assert!(splits >= 3, "{splits} splits in three seeds");
 }

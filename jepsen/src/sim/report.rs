@@ -34,6 +34,8 @@ pub struct Report {
     pub idle_waits: usize,
     /// Index lookups that found rows and were compared with a scan.
     pub index_lookups: usize,
+    /// Shards that were split; `None` if the scenario has no splits.
+    pub splits: Option<usize>,
     /// Description of the scenario and the fault schedule.
     pub scenario: String,
     /// Client histories, by file name.
@@ -74,6 +76,9 @@ impl fmt::Display for Report {
         if self.index_lookups > 0 {
             write!(f, ", {} index lookups", self.index_lookups)?;
         }
+        if let Some(splits) = self.splits {
+            write!(f, ", {splits} splits")?;
+        }
         let simulated = self.simulated.as_secs();
         let took = self.took.as_millis();
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
@@ -82,6 +87,9 @@ impl fmt::Display for Report {
         }
         if self.ap_decided == Some(0) {
             write!(f, "\n  vacuous: nothing was decided without a leader")?;
+        }
+        if self.splits == Some(0) {
+            write!(f, "\n  splits: vacuous: no shard was split")?;
         }
         if self.changes == 0 {
             write!(f, "\n  changelog: vacuous: no change was read, so changelogs were not checked")?;
@@ -111,6 +119,7 @@ mod tests {
             wakeups: 0,
             idle_waits: 0,
             index_lookups: 0,
+            splits: None,
             scenario: "3 nodes".to_owned(),
             histories: Vec::new(),
             simulated: Duration::ZERO,

@@ -186,6 +186,7 @@ impl World {
             wakeups: self.observer.wakeups,
             idle_waits: self.observer.idle_waits.load(Ordering::Relaxed),
             index_lookups: self.observer.index_lookups.load(Ordering::Relaxed),
+            splits: self.scenario.splits.map(|_| self.observer.splits.count()),
             scenario,
             histories,
             simulated: self.started_at.elapsed(),
@@ -318,6 +319,7 @@ impl World {
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
             Fault::Resign(node) => self.resign(node),
+            Fault::Split(draw) => self.request_split(draw, ctx),
             Fault::ChangeMetadata => ctx.change_metadata.notify_one(),
             Fault::CrashMetadataLeader => {
                 if let Some(leader) = self.leader_of(METADATA_SHARD) {

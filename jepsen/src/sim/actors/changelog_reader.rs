@@ -2,7 +2,8 @@
 //!
 //! The reader switches replicas after a crash, after a pause, or at random. If its seq has been trimmed, it resyncs
 //! from a pinned snapshot, page by page. It also crashes at random and restarts from its last checkpoint, so it
-//! receives some changes again. At the end its state must equal the shard's contents.
+//! receives some changes again. After a split it goes on with one of the children. At the end its state must equal the
+//! shard's contents.
 //!
 //! **Invariant.** A reader sees only what a real client could: nothing from a crashed process or a paused machine.
 //!
@@ -19,6 +20,7 @@ use kvorum_consensus::{metadata::METADATA_SHARD, replicas::CpReplica};
 use kvorum_storage::{
     StorageError,
     changelog::{Change, ChangeKind, ChangeReader, ChangesError, Resync},
+    split::Sealed,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -152,7 +154,16 @@ impl ChangelogReader {
                 *self.shard.insert(shards[self.shard_choice as usize % shards.len()])
             }
         };
+        let map = node.map();
+        if map.was_split(shard) && !map.shards.contains_key(&shard) {
+            self.enter_child(map.splits[&shard].children[0], ReaderState::default());
+            return None;
+        }
         let replica = node.replica(shard)?;
+        // A child that awaits its first snapshot has neither rows nor changes.
+        if map.parent_of(shard).is_some() && replica.shard().state().settings.is_none() {
+            return None;
+        }
         Some(Connection { node: id, boot, replica })
     }
 
@@ -181,14 +192,21 @@ impl ChangelogReader {
         let began = (self.ctx.tick(), self.ctx.began.elapsed());
         let bytes_max = self.rng.within(1..4_096) as usize;
         let changes_max = self.rng.within(1..20) as usize;
+        let sealed = conn.replica.shard().sealed();
+        if let Some(sealed) = sealed.as_ref().filter(|sealed| self.state.next_seq > sealed.last_seq) {
+            return self.cross(sealed);
+        }
         let read = if force_resync { Ok(None) } else { reader.read(bytes_max, changes_max).map(Some) };
         match read {
             Ok(Some(changes)) => {
                 if !self.response_arrives(conn).await {
                     return ReadOutcome::Unavailable;
                 }
-                if changes.is_empty() {
+                if changes.is_empty() && sealed.is_none() {
                     return ReadOutcome::AtEnd;
+                }
+                if changes.is_empty() {
+                    return self.resync(conn, reader, began).await;
                 }
                 self.apply(&changes);
                 self.record(began, Delivery::Changes(changes));
@@ -203,8 +221,32 @@ impl ChangelogReader {
         }
     }
 
+    /// Goes on with a child of a shard whose changes have all been read. The child must have the reader's rows.
+    fn cross(&mut self, sealed: &Sealed) -> ReadOutcome {
+        let mut state = self.state.clone();
+        let upper = state.content.split_off(&sealed.plan.key);
+        let side = self.rng.within(0..2) as usize;
+        if side == 1 {
+            state.content = upper;
+        }
+        self.enter_child(sealed.children()[side], state);
+        ReadOutcome::Unavailable
+    }
+
+    /// The default state is before every changelog, and so begins with a resync.
+    fn enter_child(&mut self, child: ShardId, state: ReaderState) {
+        self.event(format_args!("goes on with shard {child} at seq {}", state.next_seq));
+        self.shard = Some(child);
+        self.checkpoint = state.clone();
+        self.state = state;
+    }
+
     /// Reads a pinned snapshot of the shard while writes continue.
     async fn resync(&mut self, conn: &Connection, reader: &mut ChangeReader, began: (u64, Duration)) -> ReadOutcome {
+        if let Some(sealed) = conn.replica.shard().sealed() {
+            self.enter_child(sealed.children()[0], ReaderState::default());
+            return ReadOutcome::Unavailable;
+        }
         let Resync { mut scan, next_seq, .. } = match reader.resync() {
             Ok(resync) => resync,
             Err(error) => return self.on_error(&error),

@@ -161,10 +161,12 @@ impl Client {
 
     /// Writes a key in every CP shard. A write that does not finish is a violation.
     pub async fn touch_every_shard(&mut self, map: &ClusterMap) {
-        for row in map.shards.values() {
+        for row in map.serving_shards() {
             let keyspace = map.keyspaces.get(&row.keyspace).filter(|keyspace| keyspace.mode == Mode::Cp);
             let Some(keyspace) = keyspace else { continue };
-            let mut names = (0..1_000).flat_map(|number| LETTERS.map(|letter| format!("{letter}-z{number}")));
+            let names = (0..1_000).flat_map(|number| LETTERS.map(|letter| format!("{letter}-z{number}")));
+            // A split can leave a range without any of those.
+            let mut names = names.chain([format!("{}!", String::from_utf8_lossy(&row.range.start))]);
             let name = names.find_map(|name| {
                 let name = Bytes::from(name);
                 row.range.contains(&keyspace.sharding.placement_key(&name)).then_some(name)

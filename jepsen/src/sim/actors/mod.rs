@@ -12,3 +12,4 @@ pub mod keyspace_admin;
 mod leader_transfer;
 pub(crate) mod membership;
 pub mod request;
+mod splitter;

@@ -8,8 +8,11 @@ use crate::sim::{
     history::{Completion, Invocation, Key},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, Stamp, WriteError};
-use kvorum_consensus::{Replicator, RequestContext, WriteResult};
+use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, ShardId, Stamp, WriteError};
+use kvorum_consensus::{
+    Replicator, RequestContext, WriteResult,
+    metadata::{ClusterMap, ShardRow},
+};
 use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -141,8 +144,8 @@ impl Client {
     }
 
     /// Picks a node and returns its replica of the key's shard. Like the real frontend, this requires that the node is
-    /// up, knows the shard and accepts the client's stamp. A refused stamp came from a node with a skewed clock, so
-    /// the client drops it and repeats the handshake.
+    /// up, knows the shards of the key and the session, and accepts the client's stamp. A refused stamp came from a
+    /// node with a skewed clock, so the client drops it and repeats the handshake.
     pub(crate) async fn pick_target(&mut self, key: &Key, needs_leader: bool) -> Option<Target> {
         sleep(self.rng.millis(0..3)).await;
         let random_node = *self.rng.pick(&self.ctx.nodes());
@@ -157,7 +160,10 @@ impl Client {
             return None;
         }
         let reached = self.ctx.network.node(node_id).and_then(|(node, boot)| {
-            let map = node.map();
+            let map = node.metadata().routing_map();
+            if self.sessions.get(&key.keyspace).is_some_and(|session| is_ahead_of(&session.token, &map)) {
+                return None;
+            }
             let placement = map.keyspaces.get(&key.keyspace)?.sharding.placement_key(&key.name);
             let row = map.shard_of(key.keyspace, &placement)?;
             let holders: Vec<NodeId> =
@@ -225,6 +231,12 @@ impl Client {
             self.stamp = Some((stamp, Instant::now()));
         }
     }
+}
+
+/// Whether a session has used a shard that does not serve yet in this map. Its parent may then lack the session's writes.
+fn is_ahead_of(token: &SessionToken, map: &ClusterMap) -> bool {
+    let is_known = |shard: &ShardId| map.was_split(*shard) || map.shards.get(shard).is_some_and(ShardRow::is_serving);
+    !token.shards.keys().all(is_known)
 }
 
 fn operation(key: Bytes, op: &Invocation) -> Operation {

@@ -12,7 +12,7 @@
 //! Engine corruption is not simulated: RocksDB's checksums cover it, and RocksDB does not run here.
 
 use super::{journal::SlowJournal, network::Boot, rng::SimRng};
-use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
+use kvorum_api::{GroupId, LogPosition, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
     CpShard, Engine, Journal as _, StorageError,
     ap_shard::{ApShard, ApShardSpec},
@@ -256,6 +256,11 @@ impl SimDisk {
         }
         for (shard, applied) in applied_by_shard {
             let group = journal.group(GroupId::from(shard));
+            // A seal writes the state of a child, whose log begins only when it is opened.
+            let is_inherited = applied.position == Some(LogPosition { term: 0, index: 1 });
+            if is_inherited && applied.batch == BatchNumber::default() && group.purged.is_none() {
+                continue;
+            }
             // A removed replica's data is erased before its log, and the power may fail in between.
             let found = match is_on_map(shard, group.replica.map(ReplicaId)) {
                 true => check_cp_recovery(&group, &applied),

@@ -74,7 +74,8 @@ impl Queries {
 
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<GroupTotals, CallError> {
         let task = task([AGGREGATES, FILTER, GROUP_BY], store.level(ReadLevel::Quorum)).map_err(failed)?;
-        let dispatch = Dispatch { queries: self, store, mirror_per_mille: MIRROR_PER_MILLE, is_delayed: false };
+        let shards = &store.shards();
+        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille: MIRROR_PER_MILLE, is_delayed: false };
         let result = coordinator::aggregate(&self.runner, &dispatch, task).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
             [Value::Text(name), Value::I64(count), Value::I64(sum)] => (name.to_string(), *count, *sum),
@@ -94,7 +95,8 @@ impl Queries {
         let filter = format!("_key LIKE '%{MARK}%'");
         let task = Task { at, ..task(["sum(_value)", &filter, "_key"], ReadLevel::Linearizable)? };
         let mirror_per_mille = if uses_mirrors { 1_000 } else { 0 };
-        let dispatch = Dispatch { queries: self, store, mirror_per_mille, is_delayed: true };
+        let shards = &store.shards();
+        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille, is_delayed: true };
         let (result, scope) = isolation::aggregate(&self.runner, &dispatch, task, store.rng().hits(200)).await?;
         let mut rows = Rows::new();
         for row in result.answer.rows().iter() {
@@ -144,6 +146,7 @@ fn task(texts: [&str; 3], level: ReadLevel) -> Result<Task, QueryFailure> {
 struct Dispatch<'a> {
     queries: &'a Queries,
     store: &'a SimStore,
+    shards: &'a [ShardId],
     mirror_per_mille: u32,
     is_delayed: bool,
 }
@@ -163,12 +166,12 @@ impl SnapshotSource for Dispatch<'_> {
 
 impl Shards for Dispatch<'_> {
     fn count(&self) -> usize {
-        self.store.shards.len()
+        self.shards.len()
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let Dispatch { queries, store, mirror_per_mille, is_delayed } = *self;
-        let id = store.shards[index];
+        let Dispatch { queries, store, shards, mirror_per_mille, is_delayed } = *self;
+        let id = shards[index];
         let mode = store.keyspace.mode;
         let sharding = store.keyspace.sharding;
         let mut rng = store.rng();

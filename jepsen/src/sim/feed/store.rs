@@ -38,9 +38,8 @@ pub(in crate::sim) const ATTEMPTS_MAX: usize = 6;
 pub struct SimStore {
     pub(in crate::sim) workload: WorkloadContext,
     pub(in crate::sim) keyspace: Arc<KeyspaceRow>,
-    pub(in crate::sim) shards: Arc<[ShardId]>,
-    /// As at the start; only its shards' ranges stay true.
-    map: Arc<ClusterMap>,
+    /// As at the start.
+    first_map: Arc<ClusterMap>,
     rng: Arc<Mutex<SimRng>>,
     pub(in crate::sim) queries: Arc<Queries>,
 }
@@ -68,10 +67,9 @@ impl SimStore {
         let mut maps = workload.nodes().into_iter().filter_map(|node| Some(workload.network.node(node)?.0.map()));
         let map = maps.find(|map| map.keyspace(name).is_some())?;
         let keyspace = Arc::new(map.keyspace(name)?.clone());
-        let shards = map.shards_of(keyspace.id).into_iter().map(|row| row.shard).collect();
         let rng = Arc::new(Mutex::new(SimRng::new(seed, "store")));
         let queries = Arc::new(Queries::new(seed));
-        Some(SimStore { workload: workload.clone(), keyspace, shards, map, rng, queries })
+        Some(SimStore { workload: workload.clone(), keyspace, first_map: map, rng, queries })
     }
 
     /// A new stream of random numbers.
@@ -84,8 +82,26 @@ impl SimStore {
         if self.keyspace.mode == Mode::Cp { ReadLevel::Linearizable } else { in_ap }
     }
 
+    /// The map of the running node that knows the most splits. Only its shards' ranges can be relied on.
+    pub(in crate::sim) fn map(&self) -> Arc<ClusterMap> {
+        let mut best = Arc::clone(&self.first_map);
+        for id in self.workload.nodes() {
+            let Some((node, _)) = self.workload.network.node(id) else { continue };
+            let map = node.metadata().routing_map();
+            if map.shard_count(self.keyspace.id) > best.shard_count(self.keyspace.id) {
+                best = map;
+            }
+        }
+        best
+    }
+
+    /// The shards that serve, in order.
+    pub(in crate::sim) fn shards(&self) -> Vec<ShardId> {
+        self.map().shards_of(self.keyspace.id).into_iter().map(|row| row.shard).collect()
+    }
+
     pub(in crate::sim) fn shard_of(&self, placement: &Bytes) -> ShardId {
-        self.map.shard_of(self.keyspace.id, placement).expect("the shards cover every key").shard
+        self.map().shard_of(self.keyspace.id, placement).expect("the shards cover every key").shard
     }
 
     /// A random node, unless it is down.

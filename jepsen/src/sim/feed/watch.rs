@@ -1,4 +1,5 @@
 //! A watch in the simulated world: follows each shard on one replica after another, from the position it has reached.
+//! A shard that has split is followed to its end, and then both of its children.
 
 use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::{
@@ -15,9 +16,14 @@ use futures::{
     stream::{self, BoxStream, SelectAll},
 };
 use kvorum_api::{KeyFilter, Mode, ReadError, ReadLevel, ShardId, Sharding};
-use kvorum_consensus::feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
+use kvorum_consensus::feed::{
+    ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed,
+};
 use kvorum_server::services::watch::open_watch;
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -29,13 +35,20 @@ const STAY_MS: std::ops::Range<u64> = 1..3_000;
 
 /// The merged updates of all shards.
 pub struct SimWatch {
-    shards: SelectAll<BoxStream<'static, (usize, Result<WatchUpdate, CallError>)>>,
+    shards: SelectAll<BoxStream<'static, (ShardId, Result<Followed, CallError>)>>,
     sharding: Sharding,
     events: VecDeque<Event>,
     /// A mark is the microseconds since `epoch`; 0 = none.
     epoch: Instant,
     marks: watch::Sender<u64>,
-    confirmed: Vec<u64>,
+    confirmed: BTreeMap<ShardId, u64>,
+}
+
+/// What a follower yields.
+enum Followed {
+    Update(Box<WatchUpdate>),
+    /// The shard has ended, and these follow its children.
+    Split(Vec<Follower>),
 }
 
 struct Follower {
@@ -47,6 +60,8 @@ struct Follower {
     rng: SimRng,
     /// The replica that is followed, and until when.
     current: Option<(Replica, Box<ShardWatch>, Instant)>,
+    /// Whether the shard has split, and all of it has been delivered.
+    has_ended: bool,
 }
 
 impl SimWatch {
@@ -57,23 +72,32 @@ impl SimWatch {
         let start = if initial { WatchStart::Snapshot } else { WatchStart::Now };
         let open = |shard: &ShardId| {
             let store = store.clone();
-            let spec = spec.clone();
-            let start = start.clone();
-            let marks = marks.subscribe();
-            let mut follower = Follower { rng: store.rng(), store, shard: *shard, spec, start, marks, current: None };
+            let mut follower = Follower::new(store, *shard, spec.clone(), start.clone(), marks.subscribe());
             async move {
                 follower.connect().await?;
                 if follower.current.is_some() { Ok(follower) } else { Err(failed("no replica starts the watch")) }
             }
         };
-        let followers = try_join_all(store.shards.iter().map(open)).await?;
-        let confirmed = vec![0; followers.len()];
-        let mut shards = SelectAll::new();
-        for (index, follower) in followers.into_iter().enumerate() {
-            let next = move |mut follower: Follower| async move { Some(((index, follower.next().await), follower)) };
-            shards.push(stream::unfold(follower, next).boxed());
+        let followers = try_join_all(store.shards().iter().map(open)).await?;
+        let shards = SelectAll::new();
+        let confirmed = BTreeMap::new();
+        let mut watch = SimWatch { shards, sharding, events: VecDeque::new(), epoch: Instant::now(), marks, confirmed };
+        watch.follow(followers, 0);
+        Ok(watch)
+    }
+
+    fn follow(&mut self, followers: Vec<Follower>, confirmed: u64) {
+        for follower in followers {
+            let shard = follower.shard;
+            let next = move |follower: Option<Follower>| async move {
+                let mut follower = follower?;
+                let followed = follower.next().await;
+                let rest = if matches!(followed, Ok(Followed::Split(_))) { None } else { Some(follower) };
+                Some(((shard, followed), rest))
+            };
+            self.confirmed.insert(shard, confirmed);
+            self.shards.push(stream::unfold(Some(follower), next).boxed());
         }
-        Ok(SimWatch { shards, sharding, events: VecDeque::new(), epoch: Instant::now(), marks, confirmed })
     }
 
     pub(super) fn marker(&self) -> impl Fn() + Send + use<> {
@@ -107,12 +131,19 @@ impl Watch for SimWatch {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
-            let (shard, update) = self.shards.next().await.expect("followers never end");
-            let WatchUpdate { events, mark, .. } = update?;
+            let (shard, followed) = self.shards.next().await.expect("a follower ends only by being replaced");
+            let WatchUpdate { events, mark, .. } = match followed? {
+                Followed::Update(update) => *update,
+                Followed::Split(children) => {
+                    let confirmed = self.confirmed.remove(&shard).unwrap_or(0);
+                    self.follow(children, confirmed);
+                    continue;
+                }
+            };
             self.events = events.into_iter().map(|event| self.event_of(event)).collect();
             if let Some(mark) = mark {
-                self.confirmed[shard] = mark;
-                let progress = self.confirmed.iter().min().filter(|all| **all > 0);
+                self.confirmed.insert(shard, mark);
+                let progress = self.confirmed.values().min().filter(|all| **all > 0);
                 self.events.extend(progress.map(|all| Event::Progress(self.epoch + Duration::from_micros(*all))));
             }
         }
@@ -129,6 +160,22 @@ async fn barrier(replica: &Replica, level: ReadLevel) -> Result<(), ReadError> {
 }
 
 impl Follower {
+    fn new(store: SimStore, shard: ShardId, spec: WatchSpec, start: WatchStart, marks: watch::Receiver<u64>) -> Self {
+        Follower { rng: store.rng(), store, shard, spec, start, marks, current: None, has_ended: false }
+    }
+
+    /// The followers of the shard's children; `None` until a running node knows them.
+    fn children(&self) -> Option<Vec<Follower>> {
+        let map = self.store.map();
+        let mut followers = Vec::new();
+        for child in map.splits.get(&self.shard)?.children {
+            let (_, range) = map.extent_of(child)?;
+            let start = self.start.in_child(range);
+            followers.push(Follower::new(self.store.clone(), child, self.spec.clone(), start, self.marks.clone()));
+        }
+        Some(followers)
+    }
+
     /// Tries some replicas. Fails only if those that answer have trimmed their changelogs past the position.
     async fn connect(&mut self) -> Result<(), CallError> {
         let mut trimmed = 0;
@@ -139,8 +186,11 @@ impl Follower {
             let spec = self.spec.clone();
             let start = self.start.clone();
             let open = async {
-                if mode == Mode::Cp {
-                    barrier(&replica, ReadLevel::Linearizable).await?;
+                if mode == Mode::Cp
+                    && let Err(error) = barrier(&replica, ReadLevel::Linearizable).await
+                    && !is_sealed(&*replica.replicator).await
+                {
+                    return Err(error.into());
                 }
                 open_watch(&*replica.replicator, mode, spec, start).await
             };
@@ -151,6 +201,10 @@ impl Follower {
                     self.marks.mark_changed();
                     return Ok(());
                 }
+                Some(Err(FeedError::Split)) => {
+                    self.has_ended = true;
+                    return Ok(());
+                }
                 Some(Err(FeedError::Truncated(_))) => trimmed += 1,
                 Some(Err(_)) | None => {}
             }
@@ -159,8 +213,15 @@ impl Follower {
     }
 
     /// The next update. One that is lost with its node leaves the position where it was.
-    async fn next(&mut self) -> Result<WatchUpdate, CallError> {
+    async fn next(&mut self) -> Result<Followed, CallError> {
         loop {
+            if self.has_ended {
+                if let Some(children) = self.children() {
+                    return Ok(Followed::Split(children));
+                }
+                sleep(self.rng.millis(1..60)).await;
+                continue;
+            }
             let Some((replica, mut watch, until)) = self.current.take() else {
                 self.connect().await?;
                 continue;
@@ -178,10 +239,14 @@ impl Follower {
                 }
                 watch.next().await
             };
-            if let Some(Ok(update)) = self.store.call(replica.node, &replica.boot, step).await {
-                self.start = WatchStart::At(update.position.clone());
-                self.current = Some((replica, watch, until));
-                return Ok(update);
+            match self.store.call(replica.node, &replica.boot, step).await {
+                Some(Ok(update)) => {
+                    self.start = WatchStart::At(update.position.clone());
+                    self.current = Some((replica, watch, until));
+                    return Ok(Followed::Update(Box::new(update)));
+                }
+                Some(Err(FeedError::Split)) => self.has_ended = true,
+                Some(Err(_)) | None => {}
             }
         }
     }

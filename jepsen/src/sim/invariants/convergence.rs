@@ -1,8 +1,8 @@
 //! Convergence checks, run after all faults are healed.
 //!
 //! In order: the cluster becomes quiescent, all nodes have the same map, transactions are resolved, every shard accepts
-//! a write, every key is read, the history is checked, replicas agree, changelog readers catch up, and dropped shards
-//! leave no data on disk.
+//! a write, every key is read, the history is checked, replicas agree, changelog readers catch up, splits have left
+//! the right rows, and dropped shards leave no data on disk.
 //!
 //! **Invariant.** Each step finishes within a bounded simulated time or reports a violation.
 
@@ -80,6 +80,7 @@ impl World {
         self.check_ap_convergence(ctx).await;
         self.check_changelogs(ctx).await;
         self.check_dropped_replicas(ctx, &map).await;
+        self.check_splits().await;
         if !self.wait_until(CONVERGE_TIMEOUT, World::has_no_leaked_data).await {
             let found: Vec<String> = self.find_leaks().map(|(id, found)| format!("node {id}: {found:?}")).collect();
             self.report_violation(format!(
@@ -187,13 +188,16 @@ impl World {
         running.filter_map(|(id, running)| {
             let map = running.node.map();
             let shards: BTreeSet<ShardId> = placed_on(&map, id).collect();
+            // A retired shard has no rows.
+            let serving = || shards.iter().filter(|shard| !map.was_split(**shard));
             let rows = |shard: &ShardId| match map.shards.get(shard) {
                 Some(row) => keys::data_range(row.keyspace, &row.range),
                 None => keys::keyspace_range(METADATA_KEYSPACE),
             };
-            let placed = shards.iter().filter_map(|shard| map.shards.get(shard));
+            let placed = serving().filter_map(|shard| map.shards.get(shard));
             let history = placed.map(|row| keys::history_range(row.keyspace, &row.range)).collect();
-            let hosted = HostedShards { rows: shards.iter().map(rows).collect(), history, shards };
+            let rows = serving().map(rows).collect();
+            let hosted = HostedShards { rows, history, shards };
             let found =
                 leaked_data(&*running.engine, &*running.journal, &hosted).unwrap_or_else(|why| vec![why.to_string()]);
             (!found.is_empty()).then_some((id, found))
@@ -201,12 +205,17 @@ impl World {
     }
 
     /// Whether the replicas of every CP shard have the same position and hash, and have applied all committed entries.
+    /// No request wakes a retired shard, so its replicas need only be sealed.
     fn cp_has_converged(&self) -> bool {
         let mut states: BTreeMap<ShardId, BTreeSet<_>> = BTreeMap::new();
         for (_, node) in self.running() {
             let led = positions(node).into_iter().filter(|(shard, _)| !self.observer.leaderless.contains(shard));
             for (shard, state) in led {
-                states.entry(shard).or_default().insert(state);
+                if !node.map().was_split(shard) {
+                    states.entry(shard).or_default().insert(state);
+                } else if node.replica(shard).is_some_and(|replica| replica.shard().sealed().is_none()) {
+                    return false;
+                }
             }
         }
         states.iter().all(|(shard, states)| match states.first() {

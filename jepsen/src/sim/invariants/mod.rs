@@ -16,6 +16,7 @@ pub mod leaked_data;
 pub mod log_matching;
 mod quiescence;
 mod read_quorum;
+mod splits;
 pub mod staleness;
 mod transactions;
 
@@ -32,6 +33,7 @@ use kvorum_storage::Journal;
 use leadership::{LeadershipChecker, ReplicaSample};
 use log_matching::LogMatchingChecker;
 use read_quorum::RunningGroup;
+use splits::SplitChecker;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::AtomicUsize},
@@ -56,6 +58,7 @@ pub struct Observer {
     dots: DotChecker,
     handoff: Handoff,
     lock_tables: LockTableChecker,
+    pub(super) splits: SplitChecker,
     /// Every AP shard that was ever on a map.
     pub leaderless: BTreeSet<ShardId>,
     /// The LWW shards among them, where a version identifies one write.
@@ -90,6 +93,7 @@ impl Default for Observer {
             dots: DotChecker::default(),
             handoff: Handoff::default(),
             lock_tables: LockTableChecker::default(),
+            splits: SplitChecker::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
             hashes: BTreeMap::new(),
@@ -172,6 +176,11 @@ impl Observer {
                 found.extend(node.replica(replica.shard).and_then(|replica| self.lock_tables.check(id, &replica)));
             }
         }
+        if let Some(map) = self.newest_map().cloned()
+            && !observed.has_lost_data
+        {
+            found.extend(self.splits.check(id, &status.replicas, &map));
+        }
         seen.extend(status.replicas.into_iter().map(|status| {
             let leads = status.role == Role::Leader;
             let trusted_term = node.replica(status.shard).filter(|_| leads).and_then(|replica| replica.lease_term());
@@ -241,6 +250,7 @@ impl Observer {
         if known != map {
             found.push(format!("nodes {first} and {id} have different maps of revision {}", map.revision));
         }
+        found.extend(splits::check_coverage(map));
         self.shards.extend(map.shards.values().map(|row| (row.shard, row.keyspace)));
         let ap = |row: &ShardRow| {
             let keyspace = map.keyspaces.get(&row.keyspace).filter(|keyspace| keyspace.mode == Mode::Ap)?;

@@ -9,7 +9,7 @@ use kvorum_api::{NodeId, ReplicaId, ShardId};
 use kvorum_consensus::{
     Node,
     cp::Members,
-    metadata::{ClusterMap, METADATA_SHARD, NodeState, plan::metadata_replicas},
+    metadata::{ClusterMap, METADATA_SHARD, NodeState, ShardStage, plan::metadata_replicas},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -79,6 +79,9 @@ impl World {
                 waits.join(", ")
             ));
         }
+        for row in map.shards.values().filter(|row| matches!(row.stage, ShardStage::Pending | ShardStage::Starting)) {
+            found.push(format!("shard {} is {:?}", row.shard, row.stage));
+        }
         found.extend(self.placement_violations(map));
         found
     }
@@ -99,7 +102,8 @@ impl World {
     /// Differences between Raft memberships and the map. Wake all shards first: a hibernated replica may have missed a
     /// change.
     pub(crate) fn membership_mismatches(&self, map: &ClusterMap) -> Vec<String> {
-        shards(map).filter_map(|shard| self.membership_mismatch(map, shard)).collect()
+        let woken = shards(map).filter(|shard| !map.was_split(*shard));
+        woken.filter_map(|shard| self.membership_mismatch(map, shard)).collect()
     }
 
     /// Describes the first replica of a shard whose Raft membership differs from the map.

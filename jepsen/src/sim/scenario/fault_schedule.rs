@@ -9,6 +9,7 @@
 use super::{
     faults::{CutId, Fault, Links, around, between},
     membership::MembershipScenario,
+    splits::SplitScenario,
     wrong_clock::WrongClock,
 };
 use crate::sim::env::{
@@ -130,6 +131,9 @@ pub fn schedule_faults(
         .extend(membership.into_iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
     if let Some(wrong_clock) = wrong_clock {
         builder.steps.extend(wrong_clock.steps(seed, nodes, length));
+    }
+    if let Some(splits) = SplitScenario::new(seed) {
+        builder.steps.extend(splits.steps(seed, nodes, length));
     }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }

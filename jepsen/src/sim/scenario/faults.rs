@@ -75,6 +75,8 @@ pub enum Fault {
     CrashNewReplica(u64),
     /// Isolates the leader of a shard during a membership change, alone or with the new replica.
     CutLeaderInChange(CutId, u64),
+    /// Requests the split of a shard. The number selects the shard and the key.
+    Split(u64),
 }
 
 impl Fault {
@@ -109,7 +111,8 @@ impl Fault {
             | Fault::Join
             | Fault::CrashLeaderInChange(_)
             | Fault::CrashNewReplica(_)
-            | Fault::CutLeaderInChange(..) => None,
+            | Fault::CutLeaderInChange(..)
+            | Fault::Split(_) => None,
         }
     }
 }
@@ -163,6 +166,7 @@ impl fmt::Display for Fault {
             Fault::CutLeaderInChange(cut, draw) => {
                 write!(f, "cut {cut}: who leads changed shard {draw} from its peers")
             }
+            Fault::Split(draw) => write!(f, "an operator splits shard {draw}"),
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod fault_schedule;
 pub mod faults;
 pub mod high_load;
 pub mod membership;
+pub mod splits;
 pub mod wrong_clock;
 
 use super::{
@@ -21,11 +22,12 @@ use bytes::Bytes;
 use high_load::HighLoad;
 use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
-    metadata::KeyspaceSpec,
+    metadata::{KeyspaceSpec, SplitMode},
     node::{SizeLimits, Timing},
 };
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use membership::MembershipScenario;
+use splits::SplitScenario;
 use std::{fmt, time::Duration};
 use wrong_clock::WrongClock;
 
@@ -56,6 +58,8 @@ pub struct Scenario {
     pub txn: Option<TxnScenario>,
     /// The snapshot workload, if it runs.
     pub snapshot: Option<&'static feed::Spec>,
+    /// Shard splits, if any.
+    pub splits: Option<SplitScenario>,
     /// The node that boots with a wrong clock, if any.
     pub wrong_clock: Option<WrongClock>,
     /// High-load parameters, if any.
@@ -93,7 +97,7 @@ impl Scenario {
         let mut changelog_rng = SimRng::new(seed, "diaries");
         let mut rng = SimRng::new(seed, "drawn");
         let split_count = rng.within(0..1 + SPLIT_POINTS.len() as u64) as usize;
-        let flights = KeyspaceSpec {
+        let mut flights = KeyspaceSpec {
             split_at: SPLIT_POINTS[..split_count].iter().map(|point| Bytes::from_static(point.as_bytes())).collect(),
             replicas: replicas[0],
             ..random_options(&mut rng)
@@ -101,7 +105,12 @@ impl Scenario {
         let high_load = HighLoad::new(seed);
         let orders = hashed_keyspace(&mut rng);
         let shards = high_load.map(|high_load| high_load.shards).or(orders.shards);
-        let orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
+        let mut orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
+        let splits = SplitScenario::new(seed);
+        if splits.is_some_and(|splits| splits.is_allowed_at_creation) {
+            flights.options.layout.split = Some(SplitMode::Manual);
+            orders.options.layout.split = Some(SplitMode::Manual);
+        }
         let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);
         Scenario {
             nodes,
@@ -111,6 +120,7 @@ impl Scenario {
             feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
             txn: TxnScenario::new(seed),
             snapshot: snapshot::draw(seed),
+            splits,
             wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
             leaderless,
             membership,
@@ -170,14 +180,18 @@ impl Scenario {
         self.leaderless.as_ref().map_or("", |scenario| scenario.zones[node.0 as usize % scenario.zones.len()])
     }
 
-    /// A node's limits for moving replicas.
+    /// A node's limits for moving replicas and keeping changes.
     #[must_use]
     pub fn size_limits(&self) -> SizeLimits {
+        let mut limits = SizeLimits::default();
+        if self.splits.is_some_and(|splits| splits.awaits_removal) {
+            limits.change_age_max = Duration::from_secs(300);
+        }
         let Some(MembershipScenario { balancer: rules, move_bytes_per_second, .. }) = self.membership else {
-            return SizeLimits::default();
+            return limits;
         };
         let erased_wait_max = Duration::from_secs(20);
-        SizeLimits { balance: rules, move_bytes_per_second, erased_wait_max, ..SizeLimits::default() }
+        SizeLimits { balance: rules, move_bytes_per_second, erased_wait_max, ..limits }
     }
 
     /// A node's timeouts, scaled by its clock rate.
@@ -215,6 +229,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(wrong_clock) = &self.wrong_clock {
             write!(f, ", {wrong_clock}")?;
+        }
+        if let Some(splits) = &self.splits {
+            write!(f, ", {splits}")?;
         }
         for workload in self.workloads() {
             write!(f, ", workload {}", workload.name)?;

@@ -123,7 +123,7 @@ async fn get(store: &SimStore, id: &SnapshotId, key: String) -> Result<Option<(S
 /// The workload's rows at a snapshot, shard by shard.
 pub(super) async fn scan(store: &SimStore, id: &SnapshotId) -> Result<Rows, Failure> {
     let mut found = Rows::new();
-    for shard in store.shards.iter().copied() {
+    for shard in store.shards() {
         let range = &ScanRange { reverse: store.rng().hits(300), ..ScanRange::default() };
         let scan = |node: Arc<Node>| async move {
             let mut pages = node.snapshots().scan(id, shard, range.clone(), context()).await?;
@@ -216,7 +216,7 @@ impl Client for SimCluster {
             replica.and_then(|it| it.shard().state().settings).is_some_and(|settings| settings.history.keep_ms > 0)
         };
         for _ in 0..ATTEMPTS_MAX {
-            if store.shards.iter().all(has_settings) {
+            if store.shards().iter().all(has_settings) {
                 return Ok(());
             }
             sleep(REQUEST_TIMEOUT / 10).await;

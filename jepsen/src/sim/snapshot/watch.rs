@@ -98,7 +98,7 @@ pub(super) async fn replay(cluster: &SimCluster, keyspace: Sharding, length: Dur
     let store = cluster.store(keyspace);
     let mut followers = Vec::new();
     let mut positions = Vec::new();
-    for shard in store.shards.iter().copied() {
+    for shard in store.shards() {
         let follower = Follower { store, shard, position: None, current: None };
         positions.push(follower.present().await?);
         followers.push(follower);

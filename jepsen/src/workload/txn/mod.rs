@@ -114,6 +114,16 @@ fn group(workload: &str, number: u64) -> Vec<Key> {
     "bbmtbbbb".chars().enumerate().map(key).collect()
 }
 
+/// A key at which the range keyspace may be split, chosen by `draw`. None lies within a group's keys of one letter, which
+/// plain scans and batches count on.
+#[must_use]
+pub fn split_point(draw: u64) -> String {
+    const LETTERS: [char; 3] = ['b', 'm', 't'];
+    const SUFFIXES: [&str; 8] = ["", "-r0", "-r1", "-t1", "/", "/c", "/list-append/2", "/s"];
+    let draw = draw as usize;
+    format!("{}{}", LETTERS[draw % LETTERS.len()], SUFFIXES[draw / LETTERS.len() % SUFFIXES.len()])
+}
+
 /// Decodes a stored key or value.
 #[must_use]
 pub fn text(bytes: &[u8]) -> String {
