@@ -47,6 +47,7 @@ faults:
   - {fault: low-disk, target: one, every: 2s, hold: 9s..11s}
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
+  - {fault: split, target: several, every: 1s, hold: 1s}
   - {fault: drain, every: 1s, hold: 4s..8s}
   - {fault: clock-boot, target: one, every: 2s, hold: 12s..15s}
   - {fault: clock-boot, target: pair, every: 3s, hold: 10s..14s}

@@ -7,12 +7,15 @@
 
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
-use kvorum_client::{Client, Options, admin::KeyspaceSpec};
+use kvorum_client::{
+    Client, Options,
+    admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions, Region},
+};
 use kvorum_jepsen::real::{
-    cluster::{Cluster, ClusterSize},
+    cluster::{Cluster, ClusterSize, Features},
     directory::RunDirectory,
     namespace::Host,
-    network::{self, Link, LinkFaults, NetworkKind},
+    network::{self, End, Link, LinkFaults, NetworkKind},
     shim::Preload,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -24,6 +27,7 @@ use std::{
     process::{Command, Output, Stdio},
     time::Duration,
 };
+use tokio::time::{Instant, sleep};
 
 /// The path of `kvd`, or `None` after printing why the test is skipped.
 fn kvd() -> Option<PathBuf> {
@@ -336,6 +340,100 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     };
     write("cp").await;
     write("ap").await;
+}
+
+/// The zone of each of nine nodes.
+const REGIONS: [&str; 9] = ["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
+
+/// Half of the round trip between two regions.
+fn delay_between(from: &str, to: &str) -> LinkFaults {
+    let round_trip_ms = match (from.min(to), from.max(to)) {
+        ("eu", "us") => 80,
+        ("ap", "us") => 120,
+        ("ap", "eu") => 200,
+        _ => 0,
+    };
+    LinkFaults { delay: Duration::from_millis(round_trip_ms / 2), ..LinkFaults::default() }
+}
+
+/// The median time of a request that is sent again and again, in milliseconds.
+async fn median_ms(request: impl AsyncFn()) -> u128 {
+    let mut times = Vec::new();
+    for _ in 0..21 {
+        let began = Instant::now();
+        request().await;
+        times.push(began.elapsed());
+    }
+    times.sort_unstable();
+    times[times.len() / 2].as_millis()
+}
+
+/// Waits until a key is written through a leader in `zone`.
+async fn until_led_from(client: &Client, keyspace: &str, key: &str, zone: &str) {
+    let until = Instant::now() + Duration::from_secs(120);
+    loop {
+        let written = client.keyspace(keyspace).put(key, "v").await;
+        if written.as_ref().is_ok_and(|written| REGIONS[written.receipt.node.0 as usize - 1] == zone) {
+            return;
+        }
+        assert!(Instant::now() < until, "{key} of {keyspace} is not led from {zone}: {written:?}");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Prints the table of docs/operations/regions.md.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts nine nodes and measures latencies: ./dev splits"]
+async fn three_regions_keep_their_rows_and_leaders() {
+    let Some(kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let network = network::create(NetworkKind::Proxies, 9, 1).await.unwrap().network;
+    let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
+    let size = ClusterSize { initial_members: 9, joiners: 0 };
+    let features = Features { zones: &REGIONS, ..Features::default() };
+    let cluster = Cluster::start(directory, network.clone(), &kvd, &Preload::NotWanted, size, features).await.unwrap();
+    for (node, zone) in (1..).zip(REGIONS) {
+        for (other, other_zone) in (1..).zip(REGIONS) {
+            network.degrade(Link::between(node, other), delay_between(zone, other_zone));
+        }
+        network.degrade(Link { from: End::Clients, to: End::Node(node) }, delay_between("eu", zone));
+        network.degrade(Link { from: End::Node(node), to: End::Clients }, delay_between("eu", zone));
+    }
+    let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
+    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    let pinned = ["eu", "us", "ap"].map(|zone| Region::new(format!("{zone}/"), [zone]));
+    for (name, placement, has_leases) in [
+        ("pinned", PlacementOptions::default().regions(pinned), false),
+        ("led-from-eu", PlacementOptions::default().leader_zone("eu"), false),
+        ("leased-in-eu", PlacementOptions::default().leader_zone("eu"), true),
+        ("led-from-us", PlacementOptions::default().leader_zone("us"), false),
+    ] {
+        let spec = KeyspaceSpec { leases: Some(has_leases), ..KeyspaceSpec::default() };
+        client.admin().create_keyspace_placed(name, spec, KeyspaceOptions::default(), placement).await.unwrap();
+    }
+    for shard in client.admin().keyspaces(&["pinned"]).await.unwrap().remove(0).shards {
+        if let Some(zone) = shard.start.strip_suffix(b"/") {
+            let is_there = |node: u64| REGIONS[node as usize - 1].as_bytes() == zone;
+            assert!(shard.replicas.iter().all(|replica| is_there(replica.node)), "{shard:?}");
+        }
+    }
+    println!("| keyspace | key | put, ms | linearizable get, ms |");
+    for (name, key, zone) in [
+        ("pinned", "eu/1", "eu"),
+        ("pinned", "us/1", "us"),
+        ("pinned", "ap/1", "ap"),
+        ("led-from-eu", "1", "eu"),
+        ("leased-in-eu", "1", "eu"),
+        ("led-from-us", "1", "us"),
+    ] {
+        until_led_from(&client, name, key, zone).await;
+        let keyspace = client.keyspace(name);
+        let put_ms = median_ms(async || drop(keyspace.put(key, "v").await.unwrap())).await;
+        let get_ms = median_ms(async || assert_eq!(keyspace.get(key).await.unwrap().values(), ["v"])).await;
+        println!("| {name} | {key} | {put_ms} | {get_ms} |");
+    }
+    let both = async || drop(client.transaction().put("pinned", "eu/1", "v").put("pinned", "us/1", "v").await.unwrap());
+    println!("a transaction on eu/1 and us/1: {} ms", median_ms(both).await);
 }
 
 /// Writes an experiment with three short phases, and returns its file name.

@@ -40,6 +40,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("slow-links", include_str!("../../experiments/slow-links.yaml")),
     ("smoke", include_str!("../../experiments/smoke.yaml")),
     ("snapshots", include_str!("../../experiments/snapshots.yaml")),
+    ("splits", include_str!("../../experiments/splits.yaml")),
     ("transactions-moves", include_str!("../../experiments/transactions-moves.yaml")),
     ("transactions-power", include_str!("../../experiments/transactions-power.yaml")),
     ("transactions", include_str!("../../experiments/transactions.yaml")),

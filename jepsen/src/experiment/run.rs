@@ -258,6 +258,7 @@ fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
         has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter()),
         has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
         hibernate_after: experiment.hibernate_after,
+        zones: &[],
     }
 }
 

@@ -25,13 +25,14 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 12] = [
+const LEADER_SAFE_FAULTS: [&str; 13] = [
     "degrade-links",
     "slow-sync",
     "clock-offset",
     "clock-strobe",
     "join",
     "move",
+    "split",
     "drain",
     "idle",
     "bulk-load",

@@ -70,6 +70,8 @@ pub struct Features {
     pub has_fake_free_space: bool,
     /// Zero keeps every shard awake, so that each has a leader to target.
     pub hibernate_after: Duration,
+    /// The zone of each node, by its number from 1; empty = none.
+    pub zones: &'static [&'static str],
 }
 
 /// The nodes of one run and their network.
@@ -132,7 +134,13 @@ impl Cluster {
             if features.has_fake_free_space {
                 node.fake_free_space(false)?;
             }
-            let mut config = if features.has_adapters { adapters_config(node) } else { String::new() };
+            let mut config = String::new();
+            if let Some(zone) = features.zones.get(node.number as usize - 1) {
+                config.push_str(&format!("zone = \"{zone}\"\n"));
+            }
+            if features.has_adapters {
+                config.push_str(&adapters_config(node));
+            }
             if let Some(secure) = &secure {
                 let channel = secure.channel(node.addresses.watch)?;
                 node.use_tls(channel);
@@ -268,10 +276,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// The last observed leader of the shard of [`ORDERED`].
+    /// The last observed leader of the first shard of [`ORDERED`].
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
-        self.observer.leaders().get(&1).copied()
+        self.observer.leader_of(1)
     }
 
     /// The program that the cluster was started with.

@@ -34,6 +34,8 @@ pub struct LeaderChange {
 #[derive(Default)]
 struct Observations {
     leaders: BTreeMap<u64, (u64, u64)>,
+    /// The first child of each shard that has split.
+    retired: BTreeMap<u64, u64>,
     changes: Vec<LeaderChange>,
     hashes: BTreeSet<ReplicaHash>,
 }
@@ -65,10 +67,27 @@ impl Observer {
         Observer { seen, _rounds: Arc::new(rounds) }
     }
 
-    /// The last observed leader of each data shard.
+    /// The last observed leader of each data shard that has not split.
     #[must_use]
     pub fn leaders(&self) -> BTreeMap<u64, u64> {
-        self.seen.lock().leaders.iter().map(|(shard, (_, node))| (*shard, *node)).collect()
+        let seen = self.seen.lock();
+        let serving = seen.leaders.iter().filter(|(shard, _)| !seen.retired.contains_key(*shard));
+        serving.map(|(shard, (_, node))| (*shard, *node)).collect()
+    }
+
+    /// The last observed leader of a shard or, once it has split, of the shard that has its first key.
+    #[must_use]
+    pub fn leader_of(&self, mut shard: u64) -> Option<u64> {
+        let seen = self.seen.lock();
+        while let Some(child) = seen.retired.get(&shard) {
+            shard = *child;
+        }
+        seen.leaders.get(&shard).map(|(_, node)| *node)
+    }
+
+    /// Records a split, which a node's status does not show.
+    pub fn note_split(&self, parent: u64, first_child: u64) {
+        self.seen.lock().retired.insert(parent, first_child);
     }
 
     /// The leader changes observed since `moment`.

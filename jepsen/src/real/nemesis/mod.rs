@@ -21,6 +21,7 @@ mod netem;
 mod partition;
 mod pause;
 mod power;
+mod split;
 mod storm;
 mod upgrade;
 
@@ -228,6 +229,14 @@ pub const KINDS: &[FaultKind] = &[
             let action = if target == "lead" { Action::TransferLeader } else { Action::Move };
             Ok(Box::new(MembershipChange::new(action, rng)))
         },
+    },
+    FaultKind {
+        name: "split",
+        about: "splits a shard in one or in three of the CP keyspaces of the workloads",
+        targets: &["one", "several"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(split::Splits::new(target, rng))),
     },
     FaultKind {
         name: "replace",
