@@ -113,6 +113,14 @@ test_cache() {
     resp::backups::list_of_a_million celery_site
 }
 
+# One at a time, because they print times.
+test_splits() {
+  prepare
+  cargo test --locked "${TEST_BUILD[@]}" --no-run
+  KVORUM_TEST_SPLIT_MIB=$1 cargo test --locked --no-fail-fast "${TEST_BUILD[@]}" --test integration --test real -- \
+    --ignored --nocapture --test-threads 1 splits:: three_regions
+}
+
 test_queries() {
   prepare
   # It fails without Valkey too, which these tests do not need.
