@@ -991,6 +991,52 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn split_and_layout_golden_bytes() {
+        use crate::metadata::{Region, SplitMode, SplitNotice};
+        let check = |row: Row, expected: Bytes| {
+            assert_eq!(row.encode(), expected, "{row:?}");
+            assert_eq!(Row::decode(row.key(), expected), Ok(row));
+        };
+        let children = [ShardId(8), ShardId(9)];
+        let Row::Shard(shard) = shard_7() else { panic!() };
+        let head = "3 u32:2 1 text:a text:mm u64:3 u32:4 u32:1 u64:5 u64:6 u64:6";
+        for (stage, number) in [(ShardStage::Pending, 3), (ShardStage::Starting, 4), (ShardStage::Retired, 5)] {
+            let row = ShardRow { stage, replicas: Vec::new(), parent: Some(ShardId(1)), ..shard.clone() };
+            let row = ShardRow { children: Some(children), ..row };
+            check(Row::Shard(row), golden(&format!("{head} {number} u32:0 1 u64:1 1 u64:8 u64:9")));
+        }
+        let operator = OperatorRow { task: Task::Split { children }, origin: Origin::Split, ..operator_3() };
+        let operator = OperatorRow { state: OperatorState::Running, ..operator };
+        check(Row::Operator(operator), golden("1 u64:7 3 u64:8 u64:9 5 text:why 1 u64:1 u64:2"));
+        let split = SplitRow {
+            shard: ShardId(7),
+            keyspace: KeyspaceId(2),
+            range: shard.range,
+            incarnation: 4,
+            parent: None,
+            children,
+            sealed_ms: 5,
+            next_replica: ReplicaId(6),
+        };
+        check(Row::Split(split), golden("1 u32:2 1 text:a text:mm u32:4 0 u64:8 u64:9 u64:5 u64:6"));
+        assert_eq!(RowKey::Split(ShardId(7)).encode(), golden("112 u64:7"));
+
+        let Row::Keyspace(mut keyspace) = orders() else { panic!() };
+        keyspace.options.bound.bytes_max = 4;
+        let format_8 = Row::Keyspace(keyspace.clone()).encode();
+        keyspace.options.layout = LayoutOptions {
+            split: SplitMode::Auto,
+            split_bytes: 3,
+            notice: SplitNotice::Given(4),
+            keep_together: "/".into(),
+            regions: vec![Region { prefix: "eu/".into(), zones: vec!["a".to_owned()] }],
+            leader_zone: "b".to_owned(),
+        };
+        let tail = golden("2 u64:3 1 u64:4 text:/ u32:1 text:eu/ u32:1 text:a text:b");
+        check(Row::Keyspace(keyspace), [&[9][..], &format_8[1..], &tail[..]].concat().into());
+    }
+
+    #[test]
     fn torn_transactions_golden_bytes() {
         use crate::metadata::{TornTransaction, TornTransactions};
         let id = kvorum_storage::txn::TxnId(kvorum_api::Version::default());
@@ -1017,8 +1063,8 @@ pub(super) mod tests {
             bytes[0] = format;
             assert!(Row::decode(row.key(), bytes.into()).is_err(), "a keyspace of mode {mode} has its own format");
         }
-        let error = Row::decode(RowKey::Counters, Bytes::from_static(&[9])).unwrap_err();
-        assert!(error.to_string().contains("format 9"), "{error}");
+        let error = Row::decode(RowKey::Counters, Bytes::from_static(&[99])).unwrap_err();
+        assert!(error.to_string().contains("format 99"), "{error}");
     }
 
     /// A recovery with something in every field.

@@ -735,6 +735,27 @@ mod tests {
     }
 
     #[test]
+    fn split_command_golden_bytes() {
+        use crate::metadata::{LayoutSpec, Origin, SplitCommand, SplitMode, SplitRequest};
+        let keyspace = KeyspaceId(2);
+        let request =
+            SplitRequest { shard: ShardId(7), at: Some("m".into()), origin: Origin::User, cause: "why".into() };
+        for (command, words) in [
+            (SplitCommand::Allow(keyspace), "28 1 u32:2"),
+            (SplitCommand::Confirm { keyspace, serial: 3 }, "28 2 u32:2 u64:3"),
+            (SplitCommand::Begin(request), "28 3 u64:7 1 text:m 1 text:why"),
+            (SplitCommand::RemoveParent(ShardId(7)), "28 4 u64:7"),
+        ] {
+            assert_command_bytes(MetadataCommand::Split(command), words);
+        }
+        let layout = LayoutSpec { split: Some(SplitMode::Manual), leader_zone: Some("a".into()), ..Default::default() };
+        let spec =
+            KeyspaceSpec { options: OptionsSpec { layout, ..OptionsSpec::default() }, ..KeyspaceSpec::default() };
+        let alter = MetadataCommand::AlterKeyspace { name: "k".into(), spec };
+        assert_command_bytes(alter, "17 16 0 0 0 1 1 0 0 0 1 text:a 2 text:k 0 0 0 u32:0 0 0 0 0 0");
+    }
+
+    #[test]
     fn recover_command_golden_bytes() {
         use crate::metadata::{RecoveryId, RecoveryRow, TornTransactions};
         let recover = |torn| {

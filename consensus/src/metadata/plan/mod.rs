@@ -16,10 +16,14 @@ mod index;
 mod keyspace_drop;
 pub mod keyspace_spec;
 pub(super) mod layout;
+#[cfg(test)]
+mod layout_tests;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
 pub(super) mod split;
+#[cfg(test)]
+pub(super) mod split_tests;
 
 use super::{
     BootstrapConfig, KeyspaceSpec, LayoutOptions, MetadataCommand, SplitMode, SplitNotice,

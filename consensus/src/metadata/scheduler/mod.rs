@@ -443,7 +443,7 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     /// A config with automatic balancing enabled.
-    const ENABLED: BalanceConfig =
+    pub(in crate::metadata) const ENABLED: BalanceConfig =
         BalanceConfig { is_enabled: true, replace_after: Duration::from_secs(600), moves_max: 2 };
 
     pub(in crate::metadata) const LONG: Duration = Duration::from_secs(3_600);
@@ -514,6 +514,9 @@ pub(super) mod tests {
             for operator in open {
                 apply_command(map, &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Done }, &lost);
             }
+            let starting = map.shards.values().filter(|row| row.stage == ShardStage::Starting);
+            let shards = starting.map(|row| row.shard).collect();
+            apply_command(map, &MetadataCommand::ShardsReady { shards }, &lost);
         }
         panic!("the balancer does not terminate");
     }

@@ -103,3 +103,28 @@ pub(super) fn with_seals(mut map: Arc<ClusterMap>, seals: &mut Seals) -> Arc<Clu
     }
     map
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::{
+        OperatorResult, SplitMode,
+        plan::split_tests::{FIRST, KEYSPACE, begin, cluster_with, end, run, with_mode},
+    };
+
+    #[test]
+    fn seal_changes_routing_only_in_a_map_with_its_own_plan() {
+        let mut map = cluster_with(&[0], with_mode(SplitMode::Manual));
+        let mut seals = Seals::from([(FIRST, [ShardId(4), ShardId(5)])]);
+        let mut routed = |map: &ClusterMap| with_seals(Arc::new(map.clone()), &mut seals).shard_count(KEYSPACE);
+        assert_eq!(routed(&map), 1);
+        run(&mut map, &begin(FIRST, b"c"));
+        assert_eq!(routed(&map), 1, "that plan has other children");
+        end(&mut map, FIRST, OperatorResult::Cancelled);
+        run(&mut map, &begin(FIRST, b"m"));
+        assert_eq!(routed(&map), 2);
+        end(&mut map, FIRST, OperatorResult::Done);
+        assert_eq!(routed(&map), 2);
+        assert!(seals.is_empty());
+    }
+}
