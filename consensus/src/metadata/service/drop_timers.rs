@@ -99,7 +99,7 @@ impl MetadataService {
     fn dropped_without_replicas<'a>(&self, map: &'a ClusterMap) -> Option<&'a KeyspaceRow> {
         let is_gone =
             |node| map.nodes.get(&node).is_some_and(|row| row.state == NodeState::Forgetting) && self.is_lost(node);
-        let mut dropped = map.shards.values().filter(|row| map.drop_of(row.shard).is_some());
+        let mut dropped = map.serving_shards().filter(|row| map.drop_of(row.shard).is_some());
         let shard = dropped.find(|row| row.replicas.iter().all(|replica| is_gone(replica.node)))?;
         map.keyspaces.get(&shard.keyspace)
     }
