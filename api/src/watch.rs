@@ -60,6 +60,18 @@ pub struct WatchPosition {
 const VECTOR_BYTES_MAX: usize = 256 << 10;
 
 impl WatchPosition {
+    /// Where a watch continues in a child with this range, once it has finished the shard that was split. The children
+    /// continue their parent's seqs.
+    #[must_use]
+    pub fn in_child(&self, range: &PlacementRange) -> Self {
+        let snapshot_after = match &self.snapshot_after {
+            Some(after) if *after < range.start => Some(Bytes::new()),
+            Some(after) if range.contains(after) => Some(after.clone()),
+            Some(_) | None => None,
+        };
+        WatchPosition { snapshot_after, ..self.clone() }
+    }
+
     /// Reads the protocol's form; `None` if it is damaged.
     #[must_use]
     pub fn from_proto(position: &proto::ShardPosition) -> Option<Self> {
@@ -99,6 +111,19 @@ impl From<&WatchPosition> for proto::ShardPosition {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn initial_rows_continue_in_the_child_that_has_the_last_one() {
+        let in_children = |after: Option<&'static str>| {
+            let parent = WatchPosition { next_seq: 7, snapshot_after: after.map(Bytes::from), ..Default::default() };
+            let children = PlacementRange::cut(&["m".into()]);
+            children.iter().map(|range| parent.in_child(range).snapshot_after).collect::<Vec<_>>()
+        };
+        assert_eq!(in_children(None), [None, None]);
+        assert_eq!(in_children(Some("")), [Some(Bytes::new()), Some(Bytes::new())]);
+        assert_eq!(in_children(Some("c")), [Some("c".into()), Some(Bytes::new())]);
+        assert_eq!(in_children(Some("m")), [None, Some("m".into())]);
+    }
 
     proptest! {
         #[test]

@@ -73,6 +73,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "joined-by-sum", what: "a CRDT merge keeps items that one side has removed" },
     Bug { name: "watch-skips-replay", what: "a resumed watch continues at the newest change" },
     Bug { name: "watch-position-behind", what: "a CP position points at the last change that was delivered" },
+    Bug { name: "watch-skips-parent-tail", what: "a watch leaves out the last changes of a shard that was split" },
     Bug { name: "watch-ignores-intents", what: "a watch in version order resolves a stamp above an intent" },
     Bug { name: "watch-resumes-anywhere", what: "an AP watch resumes on a replica that is behind it" },
     Bug { name: "barrier-not-awaited", what: "an AP read barrier does not wait for the writes it found" },

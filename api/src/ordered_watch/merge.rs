@@ -77,6 +77,14 @@ impl<T> Merge<T> {
         }
     }
 
+    /// Replaces a shard that was split by `children` that continue where it ended. Its last update must be used up.
+    pub fn split(&mut self, index: usize, children: usize) {
+        let Input { end, resolved, .. } = self.inputs[index];
+        let child = || Input { commits: VecDeque::new(), end, resolved };
+        self.inputs.splice(index..=index, std::iter::repeat_with(child).take(children));
+        self.position.shards.splice(index..=index, std::iter::repeat_n(end, children));
+    }
+
     /// The next commit, or `None` if that needs another update.
     pub fn pop(&mut self) -> Option<Commit<T>> {
         let first = self.inputs.iter().filter_map(|input| input.commits.front()).map(|commit| commit.order).min();
@@ -163,6 +171,20 @@ mod tests {
         assert_eq!(merge.resolved(), Stamp(7));
         let next_seqs: Vec<u64> = merge.position().shards.iter().map(|shard| shard.next_seq).collect();
         assert_eq!(next_seqs, [0, 3, 1], "a position does not pass a commit that waits");
+    }
+
+    #[test]
+    fn transaction_after_a_split_waits_for_both_children() {
+        let mut merge = merge_of(2);
+        merge.push(0, update(vec![part(3, 1, 'a')], 4, 2));
+        merge.push(1, update(vec![part(5, 2, 'd')], 9, 6));
+        assert_eq!(popped(&mut merge), ["a"]);
+        merge.split(0, 2);
+        assert_eq!([0, 1].map(|child| merge.position().shard(child).next_seq), [2, 2]);
+        merge.push(0, update(vec![part(5, 2, 'b')], 9, 3));
+        assert!(popped(&mut merge).is_empty());
+        merge.push(1, update(vec![part(5, 2, 'c')], 9, 3));
+        assert_eq!(popped(&mut merge), ["bcd"]);
     }
 
     #[test]

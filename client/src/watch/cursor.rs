@@ -4,7 +4,7 @@
 //!   base64url( format │ protobuf body │ checksum (4) )      format 1: a plain watch; 2: one of whole transactions
 //! ```
 //!
-//! Each shard is named with the start of its key range, so that a cursor can outlive a split or merge.
+//! A cursor names a shard that was split until the watch has delivered all its changes, and its children from then on.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -135,20 +135,36 @@ impl Scope {
     /// Checks that a watch of this scope can continue one of `other`.
     pub(super) fn continues(&self, other: &Scope) -> Result<(), CursorError> {
         let ids = |scope: &Scope| scope.shards.iter().map(|shard| shard.id).collect::<Vec<_>>();
+        // Every child of a split has a later incarnation than its parent.
+        let may_be_split = self.shards.iter().chain(&other.shards).any(|shard| shard.incarnation > 0);
+        let is_ordered = other.shards.is_sorted_by(|left, right| left.start < right.start);
+        let may_be_related = may_be_split && is_ordered && !other.shards.is_empty();
         let differences = [
             ("cluster", self.cluster != other.cluster),
             ("keyspace", self.keyspace != other.keyspace),
             ("key or prefix", self.filter != other.filter),
-            ("set of shards", ids(self) != ids(other)),
+            ("set of shards", ids(self) != ids(other) && !may_be_related),
         ];
         if let Some((what, _)) = differences.into_iter().find(|(_, differs)| *differs) {
             return Err(CursorError::Foreign(what));
         }
-        let recovered = self.shards.iter().zip(&other.shards).find(|(now, then)| now.incarnation > then.incarnation);
-        match recovered {
-            Some((shard, _)) => Err(CursorError::Recovered(shard.id)),
-            None => Ok(()),
+        for then in &other.shards {
+            let now = self.shards.get(self.index_of(then));
+            if now.is_some_and(|now| now.id == then.id && now.incarnation > then.incarnation) {
+                return Err(CursorError::Recovered(then.id));
+            }
         }
+        Ok(())
+    }
+
+    /// The place of one of its shards.
+    pub(super) fn index_of(&self, shard: &ShardScope) -> usize {
+        self.shards.partition_point(|other| other.start < shard.start)
+    }
+
+    /// The same with other shards.
+    pub(super) fn with_shards(&self, shards: Vec<ShardScope>) -> Self {
+        Scope { cluster: self.cluster, keyspace: self.keyspace, filter: self.filter, shards }
     }
 }
 
@@ -317,5 +333,19 @@ mod tests {
         assert_eq!(scope("c", 8, "a", 0).continues(&made), Err(CursorError::Foreign("keyspace")));
         assert_eq!(scope("c", 7, "b", 0).continues(&made), Err(CursorError::Foreign("key or prefix")));
         assert_eq!(scope("c", 7, "a", 1).continues(&made), Err(CursorError::Recovered(ShardId(4))));
+    }
+
+    #[test]
+    fn cursor_of_other_shards_is_accepted_only_after_a_split() {
+        let shard =
+            |id, incarnation, start: &'static str| ShardScope { id: ShardId(id), incarnation, start: start.into() };
+        let made = scope("c", 7, "a", 0);
+        let split = made.with_shards(vec![shard(6, 1, ""), shard(7, 1, "f"), shard(5, 0, "m")]);
+        assert_eq!(split.continues(&made), Ok(()));
+        assert_eq!(made.continues(&split), Ok(()), "the client's map may be older than the cursor");
+        let recovered = made.with_shards(vec![shard(6, 1, ""), shard(7, 1, "f"), shard(5, 1, "m")]);
+        assert_eq!(recovered.continues(&made), Err(CursorError::Recovered(ShardId(5))));
+        let other = made.with_shards(vec![shard(4, 0, "")]);
+        assert_eq!(other.continues(&made), Err(CursorError::Foreign("set of shards")));
     }
 }

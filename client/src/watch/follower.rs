@@ -1,10 +1,15 @@
 //! Follows one shard for one watch, and fails over to another replica from the last position.
 
-use super::{CursorError, connection::Subscription, cursor::ShardScope};
+use super::{
+    CursorError,
+    connection::Subscription,
+    cursor::ShardScope,
+    lineage::{self, Successors},
+};
 use crate::{
     admin::keyspace_options::needs_upgrade,
     client::Inner,
-    failure::{Failure, QUOTA_EXCEEDED, UNKNOWN_KEYSPACE},
+    failure::{Failure, NOT_LEADER, QUOTA_EXCEEDED, UNKNOWN_KEYSPACE},
     retry::state::RetryState,
     routing::{
         selector::{Health, Route},
@@ -12,7 +17,11 @@ use crate::{
     },
 };
 use kvorum_api::{KeyspaceId, Retry, proto};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -24,6 +33,9 @@ const SUSPECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A replica that stays cut off ends its subscriptions more often than this.
 const CUT_OFF_REPEAT_MAX: Duration = Duration::from_secs(10);
+
+/// The smallest window of a subscription.
+pub(super) const WINDOW_BYTES_MIN: u32 = 64 << 10;
 
 /// What all followers of one watch share.
 #[derive(Debug)]
@@ -45,13 +57,16 @@ pub(super) enum Interruption {
     Refused(Box<Failure>),
     /// No replica has the changes any more; this is the oldest position that one has.
     Truncated(proto::ShardPosition),
+    /// The shard was split, and has nothing more to send.
+    Replaced(Box<Successors>),
     Cursor(CursorError),
 }
 
 #[derive(Debug)]
 pub(super) struct Follower {
     shared: Arc<WatchContext>,
-    shard: ShardScope,
+    pub(super) shard: ShardScope,
+    window_bytes: u32,
     /// After the last update that was handed on; `None` before the first.
     pub(super) position: Option<proto::ShardPosition>,
     subscription: Option<Subscription>,
@@ -77,7 +92,14 @@ impl Follower {
         position: Option<proto::ShardPosition>,
         marks: watch::Receiver<u64>,
     ) -> Self {
-        Follower { shared, shard, position, subscription: None, avoid: Vec::new(), marks, cut_off: None }
+        let window_bytes = shared.request.window_bytes;
+        Follower { shared, shard, window_bytes, position, subscription: None, avoid: Vec::new(), marks, cut_off: None }
+    }
+
+    /// The follower of one of `count` shards that take this one's place, and share its window.
+    pub(super) fn successor(&self, shard: ShardScope, position: Option<proto::ShardPosition>, count: usize) -> Self {
+        let window_bytes = WINDOW_BYTES_MIN.max(self.window_bytes / count as u32);
+        Follower { window_bytes, ..Follower::new(self.shared.clone(), shard, position, self.marks.clone()) }
     }
 
     /// The next update, from whichever replica can give it.
@@ -91,6 +113,12 @@ impl Follower {
                 }
                 received = subscription.next() => received,
             };
+            if let Err(failure) = &received
+                && let Some(interruption) = lineage::interruption_of(failure, self.shared.keyspace, self.shard.id)
+            {
+                self.subscription = None;
+                return Err(interruption);
+            }
             match received {
                 Ok(update) if !update.truncated => {
                     self.position.clone_from(&update.position);
@@ -149,6 +177,8 @@ impl Follower {
         let deadline = Instant::now() + shared.timeout;
         let mut retry = RetryState::new(&inner.options, Instant::now(), shared.timeout);
         let mut oldest = BTreeMap::new();
+        // The cached map names the replicas of a retired shard's child, which may have moved away from it.
+        let mut without_replica = BTreeSet::new();
         let mut reason = None::<Failure>;
         loop {
             let mut round = inner.pool.round(name, &target, Route::Leader);
@@ -178,8 +208,11 @@ impl Follower {
                         {
                             retry.pause(pause, &address, &failure);
                         }
+                        if failure.is(NOT_LEADER) && self.is_replaced_in_map() {
+                            without_replica.insert(address.clone());
+                        }
                         // A replica's error is more useful than that of a node that is down or holds no replica.
-                        let is_vague = failure.breaker_failure().is_some() || failure.is(crate::failure::NOT_LEADER);
+                        let is_vague = failure.breaker_failure().is_some() || failure.is(NOT_LEADER);
                         if reason.is_none() || !is_vague {
                             reason = Some(*failure);
                         }
@@ -188,7 +221,8 @@ impl Follower {
                 }
             }
             let replicas = inner.pool.cache.route(name, &target).map(|aim| aim.replicas).unwrap_or_default();
-            let have_all_answered = replicas.iter().all(|address| oldest.contains_key(address));
+            let has_answered = |address: &Address| oldest.contains_key(address) || without_replica.contains(address);
+            let have_all_answered = replicas.iter().all(has_answered);
             let is_decided = !oldest.is_empty() && (have_all_answered && retry.rounds > 1 || !wait_for_all);
             if !is_decided && retry.back_off(inner, deadline).await {
                 // A refreshed map may list a replica with an older changelog.
@@ -220,6 +254,7 @@ impl Follower {
                 incarnation: self.shard.incarnation,
                 from: self.position.clone(),
                 initial: request.initial && self.position.is_none(),
+                window_bytes: self.window_bytes,
                 forward: inner.pool.needs_forwarding(&request.keyspace, &target, || Route::Any),
                 ..request.clone()
             };
@@ -232,7 +267,10 @@ impl Follower {
                 node.end_stuck_watches(&inner.options);
                 Err(Failure::call_timed_out(address, within))
             })
-            .map_err(classify)?;
+            .map_err(|failure| {
+                let explained = lineage::interruption_of(&failure, self.shared.keyspace, self.shard.id);
+                explained.unwrap_or_else(|| classify(failure))
+            })?;
         if !update.truncated {
             // The newest mark may have been lost with the last subscription.
             let mark = *self.marks.borrow_and_update();
@@ -245,11 +283,21 @@ impl Follower {
         Ok(update)
     }
 
+    /// Whether the cached map has another shard at the start of this one's range.
+    fn is_replaced_in_map(&self) -> bool {
+        let target = Target::Placement(self.shard.start.clone());
+        let route = self.shared.inner.pool.cache.route(&self.shared.request.keyspace, &target);
+        route.is_some_and(|route| route.shard != self.shard.id)
+    }
+
     /// Refuses to go on if the newest map shows another keyspace of that name, or another history of the shard.
     fn check_map(&self) -> Result<(), Interruption> {
         let maps = &self.shared.inner.pool.cache;
         let name = &self.shared.request.keyspace;
-        let now = maps.read(name, |map| (map.id, map.shard_of(&self.shard.start).map(|shard| shard.incarnation)));
+        let now = maps.read(name, |map| {
+            let shard = map.shard_of(&self.shard.start).filter(|shard| shard.id == self.shard.id);
+            (map.id, shard.map(|shard| shard.incarnation))
+        });
         match now {
             Some((keyspace, _)) if keyspace > self.shared.keyspace => {
                 Err(Interruption::Cursor(CursorError::Foreign("keyspace of that name, which was dropped")))

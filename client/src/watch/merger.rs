@@ -7,17 +7,14 @@ use super::{
     Cursor, Start, Watch, WatchError,
     cursor::{OrderedCursor, Scope},
     follower::{Follower, Interruption},
-    stream::{Images, OPENING_MAX, damaged, shared_of},
+    lineage::{self, OnGap, Opened, Step},
+    stream::{Images, damaged, shared_of},
 };
 use crate::{ClientError, Failure};
-use futures::{
-    FutureExt as _, StreamExt as _,
-    future::BoxFuture,
-    stream::{self, FuturesUnordered},
-};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
     ShardId, Stamp,
-    ordered_watch::{Commit, Merge, MergePosition, OrderedPosition, OrderedUpdate, ShardCommit},
+    ordered_watch::{Commit, Merge, MergePosition, OrderedPosition, OrderedUpdate, ShardCommit, ShardSeqs},
     proto,
 };
 use std::{sync::Arc, time::Duration};
@@ -33,17 +30,17 @@ pub(super) enum Merged {
 
 /// What a shard's follower has received.
 struct Arrival {
-    index: usize,
     follower: Follower,
-    update: Result<proto::ShardUpdate, Interruption>,
+    step: Step,
 }
 
 pub(super) struct Merger {
     pub(super) images: Images,
-    scope: Arc<Scope>,
+    /// It changes with each split.
+    pub(super) scope: Arc<Scope>,
     merge: Merge<proto::WatchEvent>,
     /// The followers whose update the merge still has.
-    paused: Vec<(usize, Follower)>,
+    paused: Vec<Follower>,
     reading: FuturesUnordered<BoxFuture<'static, Arrival>>,
     /// The stamp that the merge waits for.
     wanted: watch::Sender<u64>,
@@ -56,15 +53,18 @@ pub(super) struct Merger {
 
 /// The subscriptions of all shards, and their first positions.
 struct Subscriptions {
+    /// With the children of the shards that had nothing more to send.
+    scope: Arc<Scope>,
     followers: Vec<Follower>,
     positions: Vec<OrderedPosition>,
     wanted: watch::Sender<u64>,
 }
 
-/// The position after every write that was acknowledged before this call.
-pub(super) async fn present(watch: &Watch, scope: &Arc<Scope>) -> Result<MergePosition, WatchError> {
+/// The position after every write that was acknowledged before this call, and the shards that it is of.
+pub(super) async fn present(watch: &Watch, scope: &Arc<Scope>) -> Result<(Arc<Scope>, MergePosition), WatchError> {
     let now = MergePosition::of(&vec![OrderedPosition::default(); scope.shards.len()]);
-    Ok(MergePosition::of(&subscribe(watch, scope, &now, 0).await?.positions))
+    let Subscriptions { scope, positions, .. } = subscribe(watch, scope, &now, 0).await?;
+    Ok((scope, MergePosition::of(&positions)))
 }
 
 async fn subscribe(
@@ -82,30 +82,28 @@ async fn subscribe(
         let start = position.shard(index).to_proto(proto::OrderedState { resolved_every_ms, ..Default::default() });
         followers.push(Follower::new(shared.clone(), shard.clone(), Some(start), wanted.subscribe()));
     }
-    let waits_for_all = watch.start != Start::Begin;
-    let open = move |mut follower: Follower| async move {
-        let first = follower.subscribe(waits_for_all).await;
-        (follower, first)
-    };
-    let mut opened = stream::iter(followers).map(open).buffered(OPENING_MAX);
-    let mut all = Subscriptions { followers: Vec::new(), positions: Vec::new(), wanted };
+    let on_gap = if watch.start == Start::Begin { OnGap::Report } else { OnGap::Confirm };
+    let mut opened = lineage::subscribe_all(followers, on_gap);
+    let mut all = Subscriptions { scope: scope.clone(), followers: Vec::new(), positions: Vec::new(), wanted };
     let mut truncated = None;
-    while let Some((follower, first)) = opened.next().await {
+    while let Some(Opened { follower, first, .. }) = opened.next().await {
         let first = match first {
             Ok(first) => first.position,
             // The oldest cursor must skip the gap in every shard, so the others are still queried.
             Err(Interruption::Truncated(oldest)) => {
-                truncated = truncated.or(Some(scope.shards[all.followers.len()].id));
+                truncated = truncated.or(Some(follower.shard.id));
                 Some(oldest)
             }
             Err(Interruption::Cursor(error)) => return Err(error.into()),
+            Err(Interruption::Replaced(successors)) => return Err(ClientError::from(successors.failure).into()),
             Err(Interruption::Unavailable(failure) | Interruption::Refused(failure)) => return Err(refusal(failure)),
         };
         all.positions.push(decode(first.as_ref())?.0);
         all.followers.push(follower);
     }
+    all.scope = Arc::new(scope.with_shards(all.followers.iter().map(|follower| follower.shard.clone()).collect()));
     match truncated {
-        Some(shard) => Err(truncation(scope, shard, &all.positions)),
+        Some(shard) => Err(truncation(&all.scope, shard, &all.positions)),
         None => Ok(all),
     }
 }
@@ -138,13 +136,15 @@ impl Merger {
         position: MergePosition,
         resolved_every_ms: u64,
     ) -> Result<Self, WatchError> {
-        let Subscriptions { followers, wanted, .. } = subscribe(watch, scope, &position, resolved_every_ms).await?;
+        let Subscriptions { scope, followers, positions, wanted } =
+            subscribe(watch, scope, &position, resolved_every_ms).await?;
+        let shards = positions.iter().map(ShardSeqs::from).collect();
         Ok(Merger {
             images: Images::of(watch),
-            scope: scope.clone(),
-            merge: Merge::new(position),
+            scope,
+            merge: Merge::new(MergePosition { shards, ..position }),
             unresolved_since: vec![None; followers.len()],
-            paused: followers.into_iter().enumerate().collect(),
+            paused: followers,
             reading: FuturesUnordered::new(),
             wanted,
             timeout: watch.reading.timeout,
@@ -171,38 +171,67 @@ impl Merger {
             }
             let wanted = self.merge.wanted().0;
             self.wanted.send_if_modified(|sent| std::mem::replace(sent, wanted) != wanted);
-            for (index, mut follower) in self.paused.extract_if(.., |(index, _)| self.merge.needs_update(*index)) {
+            let needs_update = |follower: &mut Follower| self.merge.needs_update(self.scope.index_of(&follower.shard));
+            for mut follower in self.paused.extract_if(.., needs_update) {
                 let read = async move {
-                    let update = follower.next().await;
-                    Arrival { index, follower, update }
+                    let step = lineage::next(&mut follower).await;
+                    Arrival { follower, step }
                 };
                 self.reading.push(read.boxed());
             }
-            let Arrival { index, follower, update } = self.reading.next().await.ok_or_else(damaged)?;
-            self.paused.push((index, follower));
-            if let Some(failure) = self.accept(index, update)? {
+            let Arrival { follower, step } = self.reading.next().await.ok_or_else(damaged)?;
+            let index = self.scope.index_of(&follower.shard);
+            let stall = match step {
+                Step::Update(update) => self.accept(index, update)?,
+                Step::Split(children) => {
+                    self.split(index, children);
+                    continue;
+                }
+                Step::Expired(successors) => {
+                    let oldest: Vec<_> = successors.iter().filter_map(|successor| successor.position.clone()).collect();
+                    return Err(self.gap(index, &lineage::replaced(&self.scope, index, &successors), &oldest)?);
+                }
+                Step::Interrupted(Interruption::Truncated(oldest)) => {
+                    return Err(self.gap(index, &self.scope, &[oldest])?);
+                }
+                Step::Interrupted(Interruption::Unavailable(failure)) => Some(failure),
+                Step::Interrupted(Interruption::Refused(failure)) => return Err(refusal(failure)),
+                Step::Interrupted(Interruption::Cursor(error)) => return Err(error.into()),
+                Step::Interrupted(Interruption::Replaced(_)) => return Err(damaged()),
+            };
+            self.paused.push(follower);
+            if let Some(failure) = stall {
                 return Ok(Merged::Stalled(self.scope.shards[index].id, failure));
             }
         }
     }
 
-    /// Passes a shard's update to the merge. Returns why the shard is stalled, if that is to be reported.
-    fn accept(
-        &mut self,
-        index: usize,
-        update: Result<proto::ShardUpdate, Interruption>,
-    ) -> Result<Option<Box<Failure>>, WatchError> {
-        let update = match update {
-            Ok(update) => update,
-            Err(Interruption::Unavailable(failure)) => return Ok(Some(failure)),
-            Err(Interruption::Refused(failure)) => return Err(refusal(failure)),
-            Err(Interruption::Cursor(error)) => return Err(error.into()),
-            Err(Interruption::Truncated(oldest)) => {
-                let mut positions: Vec<_> = (0..self.scope.shards.len()).map(|it| self.position().shard(it)).collect();
-                positions[index] = decode(Some(&oldest))?.0;
-                return Err(truncation(&self.scope, self.scope.shards[index].id, &positions));
+    /// Goes on with the children of a shard whose commits were all returned.
+    fn split(&mut self, index: usize, children: Vec<Follower>) {
+        self.scope = lineage::replaced(&self.scope, index, &children);
+        self.merge.split(index, children.len());
+        self.unresolved_since.splice(index..=index, std::iter::repeat_n(None, children.len()));
+        self.paused.extend(children);
+        self.has_progress = true;
+    }
+
+    /// The error for a shard that lacks changes. In `scope`, shards at the positions `oldest` are in its place.
+    fn gap(&self, index: usize, scope: &Arc<Scope>, oldest: &[proto::ShardPosition]) -> Result<WatchError, WatchError> {
+        let mut positions = Vec::new();
+        for other in 0..self.scope.shards.len() {
+            if other != index {
+                positions.push(self.position().shard(other));
+                continue;
             }
-        };
+            for position in oldest {
+                positions.push(decode(Some(position))?.0);
+            }
+        }
+        Ok(truncation(scope, self.scope.shards[index].id, &positions))
+    }
+
+    /// Passes a shard's update to the merge. Returns why the shard is stalled, if that is to be reported.
+    fn accept(&mut self, index: usize, update: proto::ShardUpdate) -> Result<Option<Box<Failure>>, WatchError> {
         let (position, state) = decode(update.position.as_ref())?;
         let commits = ShardCommit::group(&state.commits, update.events).ok_or_else(damaged)?;
         self.merge.push(index, OrderedUpdate { commits, position, resolved: Stamp(update.mark) });

@@ -1,4 +1,4 @@
-//! Watches: a stream of the changes to a key or prefix, which resumes by itself across failures and moves.
+//! Watches: a stream of the changes to a key or prefix, which resumes by itself across failures, moves and splits.
 //!
 //! ```no_run
 //! # async fn example(client: kvorum_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -23,6 +23,7 @@ pub(crate) mod connection;
 mod cursor;
 mod follower;
 mod initial;
+mod lineage;
 mod merger;
 pub(crate) mod relay;
 mod stream;

@@ -42,6 +42,7 @@ impl ShardRelay {
                 Ok(proto::ShardUpdate { position: Some(oldest), truncated: true, ..Default::default() })
             }
             Err(Interruption::Unavailable(failure) | Interruption::Refused(failure)) => Err(*failure),
+            Err(Interruption::Replaced(successors)) => Err(successors.failure),
             Err(Interruption::Cursor(error)) => Err(Failure::not_sent(STALE_EPOCH, error.to_string(), None)),
         }
     }

@@ -5,7 +5,8 @@
 use super::{
     Change, ChangeKind, Cursor, Event, Image, Start, Watch, WatchError, WatchEvents,
     cursor::{Scope, ShardScope},
-    follower::{Follower, Interruption, WatchContext},
+    follower::{Follower, Interruption, WINDOW_BYTES_MIN, WatchContext},
+    lineage::{self, OnGap, Opened, Step},
 };
 use crate::{
     ClientError, Entry, Failure,
@@ -20,7 +21,7 @@ use futures::{
     stream::{self, BoxStream, SelectAll},
 };
 use kvorum_api::{
-    Dot, Mode, Refused, Sharding, WatchPosition, limits,
+    Dot, Mode, Refused, ShardId, Sharding, WatchPosition, limits,
     proto::{self, watch_event::Kind},
 };
 use std::{
@@ -35,15 +36,11 @@ use tokio::{sync::watch, time::Instant};
 
 /// Bytes of events that may wait in the client for one watch, shared between its shards within the two bounds.
 const BUFFER_BYTES: u32 = 16 << 20;
-const WINDOW_BYTES: std::ops::RangeInclusive<u32> = 64 << 10..=2 << 20;
-/// Shards that are subscribed to at once.
-pub(super) const OPENING_MAX: usize = 64;
-
-type ShardResult = (usize, Result<proto::ShardUpdate, Interruption>);
+const WINDOW_BYTES: std::ops::RangeInclusive<u32> = WINDOW_BYTES_MIN..=2 << 20;
 
 /// The events of a watch. It ends only after an error; dropping it cancels the watch.
 pub struct WatchStream {
-    shards: SelectAll<BoxStream<'static, ShardResult>>,
+    shards: SelectAll<BoxStream<'static, (ShardScope, Step)>>,
     /// A task, because the map must stay fresh while the stream is not polled. `None` after an error.
     map_refresh: Option<MapRefresher>,
     cursor: Cursor,
@@ -56,7 +53,7 @@ pub struct WatchStream {
     confirmed: (Vec<u64>, u64),
     is_by_shard: bool,
     /// The shards that were down at the start, until they are followed.
-    unstarted: BTreeSet<usize>,
+    unstarted: BTreeSet<ShardId>,
     shards_in_snapshot: usize,
     is_history_trimmed: bool,
     mode: Mode,
@@ -117,6 +114,7 @@ impl WatchStream {
         let starts: Vec<Option<proto::ShardPosition>> = match &watch.start {
             Start::Now => vec![None; scope.shards.len()],
             Start::Begin => {
+                scope = Box::pin(lineage::oldest_scope(watch, scope)).await?;
                 let first = proto::ShardPosition { next_seq: u64::from(mode == Mode::Cp), ..Default::default() };
                 vec![Some(first); scope.shards.len()]
             }
@@ -131,15 +129,14 @@ impl WatchStream {
         let followers: Vec<_> = (scope.shards.iter().zip(starts))
             .map(|(shard, start)| Follower::new(shared.clone(), shard.clone(), start, marker.marks.subscribe()))
             .collect();
-        let positions = Arc::new(vec![WatchPosition::default(); followers.len()]);
         let mut stream = WatchStream {
             shards: SelectAll::new(),
             map_refresh: None,
-            cursor: Cursor { scope: Arc::new(scope), positions, ordered: None },
+            cursor: Cursor { scope: Arc::new(scope), positions: Arc::default(), ordered: None },
             current: None,
             notices: VecDeque::new(),
             marker,
-            confirmed: (vec![0; followers.len()], 0),
+            confirmed: (Vec::new(), 0),
             is_by_shard: watch.is_by_shard,
             unstarted: BTreeSet::new(),
             shards_in_snapshot: 0,
@@ -154,45 +151,84 @@ impl WatchStream {
     }
 
     async fn subscribe(&mut self, followers: Vec<Follower>, is_from_begin: bool) -> Result<(), WatchError> {
-        let subscribe = move |mut follower: Follower| async move {
-            let mut first = follower.subscribe(!is_from_begin).await;
-            let mut was_trimmed = false;
-            // The changelog may be trimmed again before the next attempt.
-            for _ in 0..3 {
-                let (true, Err(Interruption::Truncated(oldest))) = (is_from_begin, &first) else { break };
-                follower.position = Some(oldest.clone());
-                was_trimmed = true;
-                first = follower.subscribe(false).await;
-            }
-            (follower, first, was_trimmed)
-        };
-        let shard_count = followers.len();
-        let mut opened = stream::iter(followers).map(subscribe).buffered(OPENING_MAX).enumerate();
+        let mut opened = lineage::subscribe_all(followers, if is_from_begin { OnGap::Skip } else { OnGap::Confirm });
+        let mut shards = Vec::new();
+        let mut positions = Vec::new();
         let mut truncated = None;
-        while let Some((shard, (follower, first, was_trimmed))) = opened.next().await {
+        let mut unavailable = None;
+        while let Some(Opened { follower, first, was_trimmed }) = opened.next().await {
             let position = match first {
                 Ok(first) => position_of(first.position.as_ref())?,
                 // The oldest cursor must skip the gap in every shard, so the others are still queried.
                 Err(Interruption::Truncated(oldest)) => {
-                    truncated = truncated.or(Some(self.cursor.scope.shards[shard].id));
+                    truncated = truncated.or(Some(follower.shard.id));
                     position_of(Some(&oldest))?
                 }
-                Err(Interruption::Unavailable(_)) if self.is_by_shard && self.unstarted.len() + 1 < shard_count => {
-                    self.unstarted.insert(shard);
+                Err(Interruption::Unavailable(failure)) if self.is_by_shard => {
+                    self.unstarted.insert(follower.shard.id);
+                    unavailable = Some(failure);
                     WatchPosition::default()
                 }
-                Err(interruption) => return Err(self.error_of(shard, interruption)),
+                Err(interruption) => return Err(self.error_of(shards.len(), interruption)),
             };
             self.is_history_trimmed |= was_trimmed;
             self.shards_in_snapshot += usize::from(position.snapshot_after.is_some());
-            *self.cursor.position_mut(shard) = position;
-            let next = move |mut follower: Follower| async move { Some(((shard, follower.next().await), follower)) };
-            self.shards.push(stream::unfold(follower, next).boxed());
+            shards.push(follower.shard.clone());
+            positions.push(position);
+            self.follow(follower);
         }
+        if let Some(failure) = unavailable.filter(|_| self.unstarted.len() == shards.len()) {
+            return Err(ClientError::Failed(failure).into());
+        }
+        self.confirmed.0 = vec![0; shards.len()];
+        self.cursor.scope = Arc::new(self.cursor.scope.with_shards(shards));
+        self.cursor.positions = Arc::new(positions);
         match truncated {
             Some(shard) => Err(WatchError::Truncated { shard, oldest: self.cursor() }),
             None => Ok(()),
         }
+    }
+
+    fn follow(&mut self, follower: Follower) {
+        let next = |follower: Option<Follower>| async move {
+            let mut follower = follower?;
+            let step = lineage::next(&mut follower).await;
+            let shard = follower.shard.clone();
+            let rest = if matches!(step, Step::Split(_)) { None } else { Some(follower) };
+            Some(((shard, step), rest))
+        };
+        self.shards.push(stream::unfold(Some(follower), next).boxed());
+    }
+
+    /// The cursor with the positions of `successors` in place of that of one shard.
+    fn cursor_with(&self, shard: usize, successors: &[Follower]) -> Result<Cursor, WatchError> {
+        let mut inherited = Vec::new();
+        for successor in successors {
+            inherited.push(match &successor.position {
+                Some(position) => position_of(Some(position))?,
+                None => WatchPosition::default(),
+            });
+        }
+        let mut positions = self.cursor.positions.to_vec();
+        positions.splice(shard..=shard, inherited);
+        let scope = lineage::replaced(&self.cursor.scope, shard, successors);
+        Ok(Cursor { scope, positions: Arc::new(positions), ordered: None })
+    }
+
+    /// Goes on with the children of a shard whose changes were all returned.
+    fn split(&mut self, shard: usize, children: Vec<Follower>) -> Result<(), WatchError> {
+        if self.unstarted.remove(&self.cursor.scope.shards[shard].id) {
+            self.unstarted.extend(children.iter().map(|child| child.shard.id));
+        }
+        self.cursor = self.cursor_with(shard, &children)?;
+        self.shards_in_snapshot = self.cursor.positions.iter().filter(|it| it.snapshot_after.is_some()).count();
+        let confirmed = &mut self.confirmed.0;
+        let mark = confirmed[shard];
+        confirmed.splice(shard..=shard, std::iter::repeat_n(mark, children.len()));
+        for child in children {
+            self.follow(child);
+        }
+        Ok(())
     }
 
     /// Resumes after everything that was returned so far. It advances also while no change matches.
@@ -223,6 +259,7 @@ impl WatchStream {
         match interruption {
             Interruption::Unavailable(failure) | Interruption::Refused(failure) => ClientError::Failed(failure).into(),
             Interruption::Cursor(error) => error.into(),
+            Interruption::Replaced(successors) => ClientError::from(successors.failure).into(),
             Interruption::Truncated(oldest) => position_of(Some(&oldest)).map_or_else(
                 |error| error,
                 |position| {
@@ -295,19 +332,27 @@ impl WatchStream {
             if let Some(notice) = self.notices.pop_front() {
                 return Poll::Ready(Ok(Some(notice)));
             }
-            match ready!(self.shards.poll_next_unpin(context)) {
-                None => return Poll::Ready(Ok(None)),
-                Some((shard, Ok(update))) => {
+            let Some((scope, step)) = ready!(self.shards.poll_next_unpin(context)) else {
+                return Poll::Ready(Ok(None));
+            };
+            let shard = self.cursor.scope.index_of(&scope);
+            match step {
+                Step::Update(update) => {
                     let end = position_of(update.position.as_ref())?;
                     self.current = Some(Current { shard, events: update.events.into_iter(), end, mark: update.mark });
-                    if self.unstarted.remove(&shard) {
-                        return Poll::Ready(Ok(Some(Event::ShardStarted(self.cursor.scope.shards[shard].id))));
+                    if self.unstarted.remove(&scope.id) {
+                        return Poll::Ready(Ok(Some(Event::ShardStarted(scope.id))));
                     }
                 }
-                Some((shard, Err(Interruption::Unavailable(failure)))) => {
-                    self.notices.push_back(Event::Stalled(self.cursor.scope.shards[shard].id, failure));
+                Step::Split(children) => self.split(shard, children)?,
+                Step::Expired(successors) => {
+                    let oldest = self.cursor_with(shard, &successors)?;
+                    return Poll::Ready(Err(WatchError::Truncated { shard: scope.id, oldest }));
                 }
-                Some((shard, Err(interruption))) => return Poll::Ready(Err(self.error_of(shard, interruption))),
+                Step::Interrupted(Interruption::Unavailable(failure)) => {
+                    self.notices.push_back(Event::Stalled(scope.id, failure));
+                }
+                Step::Interrupted(interruption) => return Poll::Ready(Err(self.error_of(shard, interruption))),
             }
         }
     }

@@ -6,6 +6,7 @@ use super::{
     Cursor, Event, Resolved, Start, Transaction, Watch, WatchError, WatchEvents,
     cursor::{InitialRows, OrderedCursor, Scope},
     initial::RowReader,
+    lineage,
     merger::{self, Merged, Merger},
     stream::resolve,
 };
@@ -85,7 +86,6 @@ pub struct TransactionStream {
 
 /// Produces the steps.
 struct Source {
-    scope: Arc<Scope>,
     /// `None` once the initial rows are delivered.
     rows: Option<RowReader>,
     merger: Merger,
@@ -97,26 +97,22 @@ struct Source {
 impl TransactionStream {
     async fn open(request: &TransactionWatch) -> Result<Self, WatchError> {
         let watch = &request.watch;
-        let (mut scope, mode, _) = resolve(watch).await?;
+        let (scope, mode, _) = resolve(watch).await?;
         if mode != Mode::Cp {
             let name = &watch.reading.keyspace;
             let problem = format!("{name} is ap, which has no transactions and no order: use a plain watch");
             return Err(ClientError::from(Refused::Malformed { field: "transactions", problem }).into());
         }
-        if let Start::Cursor(cursor) = &watch.start {
-            scope.continues(&cursor.scope)?;
-            scope = Scope::clone(&cursor.scope);
-        }
-        let scope = Arc::new(scope);
         let default = RESOLVED_EVERY_MIN.max(RESOLVED_EVERY_PER_SHARD * scope.shards.len() as u32);
         let every = request.resolved_every.unwrap_or(default);
         let resolved_every_ms = every.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
-        let OrderedCursor { mut position, rows } = start_of(watch, &scope).await?;
+        let (mut scope, OrderedCursor { mut position, rows }) = start_of(watch, scope).await?;
         let mut trims = 0;
         let merger = loop {
             match Merger::open(watch, &scope, position, resolved_every_ms).await {
                 Err(WatchError::Truncated { oldest, .. }) if watch.start == Start::Begin && trims < TRIMS_MAX => {
                     position = oldest.ordered()?.position.clone();
+                    scope = oldest.scope;
                     trims += 1;
                 }
                 opened => break opened?,
@@ -127,7 +123,7 @@ impl TransactionStream {
             None => None,
         };
         let period = (merger.resolved_ms() + 1).checked_div(resolved_every_ms);
-        let source = Source { scope, rows, merger, resolved_every_ms, period };
+        let source = Source { rows, merger, resolved_every_ms, period };
         let cursor = source.cursor();
         let next = |mut source: Source| async move {
             let step = Box::pin(source.next()).await?;
@@ -154,23 +150,29 @@ impl TransactionStream {
     }
 }
 
-async fn start_of(watch: &Watch, scope: &Arc<Scope>) -> Result<OrderedCursor, WatchError> {
+/// Where a watch starts, and in which shards. `scope` has those of the cached map.
+async fn start_of(watch: &Watch, scope: Scope) -> Result<(Arc<Scope>, OrderedCursor), WatchError> {
     match &watch.start {
-        Start::Cursor(cursor) => Ok(cursor.ordered()?.clone()),
+        Start::Cursor(cursor) => {
+            scope.continues(&cursor.scope)?;
+            Ok((cursor.scope.clone(), cursor.ordered()?.clone()))
+        }
         Start::Begin => {
+            let scope = Box::pin(lineage::oldest_scope(watch, scope)).await?;
             let first = OrderedPosition { next_seq: 1, ..OrderedPosition::default() };
-            Ok(OrderedCursor { position: MergePosition::of(&vec![first; scope.shards.len()]), rows: None })
+            let position = MergePosition::of(&vec![first; scope.shards.len()]);
+            Ok((Arc::new(scope), OrderedCursor { position, rows: None }))
         }
         Start::Now => {
-            let position = merger::present(watch, scope).await?;
+            let (scope, position) = merger::present(watch, &Arc::new(scope)).await?;
             if !watch.initial {
-                return Ok(OrderedCursor { position, rows: None });
+                return Ok((scope, OrderedCursor { position, rows: None }));
             }
             let client = Client { inner: watch.reading.inner.clone() };
             let create = client.create_snapshot([&*watch.reading.keyspace]).transient().keep(SNAPSHOT_KEEP);
             let snapshot = create.timeout(watch.reading.timeout).await?.id;
             let position = position.after_snapshot(snapshot.stamp);
-            Ok(OrderedCursor { position, rows: Some(InitialRows { snapshot, after: Default::default() }) })
+            Ok((scope, OrderedCursor { position, rows: Some(InitialRows { snapshot, after: Default::default() }) }))
         }
     }
 }
@@ -178,7 +180,7 @@ async fn start_of(watch: &Watch, scope: &Arc<Scope>) -> Result<OrderedCursor, Wa
 impl Source {
     fn cursor(&self) -> Cursor {
         let rows = self.rows.as_ref().map(|rows| rows.position().clone());
-        Cursor::of_ordered(self.scope.clone(), OrderedCursor { position: self.merger.position().clone(), rows })
+        Cursor::of_ordered(self.merger.scope.clone(), OrderedCursor { position: self.merger.position().clone(), rows })
     }
 
     async fn next(&mut self) -> Result<Step, WatchError> {
@@ -214,7 +216,7 @@ impl Source {
                 self.rows = None;
                 Ok(Event::SnapshotDone)
             }
-            Err(error) => Ok(rows.stall(error, &self.scope)?),
+            Err(error) => Ok(rows.stall(error, &self.merger.scope)?),
         }
     }
 

@@ -7,6 +7,8 @@
 //!                    └──▶ snapshot
 //! ```
 //!
+//! The feed of a shard that was split ends with [`FeedError::Split`], and those of its children continue its seqs.
+//!
 //! **Invariant.** A subscriber sees each change of its replica once and in order, or an error. It never slows a writer
 //! and never keeps a shard from hibernating.
 
@@ -15,7 +17,7 @@ mod watch;
 pub use kvorum_storage::changelog::{Change, ChangeBatch, ChangeKind, Changes, Point};
 pub use watch::{ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
 
-use crate::{context::NodeContext, replicator::scan::to_read_error};
+use crate::{Replicator, context::NodeContext, replicator::scan::to_read_error};
 use kvorum_api::{Mode, ReadError, ShardId};
 use kvorum_storage::{
     StorageError,
@@ -37,6 +39,9 @@ pub enum FeedError {
     /// The next change is no longer stored; the changelog starts at this point.
     #[error("the changelog no longer reaches back that far")]
     Truncated(Point),
+    /// The shard is sealed: it has no rows and no further change.
+    #[error("the shard was split")]
+    Split,
     /// The replica cannot serve.
     #[error(transparent)]
     Unavailable(#[from] ReadError),
@@ -83,6 +88,12 @@ impl Subscription {
         self.reader.head()
     }
 
+    /// Whether the replica has applied a split. Its head is then final.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.head().is_sealed
+    }
+
     /// Waits until a read would return a change or an error. Cancel-safe.
     pub async fn wait(&self) {
         self.reader.wait().await;
@@ -92,12 +103,13 @@ impl Subscription {
     /// the rows at that point are the rows before plus these changes.
     ///
     /// # Errors
-    /// [`FeedError::Behind`], or the replica was removed.
+    /// [`FeedError::Behind`], [`FeedError::Split`], or the replica was removed.
     pub fn read_live(&mut self, bytes_max: usize) -> Result<Changes, FeedError> {
-        self.reader.read(bytes_max, u64::MAX).map_err(|miss| match miss {
-            RingMiss::Behind(_) => FeedError::Behind,
-            RingMiss::Closed => self.removed(),
-        })
+        match self.reader.read(bytes_max, u64::MAX) {
+            Ok(changes) => unless_ended(changes),
+            Err(RingMiss::Behind(_)) => Err(FeedError::Behind),
+            Err(RingMiss::Closed) => Err(self.removed()),
+        }
     }
 
     /// Skips every change so far, and returns the point from which it continues.
@@ -111,7 +123,7 @@ impl Subscription {
     /// node's clock. Read the rows where waiting for the disk is allowed.
     ///
     /// # Errors
-    /// The engine's, or the replica is installing a snapshot or was removed.
+    /// The engine's, or the replica is installing a snapshot, is sealed or was removed.
     pub async fn snapshot(&mut self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
         let snapshot = self.pin_rows(range).await?;
         self.reader.seek(snapshot.point.next_seq);
@@ -125,13 +137,17 @@ impl Subscription {
 
     pub(crate) async fn pin_rows(&self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
         let now_ms = self.context.hlc.physical_ms();
-        self.blocking(move |source| Ok(source.row_snapshot(&range, now_ms)?)).await
+        match self.blocking(move |source| Ok(source.row_snapshot(&range, now_ms)?)).await {
+            Ok(snapshot) if snapshot.point.is_sealed => Err(FeedError::Split),
+            Err(_) if self.is_sealed() => Err(FeedError::Split),
+            pinned => pinned,
+        }
     }
 
     /// The next changes below the batch boundary `until_seq`, from memory or else from the stored changelog.
     pub(crate) async fn read(&mut self, bytes_max: usize, until_seq: u64) -> Result<Changes, FeedError> {
         let until_seq = match self.reader.read(bytes_max, until_seq) {
-            Ok(changes) => return Ok(changes),
+            Ok(changes) => return unless_ended(changes),
             Err(RingMiss::Closed) => return Err(self.removed()),
             Err(RingMiss::Behind(ring_start)) => ring_start.min(until_seq),
         };
@@ -160,6 +176,15 @@ impl Subscription {
     fn removed(&self) -> FeedError {
         ReadError::Stopped { shard: self.shard, why: "its replica on this node was removed".to_owned() }.into()
     }
+}
+
+fn unless_ended(changes: Changes) -> Result<Changes, FeedError> {
+    if changes.end.is_sealed && changes.batches.is_empty() { Err(FeedError::Split) } else { Ok(changes) }
+}
+
+/// Whether a replica has applied a split. It then passes no read barrier, and needs none: it has every change.
+pub async fn is_sealed(replica: &dyn Replicator) -> bool {
+    replica.subscribe().await.is_ok_and(|subscription| subscription.is_sealed())
 }
 
 /// Fails if this node reaches no majority of the shard's replicas: it may then miss changes without noticing.

@@ -48,6 +48,17 @@ pub enum WatchStart {
     At(WatchPosition),
 }
 
+impl WatchStart {
+    /// Where a child with this range is followed from, after [`FeedError::Split`].
+    #[must_use]
+    pub fn in_child(&self, range: &PlacementRange) -> Self {
+        match self {
+            WatchStart::At(position) => WatchStart::At(position.in_child(range)),
+            WatchStart::Now | WatchStart::Snapshot => self.clone(),
+        }
+    }
+}
+
 /// A change, or a row of the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
@@ -90,7 +101,7 @@ impl ShardWatch {
     ///
     /// # Errors
     /// [`FeedError::Truncated`] if the position is too old for this replica; `SessionNotCovered` if the replica lacks
-    /// what the subscriber has seen already.
+    /// what the subscriber has seen already; [`FeedError::Split`] if only the shard's children have more for it.
     pub async fn open(mut subscription: Subscription, spec: WatchSpec, start: WatchStart) -> Result<Self, FeedError> {
         let head = subscription.head();
         let mut position = match &start {
@@ -114,8 +125,12 @@ impl ShardWatch {
             let why = "this replica lacks changes that the watch has delivered".to_owned();
             return Err(ReadError::SessionNotCovered { shard: subscription.shard, why }.into());
         }
-        let needs_no_replay = position.snapshot_after.as_ref().is_some_and(Bytes::is_empty)
-            || !matches!(start, WatchStart::At(_))
+        let is_new =
+            position.snapshot_after.as_ref().is_some_and(Bytes::is_empty) || !matches!(start, WatchStart::At(_));
+        if head.is_sealed && (is_new || position.next_seq >= head.next_seq) {
+            return Err(FeedError::Split);
+        }
+        let needs_no_replay = is_new
             || planted!("watch-skips-replay")
             || subscription.mode == Mode::Ap && position.delivered.covers(&head.upper_bound());
         let from = match needs_no_replay {
@@ -166,9 +181,12 @@ impl ShardWatch {
     }
 
     /// Queues a progress mark. Call it after a read barrier that began after the mark arrived. A newer mark replaces
-    /// one that is not complete yet.
+    /// one that is not complete yet. A sealed shard drops it, since its children may have acknowledged writes.
     pub fn mark(&mut self, mark: u64) {
-        self.mark = Some((mark, self.subscription.head().next_seq));
+        let head = self.subscription.head();
+        if !head.is_sealed {
+            self.mark = Some((mark, head.next_seq));
+        }
     }
 
     /// Whether [`ShardWatch::next`] has work to do.
@@ -195,7 +213,8 @@ impl ShardWatch {
     /// The next update, without waiting for new changes. Not cancel-safe.
     ///
     /// # Errors
-    /// The changelog was trimmed past this watch, or the replica cannot serve.
+    /// The changelog was trimmed past this watch, or the replica cannot serve. After [`FeedError::Split`] the children
+    /// continue from [`ShardWatch::position`].
     pub async fn next(&mut self) -> Result<WatchUpdate, FeedError> {
         let events = match self.position.snapshot_after.clone() {
             Some(after) => Box::pin(self.next_of_snapshot(after)).await?,
@@ -212,7 +231,11 @@ impl ShardWatch {
             None => {
                 let PlacementRange { start, end } = self.spec.filter.placement_range(self.spec.sharding);
                 let start = if after.is_empty() { start } else { start.max([&after[..], &[0]].concat().into()) };
-                Box::new(self.subscription.pin_rows(ScanRange { start, end, ..ScanRange::default() }).await?)
+                match self.subscription.pin_rows(ScanRange { start, end, ..ScanRange::default() }).await {
+                    // The children have the other rows, but only this shard has the changes of those that were sent.
+                    Err(FeedError::Split) if !after.is_empty() => return self.next_changes(u64::MAX).await,
+                    pinned => Box::new(pinned?),
+                }
             }
         };
         let point = snapshot.point.clone();
@@ -234,6 +257,14 @@ impl ShardWatch {
     }
 
     async fn next_changes(&mut self, until_seq: u64) -> Result<Vec<WatchEvent>, FeedError> {
+        if planted!("watch-skips-parent-tail") && self.subscription.is_sealed() {
+            let end = self.subscription.head();
+            if self.next_seq() < end.next_seq {
+                self.subscription.seek(end.next_seq);
+                self.advance(&end);
+                return Ok(Vec::new());
+            }
+        }
         let changes = self.subscription.read(UPDATE_BYTES, until_seq).await?;
         let (mut events, suspect) = self.select(&changes);
         if suspect > 0 || self.spec.wants_values && events.iter().any(lacks_value) {

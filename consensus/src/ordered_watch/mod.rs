@@ -5,7 +5,8 @@
 //! ```
 //!
 //! **Invariant.** When a stamp is resolved, every write up to it is below the head: later writes and prepares get
-//! larger stamps, and the intents that existed have been decided. Neither needs a clock or the leader.
+//! larger stamps, and the intents that existed have been decided. Neither needs a clock or the leader. A sealed shard
+//! has no intents, and its children write above its last stamp.
 
 mod sorter;
 
@@ -75,6 +76,9 @@ pub enum OrderedError {
     /// No later stamp can be resolved now. The watch is intact.
     #[error("{0}")]
     Unresolved(String),
+    /// The shard is sealed, and everything was sent. Its children continue from the position.
+    #[error("the shard was split")]
+    Split,
     /// The replica cannot serve.
     #[error(transparent)]
     Unavailable(#[from] ReadError),
@@ -114,7 +118,8 @@ impl OrderedWatch {
     /// first. Once this returns, no later write lies before the position.
     ///
     /// # Errors
-    /// The cluster is not finalized, the position is too old for this replica, or the shard takes no barrier.
+    /// The cluster is not finalized, the position is too old for this replica, the shard takes no barrier, or
+    /// only its children have more for this watch.
     pub async fn open(
         source: OrderedSource,
         spec: WatchSpec,
@@ -123,9 +128,12 @@ impl OrderedWatch {
         let map = source.node.map();
         check_supported(&map).map_err(ReadError::from)?;
         let keyspace = map.shards.get(&source.shard).map(|row| row.keyspace);
-        let shards = map.shards.values().filter(|row| Some(row.keyspace) == keyspace).count() as u32;
+        let shards = map.serving_shards().filter(|row| Some(row.keyspace) == keyspace).count() as u32;
         let mut anchor = source.replica.subscribe().await?;
         let head = anchor.head();
+        if head.is_sealed && start.is_none_or(|start| start.next_seq >= head.next_seq) {
+            return Err(OrderedError::Split);
+        }
         let start = start.unwrap_or(OrderedPosition {
             after: CommitOrder::end_of(head.last_stamp),
             next_seq: head.next_seq,
@@ -149,7 +157,11 @@ impl OrderedWatch {
         if let Err(error) = located {
             return Err(watch.explain(error).await);
         }
-        watch.reach(start.after.resolved()).await?;
+        if !head.is_sealed {
+            watch.reach(start.after.resolved()).await?;
+        } else if head.last_stamp < start.after.resolved() {
+            Box::pin(watch.advance_descendants(start.after.resolved())).await?;
+        }
         Ok(watch)
     }
 
@@ -175,6 +187,7 @@ impl OrderedWatch {
     #[must_use]
     pub fn is_ready(&self, wanted: Stamp) -> bool {
         self.horizon.is_some()
+            || self.reader.is_sealed()
             || wanted > self.resolved
             || self.reader.head().next_seq > self.sorter.next_seq()
             || self.sorter.next_stamp(self.now_ms()).is_some()
@@ -192,6 +205,7 @@ impl OrderedWatch {
     pub async fn next(&mut self, wanted: Stamp) -> Result<OrderedUpdate<Change>, OrderedError> {
         let (stamp, end_seq) = match self.horizon {
             Some(horizon) => horizon,
+            None if self.reader.is_sealed() => self.last_horizon()?,
             None => self.resolve(wanted).await?,
         };
         self.horizon = Some((stamp, end_seq));
@@ -203,8 +217,31 @@ impl OrderedWatch {
         Ok(OrderedUpdate { commits, position: self.position(), resolved: self.resolved })
     }
 
+    /// The time that places expiries. A sealed shard can resolve no later stamp, so its expiries wait for none.
     fn now_ms(&self) -> u64 {
-        self.source.node.clock().now_ms()
+        if self.reader.is_sealed() { 0 } else { self.source.node.clock().now_ms() }
+    }
+
+    /// The horizon that covers all changes of a sealed shard, unless they were all sent.
+    fn last_horizon(&self) -> Result<(Stamp, u64), OrderedError> {
+        let end = self.reader.head();
+        match self.sorter.next_stamp(self.now_ms()) {
+            None if self.sorter.next_seq() >= end.next_seq => Err(OrderedError::Split),
+            pending => Ok((end.last_stamp.max(pending.unwrap_or_default()), end.next_seq)),
+        }
+    }
+
+    /// Keeps the shards that have taken over a sealed one's keys from writing at or below `stamp`.
+    async fn advance_descendants(&self, stamp: Stamp) -> Result<(), OrderedError> {
+        let node = &self.source.node;
+        let map = node.metadata().routing_map();
+        // Until the map shows the split this is the sealed shard itself, which refuses.
+        for row in map.serving_descendants(self.source.shard) {
+            if let Err(error) = node.snapshots().advance(row.shard, stamp, RESOLVE_TIMEOUT).await {
+                return Err(OrderedError::Unresolved(format!("shard {} cannot log a barrier: {error}", row.shard)));
+            }
+        }
+        Ok(())
     }
 
     fn release_ring(&mut self) {
@@ -321,6 +358,7 @@ impl OrderedWatch {
     async fn explain(&mut self, error: FeedError) -> OrderedError {
         match error {
             FeedError::Unavailable(error) => error.into(),
+            FeedError::Split => OrderedError::Split,
             FeedError::Truncated(oldest) => OrderedError::Truncated(Box::new(self.oldest(oldest.next_seq).await)),
             FeedError::Behind => unreachable!("a watch that is behind reads the stored changelog"),
         }

@@ -56,7 +56,7 @@ fn value(change: &Change) -> Option<Bytes> {
 }
 
 /// Every change that was acknowledged before the call.
-async fn drain(watch: &mut WatchStream) -> Vec<Change> {
+pub async fn drain(watch: &mut WatchStream) -> Vec<Change> {
     let request = Instant::now();
     let mut changes = Vec::new();
     while request.elapsed() < WAIT_TIMEOUT {

@@ -1,12 +1,13 @@
 //! The dispatcher of a watched shard: reads each change once, and wakes only the subscriptions that it matches.
 //!
 //! So a write costs nothing for the idle watches of other keys. It also notices when its replica is cut off or
-//! trails the others, and ends the subscriptions so that their clients move to another one.
+//! trails the others, and ends the subscriptions so that their clients move to another one. Once its shard is sealed
+//! it ends, and each subscription reads the rest by itself.
 //!
 //! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
 
 use super::{
-    retention::{RETENTION_MAX, Retention},
+    retention::{RETENTION_MAX, Retention, retain_in_children},
     subscription::{Control, check_changelog},
 };
 use crate::frontend::Frontend;
@@ -20,6 +21,7 @@ use kvorum_consensus::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
     sync::Arc,
     time::Duration,
 };
@@ -157,15 +159,20 @@ impl Dispatcher {
         let mut checks = interval(CHECK_EVERY);
         let mut maps = frontend.node.watch_map();
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let began_sealed = subscription.is_sealed();
         loop {
             let is_check = tokio::select! {
                 () = subscription.wait() => false,
                 _ = checks.tick() => true,
                 Ok(()) = maps.changed() => true,
             };
-            let mut failure = self.examine(&mut subscription, &mut retention).err();
+            let mut failure = match self.examine(&mut subscription, &mut retention) {
+                Ok(ControlFlow::Continue(())) => None,
+                Ok(ControlFlow::Break(())) => break,
+                Err(failure) => Some(failure),
+            };
             retention.trim(retained_bytes_max, subscription.next_seq());
-            if is_check && failure.is_none() {
+            if is_check && failure.is_none() && !subscription.is_sealed() {
                 let has_changelog = match frontend.router.table().keyspace_of(shard) {
                     Some(keyspace) => check_changelog(keyspace),
                     None => Ok(()),
@@ -194,15 +201,31 @@ impl Dispatcher {
             state.failure = failure;
             retained_bytes_max = node_bytes_max / dispatchers.len().max(1);
             if state.failure.is_some() || state.members.is_empty() && !state.retains_changes() {
-                if dispatchers.get(&shard).is_some_and(|found| Arc::ptr_eq(found, &self)) {
-                    dispatchers.remove(&shard);
-                }
-                return;
+                return self.leave(&mut dispatchers, shard);
             }
+        }
+        self.leave(&mut all.0.lock(), shard);
+        let state = self.state.lock();
+        for member in state.members.values() {
+            member.control.wake();
+        }
+        if state.retains_changes() && !began_sealed {
+            retain_in_children(&frontend, shard);
         }
     }
 
-    fn examine(&self, subscription: &mut Subscription, retention: &mut Retention) -> Result<(), ReadError> {
+    fn leave(self: &Arc<Self>, dispatchers: &mut BTreeMap<ShardId, Arc<Dispatcher>>, shard: ShardId) {
+        if dispatchers.get(&shard).is_some_and(|found| Arc::ptr_eq(found, self)) {
+            dispatchers.remove(&shard);
+        }
+    }
+
+    /// Breaks after the last change of a sealed shard.
+    fn examine(
+        &self,
+        subscription: &mut Subscription,
+        retention: &mut Retention,
+    ) -> Result<ControlFlow<()>, ReadError> {
         match subscription.read_live(READ_BYTES) {
             Ok(changes) => {
                 let mut state = self.state.lock();
@@ -213,6 +236,7 @@ impl Dispatcher {
                     retention.trim(0, changes.end.next_seq);
                 }
             }
+            Err(FeedError::Split) => return Ok(ControlFlow::Break(())),
             Err(FeedError::Unavailable(error)) => return Err(error),
             // The missed changes may match anything: every member reads them itself.
             Err(FeedError::Behind | FeedError::Truncated(_)) => {
@@ -227,7 +251,7 @@ impl Dispatcher {
                 state.examined = head;
             }
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 }
 

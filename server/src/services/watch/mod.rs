@@ -11,11 +11,13 @@
 
 mod client;
 mod dispatcher;
+mod lineage;
 mod ordered;
 mod retention;
 mod subscription;
 
 pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_admitted, open_as_node};
+pub use retention::retain_in_children;
 pub use subscription::open_watch;
 
 use crate::{

@@ -11,7 +11,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Node,
-    feed::{Change, WatchEvent, WatchSpec},
+    feed::{Change, FeedError, WatchEvent, WatchSpec},
     ordered_watch::{OrderedError, OrderedSource, OrderedWatch},
 };
 use std::{convert::Infallible, ops::RangeInclusive, sync::Arc, time::Duration};
@@ -147,6 +147,10 @@ impl OrderedFollower {
                 self.send_position(problem).await?;
                 sleep(RETRY_PAUSE).await;
             }
+            Err(OrderedError::Split) => {
+                self.send_position(String::new()).await?;
+                return Err(FeedError::Split.into());
+            }
             Err(error) => return Err(end_of(error, self.sink.id, self.shard)),
         }
         Ok(())
@@ -180,6 +184,7 @@ fn end_of(error: OrderedError, id: u64, shard: ShardId) -> End {
             End::Last(Box::new(proto::ShardUpdate { id, position, truncated: true, ..Default::default() }))
         }
         OrderedError::Unresolved(why) => ReadError::NoQuorum { shard, why }.into(),
+        OrderedError::Split => FeedError::Split.into(),
         OrderedError::Unavailable(error) => error.into(),
     }
 }

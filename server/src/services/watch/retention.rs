@@ -3,12 +3,50 @@
 //! By default the stored changelog has only keys, and the ring drops a change once every reader has passed it. So one
 //! more reader stays behind the others.
 
-use kvorum_consensus::feed::{Change, Changes, Subscription};
+use crate::frontend::Frontend;
+use kvorum_api::ShardId;
+use kvorum_consensus::{
+    Node,
+    feed::{Change, Changes, Subscription},
+};
 use std::{collections::VecDeque, time::Duration};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a change is kept, and how long changes are kept after the last watcher of values has left.
 pub(super) const RETENTION_MAX: Duration = Duration::from_secs(300);
+
+/// How long the first changes of a split's children are kept for those who are finishing the parent.
+const HANDOVER_MAX: Duration = Duration::from_secs(10);
+/// How often a child's replica is looked for. Its first election takes longer.
+const CHILD_POLL: Duration = Duration::from_millis(2);
+
+/// Keeps the first changes of a sealed shard's children in memory, so that its subscribers get their values.
+pub fn retain_in_children(frontend: &Frontend, parent: ShardId) {
+    let Some(children) = frontend.node.map().shards.get(&parent).and_then(|row| row.children) else { return };
+    for child in children {
+        let node = frontend.node.clone();
+        let drain = frontend.wait_for_drain();
+        frontend.tasks.spawn(async move {
+            let retain = async {
+                let _reader = subscribe_when_open(&node, child).await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                _ = timeout(HANDOVER_MAX, retain) => {}
+                () = drain => {}
+            }
+        });
+    }
+}
+
+async fn subscribe_when_open(node: &Node, shard: ShardId) -> Option<Subscription> {
+    loop {
+        if let Some(replica) = node.replicator(shard) {
+            return replica.subscribe().await.ok();
+        }
+        sleep(CHILD_POLL).await;
+    }
+}
 
 /// The recent changes of one replica.
 pub(super) struct Retention {

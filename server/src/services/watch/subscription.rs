@@ -3,6 +3,7 @@
 use super::{
     STALL_MAX, Updates, Watches,
     dispatcher::{LocalReplica, Registration},
+    lineage,
     ordered::{OrderedFollower, OrderedRequest},
 };
 use crate::{
@@ -22,7 +23,7 @@ use kvorum_api::{
 use kvorum_client::forward::ShardRelay;
 use kvorum_consensus::{
     Replicator, RequestContext,
-    feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
+    feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed},
     metadata::{ClusterMap, KeyspaceRow},
     ordered_watch::OrderedSource,
 };
@@ -173,9 +174,12 @@ pub(super) async fn run(
 ) -> Option<u64> {
     // What runs rarely is boxed, so that an idle subscription is small.
     let id = subscriber.id;
+    let shard = ShardId(request.shard);
+    // Copied, so that the watch does not hold the connection's buffer.
+    let filter = KeyFilter::new(Bytes::copy_from_slice(&request.key), request.prefix);
     let mut mode = Mode::Cp;
     let forwardable = if request.forward { Some(request.clone()) } else { None };
-    let opened = Box::pin(open(&watches, subscriber.clone(), request, &mut mode)).await;
+    let opened = Box::pin(open(&watches, subscriber.clone(), request, filter.clone(), &mut mode)).await;
     let end = match (opened, forwardable) {
         (Ok(AnyFollower::Plain(mut follower)), _) => follower.follow(&watches, pass.share.as_ref()).await,
         (Ok(AnyFollower::Ordered(mut follower)), _) => {
@@ -199,6 +203,7 @@ pub(super) async fn run(
             let position = Some((&ShardWatch::position_at(&oldest, mode)).into());
             proto::ShardUpdate { id, position, truncated: true, ..Default::default() }
         }
+        End::Feed(FeedError::Split) => failed(id, Box::pin(lineage::split(&watches.frontend, shard, &filter)).await),
         End::Feed(FeedError::Unavailable(error)) => {
             failed(id, routing::read_error(error, &watches.frontend.router.table()))
         }
@@ -242,6 +247,7 @@ async fn open(
     watches: &Watches,
     subscriber: Subscriber,
     request: Box<proto::ShardSubscribe>,
+    filter: KeyFilter,
     mode: &mut Mode,
 ) -> Result<AnyFollower, End> {
     let Subscriber { id, control, updates } = subscriber;
@@ -255,7 +261,7 @@ async fn open(
         caught_up
             .map_err(|why| ReadError::NoQuorum { shard, why: format!("the cluster map is out of date: {why}") })?;
     }
-    frontend.router.update(&frontend.node.map());
+    frontend.refresh_routes();
     let resolved = frontend.resolve(&RequestHeader::of(&request.keyspace))?;
     let row = &resolved.keyspace.row;
     let ordered = OrderedRequest::of(&request).map_err(ReadError::from)?;
@@ -269,25 +275,29 @@ async fn open(
     };
     *mode = row.mode;
     check_changelog(row)?;
-    // Copied, so that the watch does not hold the connection's buffer.
-    let filter = KeyFilter::new(Bytes::copy_from_slice(&request.key), request.prefix);
     if !filter.is_prefix || !filter.key.is_empty() {
         validate::placement(&filter.key, &row.limits, row.sharding).map_err(ReadError::from)?;
     }
-    let route = resolved.table.route_to(shard).filter(|route| route.row.keyspace == row.id);
-    let Some(route) = route.filter(|route| route.row.incarnation == request.incarnation) else {
-        let why = format!("keyspace {} has no such shard in incarnation {}", row.name, request.incarnation);
-        return Err(ReadError::StaleEpoch { shard, epoch: 0, why }.into());
-    };
+    let route = lineage::find(&resolved.table, row, &request, &filter);
+    let route = route.map_err(|error| End::Last(Box::new(failed(id, error))))?;
     let replicator = frontend.open_for_scan(&resolved, route, ReadLevel::Local, 0)?;
-    if let Err(error) = check_usable(&*replicator, row.mode, shard) {
-        // A client that reaches only this node is served by a relay, as if there were no replica here.
-        return Err(if request.forward { ReadError::NotLeader { shard, leader: None } } else { error }.into());
-    }
     let keys = Arc::new(Footprint::of_key_ranges(row.sharding, [filter.placement_range(Sharding::Range)]));
-    // Also when resuming: a replica that is cut off, or hibernated and behind, would stay silent.
-    if row.mode == Mode::Cp {
-        pass_first_barrier(&*replicator, &start, &keys).await?;
+    let catch_up = async {
+        let is_usable = match route.row.is_serving() {
+            true => check_usable(&*replicator, row.mode, shard),
+            false => Err(ReadError::NoQuorum { shard, why: "this replica has not applied the split".to_owned() }),
+        };
+        if let Err(error) = is_usable {
+            // A client that reaches only this node is served by a relay, as if there were no replica here.
+            return Err(if request.forward { ReadError::NotLeader { shard, leader: None } } else { error });
+        }
+        // Also when resuming: a replica that is cut off, or hibernated and behind, would stay silent.
+        if row.mode == Mode::Cp { pass_first_barrier(&*replicator, &start, &keys).await } else { Ok(()) }
+    };
+    if let Err(error) = catch_up.await
+        && !is_sealed(&*replicator).await
+    {
+        return Err(error.into());
     }
     let replica = LocalReplica { shard, sharding: row.sharding, replicator: &replicator };
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
@@ -355,7 +365,7 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
     let end = |error| End::Last(Box::new(failed(id, error)));
     let table = watches.frontend.router.table();
     let shard = ShardId(request.shard);
-    let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
+    let row = &lineage::route_to(&table, shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
     let client = watches.frontend.forwarder.client(&table).map_err(|error| end(Error::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);
     let place = (row.keyspace, row.range.start.clone());
@@ -368,9 +378,14 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
                 marks.send_replace(mark);
             }
             tokio::select! {
-                update = &mut next => break update.map_err(|failure| end(Error::forwarded(&failure)))?,
+                update = &mut next => break update,
                 () = control.wakeup.notified() => {}
             }
+        };
+        let update = match update {
+            Ok(update) => update,
+            Err(failure) if lineage::names_children(&failure) => return Err(FeedError::Split.into()),
+            Err(failure) => return Err(end(Error::forwarded(&failure))),
         };
         let update = proto::ShardUpdate { id, ..update };
         if update.truncated {
@@ -482,7 +497,14 @@ impl Follower {
             return Ok(false);
         }
         let was_in_snapshot = self.watch.position().snapshot_after.is_some();
-        let update = self.watch.next().await?;
+        let update = match self.watch.next().await {
+            Err(FeedError::Split) => {
+                // The children continue from the position that the client has.
+                self.send_position().await?;
+                return Err(FeedError::Split.into());
+            }
+            update => update?,
+        };
         if !update.events.is_empty() || update.mark.is_some() || was_in_snapshot {
             self.send(update).await?;
         }

@@ -4,6 +4,7 @@ use super::{Redis, start, strings};
 use crate::{
     cluster::{Cluster, Kvd, wait_until},
     one_full_disk::FreeSpace,
+    splits::split_at,
 };
 
 fn tracker(node: &Kvd, options: &str) -> Redis {
@@ -54,6 +55,18 @@ async fn changes_invalidate_what_was_read() {
     assert_eq!(reader.pipeline(&[&format!("CLIENT TRACKING ON REDIRECT {}", &id[1..]), "GET g"]), ["+OK", "$-1"]);
     write(&["g"]);
     assert_eq!(strings(&listener.read()), ["message", "__redis__:invalidate", "g"]);
+
+    // A split ends no feed: nothing else is invalidated, and a blocked client still wakes.
+    let mut blocked = Redis::connect(node, 0);
+    blocked.send(super::encode("BLPOP queue 0"));
+    plain.pipeline(&["GET early", "GET late"]);
+    split_at(&cluster, "default", "k").await;
+    for key in ["early", "late"] {
+        write(&[key]);
+        assert_eq!(plain.read(), invalidation(key));
+    }
+    writer.expect("RPUSH queue x", ":1");
+    assert_eq!(blocked.read(), "*2 $5 queue $1 x");
 }
 
 #[tokio::test]
