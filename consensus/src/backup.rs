@@ -6,6 +6,9 @@
 //!               └─────────┘
 //! ```
 //!
+//! A shard that was split ends with [`Page::End`]. Its position is valid in each of its descendants, which continue its
+//! seqs, and so scan again unless it was read to its last change.
+//!
 //! **Invariant.** The pages up to a resolved time give the shard's rows at that time. In CP every later write has a
 //! larger version, so a cut at one time through several shards holds a transaction whole or not at all.
 
@@ -100,6 +103,8 @@ pub enum Page {
         has_gaps: bool,
     },
     Resolved(Stamp),
+    /// The shard was split, and its children continue from the position.
+    End,
 }
 
 /// Why a shard cannot be read now.
@@ -178,6 +183,13 @@ impl ShardReader {
     /// # Errors
     /// The replica cannot serve; open another at the last position.
     pub async fn next(&mut self) -> Result<Page, BackupError> {
+        match self.next_page().await {
+            Err(BackupError::Feed(FeedError::Split)) => Ok(Page::End),
+            page => page,
+        }
+    }
+
+    async fn next_page(&mut self) -> Result<Page, BackupError> {
         loop {
             if self.position.scan.is_some() || self.position.next_seq.is_none() {
                 return Box::pin(self.next_of_scan()).await;
@@ -187,8 +199,12 @@ impl ShardReader {
                 self.position.covered = Coverage { stamp, vector: point.vector };
                 return Ok(Page::Resolved(stamp));
             }
-            if self.pending.is_none() && Instant::now() >= self.next_barrier {
-                self.pending = Some(Box::pin(self.barrier()).await?);
+            if self.pending.is_none() && Instant::now() >= self.next_barrier && !self.subscription.is_sealed() {
+                match Box::pin(self.barrier()).await {
+                    Ok(barrier) => self.pending = Some(barrier),
+                    Err(_) if self.subscription.is_sealed() => {}
+                    Err(error) => return Err(error),
+                }
                 continue;
             }
             match self.subscription.read(PAGE_BYTES, u64::MAX).await {
@@ -233,6 +249,9 @@ impl ShardReader {
 
     /// Begins a scan, or continues one that another reader began.
     async fn open_scan(&mut self) -> Result<Scan, BackupError> {
+        if self.subscription.is_sealed() {
+            return Err(FeedError::Split.into());
+        }
         let (stamp, _) = self.barrier().await?;
         let covered = self.position.covered.clone();
         let Some(mut position) = self.position.scan.clone() else {
@@ -275,6 +294,10 @@ impl ShardReader {
         let mode = self.mode;
         let ChangeRecords { records, has_gaps, next_seq, .. } =
             self.subscription.blocking(move |source| Ok(ChangeRecords::read(source, mode, &changes)?)).await?;
+        if has_gaps && self.subscription.is_sealed() {
+            // A row that is missing here may only have moved away with its child, which must then be scanned.
+            return Ok(Page::End);
+        }
         self.subscription.seek(next_seq);
         self.position.next_seq = Some(next_seq);
         if has_gaps {

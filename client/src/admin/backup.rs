@@ -77,6 +77,17 @@ impl Backups {
         call!(self.begin_restore(request), Never)
     }
 
+    pub async fn begin_placed_restore(
+        &self,
+        request: proto::BeginPlacedRestoreRequest,
+    ) -> Result<proto::BackupKeyspace, ClientError> {
+        let send = async |channel, budget| {
+            let mut stub = RestoresClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+            stub.begin_placed(with_timeout(request.clone(), budget)).await
+        };
+        self.call(RetryPolicy::Never, send).await
+    }
+
     pub async fn finish_restore(&self, keyspace: u32, name: String) -> Result<proto::RestoreReply, ClientError> {
         call!(self.finish_restore(proto::FinishRestoreRequest { keyspace, name }), Always)
     }

@@ -183,6 +183,7 @@ serve! {
 serve! {
     proto::restores_server::Restores {
         load_records(LoadRecordsRequest) -> RestoreReply = backup::load_records;
+        begin_placed(BeginPlacedRestoreRequest) -> BackupKeyspace = backup::begin_placed_restore;
     }
 }
 

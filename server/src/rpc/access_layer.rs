@@ -118,6 +118,7 @@ const METHODS: &[(&str, Judge)] = &[
     ("Backup/Last", Judge::Cluster(Permission::Monitor)),
     ("Backup/BeginRestore", Judge::Cluster(Permission::Admin)),
     ("Backup/Load", Judge::Cluster(Permission::Admin)),
+    ("Restores/BeginPlaced", Judge::Cluster(Permission::Admin)),
     ("Restores/LoadRecords", Judge::Cluster(Permission::Admin)),
     ("Backup/FinishRestore", Judge::Cluster(Permission::Admin)),
     ("Backup/RestoreAccess", Judge::Cluster(Permission::Admin)),

@@ -302,7 +302,7 @@ async fn killed_export_resumes() {
 }
 
 /// Kills exports into `path` until one dies after a checkpoint but before finishing.
-async fn interrupt_export(cluster: &Cluster, path: &str) {
+pub(crate) async fn interrupt_export(cluster: &Cluster, path: &str) {
     let checkpoint = PathBuf::from(format!("{path}.resume"));
     let checkpointed_rows = || {
         let checkpoint: Value = serde_json::from_slice(&fs::read(&checkpoint).ok()?).ok()?;

@@ -17,7 +17,13 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::proto::{self, BackupPageFlag, backup_page::Kind};
 use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::{Mutex, Semaphore, SemaphorePermit, mpsc, watch},
     time::{Instant, sleep},
@@ -77,6 +83,10 @@ pub struct ShardCopy {
     pub outage: parking_lot::Mutex<Option<Outage>>,
     /// As of the last catalog.
     pub route: parking_lot::Mutex<proto::Shard>,
+    /// Whether a catalog has shown that the shard was split. Its route is then that of a successor.
+    pub is_retired: AtomicBool,
+    /// When a shard that was split had nothing more to send, or no node had it.
+    pub exhausted_at: OnceLock<Instant>,
     /// An AP shard has no cut to wait for, so a single backup needs only its scan.
     pub ends_after_scan: bool,
     /// Not in AP, where each new stream scans again.
@@ -105,6 +115,8 @@ struct Attempts<'a> {
 /// Why a stream is no longer read.
 enum StreamEnd {
     Finished,
+    /// The shard was split.
+    Exhausted,
     /// With the last resolved time.
     Paused(u64),
     Failed(Failure),
@@ -132,7 +144,16 @@ impl ShardCopy {
         let state = State { directory: Some(directory.to_owned()), backup, buffer: None, first_ms: None };
         let ends_after_scan = is_ap && !shared.is_continuous;
         let may_pause = shared.has_many_shards && !is_ap;
-        ShardCopy { shared, outage: None.into(), route: route.into(), ends_after_scan, may_pause, state: state.into() }
+        ShardCopy {
+            shared,
+            outage: None.into(),
+            route: route.into(),
+            is_retired: AtomicBool::new(false),
+            exhausted_at: OnceLock::new(),
+            ends_after_scan,
+            may_pause,
+            state: state.into(),
+        }
     }
 
     /// The newest times that can be restored and include every write from before this run.
@@ -162,6 +183,7 @@ impl ShardCopy {
         let permit = Some(self.shared.catching_up.acquire().await?);
         let mut attempts = Attempts { permit, last_page: Instant::now(), pauses: 0 };
         let mut failures = 0;
+        let mut failures_as_retired = 0;
         loop {
             let route = self.route.lock().clone();
             let nodes = connections.nodes_for(&route);
@@ -170,6 +192,10 @@ impl ShardCopy {
             let began = Instant::now();
             let failure = match self.follow(node, &mut attempts).await? {
                 StreamEnd::Finished => break,
+                StreamEnd::Exhausted => {
+                    self.exhausted_at.get_or_init(Instant::now);
+                    break;
+                }
                 StreamEnd::Paused(resolved_ms) => {
                     let mut needed_ms = self.shared.needed_ms.subscribe();
                     while *needed_ms.borrow_and_update() <= resolved_ms {
@@ -184,6 +210,15 @@ impl ShardCopy {
             failures += 1;
             let last_page = attempts.last_page;
             if self.state.lock().await.directory.is_none() {
+                break;
+            }
+            if self.is_retired.load(Ordering::Relaxed) {
+                failures_as_retired += 1;
+                if failures_as_retired < nodes.len() {
+                    continue;
+                }
+                // Its successors make up for its last changes with a scan.
+                self.exhausted_at.get_or_init(Instant::now);
                 break;
             }
             if began.max(last_page).elapsed() > STALL_MIN {
@@ -236,6 +271,11 @@ impl ShardCopy {
                     Ok(read) => read,
                     Err(failure) => return Ok(StreamEnd::Failed(failure)),
                 };
+                match BackupPageFlag::try_from(page.kind) {
+                    Ok(BackupPageFlag::Split) => continue,
+                    Ok(BackupPageFlag::End) => return Ok(StreamEnd::Exhausted),
+                    Ok(BackupPageFlag::None | BackupPageFlag::Collections) | Err(_) => {}
+                }
                 let is_resolved = page.kind() == Kind::Resolved;
                 has_changed |= !is_resolved;
                 let mut state = self.state.lock().await;

@@ -209,7 +209,7 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        let format = Format::of(manifest.has_collections());
+        let format = Format::of(manifest.has_collections() || manifest.has_splits());
         self.put_as(path, format, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 

@@ -29,16 +29,16 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// Of a file, packed or not. The largest is a manifest, or a data file that ends with rows of the largest size.
 pub const FILE_BYTES_MAX: usize = 512 << 20;
 
-/// The formats differ only in their content, so that a kvctl that does not know collections opens no file about them.
+/// The formats differ only in their content, so that an older kvctl opens no file about collections or splits.
 #[derive(Clone, Copy)]
 pub enum Format {
     Rows = 1,
-    Collections = 2,
+    Extended = 2,
 }
 
 impl Format {
-    pub fn of(has_collections: bool) -> Format {
-        if has_collections { Format::Collections } else { Format::Rows }
+    pub fn of(is_extended: bool) -> Format {
+        if is_extended { Format::Extended } else { Format::Rows }
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
     fn empty_and_large_contents_come_back() {
         let large: Vec<Bytes> = (0..9).map(|byte| vec![byte; 300_000].into()).collect();
         for parts in [Vec::new(), large] {
-            let file = keyed(1).pack("a", Format::Collections, &parts).unwrap();
+            let file = keyed(1).pack("a", Format::Extended, &parts).unwrap();
             assert!(keyed(1).open("a", &file).unwrap() == parts.concat());
         }
     }

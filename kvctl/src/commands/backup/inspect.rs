@@ -107,9 +107,9 @@ async fn check_collections(destination: &Destination, chain: &[&Manifest]) -> an
     let mut problems = Vec::new();
     for keyspace in &chain[0].keyspaces {
         let Some(time_ms) = keyspace.newest_ms() else { continue };
-        for files in keyspace.files_in(chain) {
-            if files.iter().any(|file| file.has_collections)
-                && let Err(error) = replay::read(destination, &files, time_ms, |_| async { Ok(()) }).await
+        for shard in keyspace.files_in(chain) {
+            if shard.files.iter().any(|file| file.has_collections)
+                && let Err(error) = replay::read(destination, &shard, time_ms, |_| async { Ok(()) }).await
             {
                 problems.push(error.downcast::<Damage>()?.to_string());
             }

@@ -3,7 +3,7 @@
 //! **Invariant.** A replay gives the same records in the same order every time, so their count is a position in it.
 //! A page is sent only once the row of its collection is stored, since a shard skips it otherwise.
 
-use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::DataFile, progress::Progress, replay};
+use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::ShardFiles, progress::Progress, replay};
 use crate::{exit::print_stderr, output::escaped};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use kvorum_api::{
@@ -141,7 +141,7 @@ impl<'a> Loader<'a> {
     /// `advance` gets a shard's index and its new position.
     pub async fn load(
         &self,
-        shards: Vec<(Vec<&DataFile>, ShardPosition)>,
+        shards: Vec<(ShardFiles<'_>, ShardPosition)>,
         time_ms: u64,
         advance: &dyn Fn(usize, ShardPosition),
     ) -> anyhow::Result<()> {
@@ -156,7 +156,7 @@ impl<'a> Loader<'a> {
 
     async fn load_shard(
         &self,
-        files: Vec<&DataFile>,
+        files: ShardFiles<'_>,
         time_ms: u64,
         mut position: ShardPosition,
         advance: impl Fn(ShardPosition),
@@ -185,7 +185,7 @@ impl<'a> Loader<'a> {
     /// Sends on the records in batches, without the first `to_skip`.
     async fn replay(
         &self,
-        files: Vec<&DataFile>,
+        files: ShardFiles<'_>,
         time_ms: u64,
         mut to_skip: u64,
         sender: mpsc::Sender<Batch>,

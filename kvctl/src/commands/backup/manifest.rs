@@ -4,7 +4,11 @@
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_api::proto::BackupCatalog;
+use kvorum_api::{
+    PlacementRange, Sharding,
+    proto::{self, BackupCatalog},
+};
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -60,6 +64,9 @@ pub struct KeyspaceBackup {
     pub created_ms: u64,
     /// An encoded `BackupSettings`.
     pub settings: Base64,
+    /// An encoded `PlacementOptions`.
+    #[serde(default)]
+    pub placement: Base64,
     /// Whether it refuses drops.
     #[serde(default)]
     pub is_protected: bool,
@@ -80,7 +87,11 @@ pub struct KeyspaceBackup {
     pub absent_ms: u64,
     /// When it was found to be dropped.
     pub dropped_ms: Option<u64>,
+    /// Their ranges cover the keyspace once.
     pub shards: Vec<ShardBackup>,
+    /// The shards that were replaced by their successors while this manifest was written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired: Vec<ShardBackup>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -93,6 +104,12 @@ pub struct IndexBackup {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct ShardBackup {
     pub id: u64,
+    /// Absent if an older kvctl wrote the manifest.
+    #[serde(default)]
+    pub range: Option<KeyRange>,
+    /// The shards whose files precede its own, its parent first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<u64>,
     /// Where the next backup continues.
     pub cursor: Base64,
     /// The times that can be restored, ascending.
@@ -101,6 +118,21 @@ pub struct ShardBackup {
     pub is_exact: bool,
     /// In the order of writing.
     pub files: Vec<DataFile>,
+}
+
+/// The placement keys of a shard.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct KeyRange {
+    start: Base64,
+    end: Option<Base64>,
+}
+
+/// What a shard is restored from.
+pub struct ShardFiles<'a> {
+    /// Its files and those of its ancestors in the whole chain, newest first.
+    pub files: Vec<&'a DataFile>,
+    /// Its keys, if the files have others too.
+    part: Option<(Sharding, PlacementRange)>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -173,6 +205,27 @@ fn union(mut windows: Vec<Window>) -> Vec<Window> {
     windows
 }
 
+impl KeyRange {
+    pub fn of(shard: &proto::Shard) -> Self {
+        KeyRange { start: Base64(shard.start.clone()), end: shard.end.clone().map(Base64) }
+    }
+
+    pub fn starts_in(&self, shard: &proto::Shard) -> bool {
+        KeyRange::of(shard).placements().contains(&self.start.0)
+    }
+
+    pub fn placements(&self) -> PlacementRange {
+        PlacementRange { start: self.start.0.clone(), end: self.end.as_ref().map(|end| end.0.clone()) }
+    }
+}
+
+impl ShardFiles<'_> {
+    /// Whether a key in the files is the shard's.
+    pub fn holds(&self, key: &Bytes) -> bool {
+        self.part.as_ref().is_none_or(|(sharding, range)| range.contains(&sharding.placement_key(key)))
+    }
+}
+
 impl ShardBackup {
     pub fn resolved_ms(&self) -> u64 {
         self.windows.last().map_or(0, |window| window.1)
@@ -181,7 +234,15 @@ impl ShardBackup {
     /// What a following backup starts with.
     pub fn continued(&self) -> Self {
         let windows = self.windows.last().copied().into_iter().collect();
-        ShardBackup { id: self.id, cursor: self.cursor.clone(), windows, is_exact: self.is_exact, files: Vec::new() }
+        ShardBackup {
+            id: self.id,
+            range: self.range.clone(),
+            ancestors: self.ancestors.clone(),
+            cursor: self.cursor.clone(),
+            windows,
+            is_exact: self.is_exact,
+            files: Vec::new(),
+        }
     }
 }
 
@@ -190,15 +251,30 @@ impl KeyspaceBackup {
         intersection(self.shards.iter().map(|shard| shard.windows.clone()))
     }
 
-    /// For each shard, its files in the whole chain, newest first.
-    pub fn files_in<'a>(&self, chain: &[&'a Manifest]) -> Vec<Vec<&'a DataFile>> {
-        let mut files: BTreeMap<u64, Vec<&DataFile>> = BTreeMap::new();
+    fn all_shards(&self) -> impl Iterator<Item = &ShardBackup> {
+        self.shards.iter().chain(&self.retired)
+    }
+
+    /// The files of each shard.
+    pub fn files_in<'a>(&self, chain: &[&'a Manifest]) -> Vec<ShardFiles<'a>> {
+        let mut by_shard: BTreeMap<u64, Vec<&DataFile>> = BTreeMap::new();
         for manifest in chain.iter().copied() {
-            for shard in manifest.keyspaces.iter().filter(|it| it.id == self.id).flat_map(|it| &it.shards) {
-                files.entry(shard.id).or_default().extend(shard.files.iter().rev());
+            for shard in manifest.keyspaces.iter().filter(|it| it.id == self.id).flat_map(KeyspaceBackup::all_shards) {
+                by_shard.entry(shard.id).or_default().extend(shard.files.iter().rev());
             }
         }
-        self.shards.iter().map(|shard| files.remove(&shard.id).unwrap_or_default()).collect()
+        let spec = proto::BackupSettings::decode(self.settings.0.clone()).ok().and_then(|settings| settings.spec);
+        let sharding = spec.and_then(|spec| Sharding::parse(&spec.shard_by)).unwrap_or(Sharding::Range);
+        let mut shards = Vec::new();
+        for shard in &self.shards {
+            let mut files = by_shard.remove(&shard.id).unwrap_or_default();
+            for ancestor in &shard.ancestors {
+                files.extend(by_shard.get(ancestor).into_iter().flatten().copied());
+            }
+            let range = shard.range.as_ref().filter(|_| !shard.ancestors.is_empty());
+            shards.push(ShardFiles { files, part: range.map(|range| (sharding, range.placements())) });
+        }
+        shards
     }
 
     pub fn newest_ms(&self) -> Option<u64> {
@@ -208,12 +284,20 @@ impl KeyspaceBackup {
 
 impl Manifest {
     pub fn files(&self) -> impl Iterator<Item = &DataFile> {
-        self.keyspaces.iter().flat_map(|keyspace| &keyspace.shards).flat_map(|shard| &shard.files)
+        self.keyspaces.iter().flat_map(KeyspaceBackup::all_shards).flat_map(|shard| &shard.files)
     }
 
     /// In its own files.
     pub fn has_collections(&self) -> bool {
         self.files().any(|file| file.has_collections)
+    }
+
+    /// Whether a shard has files under another shard's id.
+    pub fn has_splits(&self) -> bool {
+        let is_split = |keyspace: &KeyspaceBackup| {
+            !keyspace.retired.is_empty() || keyspace.shards.iter().any(|shard| !shard.ancestors.is_empty())
+        };
+        self.keyspaces.iter().any(is_split)
     }
 
     pub fn kind(&self) -> &'static str {

@@ -16,6 +16,7 @@ mod destination;
 mod envelope;
 mod inspect;
 mod inventory;
+mod lineage;
 mod loader;
 mod lock;
 mod manifest;

@@ -8,7 +8,7 @@
 
 use super::{
     destination::Destination,
-    manifest::{DataFile, FileKind},
+    manifest::{DataFile, FileKind, ShardFiles},
     pages::{CollectionError, PagePicker},
 };
 use crate::output::escaped;
@@ -25,14 +25,16 @@ use xxhash_rust::xxh3::xxh3_128;
 /// many keys were called unchanged and have no row. Fails with a `Damage` if a collection lacks pages.
 pub async fn read<F: Future<Output = anyhow::Result<()>>>(
     destination: &Destination,
-    files: &[&DataFile],
+    shard: &ShardFiles<'_>,
     time_ms: u64,
     mut take: impl FnMut(Vec<BackupRecord>) -> F,
 ) -> anyhow::Result<usize> {
+    let files = &shard.files;
     let mut replay = Replay::new(time_ms);
     let mut contents = stream::iter(files).map(|file| destination.get_records(file)).buffered(2);
     for file in files {
-        let Some(records) = contents.try_next().await? else { break };
+        let Some(mut records) = contents.try_next().await? else { break };
+        records.retain(|record| shard.holds(&record.key));
         let records = replay.records_of(file, records).map_err(|error| destination.damage(&file.path, error))?;
         take(records).await?;
     }

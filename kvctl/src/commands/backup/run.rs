@@ -5,6 +5,7 @@
 use super::{
     copy::{CopyContext, Outage, ShardCopy},
     inventory::{new_id, successor},
+    lineage,
     manifest::{Base64, IndexBackup, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
 use crate::{
@@ -15,10 +16,14 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use prost::Message as _;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -101,6 +106,7 @@ impl Run {
         while let Some(ended) = self.tasks.try_join_next() {
             ended??;
         }
+        self.follow_splits().await?;
         let mut windows = Vec::with_capacity(self.copies.len());
         for copy in self.copies.values() {
             windows.push(match copy.window().await {
@@ -147,6 +153,19 @@ impl Run {
         Ok(false)
     }
 
+    /// Looks for the successors of the shards that were split at once, while their first changes are in memory.
+    async fn follow_splits(&mut self) -> anyhow::Result<()> {
+        let Some(since) = self.copies.values().filter_map(|copy| copy.exhausted_at.get().copied()).min() else {
+            return Ok(());
+        };
+        if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await {
+            return self.follow_catalog(catalog, self.shared.is_continuous).await;
+        }
+        let is_late = !self.shared.is_continuous && since.elapsed() > self.shared.connections.timeout;
+        anyhow::ensure!(!is_late, "a shard was split, and the cluster's metadata cannot be read to find its children");
+        Ok(())
+    }
+
     /// An outage that has kept a continuous backup from storing anything restorable for `limit`: of any shard before
     /// its first manifest, or of all shards.
     pub fn standstill(&self, limit: Duration) -> Option<Outage> {
@@ -186,21 +205,30 @@ impl Run {
     }
 
     /// Waits until the shards that can be read have resolved the present, so that a stop loses no earlier write.
-    pub async fn wait_for_last_writes(&self) {
+    pub async fn wait_for_last_writes(&mut self) {
         if !self.is_caught_up {
             return;
         }
         let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await else {
             return sleep(SAVE_INTERVAL / 2).await;
         };
-        let resolved = async {
-            for copy in self.copies.values() {
-                while copy.window().await.is_none_or(|(_, to)| to < catalog.time_ms) && copy.outage.lock().is_none() {
-                    sleep(POLL_INTERVAL).await;
-                }
+        let deadline = Instant::now() + LAST_WRITES_TIMEOUT;
+        while Instant::now() < deadline && timeout_at(deadline, self.has_resolved(catalog.time_ms)).await == Ok(false) {
+            if self.follow_splits().await.is_err() {
+                return;
             }
-        };
-        let _ = timeout(LAST_WRITES_TIMEOUT, resolved).await;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether every shard that can be read has resolved a time.
+    async fn has_resolved(&self, time_ms: u64) -> bool {
+        for copy in self.copies.values() {
+            if copy.window().await.is_none_or(|(_, to)| to < time_ms) && copy.outage.lock().is_none() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Saves what has been copied, for the next run to continue from.
@@ -239,38 +267,63 @@ impl Run {
             }
         }
         for keyspace in selected {
+            let manifest = &mut self.manifest;
             let proto::BackupKeyspace { id, name, created_ms, settings, shards } = keyspace;
             if may_add && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
                 // A restored keyspace gets its name long after it was created.
                 let absent_ms = created_ms.saturating_sub(1).max(last_catalog_ms);
                 manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
             }
-            let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
+            let Some(index) = manifest.keyspaces.iter().position(|kept| kept.id == id) else { continue };
+            let kept = &mut manifest.keyspaces[index];
             // In an unpublished manifest an undropped keyspace goes on where it ended, perhaps under another name.
             kept.dropped_ms = None;
             kept.name = name;
             let settings = settings.unwrap_or_default();
             let is_ap = settings.spec.as_ref().is_some_and(|spec| spec.mode == "ap");
             kept.settings = Base64(settings.encode_to_vec().into());
-            for route in shards {
-                if let Some(copy) = self.copies.get(&route.id) {
-                    *copy.route.lock() = route;
-                    continue;
-                }
-                let backup = kept.shards.iter().find(|shard| shard.id == route.id).cloned().unwrap_or_else(|| {
-                    kept.shards.push(ShardBackup { id: route.id, ..ShardBackup::default() });
-                    ShardBackup { id: route.id, ..ShardBackup::default() }
-                });
-                let shard = route.id;
-                let copy = Arc::new(ShardCopy::new(self.shared.clone(), route, is_ap, &manifest.id, backup));
-                self.tasks.spawn(copy.clone().run(kept.name.clone()));
-                self.copies.insert(shard, copy);
-            }
+            self.follow_shards(index, &shards, is_ap).await?;
         }
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, bounds, history. A failure changes nothing.
+    /// Gives each shard of a keyspace a copy with its route, and replaces those that were split and are exhausted.
+    async fn follow_shards(&mut self, keyspace: usize, routes: &[proto::Shard], is_ap: bool) -> anyhow::Result<()> {
+        let kept = &mut self.manifest.keyspaces[keyspace];
+        lineage::add_missing(kept, routes);
+        let mut exhausted = Vec::new();
+        for shard in &kept.shards {
+            if let Some(copy) = self.copies.get(&shard.id).filter(|copy| copy.exhausted_at.get().is_some()) {
+                exhausted.push((copy.clone(), lineage::successors(shard, routes)));
+            }
+        }
+        for (copy, successors) in exhausted.into_iter().filter(|(_, successors)| !successors.is_empty()) {
+            let parent = copy.save(None).await?;
+            self.copies.remove(&parent.id);
+            lineage::replace(kept, parent, &successors);
+        }
+        let by_id: BTreeMap<u64, &proto::Shard> = routes.iter().map(|route| (route.id, route)).collect();
+        for shard in &kept.shards {
+            let own = by_id.get(&shard.id).copied();
+            // A retired shard stays on the nodes on which its children began. A catalog may also be older than a shard.
+            let overlaps = |route: &&proto::Shard| shard.range.as_ref().is_some_and(|range| range.starts_in(route));
+            let Some(route) = own.or_else(|| routes.iter().find(overlaps)) else { continue };
+            let route = proto::Shard { id: shard.id, ..route.clone() };
+            let copy = self.copies.entry(shard.id).or_insert_with(|| {
+                let copy = ShardCopy::new(self.shared.clone(), route.clone(), is_ap, &self.manifest.id, shard.clone());
+                let copy = Arc::new(copy);
+                self.tasks.spawn(copy.clone().run(kept.name.clone()));
+                copy
+            });
+            *copy.route.lock() = route;
+            let is_retired = own.is_none() && !lineage::successors(shard, routes).is_empty();
+            copy.is_retired.store(is_retired, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Notes the settings that the catalog lacks: protection, indexes, placement, bounds, history. A failure changes
+    /// nothing.
     async fn follow_settings(&mut self) {
         let admin = self.shared.connections.cluster().client.admin();
         let Ok(drops) = admin.drops().await else { return };
@@ -281,6 +334,16 @@ impl Run {
                 let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
                 keyspace.indexes =
                     own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
+            }
+        }
+        if drops.is_enabled
+            && let Ok(placements) = admin.placements().await
+        {
+            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+                if let Some(placement) = placements.get(&keyspace.name) {
+                    let options = proto::PlacementOptions::from(placement.to_options());
+                    keyspace.placement = Base64(options.encode_to_vec().into());
+                }
             }
         }
         if drops.is_enabled
@@ -414,8 +477,11 @@ pub fn continued(parent: &Manifest) -> Manifest {
     let mut manifest = Manifest { id: String::new(), parent: Some(parent.id.clone()), ..parent.clone() };
     manifest.from_ms = parent.keyspaces.iter().filter_map(|it| it.dropped_ms).fold(parent.from_ms, u64::max);
     manifest.keyspaces.retain(|keyspace| keyspace.dropped_ms.is_none());
-    for shard in manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
-        *shard = shard.continued();
+    for keyspace in &mut manifest.keyspaces {
+        keyspace.retired.clear();
+        for shard in &mut keyspace.shards {
+            *shard = shard.continued();
+        }
     }
     manifest
 }

@@ -209,7 +209,7 @@ impl Schedule<'_> {
                 is_reported = false;
             }
         }
-        previous.as_ref().unwrap_or(&run).wait_for_last_writes().await;
+        previous.as_mut().unwrap_or(&mut run).wait_for_last_writes().await;
         for mut run in previous.into_iter().chain([run]) {
             run.stop().await?;
         }

@@ -48,6 +48,8 @@ struct Cursor {
 pub struct Origin {
     pub sharding: Sharding,
     pub incarnation: u32,
+    /// That of the oldest ancestor whose history the shard continues without an unsafe recovery; else its own.
+    pub oldest_incarnation: u32,
     /// Of the keyspace. A cluster that is built again from the same configuration has the same ids.
     pub created_ms: u64,
 }
@@ -81,14 +83,14 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
     cursor.encode_to_vec().into()
 }
 
-/// The position of a cursor; the start if it is empty or of another incarnation.
+/// The position of a cursor; the start if it is empty or of another history.
 pub fn position(cursor: Bytes, origin: Origin) -> Result<Position, Refused> {
     let coverage = |CursorCoverage { stamp, vector }| {
         Some(Coverage { stamp: Stamp(stamp), vector: VersionVector::decode_from(&mut &vector[..])? })
     };
     let decode = || {
         let cursor = Cursor::decode(cursor.clone()).ok().filter(|it| it.created_ms == origin.created_ms)?;
-        if cursor.incarnation != origin.incarnation {
+        if !(origin.oldest_incarnation..=origin.incarnation).contains(&cursor.incarnation) {
             return Some(Position::default());
         }
         let page = cursor.scan_generation.zip(cursor.scan_page);
@@ -103,6 +105,11 @@ pub fn position(cursor: Bytes, origin: Origin) -> Result<Position, Refused> {
     position.ok_or_else(|| Refused::Malformed { field: "cursor", problem: problem() })
 }
 
+/// A page that has only its kind.
+pub fn notice(kind: BackupPageFlag) -> proto::BackupPage {
+    proto::BackupPage { kind: kind.into(), ..Default::default() }
+}
+
 pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPage {
     let (kind, records, resolved_ms) = match page {
         Page::Scan { records, is_first: true } => (backup_page::Kind::ScanStart, records, 0),
@@ -110,6 +117,7 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
         Page::Changes { records, has_gaps: false } => (backup_page::Kind::Changes, records, 0),
         Page::Changes { records, has_gaps: true } => (backup_page::Kind::ChangesWithGaps, records, 0),
         Page::Resolved(stamp) => (backup_page::Kind::Resolved, Vec::new(), stamp.ms()),
+        Page::End => return notice(BackupPageFlag::End),
     };
     let mut kind = i32::from(kind);
     let mut row_count = 0;

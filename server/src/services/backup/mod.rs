@@ -5,8 +5,9 @@
 mod convert;
 
 use super::{
-    admin::{AdminCall, keyspaces},
+    admin::{AdminCall, keyspaces, splits},
     describe,
+    watch::retain_in_children,
 };
 use crate::{
     access::Need,
@@ -21,11 +22,14 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection, proto};
+use kvorum_api::{
+    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection,
+    proto::{self, BackupPageFlag},
+};
 use kvorum_consensus::{
-    backup::{self, BackupError, ShardReader},
+    backup::{self, BackupError, Page, ShardReader},
     feed::FeedError,
-    metadata::{AccessChange, MetadataCommand, NodeState, check_name},
+    metadata::{AccessChange, ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
 };
 use prost::Message as _;
 use std::{
@@ -53,25 +57,25 @@ async fn now_ms(call: &AdminCall) -> Result<u64, Error> {
 
 /// The routing table of the newest map.
 async fn newest_table(call: &AdminCall) -> Result<Arc<RoutingTable>, Error> {
-    let Frontend { node, router, .. } = call.frontend();
+    let node = &call.frontend().node;
     let unavailable = |why: String| AdminError::Unavailable { why, effect: Effect::None };
     node.catch_up_with_map(MAP_TIMEOUT).await.map_err(|error| unavailable(error.to_string()))?;
-    router.update(&node.map());
-    let table = router.table();
+    let table = call.frontend().refresh_routes();
     AccessChange::check_supported(&table.map)?;
     Ok(table)
 }
 
 async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<ShardRoute>), Error> {
     let find_in = |table: &RoutingTable| {
-        Some((table.keyspace(&table.keyspace_of(shard)?.name).ok()?.clone(), table.route_to(shard)?.clone()))
+        let route = table.route_to(shard).or_else(|| table.retired_route(shard))?;
+        Some((table.keyspace(&table.keyspace_of(shard)?.name).ok()?.clone(), route.clone()))
     };
     let table = call.frontend().router.table();
     let found = match find_in(&table) {
         Some(found) if AccessChange::check_supported(&table.map).is_ok() => Some(found),
         _ => find_in(&*newest_table(call).await?),
     };
-    let what = format!("shard {shard}: its keyspace was dropped");
+    let what = format!("shard {shard}: it was split, or its keyspace was dropped");
     found.ok_or_else(|| AdminError::NotFound { what }.into())
 }
 
@@ -86,6 +90,18 @@ fn keyspace_entry(table: &RoutingTable, keyspace: &Keyspace) -> proto::BackupKey
         settings: Some(settings),
         shards: keyspace.shards().iter().map(|route| routing::shard(table, route)).collect(),
     }
+}
+
+/// A split raises the incarnation by one, so any other step between a shard and its parent was a recovery.
+fn oldest_incarnation(map: &ClusterMap, shard: &ShardRow) -> u32 {
+    let mut oldest = shard.incarnation;
+    for ancestor in map.ancestors_of(shard.shard) {
+        match map.splits.get(&ancestor) {
+            Some(split) if split.incarnation + 1 == oldest => oldest = split.incarnation,
+            Some(_) | None => break,
+        }
+    }
+    oldest
 }
 
 /// The name of a keyspace while it is restored as `name`.
@@ -114,7 +130,7 @@ pub async fn catalog(call: &AdminCall, _: proto::BackupCatalogRequest) -> Result
     })
 }
 
-/// The pages of one shard. They go on until the caller drops them.
+/// The pages of one shard. They go on until the caller drops them, or the shard is split.
 pub type Pages = BoxStream<'static, Result<proto::BackupPage, Error>>;
 
 pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result<Pages, Error> {
@@ -124,14 +140,27 @@ pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result
     let (keyspace, route) = find(call, shard).await?;
     let row = &keyspace.row;
     call.caller.authorizer()?.record_change(format!("back up shard {shard} of {}", row.name), false).await;
-    let origin =
-        convert::Origin { sharding: row.sharding, incarnation: route.row.incarnation, created_ms: row.created_ms };
+    let origin = convert::Origin {
+        sharding: row.sharding,
+        incarnation: route.row.incarnation,
+        oldest_incarnation: oldest_incarnation(&frontend.router.table().map, &route.row),
+        created_ms: row.created_ms,
+    };
     let position = convert::position(request.cursor, origin)?;
     let reader = ShardReader::open(frontend.node.clone(), shard, row.mode, position).await;
     let reader = Box::new(reader.map_err(|failure| read_error(shard, failure))?);
     let backup = ShardBackup { frontend, shard, origin, reader, readers: Arc::clone(&READERS), _pass: pass };
-    let pages = stream::try_unfold(backup, |mut backup| async move { Ok(Some((backup.next_page().await?, backup))) });
-    Ok(pages.boxed())
+    let pages = stream::try_unfold(Some(backup), |backup| async move {
+        let Some(mut backup) = backup else { return Ok(None) };
+        let page = backup.next_page().await?;
+        let rest = if page.kind == i32::from(BackupPageFlag::End) { None } else { Some(backup) };
+        Ok::<_, Error>(Some((page, rest)))
+    });
+    if route.row.parent.is_none() && route.row.is_serving() {
+        return Ok(pages.boxed());
+    }
+    // A kvctl that does not know splits would keep a parent and its children side by side. It stops at this page.
+    Ok(stream::iter([Ok(convert::notice(BackupPageFlag::Split))]).chain(pages).boxed())
 }
 
 /// One stream of `Read`.
@@ -155,6 +184,9 @@ impl ShardBackup {
         }
         self.reader.set_readers(Arc::strong_count(&self.readers) as u32 - 1);
         let page = self.reader.next().await.map_err(|failure| read_error(shard, failure))?;
+        if matches!(page, Page::End) {
+            retain_in_children(&self.frontend, shard);
+        }
         Ok(convert::page(page, self.reader.position(), self.origin))
     }
 }
@@ -179,6 +211,15 @@ pub async fn begin_restore(
     call: &AdminCall,
     request: proto::BeginRestoreRequest,
 ) -> Result<proto::BackupKeyspace, Error> {
+    begin_placed_restore(call, proto::BeginPlacedRestoreRequest { restore: Some(request), placement: None }).await
+}
+
+pub async fn begin_placed_restore(
+    call: &AdminCall,
+    request: proto::BeginPlacedRestoreRequest,
+) -> Result<proto::BackupKeyspace, Error> {
+    let placement = request.placement;
+    let request = request.restore.unwrap_or_default();
     call.authorize(&request, "").await?;
     let table = newest_table(call).await?;
     let name = temporary_name(&request.name);
@@ -187,6 +228,9 @@ pub async fn begin_restore(
     let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
     keyspaces::check_schema_version(&table.map, &spec)?;
     spec.options.is_restoring = true;
+    if let Some(placement) = placement {
+        spec.options.layout = splits::layout_spec(placement)?;
+    }
     if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {
         call.change(MetadataCommand::DropKeyspace { name: name.clone() }).await?;
     }

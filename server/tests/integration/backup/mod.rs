@@ -50,7 +50,7 @@ pub(crate) fn destination(cluster: &Cluster) -> String {
 }
 
 /// Puts values that do not compress.
-async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64>, value_bytes: usize) {
+pub(crate) async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64>, value_bytes: usize) {
     let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].wish.as_ref().unwrap().mode == "ap";
     let keyspace = client.keyspace(keyspace);
     let mut rng = SmallRng::from_os_rng();
@@ -64,7 +64,7 @@ async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64
     stream::iter(numbers).map(put).buffer_unordered(64).try_for_each(|_| async { Ok(()) }).await.unwrap();
 }
 
-async fn entries(client: &Client, keyspace: &str) -> Vec<Entry> {
+pub(crate) async fn entries(client: &Client, keyspace: &str) -> Vec<Entry> {
     let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].wish.as_ref().unwrap().mode == "ap";
     let level = if is_ap { ReadLevel::Quorum } else { ReadLevel::Linearizable };
     let scan = client.keyspace(keyspace).scan().full_scan().level(level).await.unwrap();

@@ -1,5 +1,8 @@
 //! Shard splits and placement rules against real nodes, and the fixture that these tests share.
 
+mod backups;
+mod watches;
+
 use crate::cluster::{
     Cluster, WAIT_TIMEOUT,
     program::{Run, kvctl},

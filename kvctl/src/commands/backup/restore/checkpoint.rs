@@ -109,7 +109,8 @@ impl<'a> Checkpoint<'a> {
     pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: RestoreState) -> anyhow::Result<Self> {
         let spec = proto::KeyspaceWish { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
         let settings = proto::BackupSettings { spec: Some(spec), options: None };
-        let keyspace = temporary::create(cluster, &name_of(request), settings).await?;
+        let keyspace =
+            temporary::create(cluster, &name_of(request), settings, proto::PlacementOptions::default()).await?;
         let saved = Mutex::new(RestoreState { run: new_run(), ..saved });
         Ok(Checkpoint { cluster, keyspace, version: Mutex::new(None), saved })
     }

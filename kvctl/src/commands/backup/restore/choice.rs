@@ -221,7 +221,7 @@ impl Choice<'_> {
     /// The first keyspace that is restored from a file with collections.
     pub fn keyspace_with_collections(&self) -> Option<&str> {
         for (keyspace, _) in &self.keyspaces {
-            let mut files = keyspace.files_in(&self.chain).into_iter().flatten();
+            let mut files = keyspace.files_in(&self.chain).into_iter().flat_map(|shard| shard.files);
             if files.any(|file| file.has_collections && file.after_ms < self.time_ms) {
                 return Some(&keyspace.name);
             }

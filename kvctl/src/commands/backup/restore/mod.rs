@@ -11,6 +11,7 @@ mod access;
 mod checkpoint;
 mod choice;
 mod names;
+mod placement;
 mod temporary;
 
 use super::{
@@ -215,7 +216,8 @@ impl<'a> Restore<'a> {
             note(self.output, &format!("keyspace {name} had {had} replicas, and gets {most} in this cluster"));
         }
         spec.replicas = self.request.args.replicas.unwrap_or(spec.replicas.min(most));
-        let keyspace = temporary::create(self.cluster, name, settings).await?;
+        let wanted = proto::PlacementOptions::decode(backup.placement.0.clone())?;
+        let keyspace = placement::create(self.cluster, name, settings, &wanted).await?;
         let saved = SavedKeyspace {
             id: keyspace.id,
             incarnations: temporary::incarnations(&keyspace),

@@ -10,6 +10,7 @@ use crate::{
     output::Output,
 };
 use kvorum_api::proto::{self, KeyspaceDescription};
+use kvorum_client::ClientError;
 use tokio::time::{Instant, sleep};
 
 /// How the nodes' names for these keyspaces begin.
@@ -20,9 +21,15 @@ pub async fn create(
     cluster: &Cluster,
     name: &str,
     settings: proto::BackupSettings,
-) -> anyhow::Result<KeyspaceDescription> {
+    placement: proto::PlacementOptions,
+) -> Result<KeyspaceDescription, ClientError> {
     let request = proto::BeginRestoreRequest { name: name.to_owned(), settings: Some(settings) };
-    let created = cluster.backups.begin_restore(request).await?;
+    let created = if placement == proto::PlacementOptions::default() {
+        cluster.backups.begin_restore(request).await?
+    } else {
+        let placed = proto::BeginPlacedRestoreRequest { restore: Some(request), placement: Some(placement) };
+        cluster.backups.begin_placed_restore(placed).await?
+    };
     let describe = |shard: &proto::Shard| proto::ShardDescription {
         id: shard.id,
         incarnation: shard.incarnation,

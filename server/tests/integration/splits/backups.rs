@@ -1,0 +1,184 @@
+//! Backups, restores and exports across splits.
+
+use super::{STEADY, client_of, run, shards_of, split_at};
+use crate::{
+    backup::{Background, destination, entries, fill, finished, time_text},
+    cluster::{Cluster, wait_until},
+    kvctl::interrupt_export,
+};
+use kvorum_api::proto::{self, BackupPageFlag};
+use kvorum_client::{
+    Client, Entry,
+    admin::{Region, SplitMode},
+};
+use serde_json::Value;
+use std::{cell::Cell, fs, path::Path};
+
+async fn start() -> Cluster {
+    Cluster::start_with(1, |_| STEADY.to_owned()).await
+}
+
+async fn json(cluster: &Cluster, line: &str) -> Value {
+    run(cluster, &format!("{line} -o json")).await.ok().json()
+}
+
+/// The format in the envelope of a backup's manifest.
+fn format_of(place: &str, backup: &Value) -> u8 {
+    fs::read(Path::new(place).join(backup["id"].as_str().unwrap()).join("manifest")).unwrap()[4]
+}
+
+/// The rows that a restore of `keyspace` with these flags gives under the name `copy`.
+async fn restored(cluster: &Cluster, place: &str, keyspace: &str, copy: &str, flags: &str) -> Vec<Entry> {
+    run(cluster, format!("backup restore {place} -k {keyspace} --as {copy} {flags}").trim_end()).await.ok();
+    entries(&client_of(cluster), copy).await
+}
+
+/// Overwrites, adds and deletes some keys all over the keyspace.
+async fn change(client: &Client, keyspace: &str, round: u64) {
+    fill(client, keyspace, (round..330).step_by(37), 8).await;
+    for number in (round + 10..300).step_by(61) {
+        client.keyspace(keyspace).delete(format!("key/{number:06}")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn chains_of_backups_cross_splits() {
+    let cluster = start().await;
+    tokio::join!(
+        Box::pin(increments_build_on_the_files_of_ancestors(&cluster, "ranges", "range")),
+        Box::pin(increments_build_on_the_files_of_ancestors(&cluster, "hashes", "hash:2")),
+        Box::pin(continuous_backup_restores_the_times_around_splits(&cluster)),
+        Box::pin(backup_goes_on_when_its_shard_is_split(&cluster)),
+    );
+    let child = shards_of(&cluster, "ranges").await[0].id;
+    let request = proto::BackupReadRequest { shard: child, ..Default::default() };
+    let mut pages = client_of(&cluster).backups().read(&cluster.nodes[0].address(), request).await.unwrap();
+    let first = pages.next(crate::cluster::WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(first.kind, i32::from(BackupPageFlag::Split));
+    assert!(proto::backup_page::Kind::try_from(first.kind).is_err(), "an older kvctl stops at it");
+    Box::pin(export_resumes_after_a_split(&cluster)).await;
+}
+
+async fn increments_build_on_the_files_of_ancestors(cluster: &Cluster, name: &str, shard_by: &str) {
+    let client = client_of(cluster);
+    let place = format!("{}-{name}", destination(cluster));
+    run(cluster, &format!("keyspace create {name} --split manual --shard-by {shard_by}")).await.ok();
+    fill(&client, name, 0..300, 200).await;
+    let create = format!("backup create {place} -k {name} --incremental");
+    run(cluster, &create).await.ok();
+    let mut states = vec![entries(&client, name).await];
+    // The second round splits a child again before any backup has seen it.
+    for (round, keys) in [(1, &["key/000150"][..]), (2, &["key/000050", "key/000100"])] {
+        for (turn, key) in keys.iter().enumerate() {
+            change(&client, name, round * 5 + turn as u64).await;
+            split_at(cluster, name, key).await;
+        }
+        change(&client, name, round).await;
+        run(cluster, &create).await.ok();
+        states.push(entries(&client, name).await);
+    }
+    let backups = finished(&place, 3).await;
+    assert_eq!(backups.iter().map(|backup| format_of(&place, backup)).collect::<Vec<_>>(), [1, 2, 2]);
+    for (number, (backup, state)) in backups.iter().zip(states).enumerate() {
+        let is_small = backup["bytes"].as_u64().unwrap() < backups[0]["bytes"].as_u64().unwrap() / 4;
+        assert_eq!(is_small, number > 0, "no row is copied twice: {backup}");
+        let flags = format!("--backup {}", backup["id"].as_str().unwrap());
+        assert!(restored(cluster, &place, name, &format!("{name}-{number}"), &flags).await == state, "{name} {number}");
+    }
+    assert_eq!(shards_of(cluster, &format!("{name}-2")).await.len(), shards_of(cluster, name).await.len());
+    run(cluster, &format!("backup verify {place}")).await.ok();
+    run(cluster, &format!("backup create {place} -k {name}")).await.ok();
+    assert_eq!(format_of(&place, &finished(&place, 4).await[3]), 1, "a full backup names no ancestor");
+}
+
+async fn continuous_backup_restores_the_times_around_splits(cluster: &Cluster) {
+    let client = client_of(cluster);
+    let place = format!("{}-log", destination(cluster));
+    run(cluster, "keyspace create log --split manual --changes new").await.ok();
+    fill(&client, "log", 0..300, 8).await;
+    let backup = Background::start(cluster, &["backup", "create", &place, "-k", "log", "--continuous"], &[]);
+    finished(&place, 1).await;
+    let mut moments = Vec::new();
+    for round in 0..2 {
+        change(&client, "log", round).await;
+        let written = client.keyspace("log").put("last", round.to_string()).await.unwrap();
+        moments.push((written.version().unwrap().stamp.ms(), entries(&client, "log").await));
+        if round == 0 {
+            split_at(cluster, "log", "key/000150").await;
+        }
+    }
+    assert_eq!(backup.terminate().await, 0);
+    assert_eq!(finished(&place, 1).await[0]["times"].as_array().unwrap().len(), 1, "the split leaves no gap");
+    for (number, (time_ms, state)) in moments.into_iter().enumerate() {
+        let flags = format!("--at {}", time_text(time_ms));
+        assert!(restored(cluster, &place, "log", &format!("log-{number}"), &flags).await == state, "moment {number}");
+    }
+}
+
+async fn backup_goes_on_when_its_shard_is_split(cluster: &Cluster) {
+    let client = client_of(cluster);
+    let place = format!("{}-slow", destination(cluster));
+    run(cluster, "keyspace create slow --split manual").await.ok();
+    fill(&client, "slow", 0..300, 10_000).await;
+    let rows = entries(&client, "slow").await;
+    let transfer = || client.transaction().increment("slow", "a", -1).increment("slow", "z", 1);
+    transfer().await.unwrap();
+    let is_done = Cell::new(false);
+    let backup = async {
+        run(cluster, &format!("backup create {place} -k slow --rate 1MiB")).await.ok();
+        is_done.set(true);
+    };
+    let split = async {
+        wait_until("the backup to begin", || async { fs::read_dir(&place).ok()?.nth(1).map(drop) }).await;
+        split_at(cluster, "slow", "key/000200").await;
+        while !is_done.get() {
+            transfer().await.unwrap();
+        }
+    };
+    tokio::join!(backup, split);
+    let copy = restored(cluster, &place, "slow", "slow-copy", "").await;
+    let [first, others @ .., last] = &copy[..] else { panic!("{} rows", copy.len()) };
+    let number = |entry: &Entry| str::from_utf8(&entry.value).unwrap().parse::<i64>().unwrap();
+    assert_eq!(number(first) + number(last), 0);
+    assert!(others == rows);
+}
+
+async fn export_resumes_after_a_split(cluster: &Cluster) {
+    let file = |name: &str| cluster.root().join(name).display().to_string();
+    let filler = "x".repeat(1_000);
+    let rows: String = (0..9_000).map(|row| format!("{{\"id\":\"{row:05}\",\"f\":\"{filler}\"}}\n")).collect();
+    fs::write(file("rows.jsonl"), rows).unwrap();
+    run(cluster, &format!("import {} --key {{id}}", file("rows.jsonl"))).await.ok();
+    run(cluster, &format!("export {}", file("once.jsonl"))).await.ok();
+    interrupt_export(cluster, &file("resumed.jsonl")).await;
+    split_at(cluster, "default", "08500").await;
+    client_of(cluster).keyspace("default").put("08999", "after the export's moment").await.unwrap();
+    let resumed = json(cluster, &format!("export {} --resume", file("resumed.jsonl"))).await;
+    assert!(resumed["rows"].as_u64().unwrap() < 9_000, "{resumed}");
+    assert!(fs::read(file("once.jsonl")).unwrap() == fs::read(file("resumed.jsonl")).unwrap());
+}
+
+#[tokio::test]
+async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
+    let mut source = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    source.nodes[0].configure(&format!("zone = \"a\"\n{}", source.configuration(STEADY)));
+    source.node(1).start();
+    let elsewhere = start().await;
+    source.node(1).ready().await;
+    let place = destination(&source);
+    let flags = "--split auto --split-size 64MiB --keep-together / --region eu/=a --leader-zone a";
+    run(&source, &format!("keyspace create tenants {flags}")).await.ok();
+    client_of(&source).keyspace("tenants").put("eu/1", "v").await.unwrap();
+    run(&source, &format!("backup create {place} -k tenants")).await.ok();
+
+    assert_eq!(restored(&source, &place, "tenants", "copy", "").await.len(), 1);
+    let kept = client_of(&source).admin().placement("copy").await.unwrap().unwrap();
+    assert_eq!((kept.split, kept.split_bytes, &kept.keep_together[..]), (SplitMode::Auto, 64 << 20, &b"/"[..]));
+    assert_eq!((kept.regions, &*kept.leader_zone), (vec![Region::new("eu/", ["a"])], "a"));
+
+    let warned = run(&elsewhere, &format!("backup restore {place} -k tenants")).await.ok();
+    assert!(warned.err.contains("restored without its --region"), "{warned:?}");
+    let kept = client_of(&elsewhere).admin().placement("tenants").await.unwrap().unwrap();
+    assert_eq!((kept.split, &kept.keep_together[..], kept.regions.len()), (SplitMode::Auto, &b"/"[..], 0));
+    assert_eq!(entries(&client_of(&elsewhere), "tenants").await.len(), 1);
+}
