@@ -113,7 +113,7 @@ test_cache() {
     resp::backups::list_of_a_million celery_site
 }
 
-# One at a time, because they print times.
+# One at a time, because they print times. One waits ten minutes for a retired shard to leave the map.
 test_splits() {
   prepare
   cargo test --locked "${TEST_BUILD[@]}" --no-run

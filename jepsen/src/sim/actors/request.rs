@@ -233,7 +233,7 @@ impl Client {
     }
 }
 
-/// Whether a session has used a shard that does not serve yet in this map. Its parent may then lack the session's writes.
+/// Whether a session has used a shard that does not serve yet in this map, whose parent may lack its writes.
 fn is_ahead_of(token: &SessionToken, map: &ClusterMap) -> bool {
     let is_known = |shard: &ShardId| map.was_split(*shard) || map.shards.get(shard).is_some_and(ShardRow::is_serving);
     !token.shards.keys().all(is_known)

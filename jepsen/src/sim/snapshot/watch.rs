@@ -17,8 +17,8 @@ use kvorum_api::{
     ordered_watch::{Merge, MergePosition, OrderedPosition, OrderedUpdate},
 };
 use kvorum_consensus::{
-    feed::{Change, ChangeKind, WatchSpec},
-    ordered_watch::{OrderedSource, OrderedWatch},
+    feed::{Change, ChangeKind, WatchSpec, is_sealed},
+    ordered_watch::{OrderedError, OrderedSource, OrderedWatch},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -36,10 +36,25 @@ struct Follower<'a> {
     /// `None` = the present.
     position: Option<OrderedPosition>,
     current: Option<(Replica, Box<OrderedWatch>)>,
+    /// Whether the shard has split, and all of it has been delivered.
+    has_ended: bool,
 }
 
-impl Follower<'_> {
-    async fn connect(&self) -> Option<(Replica, Box<OrderedWatch>)> {
+impl<'a> Follower<'a> {
+    fn new(store: &'a SimStore, shard: ShardId, position: Option<OrderedPosition>) -> Self {
+        Follower { store, shard, position, current: None, has_ended: false }
+    }
+
+    /// The followers that replace this one, once it has ended and a running node knows the children.
+    fn children(&self) -> Option<[Self; 2]> {
+        if !self.has_ended {
+            return None;
+        }
+        let children = self.store.map().splits.get(&self.shard)?.children;
+        Some(children.map(|child| Follower::new(self.store, child, self.position)))
+    }
+
+    async fn connect(&mut self) -> Option<(Replica, Box<OrderedWatch>)> {
         let store = self.store;
         let replica = store.any_replica(self.shard, &mut store.rng()).ok()?;
         let source = OrderedSource {
@@ -50,15 +65,20 @@ impl Follower<'_> {
         };
         let filter = KeyFilter::new(Bytes::new(), true);
         let spec = WatchSpec { filter, sharding: store.keyspace.sharding, wants_values: true };
+        let position = self.position;
         let open = async {
-            replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await.ok()?;
-            OrderedWatch::open(source, spec, self.position).await.ok()
+            let has_passed = replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await.is_ok();
+            if !has_passed && !is_sealed(&*replica.replicator).await {
+                return None;
+            }
+            Some(OrderedWatch::open(source, spec, position).await)
         };
-        let watch = store.call(replica.node, &replica.boot, Box::pin(open)).await??;
-        Some((replica, Box::new(watch)))
+        let opened = store.call(replica.node, &replica.boot, Box::pin(open)).await??;
+        self.has_ended |= matches!(opened, Err(OrderedError::Split));
+        Some((replica, Box::new(opened.ok()?)))
     }
 
-    async fn present(&self) -> Result<OrderedPosition, Failure> {
+    async fn present(&mut self) -> Result<OrderedPosition, Failure> {
         for _ in 0..ATTEMPTS_MAX / 2 {
             if let Some((_, watch)) = self.connect().await {
                 return Ok(watch.position());
@@ -77,7 +97,9 @@ impl Follower<'_> {
             self.current = Some((replica, watch));
             return None;
         }
-        let update = self.store.call(replica.node, &replica.boot, Box::pin(watch.next(wanted))).await?.ok()?;
+        let update = self.store.call(replica.node, &replica.boot, Box::pin(watch.next(wanted))).await?;
+        self.has_ended |= matches!(update, Err(OrderedError::Split));
+        let update = update.ok()?;
         self.position = Some(update.position);
         if !self.store.rng().hits(FAILOVER_PER_MILLE) {
             self.current = Some((replica, watch));
@@ -99,7 +121,7 @@ pub(super) async fn replay(cluster: &SimCluster, keyspace: Sharding, length: Dur
     let mut followers = Vec::new();
     let mut positions = Vec::new();
     for shard in store.shards() {
-        let follower = Follower { store, shard, position: None, current: None };
+        let mut follower = Follower::new(store, shard, None);
         positions.push(follower.present().await?);
         followers.push(follower);
     }
@@ -122,6 +144,12 @@ pub(super) async fn replay(cluster: &SimCluster, keyspace: Sharding, length: Dur
                 && let Some(update) = follower.update(merge.wanted()).await
             {
                 merge.push(index, update);
+            }
+        }
+        for index in (0..followers.len()).rev() {
+            if let Some(children) = followers[index].children() {
+                merge.split(index, children.len());
+                followers.splice(index..=index, children);
             }
         }
         while let Some(commit) = merge.pop() {

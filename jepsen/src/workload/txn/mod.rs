@@ -114,8 +114,8 @@ fn group(workload: &str, number: u64) -> Vec<Key> {
     "bbmtbbbb".chars().enumerate().map(key).collect()
 }
 
-/// A key at which the range keyspace may be split, chosen by `draw`. None lies within a group's keys of one letter, which
-/// plain scans and batches count on.
+/// A key at which the range keyspace may be split, chosen by `draw`. None lies within a group's keys of one letter,
+/// which plain scans and batches count on.
 #[must_use]
 pub fn split_point(draw: u64) -> String {
     const LETTERS: [char; 3] = ['b', 'm', 't'];

@@ -1,6 +1,7 @@
 //! Shard splits and placement rules against real nodes, and the fixture that these tests share.
 
 mod backups;
+mod growth;
 mod watches;
 
 use crate::cluster::{
