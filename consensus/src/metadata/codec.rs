@@ -20,7 +20,7 @@
 //!   version  │ 1 │ cluster version (4)
 //!   shard    │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ initial │ preferred leader (8)
 //!            │ stage │ replicas                             format 1: without replicas, which equal initial
-//!            │                                              format 3 adds │ flags │ parent (8)? │ flags │ children (16)?
+//!            │                                format 3 adds │ flags │ parent (8)? │ flags │ children (16)?
 //!   split    │ 1 │ keyspace (4) │ flags │ start │ end? │ incarnation (4) │ flags │ parent (8)? │ children (16)
 //!            │ sealed ms (8) │ next replica (8)
 //!   metadata │ 2 │ replicas                                 format 1: initial

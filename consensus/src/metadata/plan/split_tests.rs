@@ -405,7 +405,9 @@ fn recovery_without_a_survivor_recreates_only_shards_that_serve() {
 
 proptest! {
     #[test]
-    fn serving_shards_cover_every_key_once_after_any_steps(steps in vec((0..6_u8, any::<usize>(), any::<u8>()), 0..60)) {
+    fn serving_shards_cover_every_key_once_after_any_steps(
+        steps in vec((0..6_u8, any::<usize>(), any::<u8>()), 0..60),
+    ) {
         let mut map = splittable();
         for (kind, pick, key) in steps {
             let shard = *map.shards.keys().nth(pick % map.shards.len()).unwrap();

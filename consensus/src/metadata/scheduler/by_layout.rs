@@ -25,7 +25,8 @@ impl BalanceState<'_> {
                 if row.range.start == boundary || !self.is_idle(shard) {
                     continue;
                 }
-                let cause = format!("a region begins or ends at \"{}\"", boundary.escape_ascii());
+                // A cause names no key, because callers who may only monitor can read it.
+                let cause = "a region begins or ends inside it".to_owned();
                 if let Err(why) = check_split(map, shard, Some(&boundary), &self.lost) {
                     self.output.blocked.push(format!("shard {shard}: {cause}, and {why}"));
                     continue;
@@ -47,7 +48,7 @@ impl BalanceState<'_> {
             if !self.is_idle(shard) || map.drop_of(shard).is_some() {
                 continue;
             }
-            let cause = format!("node {from} is outside the region {region}");
+            let cause = format!("node {from} is outside its region (zones {})", region.zones.join(", "));
             // Not a repair, which would leave the data of an AP replica behind if its node is down for a moment.
             match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause),
