@@ -13,7 +13,7 @@ use std::time::Duration;
 pub struct Receipt {
     /// Mode of the keyspace.
     pub mode: Mode,
-    /// Reads: the level delivered.
+    /// Reads: the level delivered. Of writes, only a batch across shards has one.
     pub level: Option<ReadLevel>,
     /// AP writes: the acknowledgement delivered. `None` for reads, and for CP, where it is a majority.
     pub ack: Option<WriteAck>,
@@ -42,6 +42,12 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// Whether it is of a batch that ran as a transaction. Its shard and position are then those of the first key.
+    #[must_use]
+    pub fn is_across_shards(&self) -> bool {
+        self.durable_replicas > 0 && self.level == Some(ReadLevel::Linearizable)
+    }
+
     /// Whether two receipts of one frame are equal apart from the version. The node and stamp are per frame and not
     /// compared.
     #[must_use]

@@ -6,6 +6,13 @@
 //!   version 2, AP, per shard: id (8) │ incarnation (4) │ vector
 //! ```
 //!
+//! Two ids that no shard has carry what splits need, in entries that older builds pass on and ignore:
+//!
+//! | id | term | index |
+//! |---|---|---|
+//! | 0 | the [floor](SessionToken::floor) | 0 |
+//! | 2⁶⁴ − 1 | the shard that the token was cut for; 0 if it is whole | the highest shard id that the session has seen |
+//!
 //! **Invariant.** Merging two tokens covers what either covers. A token implies nothing about another keyspace, and a
 //! shard's position means something only in its incarnation.
 
@@ -24,6 +31,9 @@ const FORMAT_POSITIONS: u8 = 1;
 const FORMAT_VECTORS: u8 = 2;
 const HEADER_BYTES: usize = 1 + 4 + 8 + 2;
 const SHARD_BYTES: usize = 8 + 4 + 8 + 8;
+
+const FLOOR_ENTRY: ShardId = ShardId(0);
+const SCOPE_ENTRY: ShardId = ShardId(u64::MAX);
 
 /// A malformed session token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -89,18 +99,74 @@ impl SessionToken {
                 drop(token.vectors.insert(shard, ShardVector { incarnation, writes: receipt.seen.clone() }));
             }
         }
+        if receipt.is_across_shards() {
+            token.raise_floor(receipt.version.map_or(receipt.stamp, |version| version.stamp));
+        }
         token
     }
 
     /// The part of the token that concerns one shard.
     #[must_use]
     pub fn of_shard(&self, shard: ShardId) -> Self {
+        let entry = |id: ShardId| Some((id, *self.shards.get(&id)?));
         SessionToken {
             keyspace: self.keyspace,
             stamp: self.stamp,
-            shards: self.shards.get(&shard).map(|seen| (shard, *seen)).into_iter().collect(),
+            shards: [FLOOR_ENTRY, shard].into_iter().filter_map(entry).collect(),
             vectors: self.vectors.get(&shard).map(|seen| (shard, seen.clone())).into_iter().collect(),
         }
+    }
+
+    /// As [`SessionToken::of_shard`], for a token that has all that its session has seen. The part names the highest
+    /// shard id of the whole, from which a node can tell whether the session knows of a split that the node does not.
+    #[must_use]
+    pub fn for_read_of(&self, shard: ShardId) -> Self {
+        let mut part = self.of_shard(shard);
+        if let Some(highest) = self.highest_shard() {
+            part.set_entry(SCOPE_ENTRY, LogPosition { term: shard.0, index: highest.0 });
+        }
+        part
+    }
+
+    /// States that the token has all that its session has seen, so that it serves a read of any shard.
+    pub fn mark_whole(&mut self) {
+        if let Some(highest) = self.highest_shard() {
+            self.set_entry(SCOPE_ENTRY, LogPosition { term: 0, index: highest.0 });
+        }
+    }
+
+    /// The highest shard id that the session has seen; `None` unless the token is known to have all that concerns
+    /// `shard`.
+    #[must_use]
+    pub fn highest_shard_for(&self, shard: ShardId) -> Option<ShardId> {
+        let cut_for = self.shards.get(&SCOPE_ENTRY)?.position.term;
+        if cut_for == 0 || cut_for == shard.0 { self.highest_shard() } else { None }
+    }
+
+    fn highest_shard(&self) -> Option<ShardId> {
+        let stated = self.shards.get(&SCOPE_ENTRY).map(|scope| ShardId(scope.position.index));
+        self.shards.range(..SCOPE_ENTRY).next_back().map(|(shard, _)| *shard).max(stated)
+    }
+
+    /// The CP shards in which the session has a position.
+    pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> {
+        self.shards.keys().copied().filter(|id| ![FLOOR_ENTRY, SCOPE_ENTRY].contains(id))
+    }
+
+    /// A CP replica whose last version is below this stamp must catch up with its leader before a session read. It
+    /// covers the writes for which the token has no position.
+    #[must_use]
+    pub fn floor(&self) -> Stamp {
+        self.shards.get(&FLOOR_ENTRY).map_or(Stamp::default(), |floor| Stamp(floor.position.term))
+    }
+
+    /// Raises the [floor](SessionToken::floor) of a CP keyspace's token.
+    pub fn raise_floor(&mut self, stamp: Stamp) {
+        self.set_entry(FLOOR_ENTRY, LogPosition { term: self.floor().max(stamp).0, index: 0 });
+    }
+
+    fn set_entry(&mut self, id: ShardId, position: LogPosition) {
+        self.shards.insert(id, ShardPosition { incarnation: 0, position });
     }
 
     /// Merges another token into this one. Returns false, changing nothing, if it is for another keyspace.
@@ -132,7 +198,7 @@ impl SessionToken {
         bytes.put_u32(self.keyspace.0);
         bytes.put_u64(self.stamp.0);
         let count = if is_ap { self.vectors.len() } else { self.shards.len() };
-        bytes.put_u16(u16::try_from(count).expect("a keyspace has at most 4,096 shards"));
+        bytes.put_u16(u16::try_from(count).expect("a keyspace has had at most twice 4,096 shards"));
         for (shard, seen) in &self.vectors {
             bytes.put_u64(shard.0);
             bytes.put_u32(seen.incarnation);
@@ -275,6 +341,30 @@ mod tests {
     }
 
     #[test]
+    fn part_names_the_highest_shard_only_to_the_shard_that_it_was_cut_for() {
+        let mut whole = token(&[(1, 0, 2, 9), (6, 1, 1, 4)]);
+        let part = SessionToken::decode(&whole.for_read_of(ShardId(1)).encode()).unwrap();
+        assert_eq!(part.shard_ids().collect::<Vec<_>>(), [ShardId(1)]);
+        assert_eq!(part.highest_shard_for(ShardId(1)), Some(ShardId(6)));
+        assert_eq!(part.highest_shard_for(ShardId(5)), None);
+        assert_eq!(part.for_read_of(ShardId(1)), part, "forwarding loses nothing");
+        assert_eq!(whole.of_shard(ShardId(1)).highest_shard_for(ShardId(1)), None, "as a released client cuts it");
+        whole.mark_whole();
+        assert!(whole.merge(&token(&[(8, 1, 1, 1)])));
+        assert_eq!(whole.highest_shard_for(ShardId(5)), Some(ShardId(8)));
+    }
+
+    #[test]
+    fn floor_only_rises_and_is_in_every_part() {
+        let mut whole = token(&[(1, 0, 2, 9)]);
+        let mut older = whole.clone();
+        whole.raise_floor(Stamp(7));
+        older.raise_floor(Stamp(5));
+        assert!(whole.merge(&older));
+        assert_eq!(whole.of_shard(ShardId(2)).floor(), Stamp(7));
+    }
+
+    #[test]
     fn token_of_receipt_has_its_shard_and_position() {
         let position = LogPosition { term: 4, index: 5 };
         let receipt = Receipt {
@@ -294,6 +384,8 @@ mod tests {
             seen: VersionVector::new(),
         };
         assert_eq!(SessionToken::of(KeyspaceId(7), &receipt), token(&[(3, 1, 4, 5)]));
+        let across_shards = Receipt { level: Some(crate::ReadLevel::Linearizable), ..receipt.clone() };
+        assert_eq!(SessionToken::of(KeyspaceId(7), &across_shards).floor(), Stamp(9));
         let receipt = Receipt { mode: crate::Mode::Ap, seen: seen(1, 1, 4).writes, ..receipt };
         assert_eq!(SessionToken::of(KeyspaceId(7), &receipt), token_of_writes(&[(3, seen(1, 1, 4))]));
     }

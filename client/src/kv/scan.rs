@@ -401,12 +401,11 @@ impl ScanStream {
         self.open_shard(shard, Target::Placement(placement), None).await
     }
 
-    /// Opens a shard. After its stream from the node `broken` has failed, it continues after the last entry.
+    /// Opens a shard, or continues one whose stream from the node `broken` has failed. It starts after the last entry,
+    /// so no entry is repeated even if the map has gone back to before a split.
     async fn open_shard(&mut self, shard: u64, target: Target, broken: Option<Address>) -> Result<(), ClientError> {
         let mut request = proto::ScanRequest { shard, limit: self.remaining.unwrap_or(0), ..self.request.clone() };
-        if broken.is_some()
-            && let Some(position) = &self.position
-        {
+        if let Some(position) = &self.position {
             request.after = position.clone();
         }
         let call = ShardScan {

@@ -44,7 +44,7 @@ impl SessionState {
             return route.map_or_else(Bytes::new, |route| SessionToken::new(route.keyspace).encode());
         };
         let Some(route) = route.filter(|route| route.keyspace == token.keyspace) else { return token.encode() };
-        token.of_shard(route.shard).encode()
+        token.for_read_of(route.shard).encode()
     }
 
     /// As [`SessionState::token_for`], for an implicit session, which starts afresh if its keyspace was re-created.
@@ -168,10 +168,11 @@ mod tests {
             state.observe(KeyspaceId(7), &receipt(shard, index));
         }
         let token = SessionToken::decode(&state.token_for(Some(&route_to(1)))).unwrap();
-        assert_eq!((token.keyspace, token.shards.len(), token.stamp), (KeyspaceId(7), 1, Stamp(9)));
+        assert_eq!((token.keyspace, token.shard_ids().count(), token.stamp), (KeyspaceId(7), 1, Stamp(9)));
         assert_eq!(token.shards[&ShardId(1)].position.index, 5);
         let unseen = SessionToken::decode(&state.token_for(Some(&route_to(3)))).unwrap();
-        assert!(unseen.shards.is_empty());
+        assert_eq!(unseen.shard_ids().count(), 0);
+        assert_eq!(unseen.highest_shard_for(ShardId(3)), Some(ShardId(2)));
     }
 
     #[test]

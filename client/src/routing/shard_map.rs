@@ -4,8 +4,8 @@
 //!   key ── sharding ──▶ placement key ── binary search over range starts ──▶ shard ──▶ leader, replicas, epoch
 //! ```
 //!
-//! **Invariant.** An older revision never replaces a newer one. If a response names no leader, the last known leader is
-//! kept.
+//! **Invariant.** An older revision never replaces a newer one, and a shard never replaces those that it was split
+//! into. If a response names no leader, the last known leader is kept.
 
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, Mode, PlacementRange, ReadLevel, ShardId, Sharding, proto};
@@ -59,7 +59,10 @@ impl KeyspaceMap {
                 let entries = keyspace.shards.iter().map(|shard| ShardEntry::read(shard, last_leader(shard)));
                 let mut shards: Vec<ShardEntry> = entries.collect();
                 shards.sort_by(|left, right| left.range.start.cmp(&right.range.start));
-                shards
+                match known {
+                    Some(known) => known.keep_splits(shards),
+                    None => shards,
+                }
             }
         };
         KeyspaceMap {
@@ -76,6 +79,22 @@ impl KeyspaceMap {
             },
             shards,
         }
+    }
+
+    /// Replaces each of `shards` that this map knows to be split. A node may learn of a newer revision before it learns
+    /// of a seal.
+    fn keep_splits(&self, shards: Vec<ShardEntry>) -> Vec<ShardEntry> {
+        let mut kept = Vec::with_capacity(shards.len());
+        for shard in shards {
+            let known: Vec<&ShardEntry> = self.shards_in(&shard.range).collect();
+            let is_inside = |entry: &&ShardEntry| entry.range.intersection(&shard.range) == entry.range;
+            if known.len() > 1 && known.iter().all(|entry| entry.epoch > shard.epoch && is_inside(entry)) {
+                kept.extend(known.into_iter().cloned());
+            } else {
+                kept.push(shard);
+            }
+        }
+        kept
     }
 
     /// Whether `other` sends every key to the same shard.

@@ -373,7 +373,7 @@ async fn session_resumes_in_another_client() {
     let reads = fake.seen("get");
     assert!(reads.iter().all(|seen| seen.level == "Session(0)"));
     let tokens = reads.iter().map(|seen| kvorum_api::SessionToken::decode(&seen.token).unwrap());
-    assert!(tokens.zip(&reads).all(|(token, seen)| token.shards.keys().all(|shard| shard.0 == seen.shard)));
+    assert!(tokens.zip(&reads).all(|(token, seen)| token.shard_ids().all(|shard| shard.0 == seen.shard)));
     let refused = Session::from_token(&orders_of(&fake, long_timeouts()).await, b"rubbish").unwrap_err();
     assert!(matches!(refused, ClientError::Refused(_)), "{refused}");
 }
@@ -582,7 +582,7 @@ async fn session_reads_its_writes_in_recreated_keyspace() {
         session.put("a", "new").await.unwrap();
         assert_eq!(session.get("a").await.unwrap().entry.unwrap().value, "new");
         let token = token_of(fake.seen("get").last().unwrap());
-        let shards: Vec<u64> = token.shards.keys().map(|shard| shard.0).collect();
+        let shards: Vec<u64> = token.shard_ids().map(|shard| shard.0).collect();
         assert_eq!((token.keyspace.0, shards), (2, vec![50]), "{transport:?}");
         assert_eq!(fake.value("a").as_deref(), Some("new"));
     }
@@ -752,7 +752,7 @@ async fn implicit_session_reads_its_own_writes() {
     orders.put("a", "1").await.unwrap();
     orders.clone().get("a").await.unwrap();
     let token = token_of(fake.seen("get").last().unwrap());
-    assert_eq!(token.shards.keys().map(|shard| shard.0).collect::<Vec<_>>(), [1]);
+    assert_eq!(token.shard_ids().map(|shard| shard.0).collect::<Vec<_>>(), [1]);
     // An implicit session survives re-creation of the keyspace.
     recreate_keyspace(&fake);
     assert_eq!(orders.get("a").await.unwrap().entry, None);

@@ -241,7 +241,10 @@ impl Forwarder {
 fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
     let mut trace = Bytes::from(resolved.trace.clone());
     let span = Span::enter("forward", Kind::Client, &mut trace);
-    let token = resolved.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
+    let token = resolved.session.as_ref().zip(read_from).map(|(token, shard)| match token.highest_shard_for(shard) {
+        Some(_) => token.for_read_of(shard).encode(),
+        None => token.of_shard(shard).encode(),
+    });
     let header = Header {
         keyspace: resolved.keyspace.row.name.as_str().into(),
         keyspace_id: resolved.keyspace_id(),

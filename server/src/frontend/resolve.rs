@@ -8,7 +8,7 @@ use super::{
 use crate::error::Error;
 use futures::future::select;
 use kvorum_api::{KeyspaceId, Mode, ReadError, Refused, SessionToken, Stamp, WriteAck, limits};
-use kvorum_consensus::RequestContext;
+use kvorum_consensus::{RequestContext, metadata::ClusterMap};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -50,8 +50,24 @@ impl Frontend {
         if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
             tracing::debug!(keyspace, %why, "cannot refresh the cluster map; the keyspace lookup may be stale");
         }
-        self.router.update(&self.node.map());
+        self.refresh_routes()
+    }
+
+    /// The routing table, with all that this node knows now.
+    pub fn refresh_routes(&self) -> Arc<RoutingTable> {
+        self.router.update(&self.node.metadata().routing_map());
         self.router.table()
+    }
+
+    /// The routing table, once the routing map meets a condition or `timeout` has passed.
+    pub async fn routes_when(
+        &self,
+        timeout: Duration,
+        is_met: impl Fn(&ClusterMap) -> bool + Send + Sync,
+    ) -> Arc<RoutingTable> {
+        let mut maps = self.node.metadata().watch_routing();
+        drop(tokio::time::timeout(timeout, maps.wait_for(|map| is_met(map))).await);
+        self.refresh_routes()
     }
 
     /// Like `resolve`, but first waits for a newer map if the keyspace is unknown, and for the clock check if the stamp
@@ -149,11 +165,26 @@ impl ResolvedRequest {
             timeout,
             stamp: self.stamp,
             trace: self.trace.clone(),
-            session: self.session.as_ref().map(|token| token.of_shard(route.row.shard)),
+            session: self.session.as_ref().map(|token| self.session_part(token, route)),
             epoch: if epoch == 0 { None } else { Some(epoch) },
             ack: WriteAck::default(),
             keys: None,
         }
+    }
+
+    /// What a replica of the shard must have applied for a session read. The session may have written to a child of the
+    /// shard that this node does not know yet. Unless the token rules that out, the replica must catch up with its
+    /// leader, and so learns of a seal.
+    fn session_part(&self, token: &SessionToken, route: &ShardRoute) -> SessionToken {
+        let shard = route.row.shard;
+        let mut part = token.of_shard(shard);
+        if self.keyspace.row.options.layout.allows_splits() && token.stamp > Stamp::default() {
+            let knows_all = token.highest_shard_for(shard).is_some_and(|id| id < self.table.map.counters.next_shard);
+            if !knows_all || route.row.children.is_some() {
+                part.raise_floor(Stamp(u64::MAX));
+            }
+        }
+        part
     }
 
     #[must_use]

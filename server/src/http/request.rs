@@ -265,7 +265,7 @@ impl<'a> Request<'a> {
             // So that a write gets a higher version than anything that the session has seen.
             stamp: session.token.as_ref().map_or(Stamp::default(), |token| token.stamp),
             trace: self.trace().to_owned(),
-            session: session.token.clone().map(Arc::new),
+            session: session.whole_token().map(Arc::new),
             timeout: self.timeout()?,
             ..RequestHeader::of(self.keyspace()?)
         })

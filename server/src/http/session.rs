@@ -38,6 +38,13 @@ impl Session {
         }
     }
 
+    /// The token for a request. An HTTP client passes on all of it.
+    pub fn whole_token(&self) -> Option<SessionToken> {
+        let mut token = self.token.clone()?;
+        token.mark_whole();
+        Some(token)
+    }
+
     /// Adds the token of a reply, so that a client need only pass on the last header.
     pub fn add(&mut self, encoded: &[u8]) {
         let Ok(mut newer) = SessionToken::decode(encoded) else { return };

@@ -186,7 +186,8 @@ impl Session {
         }
     }
 
-    fn extend(&mut self, keyspace: &str, token: SessionToken) {
+    fn extend(&mut self, keyspace: &str, mut token: SessionToken) {
+        token.mark_whole();
         // A token that does not merge is of a dropped keyspace of the same name.
         if let Some(known) = self.tokens.get_mut(keyspace)
             && Arc::make_mut(known).merge(&token)

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{cp::error::RpcError, replicator::RequestContext};
 use bytes::Bytes;
-use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, error::LeaderHint};
+use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, Stamp, error::LeaderHint};
 use kvorum_storage::{command::Command, planted, txn::Footprint};
 use read_index::{ReadIndex, ReadIndexResult};
 use std::{sync::Arc, time::Duration};
@@ -207,6 +207,10 @@ impl ReadPath {
                 token.keyspace, config.keyspace
             ));
         }
+        let floor = token.floor();
+        if floor > Stamp::default() && floor > self.core.store.shard.state().last_version.stamp {
+            Box::pin(self.catch_up_for_session(deadline)).await?;
+        }
         let Some(seen) = token.shards.get(&config.shard) else { return Ok(()) };
         if seen.incarnation != config.incarnation {
             return malformed(format!(
@@ -227,6 +231,16 @@ impl ReadPath {
                 wanted: seen.position,
                 leader: self.leader_hint(),
             }),
+        }
+    }
+
+    /// Applies all that was acknowledged before, for a session whose token may lack its position in this shard.
+    async fn catch_up_for_session(&self, deadline: Instant) -> Result<(), ReadError> {
+        let wait_limit = deadline.min(Instant::now() + SESSION_WAIT_MAX);
+        match self.prove_bounded(Duration::ZERO, wait_limit, 1).await {
+            Ok(_) => Ok(()),
+            Err(ReadError::TooStale { shard, leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
+            Err(error) => Err(error),
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector};
+use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, SessionToken, Version, VersionVector};
 use kvorum_storage::{
     CpShard,
     cp_shard::{GetResult, Lookup, ScanRange},
@@ -32,7 +32,8 @@ pub(crate) fn can_serve_hibernated(
                 let seen = context.session.as_ref().and_then(|token| token.shards.get(&shard.spec().shard).copied());
                 let applied = *shard.watch_applied().borrow();
                 let has_reached = seen.is_none_or(|it| it.incarnation == incarnation && applied >= Some(it.position));
-                has_reached && !shard.has_locks()
+                let floor = context.session.as_ref().map(SessionToken::floor).unwrap_or_default();
+                has_reached && floor <= shard.state().last_version.stamp && !shard.has_locks()
             }
             ReadLevel::Linearizable | ReadLevel::Bounded(_) | ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => {
                 false
