@@ -1,18 +1,19 @@
-//! The coordinator: two-phase commit, with the shard of the highest id as the last resource.
+//! The coordinator: two-phase commit, with one shard, the primary, as the last resource.
 //!
 //! ```text
 //!   prepare the other shards ─▶ commit at the primary ─▶ reply ─▶ resolve the others ─▶ forget the commit record
 //!     all at once without waiting; after a conflict one by one, waiting
 //! ```
 //!
-//! Locks are waited for in shard order only, so transactions cannot deadlock. A reservation's holder may ask for a key
-//! out of order; every wait therefore has a limit, which doubles with each attempt.
+//! Locks are waited for in the order of `parts` only, so transactions cannot deadlock. A reservation's holder may ask
+//! for a key out of order; every wait therefore has a limit, which doubles with each attempt.
 //!
 //! **Invariant.** The coordinator keeps nothing durable. It aborts a participant on its own only if no commit of this
 //! attempt can be applied; otherwise it asks the primary.
 
 use super::{
     Reservation, TxnError,
+    parts::Parts,
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
 };
@@ -21,6 +22,7 @@ use futures::future::join_all;
 use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
     Condition, Operation, RequestId,
+    codec::decode_outcomes,
     command::Previous,
     planted,
     txn::{
@@ -55,12 +57,27 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The shards that return rows at once; each may return all that a transaction can read.
 pub(super) const READING_SHARDS_MAX: usize = 8;
 
-pub(super) type Parts = BTreeMap<ShardId, Part>;
-
 /// A final outcome, with the position at which a session must read each shard to see it.
 pub(super) struct Outcome {
     pub(super) finished: FinalOutcome,
     pub(super) positions: BTreeMap<ShardId, LogPosition>,
+    /// The outcome that a batch had before a split, within one shard. `finished` is then empty.
+    pub(super) stored_batch: Option<kvorum_storage::Outcome>,
+}
+
+/// Why the attempts with one plan have no outcome.
+pub(super) struct Unfinished {
+    /// Its effect does not cover `may_have_committed`.
+    pub(super) error: TxnError,
+    /// A shard of the plan that was split.
+    pub(super) split: Option<ShardId>,
+    pub(super) may_have_committed: bool,
+}
+
+impl From<TxnError> for Unfinished {
+    fn from(error: TxnError) -> Self {
+        Unfinished { error, split: None, may_have_committed: false }
+    }
 }
 
 /// Why an attempt has no final outcome.
@@ -83,12 +100,17 @@ impl Interruption {
         }
     }
 
-    /// Pauses before the next attempt, or returns the error if there is none.
+    /// The shard that has refused because it was split.
+    fn split(&self) -> Option<ShardId> {
+        match self {
+            Interruption::Shard(shard, ShardError::Split(..)) => Some(*shard),
+            _ => None,
+        }
+    }
+
+    /// Pauses before the next attempt with the same plan, or returns the error if there is none.
     async fn pause(self, deadline: Instant) -> Result<(), TxnError> {
-        let is_final = matches!(
-            self,
-            Interruption::Shard(_, ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped)
-        );
+        let is_final = matches!(&self, Interruption::Shard(_, error) if error.is_final());
         if !is_final && Instant::now() + RETRY_PAUSE < deadline {
             if !matches!(self, Interruption::Locked(_)) {
                 sleep(RETRY_PAUSE).await;
@@ -125,6 +147,8 @@ struct Attempt<'a> {
     id: TxnId,
     parts: &'a Parts,
     primary: ShardId,
+    /// The shards to prepare, in order.
+    participants: &'a [ShardId],
     request: Option<RequestId>,
     deadline: Instant,
     wait: Wait,
@@ -133,6 +157,7 @@ struct Attempt<'a> {
     positions: BTreeMap<ShardId, LogPosition>,
     /// Whether a commit was sent that may have been applied, or may still be.
     is_in_doubt: bool,
+    stored_batch: Option<kvorum_storage::Outcome>,
 }
 
 pub(super) struct Coordinator {
@@ -165,40 +190,34 @@ impl Coordinator {
         self.router.context.tasks.spawn(TRACE.scope(span::current(), work));
     }
 
-    /// Runs a transaction to its outcome.
+    /// A request id for a transaction that writes and has none.
+    pub(super) fn lend_request_id(&self) -> RequestId {
+        let Version { stamp, actor } = self.new_id().0;
+        let fresh = u128::from(stamp.0) << 64 | u128::from(actor.node.0 << 32 ^ actor.start.0);
+        let (client, sequence) = self.idle_ids.lock().pop().unwrap_or((fresh, 1));
+        RequestId { client, sequence, first_sent: stamp, lowest_unanswered: sequence }
+    }
+
+    /// Takes back a lent id whose transaction has an outcome.
+    pub(super) fn return_request_id(&self, request: RequestId) {
+        self.idle_ids.lock().push((request.client, request.sequence + 1));
+    }
+
+    /// Runs a transaction to its outcome, as far as one plan can. One that writes needs a request id.
     pub(super) async fn run(
         self: &Arc<Self>,
         parts: Parts,
         request: Option<RequestId>,
         deadline: Instant,
-    ) -> Result<Outcome, TxnError> {
+    ) -> Result<Outcome, Unfinished> {
         if parts.len() == 1 {
-            return Box::pin(self.run_with_id(&parts, request, deadline)).await;
+            return Box::pin(self.retry(&parts, request, deadline)).await;
         }
         // A task of its own, so that a caller that goes away leaves no locks behind.
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
-        self.spawn(async move { drop(sender.send(me.run_with_id(&parts, request, deadline).await)) });
+        self.spawn(async move { drop(sender.send(me.retry(&parts, request, deadline).await)) });
         receiver.await.map_err(|_| stopping(Effect::Unknown))?
-    }
-
-    async fn run_with_id(
-        self: &Arc<Self>,
-        parts: &Parts,
-        request: Option<RequestId>,
-        deadline: Instant,
-    ) -> Result<Outcome, TxnError> {
-        if request.is_some() || !parts.values().any(Part::writes) {
-            return self.retry(parts, request, deadline).await;
-        }
-        let Version { stamp, actor } = self.new_id().0;
-        let fresh = u128::from(stamp.0) << 64 | u128::from(actor.node.0 << 32 ^ actor.start.0);
-        let (client, sequence) = self.idle_ids.lock().pop().unwrap_or((fresh, 1));
-        let request = RequestId { client, sequence, first_sent: stamp, lowest_unanswered: sequence };
-        let mut outcome = self.retry(parts, Some(request), deadline).await?;
-        self.idle_ids.lock().push((client, sequence + 1));
-        outcome.finished.repeated = false;
-        Ok(outcome)
     }
 
     async fn retry(
@@ -206,32 +225,35 @@ impl Coordinator {
         parts: &Parts,
         request: Option<RequestId>,
         deadline: Instant,
-    ) -> Result<Outcome, TxnError> {
-        let primary = *parts.keys().last().expect("a transaction has an operation");
+    ) -> Result<Outcome, Unfinished> {
+        let (primary, participants) = parts.roles();
         let mut wait = self.first_wait();
         let mut may_have_committed = false;
-        let mut is_parallel = parts.len() > 2;
+        let mut is_parallel = participants.len() > 1;
+        let mut split = None;
         let error = loop {
             let mut attempt = Attempt {
                 id: self.new_id(),
                 parts,
                 primary,
+                participants: &participants,
                 request,
                 deadline,
                 wait,
                 locked: Vec::new(),
                 positions: BTreeMap::new(),
                 is_in_doubt: false,
+                stored_batch: None,
             };
             let interruption = match self.attempt(&mut attempt, is_parallel).await {
-                Ok(finished) => return self.finish(attempt, finished).await,
+                Ok(finished) => return Ok(self.finish(attempt, finished).await?),
                 Err(interruption) => interruption,
             };
             may_have_committed |= attempt.is_in_doubt && request.is_some();
             self.abandon(attempt);
             let map = self.router.map();
-            if let Some(dropped) = parts.keys().find(|shard| map.drop_of(**shard).is_some()) {
-                break ShardError::Dropped.into_txn_error(*dropped);
+            if let Some(dropped) = parts.shards().into_iter().find(|shard| map.drop_of(*shard).is_some()) {
+                break ShardError::Dropped.into_txn_error(dropped);
             }
             if is_parallel {
                 // That attempt waited for no lock. The next one does, shard by shard.
@@ -242,20 +264,18 @@ impl Coordinator {
                 }
                 wait = wait.doubled();
             }
+            split = interruption.split();
             if let Err(error) = interruption.pause(deadline).await {
                 break error;
             }
         };
-        if may_have_committed && error.effect() == Effect::None {
-            return Err(TxnError::Unavailable { why: error.to_string(), effect: Effect::Unknown });
-        }
-        Err(error)
+        Err(Unfinished { error, split, may_have_committed })
     }
 
     async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<FinalOutcome, Interruption> {
         let id = attempt.id;
         let primary = attempt.primary;
-        let others: Vec<ShardId> = attempt.parts.keys().copied().filter(|shard| *shard != primary).collect();
+        let others = attempt.participants;
         if others.is_empty() {
             return match attempt.request {
                 Some(_) => self.commit(attempt, Stamp::default(), Ok(Vec::new())).await,
@@ -263,7 +283,7 @@ impl Coordinator {
             };
         }
         let work = async {
-            let (after, verdict) = self.prepare(attempt, &others, is_parallel).await?;
+            let (after, verdict) = self.prepare(attempt, others, is_parallel).await?;
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
             if let Err(failure) = &verdict
                 && (attempt.request.is_none() || planted!("repeat-skips-primary"))
@@ -273,7 +293,7 @@ impl Coordinator {
             }
             self.commit(attempt, after, verdict).await
         };
-        self.while_renewing(id, &others, work).await
+        self.while_renewing(id, others, work).await
     }
 
     async fn read(&self, attempt: &mut Attempt<'_>) -> Result<FinalOutcome, Interruption> {
@@ -378,12 +398,24 @@ impl Coordinator {
         let mut participants = attempt.locked.clone();
         participants.retain(|shard| request.is_some() && learns_stamp(&parts[shard]));
         let stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
-        let commit = Commit { id, request, part: parts[&primary].clone(), participants, after, others: stored };
+        let part = if attempt.participants.contains(&primary) {
+            // It holds its locks already. As if it had reserved them, it skips the queue, which may be waiting for it.
+            Part { reservation: Some(id), ..Part::default() }
+        } else {
+            parts[&primary].clone()
+        };
+        let commit = Commit { id, request, part, participants, after, others: stored };
         let Delivery { result, has_unknown_try } =
             self.propose(primary, TxnCommand::Commit(commit), wait, deadline).await;
         attempt.is_in_doubt = has_unknown_try;
         let (mut finished, position) = match result {
             Ok(Answer::Outcome(TxnOutcome::Finished(finished), position)) => (finished, position),
+            Ok(Answer::StoredBatch(outcome, position)) => {
+                attempt.stored_batch =
+                    Some(stored_batch(parts, outcome).map_err(|it| Interruption::Shard(primary, it))?);
+                attempt.positions.insert(primary, position);
+                return Ok(FinalOutcome { id, version: None, repeated: true, verdict: Ok(Vec::new()) });
+            }
             other => return Err(Interruption::of(primary, other)),
         };
         attempt.positions.insert(primary, position);
@@ -408,28 +440,28 @@ impl Coordinator {
 
     /// Tells the participants the outcome.
     async fn finish(self: &Arc<Self>, attempt: Attempt<'_>, finished: FinalOutcome) -> Result<Outcome, TxnError> {
-        let Attempt { id, parts, primary, deadline, locked, mut positions, .. } = attempt;
+        let Attempt { id, parts, primary, participants, deadline, locked, mut positions, stored_batch, .. } = attempt;
         let abort = TxnCommand::Resolve { id, commit: None };
         let version = match finished.version {
             Some(version) if parts.len() > 1 => version,
             // It failed, only read, or has no other shard.
             _ => {
                 self.spawn_broadcast(locked, abort);
-                return Ok(Outcome { finished, positions });
+                return Ok(Outcome { finished, positions, stored_batch });
             }
         };
         // Otherwise an earlier attempt with this request id committed, and no lock of this attempt is needed.
         let has_committed = finished.id == id;
-        let is_told = |shard: &ShardId| *shard != primary && learns_stamp(&parts[shard]);
+        let is_told = |shard: &ShardId| learns_stamp(&parts[shard]);
         let needless_locks = locked.into_iter().filter(|shard| !has_committed || !is_told(shard)).collect();
         self.spawn_broadcast(needless_locks, abort);
 
-        let participants: Vec<ShardId> = parts.keys().copied().filter(is_told).collect();
+        let participants: Vec<ShardId> = participants.iter().copied().filter(is_told).collect();
         // A request id may have been reused for other shards, so only the attempt that committed drops the record.
         let forget_at = if has_committed { Some(primary) } else { None };
         let mut decision = CommitDecision { id: finished.id, version, participants, forget_at };
         let map = self.router.map();
-        let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
+        let keyspace_of = |shard: &ShardId| map.extent_of(*shard).map(|(keyspace, _)| keyspace);
         let writers: Vec<ShardId> = decision.participants.iter().copied().filter(|it| parts[it].writes()).collect();
         if !has_committed || writers.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary)) {
             // The commit record goes with the primary's keyspace if that is dropped, so another keyspace must not need
@@ -449,7 +481,7 @@ impl Coordinator {
             let deadline = Instant::now() + BACKGROUND_TIMEOUT;
             self.spawn(async move { drop(me.complete(&decision, deadline).await) });
         }
-        Ok(Outcome { finished, positions })
+        Ok(Outcome { finished, positions, stored_batch })
     }
 
     /// Frees the locks of an attempt that has no final outcome.
@@ -511,7 +543,7 @@ impl Coordinator {
                     return Err(TxnError::Unavailable { why, effect: Effect::Unknown });
                 }
                 Ok(Answer::Outcome(_, position)) => positions.push((*shard, position)),
-                Ok(Answer::Pending(_) | Answer::Snapshot(_)) | Err(ShardError::Dropped) => {}
+                Ok(_) | Err(ShardError::Dropped) => {}
                 Err(error) => return Err(error.into_txn_error(*shard)),
             }
         }
@@ -527,7 +559,7 @@ impl Coordinator {
     }
 
     /// Takes a reservation in every shard, in order.
-    pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, TxnError> {
+    pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, Unfinished> {
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {
@@ -540,28 +572,34 @@ impl Coordinator {
         receiver.await.map_err(|_| stopping(Effect::None))?
     }
 
-    async fn take_reservation(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, TxnError> {
-        let shards: Vec<ShardId> = parts.keys().copied().collect();
+    async fn take_reservation(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, Unfinished> {
+        let shards = parts.shards();
         let mut wait = self.first_wait();
         loop {
             let id = self.new_id();
             wait = wait.doubled();
             let work = async {
-                for (shard, part) in parts {
-                    let footprint = Footprint::of_steps(&part.steps, Hold::Reservation);
+                for (index, shard) in shards.iter().enumerate() {
+                    let footprint = Footprint::of_steps(&parts[shard].steps, Hold::Reservation);
                     match self.propose(*shard, TxnCommand::Reserve { id, footprint }, wait, deadline).await.result {
                         Ok(Answer::Outcome(TxnOutcome::Done, _)) => {}
-                        other => return Err((*shard, Interruption::of(*shard, other))),
+                        other => return Err((index, Interruption::of(*shard, other))),
                     }
                 }
                 Ok(())
             };
             let Err((last, interruption)) = self.while_renewing(id, &shards, work).await else {
+                let mut shards = shards.clone();
+                shards.sort_unstable();
                 return Ok(Reservation { id, shards });
             };
-            let reached = shards.iter().copied().filter(|shard| *shard <= last).collect();
-            self.spawn_broadcast(reached, TxnCommand::Release { id });
-            interruption.pause(deadline).await?;
+            self.spawn_broadcast(shards[..=last].to_vec(), TxnCommand::Release { id });
+            let split = interruption.split();
+            interruption.pause(deadline).await.map_err(|error| Unfinished {
+                error,
+                split,
+                may_have_committed: false,
+            })?;
         }
     }
 
@@ -600,6 +638,15 @@ impl Coordinator {
             self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
         }
     }
+}
+
+/// Decodes the outcome that the primary has stored for a plain write with the request id.
+fn stored_batch(parts: &Parts, encoded: bytes::Bytes) -> Result<kvorum_storage::Outcome, ShardError> {
+    if !parts.is_batch() {
+        return Err(ShardError::RequestIdExpired("it was used for another kind of request".to_owned()));
+    }
+    let outcome = decode_outcomes(encoded).ok().and_then(|mut outcomes| outcomes.pop());
+    outcome.ok_or_else(|| ShardError::Unknown("its stored outcome is unreadable".to_owned()))
 }
 
 /// Whether a participant is told the commit's stamp. One that only read needs it too: a later write there depends on

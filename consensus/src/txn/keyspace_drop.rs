@@ -8,15 +8,15 @@ use super::{
     LIST_CONCURRENCY,
     coordinator::{BACKGROUND_TIMEOUT, Coordinator},
     router::Router,
-    wire::{Answer, Call, Wait},
+    wire::{Answer, Call, ShardError, Wait},
 };
 use crate::metadata::{
-    ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, service::drop_timers::FROZEN_MAX,
+    ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, ShardStage, service::drop_timers::FROZEN_MAX,
 };
 use futures::{StreamExt as _, stream};
 use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, ShardId};
 use kvorum_storage::txn::{Pending, PendingState, TxnCommand, TxnId};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout_at},
@@ -91,6 +91,14 @@ impl Obstacle {
         );
         AdminError::Invalid { field: "name", problem }
     }
+}
+
+/// What shards have answered.
+#[derive(Default)]
+struct Findings {
+    obstacles: Vec<Obstacle>,
+    /// The children of those that were split.
+    children: Vec<ShardId>,
 }
 
 /// Runs a drop in a task of its own, so that a caller that goes away leaves no keyspace frozen.
@@ -191,16 +199,23 @@ impl DropAttempt<'_> {
         // The answer to a logged command is current, unlike that to `Call::List`.
         let freeze = Call::Propose(Arc::new(TxnCommand::SetDropEpoch { epoch: id.epoch }), Wait::default());
         let until = self.drain_deadline.min(Instant::now() + DRAIN_WAIT);
-        let mut shards: Vec<ShardId> = self.router.map().shards_of(id.keyspace).iter().map(|row| row.shard).collect();
+        // A retired shard may still hold decisions.
+        let map = self.router.map();
+        let rows = map.shards.values().filter(|row| row.keyspace == id.keyspace && row.stage != ShardStage::Pending);
+        let mut shards: Vec<ShardId> = rows.map(|row| row.shard).collect();
+        let mut known: BTreeSet<ShardId> = shards.iter().copied().collect();
         loop {
-            let obstacles = self.ask(id.keyspace, shards, &freeze, DRAIN_WAIT).await;
-            // Another round needs the time to be answered, or it would take a healthy shard for silent.
-            if obstacles.is_empty() || Instant::now() + 3 * POLL_INTERVAL >= until {
-                return obstacles;
+            let Findings { obstacles, mut children } = self.ask(id.keyspace, shards, &freeze, DRAIN_WAIT).await;
+            children.retain(|child| known.insert(*child));
+            if children.is_empty() {
+                // Another round needs the time to be answered, or it would take a healthy shard for silent.
+                if obstacles.is_empty() || Instant::now() + 3 * POLL_INTERVAL >= until {
+                    return obstacles;
+                }
+                sleep(POLL_INTERVAL).await;
             }
-            shards = obstacles.into_iter().map(Obstacle::shard).collect();
+            shards = obstacles.into_iter().map(Obstacle::shard).chain(children).collect();
             shards.dedup();
-            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -212,12 +227,12 @@ impl DropAttempt<'_> {
         let mut awaited = Vec::new();
         if let Some(row) = map.keyspace(name).filter(|row| row.mode == Mode::Cp && has_transactions) {
             let shards = map.shards_of(row.id).iter().map(|row| row.shard).collect();
-            awaited = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await;
+            awaited = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await.obstacles;
             awaited.retain(|obstacle| matches!(obstacle, Obstacle::Decision(..)));
             while !awaited.is_empty() && Instant::now() + 3 * POLL_INTERVAL < self.drain_deadline {
                 sleep(POLL_INTERVAL).await;
                 let shards = awaited.iter().map(|obstacle| obstacle.shard()).collect();
-                let left = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await;
+                let left = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await.obstacles;
                 awaited.retain(|obstacle| left.contains(obstacle));
             }
         }
@@ -236,24 +251,38 @@ impl DropAttempt<'_> {
         })
     }
 
-    /// Sends `call` to each shard, and returns the obstacles in the order of `shards`.
-    async fn ask(&self, keyspace: KeyspaceId, shards: Vec<ShardId>, call: &Call, timeout: Duration) -> Vec<Obstacle> {
+    /// Sends `call` to each shard. The obstacles are in the order of `shards`.
+    async fn ask(&self, keyspace: KeyspaceId, shards: Vec<ShardId>, call: &Call, timeout: Duration) -> Findings {
         let ask = |shard| async move {
             let deadline = self.drain_deadline.min(Instant::now() + timeout);
-            let Ok(Answer::Pending(parts)) = self.router.call(shard, call, deadline).await.result else {
-                return vec![Obstacle::Silent(shard)];
-            };
-            let map = self.router.map();
-            parts.iter().filter_map(|(pending, _)| obstacle(&map, keyspace, shard, pending)).collect()
+            (shard, self.router.call(shard, call, deadline).await.result)
         };
-        stream::iter(shards).map(ask).buffered(LIST_CONCURRENCY).concat().await
+        let answers: Vec<_> = stream::iter(shards).map(ask).buffered(LIST_CONCURRENCY).collect().await;
+        let map = self.router.map();
+        let mut findings = Findings::default();
+        for (shard, answer) in answers {
+            let (parts, children) = match answer {
+                Ok(Answer::Pending(parts)) => (parts, Vec::new()),
+                Ok(Answer::SealedPending(parts, children)) => (parts, children),
+                Err(ShardError::Dropped) if map.was_split(shard) => (Vec::new(), map.splits[&shard].children.to_vec()),
+                Ok(_) | Err(_) => {
+                    findings.obstacles.push(Obstacle::Silent(shard));
+                    continue;
+                }
+            };
+            findings.obstacles.extend(parts.iter().filter_map(|(pending, _)| obstacle(&map, keyspace, shard, pending)));
+            findings.children.extend(children);
+        }
+        findings
     }
 }
 
 /// A transaction within the keyspace is no obstacle: it is purged whole, or finished by the shards that stay.
 fn obstacle(map: &ClusterMap, keyspace: KeyspaceId, shard: ShardId, pending: &Pending) -> Option<Obstacle> {
-    let is_foreign = |other: &ShardId| {
-        map.shards.get(other).is_some_and(|row| row.keyspace != keyspace) && map.drop_of(*other).is_none()
+    let is_foreign = |other: &ShardId| match map.shards.get(other) {
+        Some(row) => row.keyspace != keyspace && map.drop_of(*other).is_none(),
+        // It may be newer than this map.
+        None => *other >= map.counters.next_shard,
     };
     match &pending.state {
         PendingState::Prepared { primary } if is_foreign(primary) => Some(Obstacle::Intent(shard, pending.id)),

@@ -8,8 +8,10 @@
 
 use super::{
     TxnError,
-    coordinator::{Coordinator, Parts},
+    coordinator::Coordinator,
+    parts::Parts,
     plan::{Shards, check_failure, put},
+    run::Run,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -220,23 +222,26 @@ impl Leases {
 
     /// Runs steps as one transaction, and returns its version and results.
     async fn run(&self, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
-        let map = self.coordinator.router.map();
-        let mut parts = Parts::new();
-        let shards = Shards::of(&map, self.keyspace)?;
-        for (at, step) in (0..).zip(steps) {
-            let shard = match &step {
-                Step::DeleteVersion(Key(Table::Data, key), _) => shards.holding(key),
-                _ => shards.lease_home(),
-            };
-            parts.entry(shard).or_default().steps.push((at, step));
-        }
-        let finished = self.coordinator.run(parts, None, self.deadline).await?.finished;
-        match finished.verdict {
-            Ok(results) => Ok((finished.version.unwrap_or_default(), results)),
-            Err(failure) => {
-                check_failure(&failure, shards.lease_home())?;
-                Err(TxnError::NoLease)
+        let mut run = Run::new(&self.coordinator, None, self.deadline);
+        loop {
+            let map = self.coordinator.router.map();
+            let shards = Shards::of(&map, self.keyspace).map_err(|refused| run.fail(refused))?;
+            let mut parts = Parts::default();
+            for (at, step) in (0..).zip(&steps) {
+                let shard = match step {
+                    Step::DeleteVersion(Key(Table::Data, key), _) => shards.holding(key),
+                    _ => shards.lease_home(),
+                };
+                parts.entry(&map.shards[&shard]).steps.push((at, step.clone()));
             }
+            let Some(outcome) = run.execute(parts).await? else { continue };
+            return match outcome.finished.verdict {
+                Ok(results) => Ok((outcome.finished.version.unwrap_or_default(), results)),
+                Err(failure) => {
+                    check_failure(&failure, shards.lease_home())?;
+                    Err(TxnError::NoLease)
+                }
+            };
         }
     }
 }

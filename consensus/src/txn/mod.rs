@@ -7,14 +7,17 @@
 //!
 //! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
 
+mod batch;
 mod coordinator;
 mod keyspace_drop;
 mod leases;
 mod participant;
+mod parts;
 mod plan;
 mod reaper;
 mod resolver;
 mod router;
+mod run;
 pub mod snapshot;
 mod wire;
 
@@ -27,7 +30,13 @@ pub use kvorum_storage::txn::{
 };
 pub use leases::{LeaseInfo, Leases};
 
-use crate::{context::NodeContext, metadata::MetadataService, replicas::ReplicaRegistry, worker::StepResult};
+use crate::{
+    context::NodeContext,
+    metadata::MetadataService,
+    replicas::ReplicaRegistry,
+    replicator::{RequestContext, WriteResult},
+    worker::StepResult,
+};
 use bytes::Bytes;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
@@ -35,7 +44,7 @@ use kvorum_api::{
     AdminError, Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
 };
 use kvorum_storage::{
-    Condition, Entry, Operation, RequestId, StorageError,
+    Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
     command::Previous,
     cp_shard::Row,
     pages::StoredPage,
@@ -44,6 +53,7 @@ use kvorum_storage::{
 use participant::Participant;
 use plan::Plan;
 use router::Router;
+use run::Run;
 use snapshot::Snapshots;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
@@ -214,13 +224,16 @@ impl Transactions {
     /// # Errors
     /// It is invalid or had no outcome in time; see [`TxnError::effect`].
     pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
-        let map = self.router().map();
-        let deadline = Instant::now() + time_limit;
+        let mut run = Run::new(&self.coordinator, request.id, Instant::now() + time_limit);
         let outcome = async {
-            let plan = Plan::of_request(&map, &request)?;
-            yield_if_large(request.actions.len()).await;
-            let committed = self.coordinator.run(plan.parts, request.id, deadline).await?;
-            plan.layout.reply(&request.actions, committed, self.router().context.hlc.now_advertised())
+            loop {
+                let map = self.router().map();
+                let plan = Plan::of_request(&map, &request).map_err(|refused| run.fail(refused))?;
+                yield_if_large(request.actions.len()).await;
+                if let Some(outcome) = run.execute(plan.parts).await? {
+                    return plan.layout.reply(&request.actions, outcome, self.router().context.hlc.now_advertised());
+                }
+            }
         };
         let outcome = outcome.await;
         let only_scans = request.actions.iter().all(|(_, action)| matches!(action, Action::Scan(..)));
@@ -228,6 +241,19 @@ impl Transactions {
             self.release(reservation);
         }
         outcome
+    }
+
+    /// Applies a batch whose placement keys may lie in several shards. It has at least one operation.
+    ///
+    /// # Errors
+    /// As a write to one shard.
+    pub async fn write_batch(
+        &self,
+        keyspace: KeyspaceId,
+        command: WriteCommand,
+        context: RequestContext,
+    ) -> Result<WriteResult, WriteError> {
+        batch::write(&self.coordinator, keyspace, command, context).await
     }
 
     /// Reserves what these gets and scans name. It lasts while it is renewed, for at most a minute.
@@ -240,8 +266,18 @@ impl Transactions {
         time_limit: Duration,
     ) -> Result<Reservation, TxnError> {
         let request = Request { actions: keys, ..Request::default() };
-        let parts = Plan::of_request(&self.router().map(), &request)?.parts;
-        self.coordinator.reserve(parts, Instant::now() + time_limit).await
+        let deadline = Instant::now() + time_limit;
+        loop {
+            let parts = Plan::of_request(&self.router().map(), &request)?.parts;
+            let unfinished = match self.coordinator.reserve(parts, deadline).await {
+                Ok(reservation) => return Ok(reservation),
+                Err(unfinished) => unfinished,
+            };
+            match unfinished.split {
+                Some(shard) if self.router().wait_for_split(shard, deadline).await => {}
+                Some(_) | None => return Err(unfinished.error),
+            }
+        }
     }
 
     /// Extends a reservation, if it still exists.
@@ -273,7 +309,7 @@ impl Transactions {
         let list = |shard| async move {
             let parts = match self.router().call(shard, &Call::List, deadline).await.result {
                 Ok(Answer::Pending(parts)) => Ok(parts),
-                Ok(Answer::Outcome(..) | Answer::Snapshot(_)) => Ok(Vec::new()),
+                Ok(_) => Ok(Vec::new()),
                 Err(error) => Err(error.into_txn_error(shard)),
             };
             let part = |(pending, age_ms)| PendingPart { pending, age: Duration::from_millis(age_ms) };

@@ -13,7 +13,8 @@ use crate::{
 use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
 use kvorum_storage::{
     CpShard, Outcome,
-    txn::{Footprint, Hold, TxnCommand, TxnId, TxnOutcome},
+    codec::encode_outcomes,
+    txn::{Footprint, Hold, Pending, TxnCommand, TxnId, TxnOutcome},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -51,18 +52,35 @@ impl Participant {
         active.filter(|it| has_work(it.shard()) && is_led(it)).map(|it| it.shard().clone()).collect()
     }
 
-    /// The same for all replicas here, whether they lead or not.
+    /// The replicas here that may have leases, whether they lead or not.
     pub(super) fn busy_shards(&self) -> Vec<Arc<CpShard>> {
         let shards = self.replicas.active().into_iter().map(|replica| replica.shard().clone());
-        shards.filter(|shard| shard.needs_leader()).collect()
+        shards.filter(|shard| shard.needs_leader() && shard.sealed().is_none()).collect()
     }
 
     pub(super) async fn serve(&self, shard: ShardId, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {
-        let now = Instant::now();
+        let deadline = Instant::now() + timeout;
         let replica = self.replica(shard).ok_or(ShardError::NotLeader(None))?;
+        let seal = || if call.reaches_retired() { None } else { replica.shard().sealed() };
+        let sealed = match seal() {
+            Some(sealed) => sealed,
+            None => match self.answer(&replica, call, timeout).await {
+                Err(ShardError::Unavailable(_) | ShardError::NotLeader(_)) if let Some(sealed) = seal() => sealed,
+                result => return result,
+            },
+        };
+        // The caller turns to the children at once.
+        replica.wait_for_children(deadline.saturating_duration_since(Instant::now())).await;
+        let [low, high] = sealed.children();
+        Err(ShardError::Split(low, high))
+    }
+
+    async fn answer(&self, replica: &Arc<CpReplica>, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {
+        let now = Instant::now();
+        let shard = replica.shard_id();
         let is_leading = || replica.group().is_some_and(|group| group.core.is_leading());
         match call {
-            Call::List if replica.is_hibernated() || is_leading() => return Ok(self.list(&replica)),
+            Call::List if replica.is_hibernated() || is_leading() => return Ok(Answer::Pending(self.list(replica))),
             Call::Renew(id, only_reservation) if is_leading() => {
                 if let Some(timer) = self.timers.lock().get_mut(&(shard, *id))
                     && (timer.is_reservation || !only_reservation)
@@ -78,7 +96,7 @@ impl Participant {
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
             Call::Snapshot(call) => {
                 let map = self.metadata.map();
-                let answer = Box::pin(snapshot::replica::serve(&replica, &map, call, now + timeout)).await?;
+                let answer = Box::pin(snapshot::replica::serve(replica, &map, call, now + timeout)).await?;
                 return Ok(Answer::Snapshot(answer));
             }
             Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
@@ -103,7 +121,15 @@ impl Participant {
                 };
                 match applied.outcome {
                     // A drop needs to know what is left behind its freeze.
-                    Outcome::Txn(_) if matches!(**command, TxnCommand::SetDropEpoch { .. }) => Ok(self.list(&replica)),
+                    Outcome::Txn(_) if matches!(**command, TxnCommand::SetDropEpoch { .. }) => {
+                        match replica.shard().sealed() {
+                            Some(sealed) => Ok(Answer::SealedPending(self.list(replica), sealed.children().to_vec())),
+                            None => Ok(Answer::Pending(self.list(replica))),
+                        }
+                    }
+                    stored @ Outcome::Written { .. } if self.metadata.map().parent_of(shard).is_some() => {
+                        Ok(Answer::StoredBatch(encode_outcomes(&[stored]), applied.position))
+                    }
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(refuse_outcome(&active.group, &other).into()),
                 }
@@ -130,7 +156,7 @@ impl Participant {
         self.timers.lock().contains_key(&(shard, id))
     }
 
-    fn list(&self, replica: &CpReplica) -> Answer {
+    fn list(&self, replica: &CpReplica) -> Vec<(Pending, u64)> {
         let mut parts = match replica.group() {
             Some(group) => group.lock_queue.reservations.list(),
             None => Vec::new(),
@@ -141,7 +167,7 @@ impl Participant {
             let timer = timers.get(&(shard.spec().shard, pending.id));
             parts.push((pending, timer.map_or(0, |it| it.first_seen.elapsed().as_millis() as u64)));
         }
-        Answer::Pending(parts)
+        parts
     }
 }
 

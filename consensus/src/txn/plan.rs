@@ -1,10 +1,7 @@
 //! Splits a transaction into one part per shard, and joins the parts' results into its reply.
 
-use super::{
-    Action, ActionResult, RangeCheck, Reply, Request, TxnError,
-    coordinator::{Outcome, Parts},
-};
-use crate::metadata::{ClusterMap, ShardRow};
+use super::{Action, ActionResult, RangeCheck, Reply, Request, TxnError, coordinator::Outcome, parts::Parts};
+use crate::metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
     KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, collection,
@@ -19,7 +16,7 @@ use kvorum_storage::{
     command::Previous,
     cp_shard::Row,
     pages::{CollectionPut, PageRead},
-    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Part, Span, Step, Table, fingerprint, watch},
+    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Span, Step, Table, fingerprint, watch},
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -34,6 +31,8 @@ const SPAN_BYTES: usize = 256;
 
 /// The shards of one CP keyspace, in placement order.
 pub(super) struct Shards<'a> {
+    map: &'a ClusterMap,
+    keyspace: &'a KeyspaceRow,
     sharding: Sharding,
     rows: Vec<&'a ShardRow>,
 }
@@ -51,7 +50,7 @@ impl<'a> Shards<'a> {
             return refuse(format!("{} is an AP keyspace: transactions and leases need one with --mode cp", row.name));
         }
         check_supported(map)?;
-        Ok(Shards { sharding: row.sharding, rows })
+        Ok(Shards { map, keyspace: row, sharding: row.sharding, rows })
     }
 
     /// The shard of a placement key.
@@ -143,18 +142,41 @@ impl<'a> Shards<'a> {
             Action::Scan(range, limit) => {
                 self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()
             }
-            Action::CheckRange(RangeCheck { range, fingerprint }) => {
-                let entry = |mut bytes: &[u8]| (ShardId(bytes.get_u64()), bytes.get_u128());
-                let mut seen: BTreeMap<_, _> = fingerprint.chunks_exact(FINGERPRINT_BYTES).map(entry).collect();
-                let check = |(shard, span)| (shard, Step::CheckSpan(span, seen.remove(&shard).unwrap_or(0)));
-                let steps = self.spanned(range).map(check).collect();
-                if !seen.is_empty() || !fingerprint.len().is_multiple_of(FINGERPRINT_BYTES) {
-                    let problem = "is not of this keyspace and range: pass a scan's range check unchanged".to_owned();
-                    return Err(Refused::Malformed { field: "range_check", problem });
-                }
-                steps
-            }
+            Action::CheckRange(check) => self.range_check_steps(check)?,
         })
+    }
+
+    /// A fingerprint that names a retired shard is expected of each descendant in the range. That holds if one of them
+    /// has all of the range and is unchanged, and is a conflict otherwise.
+    fn range_check_steps(&self, check: &RangeCheck) -> Result<Vec<(ShardId, Step)>, Refused> {
+        let entry = |mut bytes: &[u8]| (ShardId(bytes.get_u64()), bytes.get_u128());
+        let mut seen: BTreeMap<_, _> = check.fingerprint.chunks_exact(FINGERPRINT_BYTES).map(entry).collect();
+        let mut steps = Vec::new();
+        let mut used = Vec::new();
+        for (shard, span) in self.spanned(&check.range) {
+            let mut lineage = std::iter::once(shard).chain(self.map.ancestors_of(shard));
+            let named = lineage.find(|id| seen.contains_key(id));
+            steps.push((shard, Step::CheckSpan(span, named.map_or(0, |id| seen[&id]))));
+            used.extend(named);
+        }
+        for shard in used {
+            seen.remove(&shard);
+        }
+        // The parent of such a shard is sealed, so it refuses its step and the transaction is planned again.
+        seen.retain(|shard, _| !self.may_be_unknown_child(*shard));
+        if !seen.is_empty() || !check.fingerprint.len().is_multiple_of(FINGERPRINT_BYTES) {
+            let problem = "is not of this keyspace and range: pass a scan's range check unchanged".to_owned();
+            return Err(Refused::Malformed { field: "range_check", problem });
+        }
+        Ok(steps)
+    }
+
+    /// Whether `shard` may come from a split of this keyspace whose seal the map does not show.
+    fn may_be_unknown_child(&self, shard: ShardId) -> bool {
+        match self.map.shards.get(&shard) {
+            Some(row) => row.keyspace == self.keyspace.id && row.stage == ShardStage::Pending,
+            None => shard >= self.map.counters.next_shard && self.keyspace.options.layout.allows_splits(),
+        }
     }
 
     /// Orders the rows from all shards, cuts them at the limit, and describes what they cover.
@@ -211,7 +233,7 @@ impl<'a> Plan<'a> {
         check_shape(request)?;
         check_watches_supported(map, request)?;
         check_collections_supported(map, request)?;
-        let mut parts = Parts::new();
+        let mut parts = Parts::default();
         let mut keyspaces = BTreeMap::new();
         let mut range_bytes = 0;
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
@@ -227,8 +249,12 @@ impl<'a> Plan<'a> {
                 if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
                     range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
                 }
-                let new = || Part { principal: request.principal.clone(), reservation, steps: Vec::new() };
-                parts.entry(shard).or_insert_with(new).steps.push((at, step));
+                let part = parts.entry(&map.shards[&shard]);
+                if part.steps.is_empty() {
+                    part.principal.clone_from(&request.principal);
+                    part.reservation = reservation;
+                }
+                part.steps.push((at, step));
             }
             if range_bytes > TXN_BYTES_MAX {
                 let field = "the size of the ranges, counted once per shard,";
@@ -347,7 +373,7 @@ impl Layout<'_> {
     pub(super) fn reply(
         &self,
         actions: &[(KeyspaceId, Action)],
-        Outcome { finished, positions }: Outcome,
+        Outcome { finished, positions, .. }: Outcome,
         stamp: Stamp,
     ) -> Result<Reply, TxnError> {
         let session = |(keyspace, shards): (&KeyspaceId, &Shards<'_>)| {
@@ -400,7 +426,7 @@ impl Layout<'_> {
 }
 
 /// Gives an entry that the transaction itself wrote its commit version.
-fn with_version(mut found: Previous, commit: Option<Version>) -> Previous {
+pub(super) fn with_version(mut found: Previous, commit: Option<Version>) -> Previous {
     if let Previous::Found(kvorum_storage::Entry { version, .. }) | Previous::VersionOnly(version) = &mut found
         && *version == Version::default()
     {

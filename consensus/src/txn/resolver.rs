@@ -27,7 +27,9 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
         for pending in store.pending_transactions() {
             let key = (shard, pending.id);
             let is_reservation = pending.state == PendingState::Reserved;
-            let mut timer = timers.remove(&key).unwrap_or(Timer { first_seen: now, renewed: now, is_reservation });
+            // A primary that was prepared too lists the transaction twice.
+            let known = timers.get(&key).copied();
+            let mut timer = known.unwrap_or(Timer { first_seen: now, renewed: now, is_reservation });
             let is_too_old = is_reservation && now - timer.first_seen > RESERVATION_AGE_MAX;
             if is_too_old || now.saturating_duration_since(timer.renewed) >= ABANDONED_AFTER {
                 timer.renewed = now;

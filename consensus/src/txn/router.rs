@@ -25,7 +25,7 @@ use kvorum_storage::{
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a leader may take for one call, besides its wait for locks and the transfer of large values.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +60,31 @@ impl Router {
     }
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
-        self.metadata.map()
+        self.metadata.routing_map()
+    }
+
+    /// Waits until the map shows that the shard was split. Returns false at `deadline`.
+    pub(super) async fn wait_for_split(&self, shard: ShardId, deadline: Instant) -> bool {
+        let mut maps = self.metadata.watch_routing();
+        matches!(timeout_at(deadline, maps.wait_for(|map| map.was_split(shard))).await, Ok(Ok(_)))
+    }
+
+    /// Calls a shard, or after a split the shards that serve its range. Returns the result of each.
+    pub(super) async fn call_successors(
+        &self,
+        shard: ShardId,
+        call: &Call,
+        deadline: Instant,
+    ) -> Vec<(ShardId, Result<Answer, ShardError>)> {
+        let mut results = Vec::new();
+        let mut waiting = vec![shard];
+        while let Some(shard) = waiting.pop() {
+            match self.call(shard, call, deadline).await.result {
+                Err(ShardError::Split(low, high)) => waiting.extend([high, low]),
+                result => results.push((shard, result)),
+            }
+        }
+        results
     }
 
     /// Calls the shard's leader, until `deadline`.
@@ -72,8 +96,13 @@ impl Router {
         let mut allowance = CALL_TIMEOUT;
         for tries in 0.. {
             let map = self.map();
+            if let Some(split) = map.splits.get(&shard).filter(|_| !call.reaches_retired()) {
+                let [low, high] = split.children;
+                return Delivery { result: Err(ShardError::Split(low, high)), has_unknown_try };
+            }
             let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
                 Some(node) => self.try_node(node, shard, call, allowance, deadline).await,
+                // A shard's row is written with its id, so a map that is merely old never gets here.
                 None if shard < map.counters.next_shard && !map.shards.contains_key(&shard) => Err(ShardError::Dropped),
                 None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
             };
@@ -88,6 +117,10 @@ impl Router {
                     // A large answer may need longer on a slow link.
                     allowance += CALL_TIMEOUT;
                     takes_locks
+                }
+                Err(ShardError::Split(low, high)) => {
+                    self.metadata.note_sealed(shard, [*low, *high]);
+                    true
                 }
                 Ok(_) | Err(ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped) => true,
             };

@@ -3,7 +3,8 @@
 //! ```text
 //!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
 //!            │   │ 5 snapshot call │
-//!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer │          │ 1 │ 1 │ error │
+//!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer   4 stored batch, position │
+//!            │   │   │ 5 pending of a sealed shard, its children │          │ 1 │ 1 │ error │
 //! ```
 
 use super::{
@@ -55,12 +56,34 @@ pub(super) enum Call {
     Snapshot(Arc<SnapshotCall>),
 }
 
+impl Call {
+    /// Whether a shard answers it after a split too.
+    pub(super) fn reaches_retired(&self) -> bool {
+        match self {
+            Call::Propose(command, _) => matches!(
+                **command,
+                TxnCommand::Abort { .. }
+                    | TxnCommand::Resolve { .. }
+                    | TxnCommand::Forget { .. }
+                    | TxnCommand::Release { .. }
+                    | TxnCommand::SetDropEpoch { .. }
+            ),
+            Call::List => true,
+            Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) => false,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Outcome(TxnOutcome, LogPosition),
     /// Each with its age in milliseconds.
     Pending(Vec<(Pending, u64)>),
     Snapshot(SnapshotAnswer),
+    /// The encoded outcome of a plain write that had the commit's request id, before a split.
+    StoredBatch(Bytes, LogPosition),
+    /// The answer of a sealed shard to a freeze: as `Pending`, and the children, which the freeze has missed.
+    SealedPending(Vec<(Pending, u64)>, Vec<ShardId>),
 }
 
 /// Why a shard has no answer.
@@ -74,8 +97,10 @@ pub(super) enum ShardError {
     Unknown(String),
     DiskFull(String),
     RequestIdExpired(String),
-    /// Its keyspace no longer exists.
+    /// It has left the map: with its keyspace, or long after a split.
     Dropped,
+    /// It was split into these two. The try that got this answer had no effect.
+    Split(ShardId, ShardId),
 }
 
 type Response = Result<Answer, ShardError>;
@@ -89,7 +114,13 @@ tagged!(Call {
     4 => List {},
     5 => Snapshot { 0: call },
 });
-tagged!(Answer { 1 => Outcome { 0: outcome, 1: position }, 2 => Pending { 0: parts }, 3 => Snapshot { 0: answer } });
+tagged!(Answer {
+    1 => Outcome { 0: outcome, 1: position },
+    2 => Pending { 0: parts },
+    3 => Snapshot { 0: answer },
+    4 => StoredBatch { 0: outcome, 1: position },
+    5 => SealedPending { 0: parts, 1: children },
+});
 tagged!(ShardError {
     1 => NotLeader { 0: node },
     2 => Unavailable { 0: why },
@@ -97,6 +128,7 @@ tagged!(ShardError {
     4 => DiskFull { 0: why },
     5 => RequestIdExpired { 0: why },
     6 => Dropped {},
+    7 => Split { 0: low, 1: high },
 });
 
 impl From<WriteError> for ShardError {
@@ -112,11 +144,25 @@ impl From<WriteError> for ShardError {
 }
 
 impl ShardError {
+    /// Whether the shard would give the same answer again.
+    pub(super) fn is_final(&self) -> bool {
+        match self {
+            ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped | ShardError::Split(..) => {
+                true
+            }
+            ShardError::NotLeader(_) | ShardError::Unavailable(_) | ShardError::Unknown(_) => false,
+        }
+    }
+
     /// The error of a transaction that has not sent a commit with an unknown outcome.
     pub(super) fn into_txn_error(self, shard: ShardId) -> TxnError {
         let why = match self {
             ShardError::NotLeader(_) => "it has no leader".to_owned(),
             ShardError::Unavailable(why) | ShardError::Unknown(why) => why,
+            ShardError::Split(low, high) => {
+                let why = format!("shard {shard} was split into shards {low} and {high}: try again");
+                return TxnError::Unavailable { why, effect: Effect::None };
+            }
             ShardError::DiskFull(why) => return WriteError::DiskFull { why }.into(),
             ShardError::RequestIdExpired(why) => return WriteError::RequestIdExpired { why }.into(),
             ShardError::Dropped => {
@@ -176,5 +222,7 @@ mod tests {
         let error = Err(ShardError::Unknown("x".to_owned()));
         assert_eq!(encode_answer(error.clone()), [1, 1, 3, 0, 0, 0, 1, b'x'][..]);
         assert_eq!(decode_answer(encode_answer(error.clone())).unwrap(), error);
+        let split = Err(ShardError::Split(ShardId(4), ShardId(5)));
+        assert_eq!(encode_answer(split), [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5][..]);
     }
 }

@@ -79,6 +79,10 @@ pub(super) async fn explain(router: &Router, denial: Denial, wanted: Wanted<'_>,
     let (shard, refusal) = match denial {
         Denial::Refused(shard, refusal) => (shard, refusal),
         Denial::Failed(error) => return error,
+        Denial::Split(shard) => {
+            let epoch = router.map().serving_descendants(shard).first().map_or(0, |row| row.epoch);
+            return ReadError::StaleEpoch { shard, epoch, why: "it was split".to_owned() }.into();
+        }
     };
     metrics::refused();
     let map = router.map();

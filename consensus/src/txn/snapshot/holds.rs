@@ -99,7 +99,7 @@ pub(super) async fn release(router: &Router, id: &SnapshotId, deadline: Instant)
 
 /// With those of dropped keyspaces, so that an undrop does not bring a released snapshot back.
 fn all_shards(map: &ClusterMap, id: &SnapshotId) -> Vec<ShardId> {
-    map.shards.values().filter(|row| id.keyspaces.contains(&row.keyspace)).map(|row| row.shard).collect()
+    map.serving_shards().filter(|row| id.keyspaces.contains(&row.keyspace)).map(|row| row.shard).collect()
 }
 
 /// A replica serves what it holds without asking its leader, so those in reach must learn of a release before the

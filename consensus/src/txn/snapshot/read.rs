@@ -17,6 +17,7 @@ use crate::{
     txn::{
         Action, Reply, Request,
         coordinator::{Coordinator, Outcome, READING_SHARDS_MAX},
+        parts::Parts,
         plan::Plan,
         router::Router,
         wire::Call,
@@ -133,25 +134,39 @@ pub(super) async fn transact(
         let problem = "a transaction at a snapshot can only read: write in one of the present".to_owned();
         return Err(Refused::Malformed { field: "operations", problem }.into());
     }
-    let map = router.map();
     let request = Request { actions, ..Request::default() };
-    let Plan { parts, layout } = Plan::of_request(&map, &request)?;
-    let moment = moment_of(id);
+    loop {
+        let map = router.map();
+        let Plan { parts, layout } = Plan::of_request(&map, &request)?;
+        let denial = match read_parts(coordinator, moment_of(id), parts, deadline).await {
+            Ok(outcome) => return Ok(layout.reply(&request.actions, outcome, router.context.hlc.now_advertised())?),
+            Err(denial) => denial,
+        };
+        match denial {
+            Denial::Split(shard) if router.wait_for_split(shard, deadline).await => {}
+            denial => return Err(explain(router, denial, wanted(id, &keyspaces), deadline).await),
+        }
+    }
+}
+
+async fn read_parts(
+    coordinator: &Coordinator,
+    moment: Moment,
+    parts: Parts,
+    deadline: Instant,
+) -> Result<Outcome, Denial> {
+    let router = &coordinator.router;
     let read = |(shard, part)| async move { (shard, read_part(router, shard, moment, part, deadline).await) };
-    let mut answers = stream::iter(parts).map(read).buffered(READING_SHARDS_MAX);
+    let mut answers = stream::iter(parts.into_parts()).map(read).buffered(READING_SHARDS_MAX);
     let mut verdict = Ok(Vec::new());
     let mut positions = BTreeMap::new();
     while let Some((shard, answer)) = answers.next().await {
-        match answer {
-            Ok((own, position)) => {
-                verdict = join(verdict, own);
-                positions.insert(shard, position);
-            }
-            Err(denial) => return Err(explain(router, denial, wanted(id, &keyspaces), deadline).await),
-        }
+        let (own, position) = answer?;
+        verdict = join(verdict, own);
+        positions.insert(shard, position);
     }
     let finished = FinalOutcome { id: coordinator.new_id(), version: None, repeated: false, verdict };
-    Ok(layout.reply(&request.actions, Outcome { finished, positions }, router.context.hlc.now_advertised())?)
+    Ok(Outcome { finished, positions, stored_batch: None })
 }
 
 /// The results of both, or the failure that comes first in the transaction.

@@ -174,6 +174,20 @@ pub(super) fn check_moment(replica: &CpReplica, moment: Moment) -> Result<(), Hi
 /// whole shard; after `NotReached` the caller logs a barrier and calls again.
 pub(super) async fn pin(
     replica: &CpReplica,
+    moment: Moment,
+    footprint: &Footprint,
+    deadline: Instant,
+) -> Result<Result<PastView, HistoryRefusal>, ReadError> {
+    let pinned = pin_unless_refused(replica, moment, footprint, deadline).await;
+    if !matches!(pinned, Ok(Ok(_))) {
+        // The children of a sealed shard may have the moment.
+        replica.shard.check_unsealed().map_err(|error| to_read_error(replica.shard_id(), error))?;
+    }
+    pinned
+}
+
+async fn pin_unless_refused(
+    replica: &CpReplica,
     mut moment: Moment,
     footprint: &Footprint,
     deadline: Instant,

@@ -28,6 +28,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum Denial {
     Refused(ShardId, HistoryRefusal),
     Failed(SnapshotError),
+    Split(ShardId),
 }
 
 impl From<SnapshotError> for Denial {
@@ -39,7 +40,7 @@ impl From<SnapshotError> for Denial {
 /// The shards of those of the keyspaces, which must be ascending, that are not dropped.
 pub(super) fn live_shards(map: &ClusterMap, keyspaces: &[KeyspaceId]) -> Vec<ShardId> {
     let is_live = |keyspace| map.keyspaces.get(keyspace).is_some_and(|row| !row.is_dropped());
-    let rows = map.shards.values().filter(|row| keyspaces.binary_search(&row.keyspace).is_ok());
+    let rows = map.serving_shards().filter(|row| keyspaces.binary_search(&row.keyspace).is_ok());
     rows.filter(|row| is_live(&row.keyspace)).map(|row| row.shard).collect()
 }
 
@@ -58,7 +59,8 @@ pub(super) fn answer_of(shard: ShardId, result: Result<Answer, ShardError>) -> R
     match result {
         Ok(Answer::Snapshot(SnapshotAnswer::Refused(refusal))) => Err(Denial::Refused(shard, refusal)),
         Ok(Answer::Snapshot(answer)) => Ok(answer),
-        Ok(Answer::Outcome(..) | Answer::Pending(_)) => Err(wrong_answer(shard)),
+        Ok(_) => Err(wrong_answer(shard)),
+        Err(ShardError::Split(..)) => Err(Denial::Split(shard)),
         Err(error) => Err(SnapshotError::from(error.into_txn_error(shard)).into()),
     }
 }
@@ -73,21 +75,33 @@ pub(super) async fn log(
     command: HistoryCommand,
     deadline: Instant,
 ) -> Result<HistoryGrant, Denial> {
-    match call(router, shard, SnapshotCall::Log(command), deadline).await? {
+    grant_of(shard, call(router, shard, SnapshotCall::Log(command), deadline).await)
+}
+
+fn grant_of(shard: ShardId, answer: Result<SnapshotAnswer, Denial>) -> Result<HistoryGrant, Denial> {
+    match answer? {
         SnapshotAnswer::Granted(grant) => Ok(grant),
         _ => Err(wrong_answer(shard)),
     }
 }
 
-/// Logs a command in each shard, and yields the results as they come.
+/// Logs a command in each shard, and yields the results as they come. Children take the place of a shard that was
+/// split: they have its holds.
 pub(super) fn log_each<'a>(
     router: &'a Router,
     shards: Vec<ShardId>,
     command: &'a HistoryCommand,
     deadline: Instant,
 ) -> impl Stream<Item = (ShardId, Result<HistoryGrant, Denial>)> + Send + Unpin + 'a {
-    let log_one = move |shard| async move { (shard, log(router, shard, command.clone(), deadline).await) };
-    stream::iter(shards).map(log_one).buffer_unordered(CALLS_MAX)
+    let log_one = move |shard| async move {
+        let call = Call::Snapshot(Arc::new(SnapshotCall::Log(command.clone())));
+        let mut grants = Vec::new();
+        for (shard, result) in router.call_successors(shard, &call, deadline).await {
+            grants.push((shard, grant_of(shard, answer_of(shard, result))));
+        }
+        stream::iter(grants)
+    };
+    stream::iter(shards).map(log_one).buffer_unordered(CALLS_MAX).flatten()
 }
 
 /// Logs a command in each shard, and stops at the first that does not grant it.
@@ -112,10 +126,16 @@ pub(super) fn status_of_each(
     deadline: Instant,
 ) -> impl Stream<Item = (ShardId, Option<ShardHistory>)> + Send + Unpin + '_ {
     let ask = move |shard| async move {
-        match call(router, shard, SnapshotCall::Status, deadline.min(Instant::now() + STATUS_TIMEOUT)).await {
-            Ok(SnapshotAnswer::Status(history)) => (shard, Some(history)),
-            _ => (shard, None),
+        let call = Call::Snapshot(Arc::new(SnapshotCall::Status));
+        let mut histories = Vec::new();
+        for (shard, result) in router.call_successors(shard, &call, deadline.min(Instant::now() + STATUS_TIMEOUT)).await
+        {
+            match result {
+                Ok(Answer::Snapshot(SnapshotAnswer::Status(history))) => histories.push((shard, Some(history))),
+                _ => histories.push((shard, None)),
+            }
         }
+        stream::iter(histories)
     };
-    stream::iter(shards).map(ask).buffer_unordered(CALLS_MAX)
+    stream::iter(shards).map(ask).buffer_unordered(CALLS_MAX).flatten()
 }
