@@ -11,6 +11,7 @@ use super::{
     plan::{Purpose, ReadPlan, default_snapshot, plan},
     proto::FlightData,
 };
+use crate::frontend::scan_plan;
 use crate::services::{
     query::{
         Pool, Queries, QueryFailure,
@@ -29,11 +30,14 @@ use kvorum_api::{
     proto::{self, QueryDistribution},
 };
 use kvorum_consensus::replicator::CommitAge;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::sync::mpsc::Sender;
 
 /// What a replica reads from storage at once, so that a page discards none of it.
 const PAGE_ROWS: u64 = 2_048;
+
+/// How long a ticket waits for this node to learn of its shard.
+const NEW_SHARD_WAIT: Duration = Duration::from_secs(1);
 
 pub async fn get(
     queries: Arc<Queries>,
@@ -43,8 +47,10 @@ pub async fn get(
 ) -> Result<(), QueryFailure> {
     let (ticket, mut ids, planned) = match request {
         GetRequest::Shard(ticket) => {
-            let ids = vec![ShardId(ticket.shard)];
-            (*ticket, ids, None)
+            let id = ShardId(ticket.shard);
+            // The node that planned the read may have learned of a split first.
+            queries.frontend.routes_when(NEW_SHARD_WAIT, |map| !scan_plan::is_unknown_yet(map, id)).await;
+            (*ticket, vec![id], None)
         }
         GetRequest::Whole(read) => {
             let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, *read, Purpose::Rows)).await?;
@@ -82,8 +88,14 @@ pub async fn get(
     let _renewal = scope.snapshot().map(|id| holds.keep(frontend, id, prepared.resolved.keyspace_id()));
     let gone =
         |id| malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
-    let shards = ids.into_iter().map(|id| prepared.shard(id).map(|shard| (id, shard)).ok_or_else(|| gone(id)));
-    let shards = shards.collect::<Result<Vec<_>, _>>()?;
+    let mut shards = Vec::new();
+    for id in ids {
+        let successors = prepared.successors(id);
+        if successors.is_empty() {
+            return Err(gone(id).into());
+        }
+        shards.extend(successors);
+    }
     let mut stream = Stream {
         prepared: &prepared,
         pool: queries.runner.pool(),

@@ -28,7 +28,7 @@ const BYTES_MAX: usize = 32 << 20;
 const ATTEMPTS_MAX: usize = 3;
 const SHARDS_AT_ONCE: usize = 16;
 
-/// The pages of all shards; `None` if they are too large, or if writes kept interfering.
+/// The pages of all shards; `None` if they are too large, or if writes or a split interfered.
 pub async fn read(prepared: &PreparedQuery) -> Result<Option<Vec<Page>>, QueryFailure> {
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
     for _ in 0..ATTEMPTS_MAX {
@@ -36,7 +36,7 @@ pub async fn read(prepared: &PreparedQuery) -> Result<Option<Vec<Page>>, QueryFa
         let bytes = AtomicUsize::new(0);
         let reads = stream::iter(0..shards.count()).map(|index| read_shard(&shards, index, &prepared.task, &bytes));
         let outcomes: Vec<Option<Vec<Page>>> = reads.buffered(SHARDS_AT_ONCE).try_collect().await?;
-        if bytes.load(Ordering::Relaxed) > BYTES_MAX {
+        if bytes.load(Ordering::Relaxed) > BYTES_MAX || shards.has_split() {
             break;
         }
         let Some(pages) = outcomes.into_iter().collect::<Option<Vec<Vec<Page>>>>() else { continue };

@@ -7,7 +7,7 @@
 use super::{
     Cost, Deadline, Frontend, Intent, Pass, RequestHeader, ResolvedRequest,
     convert::{collection, from_proto, response, routing},
-    dispatch::{Mutations, WriteCall, write_timeout_error},
+    dispatch::{Mutations, Write, WriteCall, write_timeout_error},
     request,
     router::ShardRoute,
     telemetry::{RequestGroup, within},
@@ -209,7 +209,7 @@ fn op_of(body: &Body) -> Op {
 }
 
 impl Frame<'_> {
-    /// Admits and routes a call. Returns work for a get that runs alone or a full batch of gets; otherwise adds the
+    /// Admits and routes a call. Returns work for a call that runs alone or a full batch of gets; otherwise adds the
     /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
         let mut admitted = self.admit(&call)?;
@@ -242,6 +242,9 @@ impl Frame<'_> {
         let write_call = WriteCall { id, mutations, author, epoch: call.epoch, ack: call.ack };
         let write = self.frontend.prepare_write(&self.resolved, write_call);
         let write = write.map_err(|error| routing::write_error(error, table))?;
+        if write.coordinator.is_some() {
+            return Ok(Some(self.submit_transaction(admitted, write)));
+        }
         let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
         writes
             .or_insert_with(|| ShardBatch::new(write.replicator, write.route, self.calls.min(GETS_MAX)))
@@ -306,6 +309,20 @@ impl Frame<'_> {
             Outcomes::Each(Box::new(outcomes))
         };
         Work { origin, calls, future: Box::pin(future) }
+    }
+
+    /// Submits a batch across shards.
+    #[cold]
+    fn submit_transaction(&self, call: AdmittedCall, write: Write) -> Work {
+        let origin = self.origin(call.op, &write.route);
+        let resolved = origin.resolved.clone();
+        let deadline = call.deadline;
+        let future = async move {
+            let written = write.run(&resolved, deadline).await;
+            let outcome = written.map_err(|error| routing::write_error(error, &resolved.table));
+            Outcomes::Each(Box::new(std::iter::once(outcome)))
+        };
+        Work { origin, calls: vec![Some(call)], future: Box::pin(future) }
     }
 
     fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {

@@ -9,12 +9,13 @@ use super::{
     telemetry::within,
 };
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
     error::LeaderHint,
     frame::{Operation, Outcome},
 };
-use kvorum_consensus::{Replicator, RequestContext};
+use kvorum_consensus::{Node, Replicator, RequestContext};
 use kvorum_storage::{RequestId, WriteCommand};
 use std::sync::Arc;
 use tokio::time::timeout_at;
@@ -41,6 +42,8 @@ pub struct Write {
     pub epoch: u64,
     /// How many replicas must acknowledge it (AP).
     pub ack: WriteAck,
+    /// Set for a batch across shards, which runs as a transaction. `route` is then that of its first key.
+    pub coordinator: Option<Arc<Node>>,
 }
 
 /// A write before validation and routing.
@@ -118,13 +121,20 @@ impl Frontend {
         for operation in &command.operations {
             validate::check_expiry_supported(operation, &resolved.table.map)?;
         }
-        let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
-        let shard = route.row.shard;
-        let shard_epoch = route.row.epoch;
-        match self.local_replica(resolved, route, epoch) {
-            Ok(replicator) => Ok(Write { replicator: replicator.clone(), route: route.clone(), command, epoch, ack }),
-            Err(error) => Err(error.for_write(shard, shard_epoch)),
-        }
+        let keys = command.operations.iter().map(kvorum_storage::Operation::key);
+        let (route, coordinator) = match resolved.keyspace.shard_of_all(keys) {
+            Ok(route) => (route, None),
+            // The caller cannot know where the shards end, since that may change at any time.
+            Err(_) if row.options.layout.allows_splits() => {
+                (resolved.keyspace.shard_of(command.operations[0].key()), Some(self.node.clone()))
+            }
+            Err(refused) => return Err(refused.into()),
+        };
+        let replicator = match self.local_replica(resolved, route, epoch) {
+            Ok(replicator) => replicator.clone(),
+            Err(error) => return Err(error.for_write(route.row.shard, route.row.epoch)),
+        };
+        Ok(Write { replicator, route: route.clone(), command, epoch, ack, coordinator })
     }
 
     /// Returns the local replica of a shard. A client with an older epoch is refused so that it refreshes its map. A
@@ -140,6 +150,8 @@ impl Frontend {
         }
         match route.replicator() {
             Ok(replicator) => Ok(replicator),
+            // This node may be the last to apply the seal of the parent.
+            Err(NotLocal::NotCreatedYet) if route.row.parent.is_some() => Err(RouteError::Elsewhere(None)),
             Err(NotLocal::NotCreatedYet) => Err(RouteError::NotCreatedYet),
             Err(NotLocal::Elsewhere) => Err(RouteError::Elsewhere(self.redirect_hint(&resolved.table, &route.row))),
         }
@@ -218,7 +230,10 @@ impl Write {
         let shard = self.route.row.shard;
         let context =
             RequestContext { ack: self.ack, ..resolved.context(&self.route, self.epoch, deadline.shard_timeout) };
-        let writing = self.replicator.write(self.command, context);
+        let writing: BoxFuture<'_, _> = match &self.coordinator {
+            Some(node) => Box::pin(node.transactions().write_batch(resolved.keyspace_id(), self.command, context)),
+            None => self.replicator.write(self.command, context),
+        };
         // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
         let written = timeout_at(deadline.expires_at, writing)
             .await

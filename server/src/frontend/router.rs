@@ -9,6 +9,9 @@
 //! **Invariant.** Every placement key of a keyspace lies in exactly one shard: the first starts at the empty key, and
 //! each ends where the next starts. A request uses one revision of the map throughout.
 //!
+//! The table is built from the routing map, which shows a split as soon as this node knows of its seal. Keyspaces list
+//! only the shards that serve.
+//!
 //! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
 
 use super::keyspace_stats::KeyspaceStats;
@@ -17,7 +20,7 @@ use bytes::Bytes;
 use kvorum_api::{NodeId, Refused, ShardId};
 use kvorum_consensus::{
     Replicator,
-    metadata::{ClusterMap, KeyspaceRow, METADATA_KEYSPACE, ShardRow},
+    metadata::{ClusterMap, KeyspaceRow, METADATA_KEYSPACE, ShardRow, ShardStage},
 };
 use parking_lot::Mutex;
 use std::{
@@ -61,6 +64,8 @@ pub struct RoutingTable {
     /// The map it was built from.
     pub map: Arc<ClusterMap>,
     keyspaces: BTreeMap<String, Arc<Keyspace>>,
+    /// The shards that were split and are still in the map.
+    retired: BTreeMap<ShardId, Arc<ShardRoute>>,
 }
 
 /// Holds the current routing table.
@@ -119,7 +124,7 @@ impl Keyspace {
         self.shard_of(&self.row.sharding.placement_key(key)).row.shard
     }
 
-    /// Returns the shard that contains all the keys. A batch is atomic only within one shard.
+    /// Returns the shard that contains all the keys.
     ///
     /// # Errors
     /// The keys lie in different shards.
@@ -142,11 +147,16 @@ impl Keyspace {
 impl RoutingTable {
     fn new(map: Arc<ClusterMap>, local_node: NodeId, replicator_of: &ReplicatorLookup, previous: &Self) -> Self {
         let mut shards: BTreeMap<_, Vec<Arc<ShardRoute>>> = BTreeMap::new();
+        let mut retired = BTreeMap::new();
         for row in map.shards.values() {
             let is_local = map.replica_on(row.shard, local_node).is_some();
             let local_node = is_local.then(|| replicator_of(row.shard).map_or_else(OnceLock::new, OnceLock::from));
             let route = ShardRoute { row: row.clone(), local: local_node, replicator_of: replicator_of.clone() };
-            shards.entry(row.keyspace).or_default().push(Arc::new(route));
+            if row.is_serving() {
+                shards.entry(row.keyspace).or_default().push(Arc::new(route));
+            } else if row.stage == ShardStage::Retired {
+                retired.insert(row.shard, Arc::new(route));
+            }
         }
         let mut keyspaces = BTreeMap::new();
         for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE && !row.is_dropped()) {
@@ -159,7 +169,7 @@ impl RoutingTable {
                 keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), stats, shards }));
             }
         }
-        RoutingTable { map, keyspaces }
+        RoutingTable { map, keyspaces, retired }
     }
 
     /// Looks up a keyspace by name.
@@ -206,13 +216,33 @@ impl RoutingTable {
         self.map.keyspaces.get(&self.map.shards.get(&shard)?.keyspace)
     }
 
-    /// Looks up a route by shard id.
+    /// Looks up the route to a shard that serves.
     #[must_use]
     pub fn route_to(&self, shard: ShardId) -> Option<&Arc<ShardRoute>> {
-        let row = self.map.shards.get(&shard)?;
+        let row = self.map.shards.get(&shard).filter(|row| row.is_serving())?;
         let keyspace = self.keyspaces.get(&self.map.keyspaces.get(&row.keyspace)?.name)?;
         // A dropped keyspace may share its name with a live one.
         if keyspace.row.id == row.keyspace { Some(keyspace.shard_of(&row.range.start)) } else { None }
+    }
+
+    /// Looks up the route to a shard that was split and is still in the map.
+    #[must_use]
+    pub fn retired_route(&self, shard: ShardId) -> Option<&Arc<ShardRoute>> {
+        self.retired.get(&shard)
+    }
+
+    /// The shards that serve the range of `shard`, in placement order: itself, or those that it was split into.
+    #[must_use]
+    pub fn successors(&self, shard: ShardId) -> Vec<&Arc<ShardRoute>> {
+        self.map.serving_descendants(shard).into_iter().filter_map(|row| self.route_to(row.shard)).collect()
+    }
+
+    /// The revision to give a client with the shards. A seal that the map lacks counts as one step, so that a client
+    /// does not replace the children with their parent from another node. Every change of the map takes at least two.
+    #[must_use]
+    pub fn routing_revision(&self) -> u64 {
+        let has_unrecorded_seal = self.map.splits.values().any(|split| split.sealed_ms == 0);
+        self.map.revision + u64::from(has_unrecorded_seal)
     }
 }
 
@@ -220,14 +250,15 @@ impl Router {
     /// Creates a router with an empty table.
     #[must_use]
     pub fn new(local_node: NodeId, replicator_of: ReplicatorLookup) -> Self {
-        let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new() };
+        let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new(), retired: BTreeMap::new() };
         Router { local_node, replicator_of, table: ArcSwap::from_pointee(empty), update_lock: Mutex::new(()) }
     }
 
-    /// Rebuilds the table from `map`, unless the current one has the same or a newer revision.
+    /// Rebuilds the table from `map`, if that has a newer revision, or the same one and more seals.
     pub fn update(&self, map: &Arc<ClusterMap>) {
+        let age = |map: &ClusterMap| (map.revision, map.splits.len());
         let _guard = self.update_lock.lock();
-        if map.revision <= self.table.load().map.revision {
+        if age(map) <= age(&self.table.load().map) {
             return;
         }
         self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of, &self.table())));

@@ -2,11 +2,11 @@
 
 use super::{
     ScanRequest,
-    router::{Keyspace, ShardRoute},
+    router::{Keyspace, RoutingTable, ShardRoute},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
-use kvorum_api::{PlacementRange, Refused, ShardId, Sharding};
-use kvorum_consensus::metadata::KeyspaceRow;
+use kvorum_api::{PlacementRange, ReadError, Refused, ShardId, Sharding};
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, ShardStage};
 use kvorum_storage::{cp_shard::ScanRange, txn::Footprint};
 use std::sync::Arc;
 
@@ -96,12 +96,73 @@ impl ScanSpec {
         Some(Arc::new(Footprint::of_key_ranges(Sharding::Hash, [PlacementRange { start, end }])))
     }
 
+    /// One shard's part. A shard outside the bounds gets an empty range, not an inverted one.
+    #[must_use]
+    pub fn part_in(&self, route: &Arc<ShardRoute>) -> ShardScan {
+        let own = &route.row.range;
+        let mut start = self.range.start.clone().max(own.start.clone());
+        let mut end = match (&self.range.end, &own.end) {
+            (Some(end), Some(next)) => Some(end.clone().min(next.clone())),
+            (end, next) => end.clone().or_else(|| next.clone()),
+        };
+        if end.as_ref().is_some_and(|end| *end <= start) {
+            start = own.start.clone();
+            end = Some(own.start.clone());
+        }
+        ShardScan { route: route.clone(), range: ScanRange { start, end, ..self.range.clone() } }
+    }
+
+    /// The parts of those of `routes` that are within the bounds, in scan order. If none is, the first one's.
+    #[must_use]
+    pub fn parts_in(&self, routes: &[&Arc<ShardRoute>]) -> Vec<ShardScan> {
+        let mut parts: Vec<ShardScan> = routes.iter().map(|route| self.part_in(route)).collect();
+        parts.retain(|part| part.range.end.as_ref() != Some(&part.range.start));
+        if parts.is_empty() {
+            parts.extend(routes.first().map(|route| self.part_in(route)));
+        }
+        if self.range.reverse {
+            parts.reverse();
+        }
+        parts
+    }
+
     /// Whether `key` passes the filter.
     #[must_use]
     pub fn matches(&self, key: &Bytes) -> bool {
         let within = |(start, end): &(Bytes, Option<Bytes>)| start <= key && end.as_ref().is_none_or(|end| key < end);
         self.filter.as_ref().is_none_or(within)
     }
+}
+
+/// As [`plan`]. A shard that was split is read from the shards that serve its range.
+///
+/// # Errors
+/// `only` was never a shard of the keyspace, or this node does not know of it yet.
+pub fn plan_across_splits(
+    table: &RoutingTable,
+    keyspace: &Keyspace,
+    spec: &ScanSpec,
+    only: Option<ShardId>,
+) -> Result<Vec<ShardScan>, ReadError> {
+    if let Some(shard) = only
+        && keyspace.row.options.layout.allows_splits()
+    {
+        if is_unknown_yet(&table.map, shard) {
+            return Err(ReadError::NotLeader { shard, leader: None });
+        }
+        let mut successors = table.successors(shard);
+        successors.retain(|route| route.row.keyspace == keyspace.row.id);
+        if !successors.is_empty() {
+            return Ok(spec.parts_in(&successors));
+        }
+    }
+    Ok(plan(keyspace, spec, only)?)
+}
+
+/// Whether `shard` may come from a split whose seal `map` does not show.
+#[must_use]
+pub fn is_unknown_yet(map: &ClusterMap, shard: ShardId) -> bool {
+    shard >= map.counters.next_shard || map.shards.get(&shard).is_some_and(|row| row.stage == ShardStage::Pending)
 }
 
 /// Returns the shards that a scan touches, in scan order; at least one.
@@ -121,16 +182,7 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: Option<ShardId>) -> Resu
         if only.is_none() && (ends_before || starts_after) {
             continue;
         }
-        let start = range.start.clone().max(shard_range.start.clone());
-        let end = match (&range.end, &shard_range.end) {
-            (Some(end), Some(next)) => Some(end.clone().min(next.clone())),
-            (end, next) => end.clone().or_else(|| next.clone()),
-        };
-        // A requested shard outside the bounds gets an empty range, not an inverted one.
-        let is_empty = end.as_ref().is_some_and(|end| *end <= start);
-        let (start, end) =
-            if is_empty { (shard_range.start.clone(), Some(shard_range.start.clone())) } else { (start, end) };
-        parts.push(ShardScan { route: route.clone(), range: ScanRange { start, end, ..range.clone() } });
+        parts.push(spec.part_in(route));
     }
     if parts.is_empty() {
         return Err(Refused::Malformed {

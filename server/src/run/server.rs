@@ -269,7 +269,7 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
 
 /// Rebuilds the routing table whenever the cluster map changes, and ends the connections that the map rules out.
 async fn follow_map(frontend: Arc<Frontend>, tls: PeerTls) {
-    let mut maps = frontend.node.watch_map();
+    let mut maps = frontend.node.metadata().watch_routing();
     maps.mark_changed();
     while maps.changed().await.is_ok() {
         let map = Arc::clone(&maps.borrow_and_update());

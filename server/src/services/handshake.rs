@@ -42,7 +42,8 @@ pub async fn handshake(
             Err(refused) => return Err(refused.into()),
         }
     }
-    let table = frontend.router.table();
+    // A client that a sealed shard has just refused must get its children.
+    let table = frontend.refresh_routes();
     // The client would date its request ids by this node's stamp. AP keyspaces take none.
     let names_cp = names.iter().any(|name| table.keyspace(name).is_ok_and(|it| it.row.mode == Mode::Cp));
     if names_cp && !has_later_stamp {
@@ -56,7 +57,7 @@ pub async fn handshake(
         keyspaces: visible.map(|it| keyspace(&table, it)).collect(),
         build: crate::BUILD.to_owned(),
         nodes: nodes(&table),
-        map_revision: table.map.revision,
+        map_revision: table.routing_revision(),
     })
 }
 

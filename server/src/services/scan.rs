@@ -10,6 +10,8 @@
 //! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are refused unless the
 //! request allows a full scan, which reads every shard and filters the rows.
 //!
+//! A scan of a shard that was split reads the shards that serve its range, wherever they are.
+//!
 //! At a moment every replica gives the same rows, so a shard that breaks off goes on at another, after the last key.
 //!
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
@@ -152,7 +154,11 @@ impl ScanProducer {
         let row = &resolved.keyspace.row;
         let level = validate::read_level(request.level, row)?;
         let spec = ScanSpec::from_request(&request, row)?;
-        let parts = scan_plan::plan(&resolved.keyspace, &spec, request.shard)?;
+        let parts = scan_plan::plan_across_splits(&resolved.table, &resolved.keyspace, &spec, request.shard)?;
+        if request.shard.is_some_and(|shard| resolved.table.map.was_split(shard)) {
+            // No one node need lead all of its parts, so a redirect cannot help.
+            request.header.epoch = 0;
+        }
         if request.header.epoch > 0 {
             // The caller is redirected before it gets any row.
             for part in &parts {

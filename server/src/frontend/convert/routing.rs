@@ -7,7 +7,7 @@ use crate::{
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{NodeId, ReadError, ShardId, WriteError, proto};
 use kvorum_consensus::{
-    metadata::{NO_NODE, ReplicaRow},
+    metadata::{NO_NODE, ReplicaRow, ShardStage},
     txn::snapshot::SnapshotError,
 };
 use prost::Message as _;
@@ -33,12 +33,20 @@ pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
     }
 }
 
-/// The leader known to the local replica, or the map's preferred leader if the shard is not local.
+/// The leader known to the local replica, or the map's preferred leader if the shard is not local or just starting.
 fn leader(route: &ShardRoute) -> Option<NodeId> {
-    match route.is_local() {
-        true => route.leader(),
-        false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
+    let preferred = Some(route.row.preferred_leader).filter(|node| *node != NO_NODE);
+    if route.is_local() && route.row.stage != ShardStage::Starting {
+        return route.leader();
     }
+    route.leader().or(preferred)
+}
+
+/// The error of a request that names a shard that was split.
+#[must_use]
+pub fn retired(table: &RoutingTable, shard: ShardId) -> ReadError {
+    let epoch = table.successors(shard).iter().map(|route| route.row.epoch).min().unwrap_or_default();
+    ReadError::StaleEpoch { shard, epoch, why: "it was split: a handshake lists the shards that serve now".to_owned() }
 }
 
 /// Converts a read error, attaching the shard's routing entry if the client's epoch is stale.
@@ -65,8 +73,9 @@ pub fn snapshot_error(error: SnapshotError, table: &RoutingTable) -> Error {
     }
 }
 
+/// Without an entry the client fetches the whole map, as it must if the shard was sealed after `table` was built.
 fn with_entry(error: Error, table: &RoutingTable, id: ShardId) -> Error {
-    match table.route_to(id) {
+    match table.route_to(id).filter(|route| route.row.children.is_none()) {
         Some(route) => error.with_detail("shard_entry", BASE64.encode(shard(table, route).encode_to_vec())),
         None => error,
     }

@@ -19,8 +19,7 @@ fn position(position: LogPosition) -> proto::Position {
     proto::Position { term: position.term, index: position.index }
 }
 
-/// Converts a receipt and adds its session token. Writes have no level, reads no acknowledgement, and AP receipts no
-/// position.
+/// Converts a receipt and adds its session token. Reads have no acknowledgement, and AP receipts no position.
 #[must_use]
 pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
     let receipt = &wire_receipt.receipt;
@@ -28,6 +27,7 @@ pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
         mode: receipt.mode.to_string(),
         level: receipt.level.map(|level| level.to_string()).unwrap_or_default(),
         ack: match (receipt.level, receipt.ack) {
+            _ if receipt.is_across_shards() => "majority".to_owned(),
             (Some(_), _) => String::new(),
             (None, Some(ack)) => ack.to_string(),
             (None, None) => "majority".to_owned(),

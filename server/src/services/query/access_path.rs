@@ -284,6 +284,9 @@ impl Paths<'_> {
                 let mut subscription = shard.replicator.subscribe().await?;
                 let mut snapshot = subscription.snapshot(hull).await.map_err(|error| match error {
                     FeedError::Unavailable(error) => error,
+                    FeedError::Split => {
+                        ReadError::StaleEpoch { shard: shard.id, epoch: receipt.epoch + 1, why: error.to_string() }
+                    }
                     error => ReadError::Storage { shard: shard.id, why: error.to_string() },
                 })?;
                 let receipt = receipt_at(receipt.clone(), snapshot.point.clone());

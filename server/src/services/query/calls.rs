@@ -276,7 +276,7 @@ async fn aggregate(
     Ok(())
 }
 
-/// Runs an aggregate on its shards, with sketches if the exact one runs out of memory.
+/// Runs an aggregate on its shards, again if one is split, and with sketches if the exact one runs out of memory.
 async fn compute(
     queries: &Arc<Queries>,
     mut prepared: PreparedQuery,
@@ -291,6 +291,7 @@ async fn compute(
         let shards = prepared.shards(distribution)?;
         match Box::pin(isolation::aggregate(&queries.runner, &shards, task, prepared.expects_race())).await {
             Ok(answer) => break answer,
+            Err(QueryFailure::Split { shard, children }) => drop(prepared.table_after(shard, children).await?),
             Err(failure) if failure.is_out_of_memory() && plan.is_approximable() => request.approximate = true,
             Err(failure) => return Err(failure),
         }

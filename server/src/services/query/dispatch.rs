@@ -8,7 +8,7 @@ use super::{
     isolation::SnapshotSource,
     mirror::MirrorState,
     parse::{self, Parsed},
-    shard::{Job, KeyFilter, LocalShard, MirrorRows, ShardOutput, Task, check_merge_rule, mirror_rows},
+    shard::{Job, KeyFilter, LocalShard, MirrorRows, Payload, ShardOutput, Task, check_merge_rule, mirror_rows},
     wire,
 };
 use crate::{
@@ -16,13 +16,17 @@ use crate::{
     frontend::{
         ResolvedRequest, ScanRequest,
         convert::{from_proto, to_proto, validate},
-        router::ShardRoute,
+        router::{RoutingTable, ShardRoute},
         scan_plan::{self, ScanSpec, ShardScan},
     },
     gossip::Rank,
     services::snapshot::{self, Moment},
 };
-use kvorum_analytics::{keyspace::Plan, query::KeyRange, result::ResultSet};
+use kvorum_analytics::{
+    keyspace::{Plan, Profile},
+    query::KeyRange,
+    result::ResultSet,
+};
 use kvorum_api::{
     Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
     proto::{self, QueryDistribution, shard_query_request},
@@ -30,7 +34,7 @@ use kvorum_api::{
 use kvorum_client::Failure;
 use kvorum_consensus::txn::snapshot::{KeepAlive, SnapshotError};
 use kvorum_storage::txn::Footprint;
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 /// A request that was checked against its keyspace and parsed.
 pub struct PreparedQuery {
@@ -171,11 +175,105 @@ impl PreparedQuery {
         let Some(shard) = self.scan.shard else {
             return Err(Refused::Malformed { field: "rows.scan.shard", problem: "is missing".to_owned() }.into());
         };
-        self.run_local(shard, self.scan.header.epoch, self.task.clone()).await
+        let ResolvedRequest { table, keyspace, .. } = &self.resolved;
+        let spec = ScanSpec::from_request(&self.scan, &keyspace.row)?;
+        let route = scan_plan::plan_across_splits(table, keyspace, &spec, Some(shard))?.swap_remove(0).route;
+        if let Some(split) = table.map.splits.get(&shard) {
+            return Err(QueryFailure::Split { shard, children: split.children });
+        }
+        self.run_local(&route, self.scan.header.epoch, self.task.clone()).await
     }
 
-    async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let mut shard = self.local_shard(id, epoch, &task)?;
+    /// The routing table, once it shows a split that a shard has reported.
+    ///
+    /// # Errors
+    /// This node's map lacks the plan of the split for too long.
+    pub async fn table_after(&self, shard: ShardId, children: [ShardId; 2]) -> Result<Arc<RoutingTable>, QueryFailure> {
+        let frontend = &self.queries.frontend;
+        frontend.node.metadata().note_sealed(shard, children);
+        let table = frontend.routes_when(self.replica_timeout(), |map| map.was_split(shard)).await;
+        if table.map.was_split(shard) && !table.successors(shard).is_empty() {
+            return Ok(table);
+        }
+        Err(QueryFailure::ShardUnavailable { shard, why: "it was split, and this node lacks its children".to_owned() })
+    }
+
+    /// Fails if this node knows by now that the shard was split.
+    fn check_unsplit(&self, shard: ShardId) -> Result<(), QueryFailure> {
+        match self.queries.frontend.node.metadata().routing_map().splits.get(&shard) {
+            Some(split) => Err(QueryFailure::Split { shard, children: split.children }),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs a task on some replica of a shard, first on `node`.
+    async fn run_on(
+        &self,
+        route: &Arc<ShardRoute>,
+        mut node: Option<NodeId>,
+        task: &Task,
+    ) -> Result<ShardOutput, QueryFailure> {
+        self.check_unsplit(route.row.shard)?;
+        let _in_flight = node.map(|node| self.queries.balancer.begin(node));
+        if node.take_if(|node| *node == self.queries.frontend.id).is_some() {
+            match self.run_local(route, 0, task.clone()).await {
+                Err(failure) if failure.is_transient() => {
+                    self.check_unsplit(route.row.shard)?;
+                    tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");
+                }
+                outcome => return outcome,
+            }
+        }
+        Box::pin(self.run_remote(route, node, task)).await
+    }
+
+    /// Gives the output that a shard that was split would have, from the shards that serve its range: the type counts
+    /// of all, or the next page of the first that has one.
+    async fn run_on_successors(
+        &self,
+        shard: ShardId,
+        children: [ShardId; 2],
+        task: &Task,
+    ) -> Result<ShardOutput, QueryFailure> {
+        let table = self.table_after(shard, children).await?;
+        let spec = ScanSpec::from_request(&self.scan_of(shard, task), &self.resolved.keyspace.row)?;
+        let mut parts = VecDeque::from(spec.parts_in(&table.successors(shard)));
+        let mut profile = Profile::default();
+        loop {
+            let route = parts.pop_front().expect("a shard has a successor").route;
+            let mut output = match self.run_on(&route, self.local_node(&route), task).await {
+                Err(QueryFailure::Split { shard, children }) => {
+                    let table = self.table_after(shard, children).await?;
+                    for part in spec.parts_in(&table.successors(shard)).into_iter().rev() {
+                        parts.push_front(part);
+                    }
+                    continue;
+                }
+                output => output?,
+            };
+            profile.add(&output.profile);
+            let is_complete = match &mut output.payload {
+                _ if parts.is_empty() => true,
+                Payload::Page(entries, resume_after) => {
+                    *resume_after = resume_after.take().or_else(|| Some(entries.last()?.key.clone()));
+                    resume_after.is_some()
+                }
+                Payload::Failed(_) => true,
+                Payload::None | Payload::Partial(_) | Payload::Encoded(_) => false,
+            };
+            if is_complete {
+                output.profile = profile;
+                return Ok(output);
+            }
+        }
+    }
+
+    fn local_node(&self, route: &ShardRoute) -> Option<NodeId> {
+        if route.is_local() { Some(self.queries.frontend.id) } else { None }
+    }
+
+    async fn run_local(&self, route: &Arc<ShardRoute>, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
+        let mut shard = self.local_shard(route, epoch, &task)?;
         shard.context.keys = Some(Arc::new(self.keys_of(&task.plan)));
         self.queries.runner.run(shard, task).await
     }
@@ -190,14 +288,15 @@ impl PreparedQuery {
 
     /// The rows that `task` reads of a shard, as the columns of `plan`; `None` unless a mirror on this node can answer.
     pub async fn mirror_rows(&self, id: ShardId, task: &Task, plan: Arc<Plan>) -> Option<MirrorRows> {
-        mirror_rows(&self.local_shard(id, 0, task).ok()?, task, plan).await
+        mirror_rows(&self.local_shard(self.resolved.table.route_to(id)?, 0, task).ok()?, task, plan).await
     }
 
-    fn local_shard(&self, id: ShardId, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
+    fn local_shard(&self, route: &Arc<ShardRoute>, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
+        let id = route.row.shard;
         let keyspace = &self.resolved.keyspace;
         let scan = self.scan_of(id, task);
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
-        let part = scan_plan::plan(keyspace, &wanted, Some(id))?.swap_remove(0);
+        let part = wanted.part_in(route);
         // Any replica can prove any level with a read barrier, so this does not need the leader.
         let replicator = self.queries.frontend.open_for_scan(&self.resolved, &part.route, ReadLevel::Local, epoch)?;
         Ok(LocalShard {
@@ -241,6 +340,7 @@ impl PreparedQuery {
         let request = proto::ShardTaskRequest { query: Some(request), snapshot, bindings: self.bindings.clone() };
         let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
+            failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,
             failure if failure.is_snapshot_not_found() || failure.is_history_unavailable() => {
                 QueryFailure::Snapshot(Error::forwarded(&failure))
             }
@@ -255,11 +355,16 @@ impl PreparedQuery {
         wire::read_output(replies, shard, task, runner)
     }
 
-    /// One shard, with this node's replica to try first.
-    pub fn shard(&self, id: ShardId) -> Option<RoutedShards<'_>> {
-        let route = self.resolved.keyspace.shards().iter().find(|route| route.row.shard == id)?;
-        let node = if route.is_local() { Some(self.queries.frontend.id) } else { None };
-        Some(RoutedShards { prepared: self, shards: vec![(route.clone(), node)] })
+    /// The shards that serve the range of `id`, each with this node's replica to try first. Empty if the keyspace never
+    /// had that shard.
+    pub fn successors(&self, id: ShardId) -> Vec<(ShardId, RoutedShards<'_>)> {
+        let mut routes = self.resolved.table.successors(id);
+        routes.retain(|route| route.row.keyspace == self.resolved.keyspace_id());
+        let alone = |route: &Arc<ShardRoute>| RoutedShards {
+            prepared: self,
+            shards: vec![(route.clone(), self.local_node(route))],
+        };
+        routes.into_iter().map(|route| (route.row.shard, alone(route))).collect()
     }
 
     /// The shards within the bounds that can have a selected key, each with the replica to try first; at least one.
@@ -300,6 +405,11 @@ impl RoutedShards<'_> {
     pub fn routes(&self) -> impl Iterator<Item = &Arc<ShardRoute>> {
         self.shards.iter().map(|(route, _)| route)
     }
+
+    /// Whether one of them was split meanwhile. Its pages may then be of several moments.
+    pub fn has_split(&self) -> bool {
+        self.routes().any(|route| self.prepared.check_unsplit(route.row.shard).is_err())
+    }
 }
 
 impl SnapshotSource for RoutedShards<'_> {
@@ -319,17 +429,13 @@ impl Shards for RoutedShards<'_> {
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let prepared = self.prepared;
-        let (route, mut node) = self.shards[index].clone();
-        let _in_flight = node.map(|node| prepared.queries.balancer.begin(node));
-        if node.take_if(|node| *node == prepared.queries.frontend.id).is_some() {
-            match prepared.run_local(route.row.shard, 0, task.clone()).await {
-                Err(failure) if failure.is_transient() => {
-                    tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");
-                }
-                outcome => return outcome,
+        let (route, node) = &self.shards[index];
+        match self.prepared.run_on(route, *node, &task).await {
+            // An aggregate starts again instead, because it must know when each of its shards was read.
+            Err(QueryFailure::Split { shard, children }) if !matches!(task.job, Job::Aggregate) => {
+                Box::pin(self.prepared.run_on_successors(shard, children, &task)).await
             }
+            output => output,
         }
-        Box::pin(prepared.run_remote(&route, node, &task)).await
     }
 }

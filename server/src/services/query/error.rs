@@ -3,10 +3,15 @@
 use crate::error::{Error, RETRY_LATER, Reason};
 use kvorum_analytics::query::QueryError;
 use kvorum_api::{ReadError, Refused, Retry, ShardId};
+use kvorum_client::Failure;
 use kvorum_consensus::txn::snapshot::SnapshotError;
 use std::time::Duration;
 
 const MEMORY_LIMIT: &str = "query.memory_max";
+
+/// The details of an error that reports a split.
+const LOW_CHILD: &str = "low_child";
+const HIGH_CHILD: &str = "high_child";
 
 /// Why a query, or one shard's part of it, has no answer.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -38,6 +43,14 @@ pub enum QueryFailure {
         /// The last failure.
         why: String,
     },
+    /// A shard was split, so its part must be read from the shards that serve its range.
+    #[error("shard {shard} was split during the query: run it again")]
+    Split {
+        /// The shard.
+        shard: ShardId,
+        /// What it was split into.
+        children: [ShardId; 2],
+    },
     /// The deadline passed.
     #[error("the query did not finish within {0:?}: raise its timeout, or make the keyspace --columnar")]
     Deadline(Duration),
@@ -50,6 +63,13 @@ impl QueryFailure {
              fewer groups or aggregates, or raise the limit"
         );
         QueryFailure::Limit { message, limit: MEMORY_LIMIT.to_owned(), max: Some(max) }
+    }
+
+    /// The split that another node has reported as the reason of `failure`.
+    pub(super) fn of_remote_split(shard: ShardId, failure: &Failure) -> Option<Self> {
+        let (_, details) = failure.details()?;
+        let child = |name: &str| details.get(name)?.parse().ok().map(ShardId);
+        Some(QueryFailure::Split { shard, children: [child(LOW_CHILD)?, child(HIGH_CHILD)?] })
     }
 
     /// Whether a query that needs less memory might succeed.
@@ -119,6 +139,11 @@ impl From<QueryFailure> for Error {
             QueryFailure::ShardUnavailable { shard, .. } => {
                 new(Reason::ShardUnavailable, RETRY_LATER).with_detail("shard", shard)
             }
+            // No replica can answer for the shard, so the node that asks must not try another.
+            QueryFailure::Split { shard, children: [low, high] } => new(Reason::ShardUnavailable, Retry::Never)
+                .with_detail("shard", shard)
+                .with_detail(LOW_CHILD, low.0)
+                .with_detail(HIGH_CHILD, high.0),
             QueryFailure::Deadline(_) => new(Reason::DeadlineExceeded, RETRY_LATER),
         }
     }

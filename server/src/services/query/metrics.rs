@@ -13,7 +13,7 @@ pub fn query_ended(op: &'static str, elapsed: Duration, result: Option<&Result<(
         Some(Err(QueryFailure::Read(_) | QueryFailure::Snapshot(_))) => "refused",
         Some(Err(QueryFailure::Invalid(_))) => "invalid",
         Some(Err(QueryFailure::Limit { .. })) => "limit",
-        Some(Err(QueryFailure::ShardUnavailable { .. })) => "unavailable",
+        Some(Err(QueryFailure::ShardUnavailable { .. } | QueryFailure::Split { .. })) => "unavailable",
         Some(Err(QueryFailure::Deadline(_))) => "deadline_exceeded",
     };
     record_query(op, outcome, elapsed);

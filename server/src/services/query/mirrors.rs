@@ -37,7 +37,7 @@ impl Mirrors {
     }
 
     pub async fn maintain(&self, frontend: &Frontend) {
-        let mut maps = frontend.node.watch_map();
+        let mut maps = frontend.node.metadata().watch_routing();
         let mut tasks = JoinSet::new();
         loop {
             let map = Arc::clone(&maps.borrow_and_update());

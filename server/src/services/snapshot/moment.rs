@@ -117,7 +117,7 @@ pub async fn check_finalized(frontend: &Frontend, timeout: Duration) -> Result<(
 /// Fetches a newer map, if one can be had in a small part of `timeout`.
 pub async fn refresh_map(frontend: &Frontend, timeout: Duration) {
     let _ = Box::pin(frontend.node.catch_up_with_map(MAP_REFRESH_MAX.min(timeout / 4))).await;
-    frontend.router.update(&frontend.node.map());
+    frontend.refresh_routes();
 }
 
 pub fn parse_id(field: &'static str, text: &str) -> Result<SnapshotId, Error> {

@@ -27,6 +27,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, limits::KEY_BYTES_MAX, proto};
+use kvorum_consensus::metadata::ShardStage;
 use kvorum_consensus::txn::{
     Action, Lease, LeaseId, LeaseInfo, Leases, PageRead, PendingPart, PendingState, Reply, Request, Reservation,
     Transactions, TxnError, yield_if_large,
@@ -335,9 +336,10 @@ impl<'a> OpenCall<'a> {
 
     async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Error> {
         let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?.row.id) };
-        let map = self.frontend.node.map();
+        let map = self.frontend.node.metadata().routing_map();
         let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
-        let rows = rows.filter(|row| map.drop_of(row.shard).is_none());
+        // A retired shard keeps its commit records until their participants are resolved.
+        let rows = rows.filter(|row| row.stage != ShardStage::Pending && map.drop_of(row.shard).is_none());
         let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
         let mut reply = proto::ListTransactionsReply::default();
         for (shard, parts) in self.transactions().pending(shards, self.timeout).await? {
