@@ -37,6 +37,8 @@ pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Share of operations for which a read-mostly client is forced to read.
 const READS_PER_MILLE: u32 = 900;
 
+const LOST_ACROSS_SPLIT_PER_MILLE: u32 = 60;
+
 /// State shared by all actors of a run.
 #[derive(Clone)]
 pub struct WorkloadContext {
@@ -83,6 +85,16 @@ impl WorkloadContext {
     pub fn report_violation(&self, violation: String) {
         self.trace.event(format_args!("VIOLATION: {violation}"));
         self.violations.lock().push(violation);
+    }
+
+    /// In scenarios with splits, loses a write's reply now and then, and delays the retry so that a split can come
+    /// between. Returns whether the reply is lost.
+    pub async fn loses_reply_across_split(&self, rng: &mut SimRng) -> bool {
+        if self.scenario.splits.is_none() || !rng.hits(LOST_ACROSS_SPLIT_PER_MILLE) {
+            return false;
+        }
+        sleep(rng.millis(0..2_500)).await;
+        true
     }
 
     /// Whether a keyspace is or may be dropped.

@@ -75,6 +75,9 @@ impl Client {
             // Simulates a lost response.
             return Attempt::Indeterminate;
         }
+        if outcome.is_ok() && self.ctx.loses_reply_across_split(&mut self.rng).await {
+            return Attempt::Indeterminate;
+        }
         match outcome {
             Ok(written) => self.on_written(key, written),
             Err(error) => {

@@ -95,8 +95,10 @@ impl SimCluster {
                 let request = request.clone();
                 async move { node.transactions().transact(request, timeout.unwrap_or(REQUEST_TIMEOUT)).await }
             };
-            let error = match self.call(send).await {
-                Ok(_) if rng.hits(LOST_PER_MILLE) => unavailable("the reply was lost", Effect::Unknown),
+            let reply = self.call(send).await;
+            let is_lost = writes && reply.is_ok() && self.hash.workload.loses_reply_across_split(&mut rng).await;
+            let error = match reply {
+                Ok(_) if is_lost || rng.hits(LOST_PER_MILLE) => unavailable("the reply was lost", Effect::Unknown),
                 Ok(reply) => break Ok(reply.results.ok()),
                 Err(TxnError::Conflict | TxnError::NoLease) if effect == Effect::None => break Ok(None),
                 Err(error) => error,
