@@ -1,7 +1,7 @@
 //! Keeps the shards of a keyspace's backup in step with its splits.
 //!
-//! A shard that was split is replaced by the shards that now have its keys. Each begins as a copy of it, with its cursor
-//! and its windows, and names it as an ancestor, so that a restore also reads its files.
+//! A shard that was split is replaced by the shards that now have its keys. Each begins as a copy of it, with its
+//! cursor and its windows, and names it as an ancestor, so that a restore also reads its files.
 //!
 //! **Invariant.** The ranges of a keyspace's shards never overlap, even if a catalog is older than the last one.
 
