@@ -5,6 +5,7 @@ use crate::{
     config::{SizeLimits, Timing},
     disk_reserve::DiskReserve,
     dot_allocator::DotAllocators,
+    durability::poison_if_fatal,
     env::Env,
     health::Health,
     net::{liveness::Liveness, peers::Peers},
@@ -91,6 +92,13 @@ impl NodeContext {
     pub(crate) fn leader_hint(&self, node: NodeId) -> Option<LeaderHint> {
         let address = self.addresses.load().get(&node)?.clone();
         Some(LeaderHint { node, address })
+    }
+
+    /// Flushes the engine now, without queueing behind maintenance work.
+    pub(crate) async fn flush(&self) -> Result<(), StorageError> {
+        let engine = self.env.engine.clone();
+        let flushed = self.env.blocking.run(move || engine.flush()).await;
+        flushed.inspect_err(|error| poison_if_fatal(&self.health, error))
     }
 
     /// Flushes the engine if a group needs it to hibernate and the flush interval has passed.

@@ -18,6 +18,8 @@ pub enum RpcError {
     WrongKind(MessageKind),
     #[error("replica {from} sent a vote of replica {voted_for}")]
     ForeignVote { from: u64, voted_for: u64 },
+    #[error("this replica was added after its shard had split, and takes only a sealed snapshot")]
+    Rowless,
     #[error("this replica is not eligible for election")]
     NotElectable,
     #[error("this replica restarted and a leader lease may still be in force")]

@@ -23,6 +23,7 @@ use super::{
     },
     replication::{handler, network::Network, ticker::run_ticker},
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
+    split::{SealSignal, begin_child_log},
     state::{GroupState, MetricsReceiver, RaftRole},
     storage::{
         NodeStorage, ReplicaStore,
@@ -76,6 +77,10 @@ pub struct OpenOptions {
     pub promised_before: Instant,
     /// Restarted by each commit across shards.
     pub commit_timer: Arc<CommitTimer>,
+    /// Raised when the shard becomes sealed.
+    pub seal_signal: Arc<SealSignal>,
+    /// Whether the replica was added to a shard that had split, and so must never store rows.
+    pub is_rowless: bool,
 }
 
 /// What a group needs from its node.
@@ -112,9 +117,15 @@ impl Group {
     pub async fn open(context: GroupContext) -> Result<Arc<Group>, StartError> {
         let shard = open_shard(&context.node.env, &context.config).await?;
         let token = Arc::new(ApplyFence::default()).new_token();
-        let promised_before = Instant::now();
-        let commit_timer = Arc::default();
-        let options = OpenOptions { token, may_restore: false, may_campaign: true, promised_before, commit_timer };
+        let options = OpenOptions {
+            token,
+            may_restore: false,
+            may_campaign: true,
+            promised_before: Instant::now(),
+            commit_timer: Arc::default(),
+            seal_signal: Arc::default(),
+            is_rowless: false,
+        };
         Group::open_on(context, shard, options).await
     }
 
@@ -134,15 +145,15 @@ impl Group {
         };
         let store = open_store(&context, shard).await?;
         let config = raft_config(&context, &options).validate().map_err(|error| start_error(error.to_string()))?;
-        let core = GroupState::new(context, replica, store.clone(), options.promised_before);
-        core.may_campaign.store(options.may_campaign, Ordering::Relaxed);
+        let core = GroupState::new(context, replica, store.clone(), &options);
         let raft = {
             let core = core.clone();
             let store = store.clone();
             let seed = seed(&core, options.token.number());
             Runtime::scope(seed, async move {
                 let log = LogStore::new(store.clone());
-                let machine = StateMachine::with_token(store.clone(), options.token, options.commit_timer);
+                let machine = StateMachine::with_token(store.clone(), options.token, options.commit_timer)
+                    .with_seal_signal(options.seal_signal);
                 let raft = Raft::build(replica.0, Arc::new(config), Network::new(core.clone()), log, machine).await?;
                 store.is_starting.store(false, Ordering::Release);
                 core.set_metrics(raft.metrics());
@@ -351,6 +362,7 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
         blocking.run(move || CpShard::open(engine, spec)).await?
     };
     finish_interrupted(journal, engine, blocking, &shard).await?;
+    begin_child_log(&**journal, &shard)?;
     Ok(shard)
 }
 

@@ -12,6 +12,7 @@
 use super::{
     group::Group,
     reservations::Reservations,
+    split::refuse_write,
     state::GroupState,
     write::queue::{AppliedCommand, ProposalResult},
 };
@@ -248,6 +249,21 @@ pub(crate) async fn propose_txn(
     }
 }
 
+/// Runs `work` while no transaction holds a lock and no request is given one. `None` if locks remain at `wait_until`.
+/// A reservation that outlasts the wait is overruled, since it promises nothing.
+pub(super) async fn with_whole_shard<T>(
+    group: &Group,
+    wait_until: Instant,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let place = group.lock_queue.join(Footprint::whole_shard(), group.core.context.hlc.now());
+    if !place.wait(&group.core, None, wait_until).await && group.shard().has_locks() {
+        return None;
+    }
+    place.mark_proposed();
+    Some(work.await)
+}
+
 /// An outcome that the leader gives without a log entry.
 fn unlogged(group: &Group, outcome: TxnOutcome) -> AppliedCommand {
     AppliedCommand { outcome: Outcome::Txn(Box::new(outcome)), position: group.core.applied() }
@@ -269,6 +285,9 @@ pub(crate) async fn reserve(
     }
     if !group.core.is_leading() {
         return Err(WriteError::NotLeader { shard: group.core.shard_id(), leader: None });
+    }
+    if let Some(sealed) = group.shard().sealed() {
+        return Err(refuse_write(group.core.shard_id(), &sealed));
     }
     queue.reservations.insert(id, footprint.clone());
     drop(place);

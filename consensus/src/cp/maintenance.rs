@@ -103,9 +103,26 @@ pub(crate) async fn purge_log_for_new_replica(
     Ok(())
 }
 
-/// The last index that may be purged. The last entry stays: a leader that wakes in its old term appends nothing, and
-/// openraft sends every follower a snapshot if it has no entry to probe them with.
+/// Purges the log of a sealed shard whose children are ready. Some of it goes even if a follower lacks it: a replica
+/// that was added after the split takes no entry until it has had a snapshot.
+pub(crate) async fn purge_sealed_log(group: &Group) {
+    let store = &group.core.store;
+    let needed_from = keep_from(&group.core).max(2);
+    let upto = store.cached_flushed_index().min(needed_from - 1).min(before_last_entry(group));
+    if upto > 0 && store.with_bounds(|bounds| bounds.purged.is_none_or(|purged| purged.index < upto)) {
+        purge(group, upto).await;
+    }
+}
+
+/// The last index that may be purged. A member that lags inherits its children's state only if it gets `Seal` from the
+/// log, so only [`purge_sealed_log`] purges a sealed shard's. Call it after reading the flushed position.
 fn purge_limit(group: &Group) -> u64 {
+    if group.shard().sealed().is_some() { 0 } else { before_last_entry(group) }
+}
+
+/// The last entry stays: a leader that wakes in its old term appends nothing, and openraft sends every follower a
+/// snapshot if it has no entry to probe them with.
+fn before_last_entry(group: &Group) -> u64 {
     let last = group.core.store.with_bounds(|bounds| bounds.last);
     last.map_or(0, |last| last.index.saturating_sub(1))
 }

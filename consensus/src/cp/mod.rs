@@ -10,7 +10,7 @@
 //! ```
 //!
 //! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `failover`,
-//! `membership`, `hibernate` and `maintenance` act on a running group. Only this module uses openraft.
+//! `membership`, `hibernate`, `split` and `maintenance` act on a running group. Only this module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
 //! a majority after it arrived, or covered by the leader lease.
@@ -34,6 +34,7 @@ mod replication;
 pub(crate) mod reservations;
 pub mod service;
 mod snapshot;
+pub(crate) mod split;
 mod state;
 pub mod storage;
 pub mod types;
@@ -42,4 +43,5 @@ mod write;
 pub use group::{Group, GroupContext};
 pub use membership::{Members, MembershipView};
 pub use read::shared_round::SharedRounds;
+pub use split::SealSignal;
 pub use write::cross_shard_batch::CrossShardBatcher;

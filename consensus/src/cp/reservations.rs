@@ -47,6 +47,10 @@ impl Reservations {
         self.held.lock().remove(&id);
     }
 
+    pub(super) fn release_all(&self) {
+        self.held.lock().clear();
+    }
+
     /// Returns whether it exists.
     pub(crate) fn renew(&self, id: TxnId) -> bool {
         match self.live().get_mut(&id) {

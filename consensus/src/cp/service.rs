@@ -6,6 +6,7 @@
 use super::{
     group::Group,
     lock_wait::{TimeLimit, propose_unlocked, propose_writes, read_unlocked},
+    split::refuse_write,
     state::{GroupState, RaftRole},
     types::Metrics,
     write::queue::AppliedCommand,
@@ -86,6 +87,9 @@ pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
             "it is below the client's acknowledged watermark or the oldest request that the shard remembers"
         }
         Outcome::OutOfRange { epoch } => {
+            if let Some(sealed) = group.shard().sealed() {
+                return refuse_write(shard, &sealed);
+            }
             let why = "a key of the write is outside this shard's range".to_owned();
             return WriteError::StaleEpoch { shard, epoch: *epoch, why };
         }

@@ -6,7 +6,7 @@
 use super::{
     CrossShardBatcher, SharedRounds,
     codec::message::{AppendExtras, LocalTime, ReplyExtras},
-    group::GroupContext,
+    group::{GroupContext, OpenOptions},
     read::{
         lease::{Lease, joint_majority_time},
         staleness::Staleness,
@@ -57,6 +57,10 @@ pub(crate) struct GroupState {
     pub(crate) is_electable: AtomicBool,
     /// False for a follower that has just woken, until it receives a message from its leader.
     pub(crate) may_campaign: AtomicBool,
+    /// See [`OpenOptions::is_rowless`].
+    pub(crate) is_rowless: bool,
+    /// Whether this replica has proposed a `Seal` whose outcome it does not know.
+    pub(crate) is_sealing: AtomicBool,
     pub(crate) heartbeats: HeartbeatSwitch,
     /// First log index that a follower still needs. The leader sends it with every append.
     pub(crate) keep_from: AtomicU64,
@@ -85,25 +89,26 @@ pub(crate) enum RaftRole {
 }
 
 impl GroupState {
-    /// `promised_before` bounds the time of any lease promise made by an earlier Raft instance of this replica.
     pub(crate) fn new(
         context: GroupContext,
         replica: ReplicaId,
         store: Arc<ReplicaStore>,
-        promised_before: Instant,
+        options: &OpenOptions,
     ) -> Arc<Self> {
         let GroupContext { node: context, config, batcher, shared_rounds } = context;
         // HLC timestamps are unique across restarts of the node, so one identifies this run of the replica.
         let run_id = context.hlc.now().0;
         let may_have_promised = Lease::may_have_promised(&store, &config.settings);
-        let lease = Lease::new(&context.timing, may_have_promised.then_some(promised_before));
+        let lease = Lease::new(&context.timing, may_have_promised.then_some(options.promised_before));
         Arc::new(GroupState {
             replica,
             group: store.group,
             staleness: Staleness::new(run_id),
             lease,
             is_electable: AtomicBool::new(true),
-            may_campaign: AtomicBool::new(true),
+            may_campaign: AtomicBool::new(options.may_campaign),
+            is_rowless: options.is_rowless,
+            is_sealing: AtomicBool::new(false),
             heartbeats: HeartbeatSwitch::default(),
             keep_from: AtomicU64::new(0),
             stopped: OnceLock::new(),
@@ -261,8 +266,17 @@ impl GroupState {
     }
 
     /// The latest time, on the leader's clock, for which a majority has acknowledged it. `None` unless this replica
-    /// leads and has committed an entry of its term.
+    /// leads and has committed an entry of its term, and while children of a split may take writes unknown to it.
     pub(crate) fn quorum_ack_time(&self) -> Option<Instant> {
+        let acked_at = self.last_quorum_ack()?;
+        // Read after the time: a `Seal` that is proposed later cannot have led to a write before it.
+        if self.is_sealing.load(Ordering::SeqCst) && self.store.shard.sealed().is_none() {
+            return None;
+        }
+        Some(acked_at)
+    }
+
+    fn last_quorum_ack(&self) -> Option<Instant> {
         self.with_metrics(|metrics| {
             let has_committed_in_term = metrics.state == ServerState::Leader
                 && metrics.cluster_committed.is_some_and(|log_id| log_id.leader_id.term == metrics.current_term);

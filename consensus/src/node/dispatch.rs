@@ -144,6 +144,9 @@ async fn dispatch_to_ap_replica(node: &Node, request: &VerifiedRequest) -> Resul
 
 async fn dispatch_to_cp_replica(node: &Node, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
     let envelope = &request.envelope;
+    if matches!(request.kind, MessageKind::Vote | MessageKind::PreVote) {
+        Box::pin(node.replicas.wait_for_child(&node.map(), envelope.group.into())).await;
+    }
     let Some(replica) = node.replicas.get(envelope.group) else {
         let why = format!("unknown replica: node {} has no replica of group {}", node.context.me(), envelope.group);
         return Err((Refusal::UnknownReplica, why));

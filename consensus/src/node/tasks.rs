@@ -21,6 +21,7 @@
 //!   balancer     1 s      on the metadata leader: collects shard sizes, runs the balancer
 //!   drops        500 ms   counts down to the purge of dropped keyspaces
 //!   indexes      1 s      builds new indexes, removes dropped ones
+//!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
@@ -31,7 +32,7 @@ use super::{
 };
 use crate::{
     metadata::{MetadataCommand, MetadataService},
-    replicas::{ReadyReport, operator::run_operators},
+    replicas::{ReadyReport, operator::run_operators, split::run_splits},
     worker::{StepResult, join_failures},
 };
 use futures::future::join_all;
@@ -103,6 +104,14 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "drops", 500, |node| async move { node.metadata.run_drop_timers(&node.context.health.causes()).await });
     let index_work = node.replicas.index_work.clone();
     start_woken(node, "indexes", 1_000, index_work, |node| async move { node.replicas.index_round().await });
+    let split_work = node.replicas.splits.work.clone();
+    start_woken(
+        node,
+        "splits",
+        1_000,
+        split_work,
+        |node| async move { run_splits(&node.replicas, &node.metadata).await },
+    );
 }
 
 fn start<F: Future<Output = StepResult> + Send + 'static>(

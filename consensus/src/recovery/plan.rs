@@ -72,7 +72,47 @@ pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -
     }
     let shards = std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied());
     let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp);
-    shards.map(|shard| assess_shard(map, shard, held.remove(&shard).unwrap_or_default())).collect()
+    let mut assessments: BTreeMap<ShardId, ShardAssessment> = BTreeMap::new();
+    // A parent has a lower id than its children, so it is assessed first.
+    for shard in shards {
+        let mut assessment = assess_shard(map, shard, held.remove(&shard).unwrap_or_default());
+        if assessment.recoverability == ShardRecoverability::NoSurvivor
+            && let Some(parent) = map.parent_of(shard).and_then(|parent| assessments.get(&parent))
+        {
+            inherit(map, &mut assessment, parent, reports);
+        }
+        assessments.insert(shard, assessment);
+    }
+    assessments.into_values().collect()
+}
+
+/// Reassesses a child of which no log survives. A survivor that has not opened it yet still has its rows, under a
+/// parent that is not sealed there.
+fn inherit(
+    map: &ClusterMap,
+    child: &mut ShardAssessment,
+    parent: &ShardAssessment,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) {
+    let mut waiting = BTreeMap::new();
+    for row in map.replicas_of(child.shard) {
+        if reports.contains_key(&row.node) && !child.survivors.contains_key(&row.node) {
+            waiting.insert(row.node, row.replica);
+        }
+    }
+    let is_pending = map.shards.get(&child.shard).is_some_and(|row| row.stage == ShardStage::Pending);
+    let has_live_parent =
+        matches!(parent.recoverability, ShardRecoverability::HasMajority | ShardRecoverability::AwaitingTakeover);
+    if let Some((node, parent_report)) = parent.chosen()
+        && let Some(replica) = waiting.get(&node).copied()
+    {
+        let written_ms = parent_report.written_ms;
+        child.survivors.insert(node, ReplicaReport { shard: child.shard, replica, written_ms, ..Default::default() });
+        child.missing.retain(|(_, node)| !waiting.contains_key(node));
+        child.recoverability = ShardRecoverability::MajorityLost(node);
+    } else if is_pending || has_live_parent && !waiting.is_empty() {
+        child.recoverability = ShardRecoverability::HasMajority;
+    }
 }
 
 fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, ReplicaReport>) -> ShardAssessment {

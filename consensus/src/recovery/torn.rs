@@ -76,7 +76,7 @@ pub(super) fn find(
     let mut key_bytes = 0;
     // The newest are the most likely to be torn.
     for (id, parts) in parts.iter().rev() {
-        let shards: Vec<ShardId> = shards_at_risk(parts, &damaged).take(SHARDS_MAX).collect();
+        let shards: Vec<ShardId> = shards_at_risk(map, parts, &damaged).take(SHARDS_MAX).collect();
         if shards.is_empty() {
             continue;
         }
@@ -103,16 +103,18 @@ pub(super) fn find(
 
 /// The damaged shards that may lose their part of a transaction.
 fn shards_at_risk(
+    map: &ClusterMap,
     parts: &BTreeMap<ShardId, &Trace>,
     damaged: &BTreeMap<ShardId, u64>,
 ) -> impl Iterator<Item = ShardId> {
     let time_ms = parts.values().map(|trace| trace.time_ms).max().unwrap_or(0);
     let primary = parts.values().find_map(|trace| trace.primary);
+    let order = move |shard: ShardId| (map.extent_of(shard).map(|(keyspace, range)| (keyspace, &range.start)), shard);
     let at_risk = damaged.iter().filter(move |(shard, whole_until_ms)| match parts.get(shard) {
         // The primary may have forgotten the decision, after an entry that is lost now.
         Some(trace) => trace.is_in_doubt,
-        // The primary has the highest id of a transaction's shards.
-        None => time_ms >= **whole_until_ms && primary.is_none_or(|primary| **shard <= primary),
+        // The primary is the last of a transaction's shards.
+        None => time_ms >= **whole_until_ms && primary.is_none_or(|primary| order(**shard) <= order(primary)),
     });
     at_risk.map(|(shard, _)| *shard)
 }
@@ -136,7 +138,8 @@ mod tests {
             (vec![(2, applied(100, None)), (3, applied(100, Some(3)))], false),
         ] {
             let by_shard = parts.iter().map(|(shard, trace)| (ShardId(*shard), trace)).collect();
-            assert_eq!(shards_at_risk(&by_shard, &damaged).count(), usize::from(is_at_risk), "{parts:?}");
+            let at_risk = shards_at_risk(&ClusterMap::default(), &by_shard, &damaged).count();
+            assert_eq!(at_risk, usize::from(is_at_risk), "{parts:?}");
         }
     }
 }

@@ -27,7 +27,7 @@ impl ReplicaRegistry {
             let is_of_mode = map.keyspaces.get(&row.keyspace).is_some_and(|keyspace| keyspace.mode == mode);
             is_of_mode && row.replicas.iter().any(|replica| replica.node == me)
         };
-        map.shards.values().filter(is_wanted).filter_map(|row| assignment_of(map, row)).collect()
+        map.shards.values().filter(is_wanted).filter_map(|row| assignment_of(map, row, me)).collect()
     }
 
     /// Opens or updates the AP replicas that the map places here.

@@ -21,12 +21,13 @@ use super::{
         tracker::HibernationTracker,
     },
     operator::progress::OperatorProgress,
+    split::{Handover, Lineage},
 };
 use crate::{
     config::ShardConfig,
     context::NodeContext,
     cp::{
-        CrossShardBatcher, Group, GroupContext, SharedRounds,
+        CrossShardBatcher, Group, GroupContext, SealSignal, SharedRounds,
         group::{OpenOptions, open_shard},
         hibernate::last_leader,
         leadership::{self, campaign_until_elected},
@@ -52,7 +53,7 @@ use std::{
 };
 use thiserror::Error;
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::{Semaphore, oneshot, watch},
     time::Instant,
 };
 
@@ -77,6 +78,8 @@ pub(crate) struct Assignment {
     pub(crate) has_operator: bool,
     /// The indexes of its keyspace.
     pub(crate) indexes: Vec<IndexSpec>,
+    /// Its place among splits.
+    pub(crate) lineage: Lineage,
 }
 
 /// Why a Raft instance could not be started.
@@ -138,6 +141,9 @@ pub(crate) struct RaftInstances {
     /// Whether they may campaign.
     pub(super) is_electable: AtomicBool,
     pub(super) hibernate_permits: Semaphore,
+    pub(super) seal_signal: Arc<SealSignal>,
+    /// Changes when a child of a split opens, and when requests can be routed to a sealed replica's children.
+    pub(super) split_progress: watch::Sender<()>,
     wake_permits: Semaphore,
     batcher: Arc<CrossShardBatcher>,
     /// Started with the first instance.
@@ -150,6 +156,8 @@ impl RaftInstances {
             active: Mutex::default(),
             is_electable: AtomicBool::new(true),
             hibernate_permits: Semaphore::new(HIBERNATIONS_MAX),
+            seal_signal: Arc::default(),
+            split_progress: watch::Sender::new(()),
             wake_permits: Semaphore::new(WAKES_MAX),
             batcher: CrossShardBatcher::new(context.env.idle_probe.clone(), &context.timing),
             shared_rounds: OnceLock::new(),
@@ -160,12 +168,13 @@ impl RaftInstances {
 /// One replica of a CP shard on this node.
 pub struct CpReplica {
     pub(crate) context: Arc<NodeContext>,
-    instances: Arc<RaftInstances>,
+    pub(super) instances: Arc<RaftInstances>,
     pub(crate) id: ReplicaId,
     pub(crate) shard: Arc<CpShard>,
     pub(crate) gate: RequestGate,
     pub(crate) hibernation: HibernationTracker,
     pub(crate) operator: OperatorProgress,
+    pub(super) handover: Handover,
     pub(super) commit_timer: Arc<CommitTimer>,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
@@ -213,6 +222,7 @@ impl CpReplica {
             gate: RequestGate::default(),
             hibernation: HibernationTracker::new(hibernated_state),
             operator: OperatorProgress::default(),
+            handover: Handover::default(),
             commit_timer: Arc::default(),
             me: me.clone(),
             fence: Arc::default(),
@@ -476,6 +486,8 @@ impl CpReplica {
             may_campaign: mode != WakeMode::Follow,
             promised_before,
             commit_timer: self.commit_timer.clone(),
+            seal_signal: self.instances.seal_signal.clone(),
+            is_rowless: self.assignment().lineage.is_rowless,
         };
         let group_context = GroupContext {
             node: context.clone(),

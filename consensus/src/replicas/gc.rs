@@ -36,8 +36,9 @@ impl ReplicaRegistry {
     pub(crate) async fn collect_dropped(&self, map: &ClusterMap) -> Result<(), StartError> {
         self.mark_leaving(map);
         let leaving = self.erase_leaving(map).await;
+        let strays = self.disown_strays(map).await;
         let orphans = self.erase_orphans(map).await;
-        leaving.and(orphans)
+        leaving.and(strays).and(orphans)
     }
 
     /// Moves the replicas that the map dropped from `held` to `leaving`.
@@ -59,6 +60,7 @@ impl ReplicaRegistry {
         let mut first_failure = Ok(());
         let mut erased = Vec::new();
         for replica in leaving {
+            self.expect_strays();
             match replica.remove(drop_reason(map, replica.shard_id())).await {
                 Ok(()) => erased.push(replica.group_id()),
                 Err(error) => first_failure = first_failure.and(Err(erase_error(replica.group_id(), &error))),
@@ -78,7 +80,7 @@ impl ReplicaRegistry {
         let is_unowned = |group: &GroupId| {
             let is_held = self.get(*group).is_some() || self.ap_replica((*group).into()).is_some();
             let is_being_removed = self.leaving.lock().contains_key(group) || self.erased.lock().contains_key(group);
-            *group != NODE_GROUP && !is_held && !is_being_removed
+            *group != NODE_GROUP && !is_held && !is_being_removed && !self.is_unrecorded_child((*group).into())
         };
         let unowned: Vec<GroupId> = self.context.env.journal.groups().into_iter().filter(is_unowned).collect();
         let orphans =
@@ -94,7 +96,8 @@ impl ReplicaRegistry {
 
     async fn erase_orphans(&self, map: &ClusterMap) -> Result<(), StartError> {
         let orphans = self.orphans(map).into_iter();
-        let (of_existing, of_dropped): (Vec<GroupId>, Vec<GroupId>) = orphans.partition(|group| is_in_map(map, *group));
+        let is_known = |group: &GroupId| is_in_map(map, *group) || map.was_split((*group).into());
+        let (of_existing, of_dropped): (Vec<GroupId>, Vec<GroupId>) = orphans.partition(is_known);
         self.erase_orphans_of_existing_shards(map, &of_existing).await?;
         let Some(first) = of_dropped.first().copied() else { return Ok(()) };
         for group in &of_dropped {
@@ -109,12 +112,12 @@ impl ReplicaRegistry {
         Ok(())
     }
 
-    /// Erases the leftovers of removed replicas whose shards still exist.
+    /// Erases the leftovers of removed replicas whose shards still exist, or have split.
     async fn erase_orphans_of_existing_shards(&self, map: &ClusterMap, orphans: &[GroupId]) -> Result<(), StartError> {
         for group in orphans {
             let shard = ShardId::from(*group);
             tracing::info!(%shard, "erasing the leftovers of a removed replica");
-            let keyspace = map.shards.get(&shard).map_or(METADATA_KEYSPACE, |row| row.keyspace);
+            let keyspace = map.extent_of(shard).map_or(METADATA_KEYSPACE, |(keyspace, _)| keyspace);
             let erased = destroy::erase_former_replica(&self.context.env, ShardSpec { shard, keyspace }).await;
             erased.map_err(|error| erase_error(*group, &error))?;
         }
@@ -146,17 +149,19 @@ impl ReplicaRegistry {
     /// # Errors
     /// Engine or journal errors. The caller retries.
     pub(crate) async fn remove_erased_if_due(&self, map: &ClusterMap) -> Result<(), StartError> {
-        let NodeContext { env, size_limits: limits, health, .. } = &*self.context;
+        let NodeContext { size_limits: limits, health, .. } = &*self.context;
         let is_due = |(group, since): (&GroupId, &Instant)| {
             since.elapsed() >= limits.erased_wait_max || is_placed_on(map, *group, self.context.me())
         };
-        let first = {
-            let erased = self.erased.lock();
-            let is_any_due = erased.iter().any(is_due) || health.causes().disk_full.is_some();
-            if is_any_due { erased.keys().next().copied() } else { None }
-        };
-        let Some(first) = first else { return Ok(()) };
+        let is_any_due = self.erased.lock().iter().any(is_due) || health.causes().disk_full.is_some();
+        if is_any_due { self.remove_erased().await } else { Ok(()) }
+    }
+
+    /// Flushes the engine if any group is erased, and removes those from the journal.
+    pub(super) async fn remove_erased(&self) -> Result<(), StartError> {
+        let env = &self.context.env;
         let erased: Vec<GroupId> = self.erased.lock().keys().copied().collect();
+        let Some(first) = erased.first().copied() else { return Ok(()) };
         let engine = env.engine.clone();
         let flushed = env.blocking.maintenance().run(move || engine.flush()).await;
         flushed.map_err(|error| erase_error(first, &error))?;
@@ -200,7 +205,13 @@ fn initial_members(map: &ClusterMap, group: GroupId) -> &[(ReplicaId, NodeId)] {
 }
 
 fn drop_reason(map: &ClusterMap, shard: ShardId) -> &'static str {
-    if is_in_map(map, shard.into()) { "its replica was moved to another node" } else { "its keyspace was dropped" }
+    if is_in_map(map, shard.into()) {
+        "its replica was moved to another node"
+    } else if map.was_split(shard) {
+        "it was split"
+    } else {
+        "its keyspace was dropped"
+    }
 }
 
 /// The error that the background task reports for a replica that could not be erased.

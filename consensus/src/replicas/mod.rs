@@ -3,10 +3,11 @@
 //! A CP replica keeps its shard open, which is cheap, and runs a Raft instance only while it is in use. Otherwise it
 //! hibernates and remembers only its last leader and applied position. The failure detector determines which node wakes
 //! a group, who campaigns and which voters hibernation skips. The submodules cover hibernation, request serving,
-//! periodic tasks, operators and garbage collection of dropped replicas.
+//! periodic tasks, operators, splits and garbage collection of dropped replicas.
 //!
 //! **Invariant.** Every shard that the newest map places here has exactly one replica, until a newer map drops it. It
-//! is then kept as leaving until its data is erased. A hibernated replica needs no task or timer.
+//! is then kept as leaving until its data is erased. Only the child of a split waits while its range is claimed here. A
+//! hibernated replica needs no task or timer.
 //!
 //! The cluster map belongs to `metadata`, and Raft to `cp`.
 
@@ -18,6 +19,7 @@ mod indexes;
 pub mod operator;
 mod reconciler;
 mod service;
+pub(crate) mod split;
 mod takeover;
 mod tasks;
 
@@ -37,6 +39,7 @@ use kvorum_storage::{
     journal::{Completion, MetaRecord},
 };
 use parking_lot::{Mutex, RwLock};
+use split::{Lineage, SplitTracker};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -78,6 +81,7 @@ pub struct ReplicaRegistry {
     report: Mutex<Option<ReadyReport>>,
     /// Starts the next round of index builds at once.
     pub(crate) index_work: Arc<Notify>,
+    pub(crate) splits: SplitTracker,
 }
 
 impl ReplicaRegistry {
@@ -95,6 +99,7 @@ impl ReplicaRegistry {
             erased_serial: AtomicU64::new(erased_serial),
             report: Mutex::new(None),
             index_work: Arc::default(),
+            splits: SplitTracker::default(),
         }
     }
 
@@ -127,6 +132,7 @@ impl ReplicaRegistry {
             is_pinned: true,
             has_operator: false,
             indexes: Vec::new(),
+            lineage: Lineage::default(),
         };
         self.open_replica(assignment).await
     }
@@ -143,6 +149,7 @@ impl ReplicaRegistry {
             return Ok(());
         }
         // Takeovers first, then removals: a new replica may need the place of an old one.
+        self.flush_for_planned_splits(map);
         let took_over = self.take_over(map).await;
         let dropped = self.collect_dropped_ap(map).await.and(self.collect_dropped(map).await);
         let dropped = dropped.and(self.remove_erased_if_due(map).await);
@@ -180,6 +187,9 @@ impl ReplicaRegistry {
         if let Err(error) = self.take_over(map).await {
             tracing::warn!(%error, "a successor replica could not take over yet");
         }
+        if let Err(error) = self.disown_strays(map).await {
+            tracing::warn!(%error, "could not look for states that a split left behind");
+        }
         let placed = self.assignments(map, Mode::Cp);
         // The background task also handles replicas whose predecessor is not erased yet, or that a newer map may have
         // erased.
@@ -196,7 +206,13 @@ impl ReplicaRegistry {
     async fn open_all(&self, assignments: Vec<Assignment>, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
         for assignment in assignments {
-            first_failure = first_failure.and(self.open_or_update(assignment, map.counters.serial).await);
+            let is_new_child =
+                assignment.lineage.parent.is_some() && self.get(assignment.config.shard.into()).is_none();
+            let opened = match is_new_child {
+                true => self.open_child(assignment, map).await,
+                false => self.open_or_update(assignment, map.counters.serial).await,
+            };
+            first_failure = first_failure.and(opened);
         }
         first_failure
     }
@@ -253,10 +269,7 @@ impl ReplicaRegistry {
 
     async fn open_replica(&self, assignment: Assignment) -> Result<(), StartError> {
         let starts_active = assignment.is_pinned || assignment.stage == ShardStage::Creating;
-        let replica = CpReplica::new(self.context.clone(), self.instances.clone(), assignment).await?;
-        // Before the first entry is applied, or the stored indexes would have to be built again.
-        replica.set_indexes().await;
-        self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
+        let replica = self.load_replica(assignment).await?;
         self.held.write().insert(replica.group_id(), replica.clone());
         self.track_creating(&replica);
         if starts_active {
@@ -264,6 +277,17 @@ impl ReplicaRegistry {
             opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why: why.to_string() })?;
         }
         Ok(())
+    }
+
+    /// Opens a replica in the hibernated state. The caller publishes it.
+    async fn load_replica(&self, assignment: Assignment) -> Result<Arc<CpReplica>, StartError> {
+        let replica = CpReplica::new(self.context.clone(), self.instances.clone(), assignment).await?;
+        // Before the first entry is applied, or the stored indexes would have to be built again.
+        replica.set_indexes().await;
+        self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
+        // The search for strays came after anything that an earlier instance applied.
+        replica.note_seal();
+        Ok(replica)
     }
 
     /// Records the owner of a group's data in the journal before any data is written. No sync is needed, since all
@@ -331,8 +355,8 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
     ApConfig { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
 }
 
-/// The map's assignment for one shard; `None` if its keyspace is missing.
-fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
+/// The map's assignment of one shard to `node`; `None` if its keyspace is missing.
+fn assignment_of(map: &ClusterMap, row: &ShardRow, node: NodeId) -> Option<Assignment> {
     let keyspace = map.keyspaces.get(&row.keyspace)?;
     let config = ShardConfig {
         shard: row.shard,
@@ -351,5 +375,6 @@ fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
         is_pinned: false,
         has_operator,
         indexes: keyspace.options.indexes.clone(),
+        lineage: Lineage::of(map, row, node),
     })
 }

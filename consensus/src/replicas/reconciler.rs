@@ -3,7 +3,7 @@
 //! **Invariant.** A map's serial is durable before anything is erased for it, so that an older map cannot create the
 //! erased replica again.
 
-use super::{Assignment, CpReplica, ReplicaRegistry};
+use super::{Assignment, CpReplica, ReplicaRegistry, split::Lineage};
 use crate::{
     config::ShardConfig,
     context::NodeContext,
@@ -74,6 +74,7 @@ impl Reconciler {
         }
         self.attach_metadata_replica(&map).await;
         self.replicas.open_initial(&map).await?;
+        self.replicas.finish_handovers(&self.metadata);
         self.is_open.store(true, Ordering::Release);
         Ok(())
     }
@@ -96,6 +97,7 @@ impl Reconciler {
         }
         self.attach_metadata_replica(map).await;
         let reconciled = self.replicas.reconcile(map).await;
+        self.replicas.finish_handovers(&self.metadata);
         let metadata_result = self.reconcile_metadata(map).await;
         reconciled.and(metadata_result)
     }
@@ -120,6 +122,7 @@ impl Reconciler {
             is_pinned: true,
             has_operator: is_operated,
             indexes: Vec::new(),
+            lineage: Lineage::default(),
         })
     }
 
@@ -160,16 +163,25 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Reconciles when a newer map arrives or the last attempt failed.
+    /// Reconciles when a newer map arrives, a replica becomes sealed, or the last attempt failed.
     pub(crate) async fn reconcile_next(&self) -> StepResult {
         let known = self.reconciled.load(Ordering::Relaxed);
         let mut map = self.metadata.watch();
-        let newer = timeout(MAP_WAIT_TIMEOUT, map.wait_for(|map| map.revision > known)).await.is_ok();
-        let result = match newer {
+        let seal_signal = &self.replicas.instances.seal_signal;
+        let newer = tokio::select! {
+            biased;
+            newer = timeout(MAP_WAIT_TIMEOUT, map.wait_for(|map| map.revision > known)) => newer.is_ok(),
+            () = seal_signal.wait() => false,
+        };
+        let has_new_seal = seal_signal.take();
+        let result = match newer || has_new_seal {
             true => self.apply_latest_map().await,
             false => self.replicas.remove_erased_in_time(&self.metadata.map()).await,
         };
         if result.is_err() {
+            if has_new_seal {
+                seal_signal.raise();
+            }
             sleep(RETRY_DELAY).await;
         }
         Ok(result?)

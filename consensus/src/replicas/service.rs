@@ -1,7 +1,7 @@
 //! The `Replicator` implementation of a CP replica, active or hibernated.
 //!
 //! **Invariant.** Hibernation affects a request's latency, never its guarantee. A read that the shard alone can serve
-//! does not wake the group.
+//! does not wake the group, nor does a request that a sealed shard refuses.
 
 use super::{
     cp_replica::CpReplica,
@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::{
-    cp::{Group, leadership},
+    cp::{Group, leadership, split},
     feed::{Subscription, TRAILING_MAX, check_majority},
     net::{
         peers::{MessageKind, Outgoing},
@@ -167,6 +167,10 @@ impl CpReplica {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Option<ActiveGroup<'_>>, ReadError> {
+        if let Some(sealed) = self.check_sealed(context.timeout).await {
+            let why = split::refusal_reason(&sealed);
+            return Err(ReadError::StaleEpoch { shard: self.shard_id(), epoch: sealed.epoch(), why });
+        }
         let required = match level {
             ReadLevel::Linearizable => RequiredRole::Leader,
             ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => RequiredRole::Member,
@@ -198,6 +202,9 @@ impl Replicator for CpReplica {
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         Box::pin(async move {
+            if let Some(sealed) = self.check_sealed(context.timeout).await {
+                return vec![Err(split::refuse_write(self.shard_id(), &sealed)); commands.len()];
+            }
             self.hibernation.touch();
             let start = Instant::now();
             let deadline = context.timeout;

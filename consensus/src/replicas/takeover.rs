@@ -29,7 +29,7 @@ impl ReplicaRegistry {
             if owner != Some(source) {
                 continue;
             }
-            let Some(assignment) = super::assignment_of(map, row) else { continue };
+            let Some(assignment) = super::assignment_of(map, row, self.context.me()) else { continue };
             first_failure = first_failure.and(self.transfer_to_successor(&assignment.config, source, successor).await);
         }
         first_failure

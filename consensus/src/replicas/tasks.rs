@@ -17,7 +17,7 @@ use super::{
     hibernate::policy::{HibernatedState, WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{Group, failover, leadership},
+    cp::{Group, failover, leadership, split::CHILD_START},
     metadata::ShardStage,
     net::liveness::{LivenessChanges, NodeLiveness},
     worker::StepResult,
@@ -108,8 +108,7 @@ impl ReplicaRegistry {
             let assignment = replica.assignment();
             let is_ours = replica.group().is_some_and(|group| group.core.is_leading());
             let is_idle = replica.hibernation.is_due(idle_after);
-            let may_hibernate =
-                !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
+            let may_hibernate = !assignment.is_pinned && !assignment.has_operator && replica.is_settled();
             is_ours && may_hibernate && is_idle && !replica.shard.needs_leader() && !replica.shard.state().has_cleanup()
         });
         for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
@@ -182,12 +181,14 @@ impl ReplicaRegistry {
 
     async fn report_ready(&self, active: &[Arc<CpReplica>]) -> StepResult {
         let ready = active.iter().filter(|replica| {
-            let is_creating = {
-                let assignment = replica.assignment();
-                assignment.stage == ShardStage::Creating && !assignment.is_pinned
+            let assignment = replica.assignment();
+            let has_started = match assignment.stage {
+                ShardStage::Creating => !assignment.is_pinned && replica.shard().state().settings.is_some(),
+                // A replica accepts an entry only on top of a flushed state, so a majority has one.
+                ShardStage::Starting => replica.shard().state().applied.position > Some(CHILD_START),
+                ShardStage::Ready | ShardStage::Pending | ShardStage::Retired => false,
             };
-            let is_led_here = replica.group().is_some_and(|group| group.core.is_leading());
-            is_creating && is_led_here && replica.shard().state().settings.is_some()
+            has_started && replica.group().is_some_and(|group| group.core.is_leading())
         });
         let ready: Vec<ShardId> = ready.map(|replica| replica.shard_id()).collect();
         let report = self.report.lock().clone();
@@ -202,6 +203,10 @@ impl ReplicaRegistry {
         for replica in self.active() {
             let assignment = replica.assignment();
             let (Some(group), Some(preferred)) = (replica.group(), assignment.preferred_leader) else { continue };
+            // A transfer would lengthen the pause of a split, and a retired shard has no load to spread.
+            if matches!(assignment.stage, ShardStage::Pending | ShardStage::Starting | ShardStage::Retired) {
+                continue;
+            }
             let is_stable = match self.context.liveness.of(preferred) {
                 NodeLiveness::Alive { since } => since.elapsed() >= UPTIME_MIN,
                 NodeLiveness::Lost | NodeLiveness::Unknown => false,
@@ -241,6 +246,10 @@ impl CpReplica {
     /// The map's settings, if they differ from the applied ones.
     fn settings_to_propose(&self) -> Option<Settings> {
         let assignment = self.assignment();
+        // The keyspace's limits are shared among the shards that serve.
+        if matches!(assignment.stage, ShardStage::Pending | ShardStage::Retired) || self.shard.sealed().is_some() {
+            return None;
+        }
         let changed = self.shard.state().settings.and_then(|it| changed_settings(&it, &assignment.config.settings));
         self.record_spec_check(&assignment, changed.is_some());
         changed

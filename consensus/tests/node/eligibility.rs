@@ -158,6 +158,7 @@ async fn every_worker_is_listed() {
             "balancer",
             "drops",
             "indexes",
+            "splits",
         ]
     );
     assert!(workers.iter().all(|worker| worker.runs > 0), "{workers:?}");

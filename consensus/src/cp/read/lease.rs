@@ -38,6 +38,7 @@ use crate::{
         codec::raft::{decode_entry, decode_proposal},
         error::RpcError,
         replication::ack_times::AckTimes,
+        split::CHILD_START,
         state::{GroupState, RaftRole, to_tokio_instant},
         storage::{ReplicaStore, state_machine::StateMachine},
         types::{Metrics, Payload, Types},
@@ -125,8 +126,10 @@ impl Lease {
     /// desired settings.
     pub(crate) fn may_have_promised(store: &ReplicaStore, desired: &Settings) -> bool {
         let state = store.journal.group(store.group);
-        let has_participated =
-            state.vote.is_some() || state.entries.is_some() || store.shard.state().settings.is_some();
+        // A new child has inherited its settings, and has followed no leader.
+        let shard = store.shard.state();
+        let has_applied = shard.settings.is_some() && shard.applied.position != Some(CHILD_START);
+        let has_participated = state.vote.is_some() || state.entries.is_some() || has_applied;
         has_participated && (desired.has_leases || store.has_had_leases.load(Ordering::SeqCst))
     }
 

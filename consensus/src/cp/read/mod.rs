@@ -25,12 +25,18 @@ use super::{
     state::{GroupState, RaftRole},
     write::path::WritePath,
 };
-use crate::{cp::error::RpcError, replicator::RequestContext};
+use crate::{
+    cp::error::RpcError,
+    replicator::{RequestContext, scan::to_read_error},
+};
 use bytes::Bytes;
 use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, Stamp, error::LeaderHint};
 use kvorum_storage::{command::Command, planted, txn::Footprint};
 use read_index::{ReadIndex, ReadIndexResult};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::time::{Instant, timeout_at};
 
 /// If the logged time is older than this and a key is due, the leader advances it before a read.
@@ -106,6 +112,13 @@ impl ReadPath {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Option<Duration>, ReadError> {
+        let staleness = self.prove_barrier(level, context).await?;
+        // The proof may have applied a seal, after which the writes are in other shards.
+        self.core.store.shard.check_unsealed().map_err(|error| to_read_error(self.core.shard_id(), error))?;
+        Ok(staleness)
+    }
+
+    async fn prove_barrier(&self, level: ReadLevel, context: &RequestContext) -> Result<Option<Duration>, ReadError> {
         let keys = || context.keys.as_deref().cloned().unwrap_or_else(|| Footprint::of_scan(PlacementRange::all()));
         let time = TimeLimit::starting_now(context.timeout);
         if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
@@ -310,8 +323,10 @@ impl ReadPath {
         let proof = if planted!("reads-unconfirmed") {
             Proof { since: Some(now), recheck: Recheck::NotNeeded }
         } else if attempt == 0 && self.core.lease.is_valid(&self.core, term) {
-            // A leader has applied everything it acknowledged. Also wait for the rest of what is committed.
-            self.wait_for_applied(self.core.committed_index()).await?;
+            // A leader has applied everything it acknowledged. Also wait for the rest of what is committed: a
+            // follower that was told of a seal may already run the children.
+            let commit_sent = self.core.commit_sent.load(Ordering::SeqCst);
+            self.wait_for_applied(self.core.committed_index().max(commit_sent)).await?;
             Proof { since: Some(now), recheck: Recheck::Lease { term } }
         } else {
             let ReadIndexResult { index, since } = self.read_index.confirm(&self.core).await?;

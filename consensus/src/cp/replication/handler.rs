@@ -100,6 +100,10 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
         proposal.trace = Bytes::copy_from_slice(&span::current());
     }
     check_sender(from, request.vote.leader_id.voted_for)?;
+    // Any other append conflicts with its empty log, which makes the leader send a snapshot.
+    if group.core.is_rowless && request.prev_log_id.is_none() && !request.entries.is_empty() {
+        return Err(RpcError::Rowless);
+    }
     admit_entries(&group.core, &request.entries, notes.has_deletes_ahead)?;
     let _open_append = withhold_votes(group, request.vote.leader_id.term);
     let commit = request.leader_commit.map(|log_id| log_id.index);

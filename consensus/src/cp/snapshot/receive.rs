@@ -301,7 +301,12 @@ impl Stager {
         let staged = self.core.store.blocking.background().run(move || receiver.finish()).await;
         let committed = self.core.with_metrics(|metrics| metrics.local_committed).flatten();
         let staged = staged.map_err(|error| self.failed(&error));
-        let staged = match staged.and_then(|staged| check(&begin, &staged, committed).map(|()| staged)) {
+        let checked = staged.and_then(|staged| {
+            self.check_rows_allowed(&staged)?;
+            check(&begin, &staged, committed)?;
+            Ok(staged)
+        });
+        let staged = match checked {
             Ok(staged) => staged,
             Err(why) => {
                 self.discard(stage, None).await;
@@ -323,6 +328,14 @@ impl Stager {
         self.discard(stage, None).await;
         self.state.lock().finished = Some((from, begin.session));
         Ok(SnapshotProgress { vote: reply.vote, next })
+    }
+
+    /// Refuses rows that would overwrite those of a split's children.
+    fn check_rows_allowed(&self, staged: &StagedSnapshot) -> Result<(), SnapshotError> {
+        if self.core.is_rowless && staged.range.is_some() {
+            return Err(SnapshotError::Invalid("the snapshot has rows, but the shard has split".to_owned()));
+        }
+        Ok(())
     }
 
     /// Drops the writer and deletes a stage.

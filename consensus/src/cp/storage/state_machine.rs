@@ -16,6 +16,7 @@ use super::{
 use crate::cp::{
     codec::raft::{decode_proposal, decode_stored_membership, encode_stored_membership},
     metrics,
+    split::SealSignal,
     types::{ApplyResult, Entry, Membership, SnapshotMeta, StoredMembership, Types, log_id, position},
 };
 use futures::{FutureExt, Stream, StreamExt};
@@ -65,6 +66,8 @@ pub struct StateMachine {
     store: Arc<ReplicaStore>,
     token: FenceToken,
     commit_timer: Arc<CommitTimer>,
+    /// Taken when it is raised.
+    seal_signal: Option<Arc<SealSignal>>,
 }
 
 /// Builds a metadata-only snapshot, from which openraft derives how far the log may be purged.
@@ -104,7 +107,24 @@ impl StateMachine {
     /// Creates the state machine of the Raft instance that holds `token`.
     #[must_use]
     pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken, commit_timer: Arc<CommitTimer>) -> Self {
-        StateMachine { store, token, commit_timer }
+        StateMachine { store, token, commit_timer, seal_signal: None }
+    }
+
+    /// Raises `signal` when the shard becomes sealed.
+    #[must_use]
+    pub(crate) fn with_seal_signal(mut self, signal: Arc<SealSignal>) -> Self {
+        if self.store.shard.sealed().is_none() {
+            self.seal_signal = Some(signal);
+        }
+        self
+    }
+
+    fn signal_if_sealed(&mut self) {
+        if self.store.shard.sealed().is_some()
+            && let Some(signal) = self.seal_signal.take()
+        {
+            signal.raise();
+        }
     }
 
     async fn apply_batch(&mut self, ready: ApplyBatch) -> io::Result<()> {
@@ -121,6 +141,7 @@ impl StateMachine {
         let outcomes = self.apply_entries(entries, first_awaited, batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         metrics::applied(outcomes.len());
+        self.signal_if_sealed();
         self.store.hash_history.record(self.store.shard.applied_hash());
         assert_eq!(outcomes.len(), responders.len(), "a shard returns one result per applied entry");
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
@@ -278,6 +299,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.commit_timer.restart_for_install();
         self.store.install(staged, &self.token).await.map_err(to_io)?;
         metrics::snapshot_installed();
+        self.signal_if_sealed();
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use super::{PlanBuilder, candidates, keyspace_spec::invalid};
 use crate::metadata::{
     model::{
         ClusterMap, Counters, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey, ShardRow, ShardStage,
-        operator::{OperatorRow, OperatorState, Origin, Task},
+        operator::{OperatorState, Task},
         recovery::{RecoveredShard, RecoveryRow},
     },
     scheduler::placement::place,
@@ -72,7 +72,7 @@ impl PlanBuilder<'_> {
         let smallest = map.nodes.keys().find(|node| !gone.contains(node));
         let step = smallest.map_or(1, |node| u32::try_from(node.0).unwrap_or(u32::MAX));
         let mut row = RecoveryRow { at_ms: now_ms, ..request.row.clone() };
-        settle_splits(&mut map, &row.shards, now_ms);
+        abandon_splits(&mut map, &row.shards);
         for recovered_shard in &mut row.shards {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
         }
@@ -123,53 +123,20 @@ fn skip_drop_epochs(map: &mut ClusterMap) {
     }
 }
 
-/// Brings the splits that the loss has interrupted in line with what the survivors hold.
-fn settle_splits(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
-    let has_source: BTreeMap<ShardId, bool> =
-        recovered_shards.iter().map(|recovered| (recovered.shard, recovered.source.is_some())).collect();
-    let survives = |shard: &ShardId| has_source.get(shard) == Some(&true);
-    let is_gone = |shard: &ShardId| has_source.get(shard) == Some(&false);
-    let parents: Vec<ShardRow> = map.shards.values().filter(|row| row.children.is_some()).cloned().collect();
-    for parent in parents {
-        let Some(children) = parent.children else { continue };
-        let is_starting = |child: &ShardId| map.shards.get(child).is_some_and(|row| row.stage == ShardStage::Starting);
-        if parent.is_serving() && children.iter().any(survives) {
-            // A child has a log only after the seal.
-            for row in map.rows_after_seal(parent.shard, now_ms).unwrap_or_default() {
-                map.apply(RowEdit::Put(row));
-            }
-        } else if parent.is_serving() && is_gone(&parent.shard) {
-            map.shards.retain(|shard, _| !children.contains(shard));
-            map.shards.insert(parent.shard, ShardRow { children: None, ..parent });
-        } else if survives(&parent.shard) && children.iter().all(|child| is_gone(child) && is_starting(child)) {
-            reopen_split(map, parent, children, now_ms);
+/// Removes the pending children of the shards that restart empty, whose seal is lost with their log.
+fn abandon_splits(map: &mut ClusterMap, recovered_shards: &[RecoveredShard]) {
+    for recovered in recovered_shards.iter().filter(|recovered| recovered.source.is_none()) {
+        let Some(children) = map.pending_children(recovered.shard).map(|rows| rows.map(|row| row.shard)) else {
+            continue;
+        };
+        map.shards.retain(|shard, _| !children.contains(shard));
+        if let Some(parent) = map.shards.get_mut(&recovered.shard) {
+            parent.children = None;
         }
     }
 }
 
-/// Makes a split pending again, because the parent's survivor has not applied the seal and still holds the rows.
-fn reopen_split(map: &mut ClusterMap, parent: ShardRow, children: [ShardId; 2], now_ms: u64) {
-    for row in map.shards.values_mut().filter(|row| children.contains(&row.shard)) {
-        row.stage = ShardStage::Pending;
-    }
-    let id = map.counters.next_operator;
-    map.counters.next_operator = OperatorId(id.0 + 1);
-    let operator = OperatorRow {
-        id,
-        shard: parent.shard,
-        task: Task::Split { children },
-        origin: Origin::Repair,
-        cause: "no survivor had applied the split".to_owned(),
-        state: OperatorState::Cancelling,
-        created_ms: now_ms,
-        ended_ms: 0,
-    };
-    map.operators.insert(id, operator);
-    map.splits.remove(&parent.shard);
-    map.shards.insert(parent.shard, ShardRow { stage: ShardStage::Ready, ..parent });
-}
-
-/// Assigns the successor replica of one shard, unless the shard is pending or was dropped in the meantime.
+/// Assigns the successor replica of one shard, unless the shard was dropped in the meantime.
 fn assign_successor(
     map: &mut ClusterMap,
     recovered_shard: &mut RecoveredShard,
@@ -178,7 +145,7 @@ fn assign_successor(
 ) -> Result<(), AdminError> {
     let shard = recovered_shard.shard;
     let Some(row) = map.shards.get(&shard).cloned() else { return Ok(()) };
-    if row.stage == ShardStage::Pending {
+    if row.stage == ShardStage::Pending && recovered_shard.source.is_none() {
         return Ok(());
     }
     if row.stage == ShardStage::Retired && recovered_shard.source.is_none() {
@@ -210,8 +177,9 @@ fn assign_successor(
     map.counters.next_replica = ReplicaId(successor.0 + 1);
     recovered_shard.successor = successor;
     let (initial_members, stage) = match recovered_shard.source {
-        Some(_) if row.stage == ShardStage::Retired => (row.initial_members.clone(), ShardStage::Retired),
-        Some(_) => (row.initial_members.clone(), ShardStage::Ready),
+        Some(_) if row.stage == ShardStage::Creating => (row.initial_members.clone(), ShardStage::Ready),
+        // A split goes on from where it was. A child's source may still have to inherit its state.
+        Some(_) => (row.initial_members.clone(), row.stage),
         None => (vec![(successor, node)], ShardStage::Creating),
     };
     let incarnation = row.incarnation.saturating_add(step);

@@ -87,6 +87,11 @@ impl HibernationTracker {
         self.is_awaiting_leader.load(Ordering::Acquire)
     }
 
+    /// Makes requests wait for a leader, as after a wake that campaigns.
+    pub(crate) fn await_leader(&self) {
+        self.is_awaiting_leader.store(true, Ordering::Release);
+    }
+
     pub(crate) fn stop_awaiting_leader(&self) {
         self.is_awaiting_leader.store(false, Ordering::Release);
     }

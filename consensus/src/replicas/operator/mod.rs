@@ -15,6 +15,7 @@
 //! nothing. A joint configuration without an operator is completed too, and a learner without one is removed.
 
 pub(crate) mod progress;
+mod split;
 pub mod steps;
 pub(crate) mod transfer_leader;
 
@@ -28,9 +29,9 @@ use crate::{
         Group, MembershipView, leadership, maintenance,
         membership::{self, ChangePrecondition, MembershipError},
     },
-    metadata::{ClusterMap, MetadataError, MetadataService, OperatorRow, report_operator_result},
+    metadata::{ClusterMap, MetadataError, MetadataService, OperatorRow, ShardStage, Task, report_operator_result},
 };
-use kvorum_api::{GroupId, NodeId, ReplicaId};
+use kvorum_api::{GroupId, NodeId, ReplicaId, WriteError};
 use kvorum_storage::StorageError;
 use std::{sync::Arc, time::Duration};
 use steps::{OperatorStep, cleanup_step, next_step};
@@ -61,6 +62,12 @@ enum StepBlocker {
     NoReplica(NodeId),
     #[error("the replica on node {0} is not ready to lead")]
     NotReady(NodeId),
+    #[error("the engine cannot be flushed: {0}")]
+    Flush(StorageError),
+    #[error("it is retired, and its children still need its replicas")]
+    Retiring,
+    #[error(transparent)]
+    Write(#[from] WriteError),
     #[error(transparent)]
     Membership(#[from] MembershipError),
     #[error(transparent)]
@@ -131,6 +138,13 @@ impl CpReplica {
         else {
             return Ok(());
         };
+        // A joint configuration is completed first.
+        if let Some(operator) = map.operator_of(shard)
+            && matches!(operator.task, Task::Split { .. })
+            && view.voters.len() == 1
+        {
+            return self.take_split_step(&group, &view, operator, metadata, map).await;
+        }
         match self.next_step(map, &view) {
             None => return Ok(()),
             Some(OperatorStep::Wait(why)) => return Err(StepBlocker::Wait(why)),
@@ -183,6 +197,9 @@ impl CpReplica {
     ) -> Result<(), StepBlocker> {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
+                if self.assignment().stage == ShardStage::Retired {
+                    self.purge_for_rowless_replica(group).await?;
+                }
                 let is_lost = |node| self.context.liveness.is_lost(node);
                 maintenance::purge_log_for_new_replica(group, is_lost).await?;
                 Ok(membership::add_learner(group, member, precondition, STEP_TIMEOUT).await?)
@@ -207,6 +224,15 @@ impl CpReplica {
             }
             (OperatorStep::AddLearner(_) | OperatorStep::Wait(_) | OperatorStep::End(_), _) => Ok(()),
         }
+    }
+
+    /// Makes sure that a replica added to a retired shard is sent a sealed snapshot, and never the log.
+    async fn purge_for_rowless_replica(&self, group: &Group) -> Result<(), StepBlocker> {
+        if !self.is_settled() {
+            return Err(StepBlocker::Retiring);
+        }
+        maintenance::purge_sealed_log(group).await;
+        Ok(())
     }
 
     /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.

@@ -59,6 +59,7 @@ pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipV
         Task::Lead(node) if node == leader_node => OperatorStep::End(OperatorResult::Done),
         Task::Lead(_) if is_cancelled => OperatorStep::End(OperatorResult::Cancelled),
         Task::Lead(node) => OperatorStep::TransferLeader(node),
+        // `split` executes it, and it changes no membership.
         Task::Split { .. } => OperatorStep::Wait("the shard is being sealed".to_owned()),
         Task::Change { add, remove } => {
             let add = add.map(|(replica, _)| replica);

@@ -1,0 +1,163 @@
+//! Executes a split operator on the parent's leader: logs `Seal`, or `CancelSplit`.
+//!
+//! ```text
+//!   Running ─▶ flush ─▶ Seal ── sealed ─────────────▶ the `splits` task of any member reports it
+//!                 ▲       ├──── locks, a full disk ─▶ back off ── for too long ─┐
+//!                 └───────┼──────────────────────────────┘                      ▼
+//!                         └──── refused ─────────────────▶ CancelSplit ◀── Cancelling
+//! ```
+//!
+//! **Invariant.** Only the parent's log decides. The operator ends without a split only after `CancelSplit` found no
+//! seal, so a leader with an old map cannot seal it afterwards, and sealing needs no metadata group.
+
+use super::StepBlocker;
+use crate::{
+    cp::{
+        Group, MembershipView,
+        split::{self, child_plan},
+    },
+    metadata::{ClusterMap, MetadataService, OperatorResult, OperatorRow, OperatorState, report_operator_result},
+    replicas::{CpReplica, split::flush_until_short},
+};
+use kvorum_api::{OperatorId, ReplicaId, backoff};
+use kvorum_storage::{
+    split::{FEATURE_VERSION_MIN, SplitPlan},
+    txn::TxnOutcome,
+};
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::Instant;
+
+/// How long one leader tries to seal before the operator fails.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pauses between attempts. Each attempt holds up the shard's transactions briefly.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
+
+/// How long the first attempt waits for all nodes to have the plan, which they need to open the children.
+const PLAN_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// A leader's attempts to seal for one operator.
+#[derive(Clone, Debug)]
+pub(super) struct SealAttempts {
+    operator: OperatorId,
+    began: Instant,
+    failures: u32,
+    /// Why the last one failed, and when the next is due.
+    blocked: Option<(String, Instant)>,
+}
+
+/// How an attempt to seal ended.
+enum Attempt {
+    Sealed,
+    Retry(String),
+    GiveUp(String),
+}
+
+impl CpReplica {
+    /// Takes the next step of a split. This replica leads.
+    pub(super) async fn take_split_step(
+        &self,
+        group: &Group,
+        view: &MembershipView,
+        operator: &OperatorRow,
+        metadata: &MetadataService,
+        map: &ClusterMap,
+    ) -> Result<(), StepBlocker> {
+        if self.shard.sealed().is_some_and(|sealed| sealed.plan.operator == operator.id) {
+            return Err(StepBlocker::Wait("it is sealed, and the map does not record that yet".to_owned()));
+        }
+        if operator.state == OperatorState::Cancelling {
+            return abandon(group, operator, metadata, OperatorResult::Cancelled).await;
+        }
+        let earlier = self.operator.seal_attempts().filter(|attempts| attempts.operator == operator.id);
+        let mut attempts = match earlier {
+            Some(SealAttempts { blocked: Some((why, due)), .. }) if Instant::now() < due => {
+                return Err(StepBlocker::Wait(why));
+            }
+            Some(attempts) => attempts,
+            None => {
+                metadata.nodes_behind(map.revision, PLAN_WAIT_MAX).await;
+                SealAttempts { operator: operator.id, began: Instant::now(), failures: 0, blocked: None }
+            }
+        };
+        let why = match self.try_seal(group, view, operator, map).await? {
+            Attempt::Sealed => return Ok(()),
+            Attempt::Retry(why) if attempts.began.elapsed() < SEAL_TIMEOUT => {
+                let delay = backoff::delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, attempts.failures);
+                attempts.failures += 1;
+                attempts.blocked = Some((why.clone(), Instant::now() + delay));
+                self.operator.set_seal_attempts(attempts);
+                return Err(StepBlocker::Wait(why));
+            }
+            Attempt::Retry(why) => format!("the shard could not be sealed for {} s: {why}", SEAL_TIMEOUT.as_secs()),
+            Attempt::GiveUp(why) => why,
+        };
+        abandon(group, operator, metadata, OperatorResult::Failed(why)).await
+    }
+
+    async fn try_seal(
+        &self,
+        group: &Group,
+        view: &MembershipView,
+        operator: &OperatorRow,
+        map: &ClusterMap,
+    ) -> Result<Attempt, StepBlocker> {
+        let Some([first, second]) = map.pending_children(self.shard_id()) else {
+            return Ok(Attempt::GiveUp("the map has no children for it".to_owned()));
+        };
+        if let Some(why) = self.seal_obstacle(view, map) {
+            return Ok(Attempt::Retry(why));
+        }
+        flush_until_short(&self.context).await.map_err(StepBlocker::Flush)?;
+        let plan = SplitPlan {
+            operator: operator.id,
+            key: second.range.start.clone(),
+            children: [first, second].map(|row| child_plan(row.shard, row.epoch, &row.initial_members)),
+        };
+        Ok(match split::seal(group, plan).await? {
+            TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => {
+                tracing::info!(shard = %self.shard_id(), children = ?sealed.children(), "sealed the shard");
+                Attempt::Sealed
+            }
+            TxnOutcome::Sealed(sealed) => Attempt::GiveUp(split::refusal_reason(&sealed)),
+            TxnOutcome::SplitRefused(refusal) => Attempt::GiveUp(refusal.to_string()),
+            TxnOutcome::Frozen => Attempt::Retry("its keyspace is being dropped".to_owned()),
+            _ => Attempt::Retry("transactions hold locks in it (kvctl txn list shows them)".to_owned()),
+        })
+    }
+
+    /// Why the shard must not be sealed now, if there is a reason.
+    fn seal_obstacle(&self, view: &MembershipView, map: &ClusterMap) -> Option<String> {
+        let members = map.replicas_of(self.shard_id());
+        let in_map: BTreeSet<ReplicaId> = members.iter().map(|row| row.replica).collect();
+        // The children exist only on the nodes in the map.
+        if !view.is_committed || view.voters != [in_map] {
+            return Some("its voters are not yet those in the map".to_owned());
+        }
+        if self.shard.state().settings.is_none_or(|settings| settings.feature_version < FEATURE_VERSION_MIN) {
+            return Some(format!("it has not applied feature version {FEATURE_VERSION_MIN} yet"));
+        }
+        // A node that cannot flush cannot start the children, and then not even a delete would reach the rows.
+        let causes = self.context.health.causes();
+        for row in members {
+            if causes.full_peers.contains(&row.node) || row.node == self.context.me() && causes.disk_full.is_some() {
+                return Some(format!("the disk of node {} is full", row.node));
+            }
+        }
+        None
+    }
+}
+
+/// Ends the operator with `result`, unless its `Seal` came first.
+async fn abandon(
+    group: &Group,
+    operator: &OperatorRow,
+    metadata: &MetadataService,
+    result: OperatorResult,
+) -> Result<(), StepBlocker> {
+    match split::cancel(group, operator.id).await? {
+        TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => Ok(()),
+        _ => Ok(report_operator_result(metadata, operator, result).await?),
+    }
+}

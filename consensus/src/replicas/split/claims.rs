@@ -1,0 +1,134 @@
+//! Claims on ranges: decides when a child of a split may open, and erases children's states that no replica will use.
+//!
+//! Rows are stored by keyspace and key, not by shard, and a snapshot install or an erase clears a whole range. A range
+//! is therefore claimed by:
+//!
+//! - an ancestor of which this node was a member before its split, until it is sealed here, even if it is empty;
+//! - a child's state that `Seal` wrote, until the child opens or the state is erased;
+//! - a dropped replica, until its erase is flushed and the journal has removed it.
+//!
+//! **Invariant.** A node never opens a replica while another local replica claims an overlapping range.
+
+use super::Lineage;
+use crate::{
+    cp::{
+        split::{CHILD_START, members_in},
+        storage::destroy,
+    },
+    env::Env,
+    error::StartError,
+    metadata::ClusterMap,
+    replicas::ReplicaRegistry,
+};
+use kvorum_api::{GroupId, ShardId};
+use kvorum_storage::{
+    StorageError,
+    cp_shard::{AppliedState, claims::claims},
+    engine::ColumnFamily,
+    journal::GroupState,
+    keys::{MetaKind, meta_key},
+};
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+/// The applied state that the engine has of a shard, flushed or not.
+pub(super) async fn stored_state(env: &Env, shard: ShardId) -> Result<Option<AppliedState>, StorageError> {
+    let engine = env.engine.clone();
+    let key = meta_key(MetaKind::Position, shard);
+    let stored = env.blocking.run(move || engine.get(ColumnFamily::Meta, &key)).await?;
+    stored.map(AppliedState::decode).transpose()
+}
+
+/// Whether a state of the shard would survive a power loss.
+pub(super) async fn is_state_flushed(env: &Env, shard: ShardId) -> Result<bool, StorageError> {
+    let engine = env.engine.clone();
+    let key = meta_key(MetaKind::Position, shard);
+    let stored = env.blocking.run(move || engine.get_persisted(ColumnFamily::Meta, &key)).await?;
+    Ok(stored.is_some())
+}
+
+impl ReplicaRegistry {
+    /// An ancestor of `shard` that the map places here, and that has rows or may still get them.
+    pub(super) fn claiming_ancestor(&self, map: &ClusterMap, shard: ShardId) -> Option<ShardId> {
+        let me = self.context.me();
+        map.ancestors_of(shard).into_iter().find(|ancestor| {
+            let Some(row) = map.shards.get(ancestor) else { return false };
+            let held = self.get(GroupId::from(*ancestor));
+            let is_sealed = held.is_some_and(|replica| replica.handover.is_seal_seen.load(Ordering::Acquire));
+            map.replica_on(*ancestor, me).is_some() && !is_sealed && !Lineage::of(map, row, me).is_rowless
+        })
+    }
+
+    /// Makes all erases durable and final. Returns false if a dropped replica is not erased yet.
+    pub(super) async fn finish_erasures(&self, map: &ClusterMap) -> Result<bool, StartError> {
+        let is_any_leaving = !self.leaving.lock().is_empty();
+        if is_any_leaving || !self.orphans(map).is_empty() {
+            return Ok(false);
+        }
+        self.remove_erased().await?;
+        Ok(true)
+    }
+
+    /// Called for an erase: the replica may have written its children's states just before.
+    pub(in crate::replicas) fn expect_strays(&self) {
+        self.splits.may_have_strays.store(true, Ordering::Release);
+    }
+
+    /// Whether this is a stored child of a split that the map has lost.
+    pub(in crate::replicas) fn is_unrecorded_child(&self, shard: ShardId) -> bool {
+        self.splits.unrecorded.lock().contains(&shard)
+    }
+
+    /// Turns the children's states that no local replica will use into orphans, which are then erased. `Seal` writes
+    /// both states on every node that applies it, even if the map has moved a child away meanwhile.
+    pub(in crate::replicas) async fn disown_strays(&self, map: &ClusterMap) -> Result<(), StartError> {
+        // First, so that the search finds the states of every seal that ends a claim in this round.
+        for replica in self.all() {
+            replica.note_seal();
+        }
+        let has_children = map.shards.values().any(|row| row.parent.is_some());
+        if !has_children && !self.splits.may_have_strays.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.splits.is_search_pending.store(true, Ordering::Release);
+        let env = &self.context.env;
+        let engine = env.engine.clone();
+        let mut unrecorded = BTreeSet::new();
+        let mut is_any_kept = false;
+        for claim in env.blocking.run(move || claims(&*engine)).await? {
+            let shard = claim.shard;
+            let group = GroupId::from(shard);
+            if self.get(group).is_some() {
+                continue;
+            }
+            let is_in_journal = env.journal.group(group) != GroupState::default();
+            if !map.is_bootstrapped() || shard >= map.counters.next_shard {
+                // The map is older than the split.
+                is_any_kept |= !is_in_journal;
+            } else if map.extent_of(shard).is_none() && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id))
+            {
+                unrecorded.insert(shard);
+                is_any_kept = true;
+            } else if !is_in_journal
+                && let Some(state) = stored_state(env, shard).await?
+                && state.position == Some(CHILD_START)
+                && !self.has_heir(map, shard, &state)
+            {
+                tracing::info!(%shard, "the state that a split left here belongs to no replica");
+                destroy::disown(env, group).await?;
+            }
+        }
+        *self.splits.unrecorded.lock() = unrecorded;
+        self.splits.may_have_strays.store(is_any_kept, Ordering::Release);
+        self.splits.is_search_pending.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    /// Whether the map places a replica here that starts from the stored state: one of the state's members, or a
+    /// successor. Any other must start empty, since the shard may have restarted without that state.
+    fn has_heir(&self, map: &ClusterMap, shard: ShardId, state: &AppliedState) -> bool {
+        let me = self.context.me();
+        let Some(replica) = map.replica_on(shard, me) else { return false };
+        let is_successor = map.successors_on(me).iter().any(|(recovered, ..)| *recovered == shard);
+        is_successor || members_in(&state.membership).contains(&(replica, me))
+    }
+}
