@@ -112,6 +112,8 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "split-drops-request-ids", what: "the children of a split do not inherit the request ids" },
     Bug { name: "sealed-parent-takes-writes", what: "a shard applies writes after it has split" },
     Bug { name: "late-parent-erases-rows", what: "removing or replacing a sealed parent erases its children's rows" },
+    Bug { name: "child-opens-before-parent-seals", what: "a child opens on a node whose parent is not sealed yet" },
+    Bug { name: "child-starts-before-flush", what: "a child runs on an inherited state that is not flushed" },
     Bug { name: "split-loses-expiry", what: "the children of a split do not rebuild the expiry index" },
     Bug { name: "index-keeps-old-term", what: "a write that changes a row's term leaves its index row as it was" },
     Bug { name: "index-misses-write-in-build", what: "a write behind the backfill's cursor is not indexed" },

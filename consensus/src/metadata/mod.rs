@@ -24,7 +24,7 @@ pub use model::layout::{
 };
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
-pub use model::split::{SplitCommand, SplitRequest, SplitRow};
+pub use model::split::{LostSplit, SplitCommand, SplitRequest, SplitRow};
 pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,

@@ -36,9 +36,9 @@ impl ReplicaRegistry {
     pub(crate) async fn collect_dropped(&self, map: &ClusterMap) -> Result<(), StartError> {
         self.mark_leaving(map);
         let leaving = self.erase_leaving(map).await;
-        let strays = self.disown_strays(map).await;
+        self.disown_strays(map).await?;
         let orphans = self.erase_orphans(map).await;
-        leaving.and(strays).and(orphans)
+        leaving.and(orphans)
     }
 
     /// Moves the replicas that the map dropped from `held` to `leaving`.

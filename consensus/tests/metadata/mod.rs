@@ -8,5 +8,6 @@ mod moves;
 mod nodes;
 mod recovery;
 mod snapshots;
+mod splits;
 mod sync;
 mod transactions;

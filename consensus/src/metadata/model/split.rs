@@ -14,7 +14,7 @@ use super::{
 };
 use crate::metadata::bound;
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId};
+use kvorum_api::{KeyspaceId, NodeId, PlacementRange, ReplicaId, ShardId};
 use kvorum_storage::{record, tagged};
 
 /// A split that has happened. It outlives the parent's row, because cursors, tokens and backups still name the parent.
@@ -48,6 +48,16 @@ pub struct SplitRequest {
     pub cause: String,
 }
 
+/// A split as its sealed parent recorded it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostSplit {
+    pub shard: ShardId,
+    /// The first placement key of the upper half.
+    pub at: Bytes,
+    /// The lower and the upper half, each with its initial members.
+    pub children: Vec<(ShardId, Vec<(ReplicaId, NodeId)>)>,
+}
+
 /// A change of the map that concerns splits. All but `Begin` are idempotent.
 ///
 /// A seal or a cancellation is reported as the result of the operator, and started children with `ShardsReady`.
@@ -61,14 +71,18 @@ pub enum SplitCommand {
     Begin(SplitRequest),
     /// Removes a retired shard that has nothing left to answer for.
     RemoveParent(ShardId),
+    /// Records a split again that an unsafe recovery of the metadata has lost.
+    Restore(LostSplit),
 }
 
+record!(LostSplit { shard, at, children });
 record!(SplitRequest { shard, at, origin, cause });
 tagged!(SplitCommand {
     1 => Allow { 0: keyspace },
     2 => Confirm { keyspace, serial },
     3 => Begin { 0: request },
     4 => RemoveParent { 0: shard },
+    5 => Restore { 0: split },
 });
 
 impl ShardRow {
@@ -104,6 +118,13 @@ impl ClusterMap {
             Some(row) => Some((row.keyspace, &row.range)),
             None => self.splits.get(&shard).map(|split| (split.keyspace, &split.range)),
         }
+    }
+
+    /// Whether the map has allocated this id and knows nothing of it: the shard was purged, or its id was skipped by an
+    /// unsafe recovery.
+    #[must_use]
+    pub fn has_forgotten(&self, shard: ShardId) -> bool {
+        shard < self.counters.next_shard && self.extent_of(shard).is_none()
     }
 
     /// The shard that this one was split from.

@@ -10,8 +10,8 @@ use super::{
     operator::{check_idle, check_live_majority, names, settled_shard},
 };
 use crate::metadata::{
-    ClusterMap, KeyspaceRow, METADATA_SHARD, OperatorResult, OperatorRow, OperatorState, Row, RowEdit, RowKey,
-    ShardRow, ShardStage, SplitCommand, SplitNotice, SplitRequest, Task,
+    ClusterMap, KeyspaceRow, LostSplit, METADATA_SHARD, OperatorResult, OperatorRow, OperatorState, ReplicaRow, Row,
+    RowEdit, RowKey, ShardRow, ShardStage, SplitCommand, SplitNotice, SplitRequest, Task,
     model::layout::{HASH_POSITIONS, hash_position, hash_positions},
     options::require_version,
     scheduler::placement::ShardPlacement,
@@ -39,6 +39,7 @@ impl PlanBuilder<'_> {
             }
             SplitCommand::Begin(request) => self.begin_split(request, now_ms, lost),
             SplitCommand::RemoveParent(shard) => self.remove_parent(*shard),
+            SplitCommand::Restore(split) => self.restore_split(split, now_ms),
         }
     }
 
@@ -126,6 +127,43 @@ impl PlanBuilder<'_> {
                 self.put(Row::Operator(OperatorRow { state: OperatorState::Cancelling, ..row.clone() }));
             }
         }
+    }
+
+    /// Does nothing if the map has the split. The children keep the members whose nodes are still in the cluster.
+    fn restore_split(&mut self, split: &LostSplit, now_ms: u64) -> Result<(), AdminError> {
+        let Some(parent) = self.map.shards.get(&split.shard).filter(|row| row.is_serving()) else { return Ok(()) };
+        let [low, high] = split.children.as_slice() else { return Err(invalid("shard", "a split has two children")) };
+        if !self.map.has_forgotten(low.0) || !self.map.has_forgotten(high.0) {
+            return Ok(());
+        }
+        check_idle(self.map, parent.shard)?;
+        let ranges = [
+            PlacementRange { start: parent.range.start.clone(), end: Some(split.at.clone()) },
+            PlacementRange { start: split.at.clone(), end: parent.range.end.clone() },
+        ];
+        let mut planned = self.map.clone();
+        planned.shards.insert(parent.shard, ShardRow { children: Some([low.0, high.0]), ..parent.clone() });
+        for ((shard, members), range) in split.children.iter().zip(ranges) {
+            let mut replicas = ReplicaRow::members(members);
+            replicas.retain(|row| self.map.nodes.contains_key(&row.node));
+            let child = ShardRow {
+                shard: *shard,
+                range,
+                epoch: parent.epoch + 1,
+                incarnation: parent.incarnation.saturating_add(1),
+                initial_members: members.clone(),
+                preferred_leader: replicas.first().map_or(parent.preferred_leader, |row| row.node),
+                replicas,
+                stage: ShardStage::Pending,
+                parent: Some(parent.shard),
+                ..parent.clone()
+            };
+            planned.shards.insert(*shard, child);
+        }
+        for row in planned.rows_after_seal(parent.shard, now_ms).unwrap_or_default() {
+            self.put(row);
+        }
+        Ok(())
     }
 
     fn remove_parent(&mut self, shard: ShardId) -> Result<(), AdminError> {

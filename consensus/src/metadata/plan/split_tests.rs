@@ -368,26 +368,19 @@ fn recover(map: &mut ClusterMap, survivors: &[ShardId]) {
 
 #[test]
 fn recovery_leaves_a_split_to_the_log_of_the_surviving_parent() {
-    let (pending, _) = planned();
-    let mut sealed = pending.clone();
-    end(&mut sealed, FIRST, OperatorResult::Done);
-    for mut map in [pending, sealed] {
-        recover(&mut map, &[FIRST]);
+    let (pending, [low, high]) = planned();
+    for (result, expected) in [
+        (OperatorResult::Cancelled, vec![ShardStage::Ready]),
+        (OperatorResult::Done, vec![ShardStage::Retired, ShardStage::Starting, ShardStage::Starting]),
+    ] {
+        let mut map = pending.clone();
+        recover(&mut map, &[FIRST, low, high]);
         assert_eq!(stages(&map), [ShardStage::Ready, ShardStage::Pending, ShardStage::Pending]);
+        assert!(map.shards.values().all(|row| row.replicas.len() == 1));
         assert_eq!(map.operator_of(FIRST).unwrap().state, OperatorState::Cancelling);
-        end(&mut map, FIRST, OperatorResult::Cancelled);
-        assert_eq!(stages(&map), [ShardStage::Ready]);
-        assert!(!map.was_split(FIRST));
+        end(&mut map, FIRST, result);
+        assert_eq!(stages(&map), expected);
     }
-}
-
-#[test]
-fn recovery_commits_a_split_whose_children_survive() {
-    let (mut map, [low, high]) = planned();
-    recover(&mut map, &[FIRST, low, high]);
-    assert_eq!(stages(&map), [ShardStage::Retired, ShardStage::Ready, ShardStage::Ready]);
-    assert!(map.shards.values().all(|row| row.replicas.len() == 1));
-    assert!(map.was_split(FIRST) && map.operator_of(FIRST).is_none());
 }
 
 #[test]

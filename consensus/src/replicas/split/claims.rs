@@ -103,9 +103,8 @@ impl ReplicaRegistry {
             let is_in_journal = env.journal.group(group) != GroupState::default();
             if !map.is_bootstrapped() || shard >= map.counters.next_shard {
                 // The map is older than the split.
-                is_any_kept |= !is_in_journal;
-            } else if map.extent_of(shard).is_none() && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id))
-            {
+                is_any_kept = true;
+            } else if map.has_forgotten(shard) && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id)) {
                 unrecorded.insert(shard);
                 is_any_kept = true;
             } else if !is_in_journal

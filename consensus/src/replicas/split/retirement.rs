@@ -7,9 +7,9 @@
 use crate::{
     cp::{
         Group, maintenance,
-        split::{self, child_plan},
+        split::{self, child_plan, members_in},
     },
-    metadata::{ClusterMap, MetadataCommand, MetadataService, OperatorResult, ShardStage, SplitCommand},
+    metadata::{ClusterMap, LostSplit, MetadataCommand, MetadataService, OperatorResult, ShardStage, SplitCommand},
     replicas::{CpReplica, ReplicaRegistry},
     worker::{StepResult, join_failures},
 };
@@ -53,10 +53,18 @@ pub(crate) async fn run_splits(replicas: &ReplicaRegistry, metadata: &MetadataSe
     join_failures(failures)
 }
 
-/// The command that records a seal in the map, unless the map has it.
+/// The command that records a seal in the map, unless the map has it or is older than its plan.
 fn seal_report(map: &ClusterMap, replica: &CpReplica, sealed: &Sealed) -> Option<MetadataCommand> {
-    let operator = map.operator_of(replica.shard_id()).filter(|operator| operator.id == sealed.plan.operator)?;
-    Some(MetadataCommand::OperatorEnded { operator: operator.id, result: OperatorResult::Done })
+    let shard = replica.shard_id();
+    if let Some(operator) = map.operator_of(shard) {
+        let done = MetadataCommand::OperatorEnded { operator: operator.id, result: OperatorResult::Done };
+        return (operator.id == sealed.plan.operator).then_some(done);
+    }
+    if !map.shards.get(&shard)?.is_serving() || !map.has_forgotten(sealed.children()[0]) {
+        return None;
+    }
+    let children = sealed.plan.children.iter().map(|child| (child.shard, members_in(&child.membership))).collect();
+    Some(MetadataCommand::Split(SplitCommand::Restore(LostSplit { shard, at: sealed.plan.key.clone(), children })))
 }
 
 /// Whether nothing needs a sealed shard any more. It gains no commit records, so any replica can tell.

@@ -1,0 +1,128 @@
+//! Tests of a node that misses a split, and still holds the parent's rows when it returns.
+
+use super::{
+    check_rows, cluster_with_rows, create_with_rows, is_sealed, letters, move_replica, newest_map, split, write_all,
+};
+use crate::support::{Setup, TestCluster, wait_until};
+use kvorum_api::ShardId;
+use kvorum_consensus::{
+    metadata::{ClusterMap, KeyspaceSpec},
+    net::peers::MessageKind,
+};
+use kvorum_storage::Journal as _;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const LATE: u64 = 3;
+
+/// Starts the late node with the newest map, or with the one that it had.
+async fn bring_back(cluster: &mut TestCluster, has_new_map: bool) {
+    if has_new_map {
+        let map = ClusterMap::clone(&newest_map(cluster));
+        cluster.saved_maps.insert(LATE, map);
+    }
+    cluster.start(LATE).await;
+}
+
+/// A cluster that keeps no log for a replica that lags.
+async fn cluster_without_spare_log() -> (TestCluster, ShardId) {
+    let cluster = TestCluster::bootstrapped_with(Setup::Metadata(3), |cluster| {
+        cluster.limits.follower_log_bytes_max = 0;
+        cluster.limits.change_age_max = Duration::from_secs(3_600);
+    })
+    .await;
+    let shard = create_with_rows(&cluster, KeyspaceSpec::default()).await;
+    (cluster, shard)
+}
+
+/// The other nodes restart meanwhile, so no leader remembers that the node lags.
+#[tokio::test(start_paused = true)]
+async fn late_node_opens_no_child_until_its_parent_is_sealed() {
+    let (mut cluster, parent) = cluster_with_rows(3).await;
+    cluster.stop(LATE).await;
+    let children = split(&cluster, parent, "m").await;
+    write_all(&cluster, &letters("new")).await;
+    cluster.wait_hibernated(parent).await;
+    for id in [1, 2] {
+        cluster.stop(id).await;
+        cluster.start(id).await;
+    }
+    cluster.network.cut(&[LATE]);
+    bring_back(&mut cluster, true).await;
+    sleep(Duration::from_secs(3)).await;
+    let late = cluster.nodes[&LATE].clone();
+    assert!(!is_sealed(&late, parent) && children.iter().all(|child| late.replica(*child).is_none()));
+    let workers = late.status().workers;
+    assert!(workers.iter().any(|it| it.name == "reconcile" && it.last_failure.is_none()), "{workers:?}");
+
+    cluster.network.heal();
+    wait_until("the seal", || is_sealed(&late, parent)).await;
+    check_rows(&cluster, &letters("new")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_catches_up_over_two_generations_by_log_or_by_snapshot() {
+    for (by_snapshot, has_new_map) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut cluster, parent) = match by_snapshot {
+            true => cluster_without_spare_log().await,
+            false => cluster_with_rows(3).await,
+        };
+        cluster.crash(LATE).await;
+        write_all(&cluster, &letters("before")).await;
+        let [low, _] = split(&cluster, parent, "m").await;
+        split(&cluster, low, "f").await;
+        write_all(&cluster, &letters("new")).await;
+        sleep(Duration::from_secs(2)).await;
+        let snapshots = cluster.network.arrived(MessageKind::SnapshotFinish);
+        bring_back(&mut cluster, has_new_map).await;
+        check_rows(&cluster, &letters("new")).await;
+        assert!(!by_snapshot || cluster.network.arrived(MessageKind::SnapshotFinish) > snapshots);
+        assert!(is_sealed(&cluster.nodes[&LATE], parent) && is_sealed(&cluster.nodes[&LATE], low));
+    }
+}
+
+/// The node applies `Seal`, which writes the state of a child that is no longer its own. Or its parent is gone too.
+#[tokio::test(start_paused = true)]
+async fn late_node_erases_what_was_moved_away_and_nothing_else() {
+    for (moves_parent, has_new_map) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut cluster, parent) = cluster_with_rows(4).await;
+        cluster.stop(LATE).await;
+        let [low, _] = split(&cluster, parent, "m").await;
+        write_all(&cluster, &letters("new")).await;
+        move_replica(&cluster, low, LATE, 4).await;
+        if moves_parent {
+            move_replica(&cluster, parent, LATE, 4).await;
+        }
+        bring_back(&mut cluster, has_new_map).await;
+        check_rows(&cluster, &letters("new")).await;
+        cluster.crash(LATE).await;
+        cluster.start(LATE).await;
+        check_rows(&cluster, &letters("new")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parent_leaves_the_map_after_the_retention_and_a_late_node_erases_it() {
+    for has_new_map in [false, true] {
+        let (mut cluster, parent) = cluster_without_spare_log().await;
+        cluster.stop(LATE).await;
+        split(&cluster, parent, "m").await;
+        write_all(&cluster, &letters("new")).await;
+        for is_expired in [false, true] {
+            for id in [1, 2] {
+                cluster.stop(id).await;
+            }
+            sleep(Duration::from_secs(2_000)).await;
+            for id in [1, 2] {
+                cluster.start(id).await;
+            }
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(newest_map(&cluster).shards.contains_key(&parent), !is_expired);
+        }
+        bring_back(&mut cluster, has_new_map).await;
+        check_rows(&cluster, &letters("new")).await;
+        for id in cluster.nodes.keys() {
+            wait_until("the parent is gone", || !cluster.journals[id].groups().contains(&parent.into())).await;
+        }
+    }
+}
