@@ -736,8 +736,10 @@ mod tests {
 
     #[test]
     fn split_command_golden_bytes() {
-        use crate::metadata::{LayoutSpec, Origin, SplitCommand, SplitMode, SplitRequest};
+        use crate::metadata::{LayoutSpec, LostSplit, Origin, SplitCommand, SplitMode, SplitRequest};
         let keyspace = KeyspaceId(2);
+        let children = vec![(ShardId(8), vec![(ReplicaId(5), NodeId(6))])];
+        let lost = LostSplit { shard: ShardId(7), at: "m".into(), children };
         let request =
             SplitRequest { shard: ShardId(7), at: Some("m".into()), origin: Origin::User, cause: "why".into() };
         for (command, words) in [
@@ -745,6 +747,7 @@ mod tests {
             (SplitCommand::Confirm { keyspace, serial: 3 }, "28 2 u32:2 u64:3"),
             (SplitCommand::Begin(request), "28 3 u64:7 1 text:m 1 text:why"),
             (SplitCommand::RemoveParent(ShardId(7)), "28 4 u64:7"),
+            (SplitCommand::Restore(lost), "28 5 u64:7 text:m u32:1 u64:8 u32:1 u64:5 u64:6"),
         ] {
             assert_command_bytes(MetadataCommand::Split(command), words);
         }
