@@ -248,8 +248,8 @@ impl Keyspace<Cp> {
         self.write(Increment::new(key, delta))
     }
 
-    /// Starts an atomic batch, whose keys must all be in one shard. For independent writes to any keys, use
-    /// [`Keyspace::write_many`].
+    /// Starts an atomic batch. Its keys must all be in one shard, unless the keyspace may split. For independent writes
+    /// to any keys, use [`Keyspace::write_many`].
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {

@@ -280,6 +280,18 @@ mod tests {
         assert_eq!(level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
     }
 
+    #[test]
+    fn newer_revision_that_lacks_a_seal_does_not_bring_the_parent_back() {
+        let parent = keyspace(&PlacementRange::of_hashes(1), None);
+        let mut children = keyspace(&PlacementRange::of_hashes(2), None);
+        for shard in &mut children.shards {
+            shard.id += 1;
+            shard.epoch += 1;
+        }
+        let split = KeyspaceMap::from_handshake(&children, 5, None);
+        assert!(KeyspaceMap::from_handshake(&parent, 7, Some(&split)).routes_like(&split));
+    }
+
     proptest! {
         #[test]
         fn every_key_maps_to_the_shard_that_contains_it(

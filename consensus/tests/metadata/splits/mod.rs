@@ -4,6 +4,7 @@ mod crashes;
 mod handover;
 mod late_nodes;
 mod recovery;
+mod transactions;
 
 use super::commands::run_command;
 use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, context, put, text_of, wait_until};

@@ -67,7 +67,7 @@ trait Socket: Read + Write + Send {}
 impl<S: Read + Write + Send> Socket for S {}
 
 /// A command is its words, with `""` for an empty one. A reply is its lines, joined by spaces.
-struct Redis(BufReader<Box<dyn Socket>>);
+pub struct Redis(BufReader<Box<dyn Socket>>);
 
 fn tcp(node: &Kvd) -> TcpStream {
     let socket = TcpStream::connect(node.redis_address()).unwrap();
@@ -88,18 +88,18 @@ impl Redis {
         Redis(BufReader::new(Box::new(socket)))
     }
 
-    fn connect(node: &Kvd, db: usize) -> Redis {
+    pub fn connect(node: &Kvd, db: usize) -> Redis {
         let mut redis = Redis::over(tcp(node));
         redis.expect(&format!("SELECT {db}"), "+OK");
         redis
     }
 
-    fn send(&mut self, bytes: impl AsRef<[u8]>) {
+    pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.get_mut().write_all(bytes.as_ref()).unwrap();
     }
 
     /// Empty once the connection is closed.
-    fn read(&mut self) -> String {
+    pub fn read(&mut self) -> String {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
         line.truncate(line.len().saturating_sub(2));
@@ -123,12 +123,12 @@ impl Redis {
         commands.iter().map(|_| self.read()).collect()
     }
 
-    fn call(&mut self, command: &str) -> String {
+    pub fn call(&mut self, command: &str) -> String {
         self.pipeline(&[command]).remove(0)
     }
 
     /// The reply to the `EXEC` of these commands.
-    fn exec(&mut self, commands: &[impl AsRef<str>]) -> String {
+    pub fn exec(&mut self, commands: &[impl AsRef<str>]) -> String {
         let queued = commands.iter().map(AsRef::as_ref);
         let all: Vec<&str> = ["MULTI"].into_iter().chain(queued).chain(["EXEC"]).collect();
         self.pipeline(&all).pop().unwrap()
@@ -136,7 +136,7 @@ impl Redis {
 
     /// Asserts how the reply starts.
     #[track_caller]
-    fn expect(&mut self, command: &str, start: &str) {
+    pub fn expect(&mut self, command: &str, start: &str) {
         let reply = self.call(command);
         assert!(reply.starts_with(start), "{command:.80} gave {reply:.300}, expected {start}");
     }
@@ -169,6 +169,6 @@ fn metric(node: &Kvd, series: &str) -> u64 {
 }
 
 /// The contents of the bulk strings in a reply, which must have no spaces.
-fn strings(reply: &str) -> Vec<&str> {
+pub fn strings(reply: &str) -> Vec<&str> {
     reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).collect()
 }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod growth;
+mod requests;
 mod watches;
 
 use crate::cluster::{
