@@ -121,3 +121,19 @@ async fn recovery_is_planned_executed_and_listed() {
     assert_eq!(done.lost, [2, 3]);
     assert_eq!(admin.recoveries().await.unwrap(), [done]);
 }
+
+/// The fake has no `Splits` service, like a released server.
+#[tokio::test]
+async fn older_server_refuses_placement_instead_of_ignoring_it() {
+    use kvorum_client::admin::{KeyspaceOptions, PlacementOptions, SplitMode, SplitOptions};
+    let fake = Fake::start(1);
+    let admin = connected(&fake).await.admin().with_timeout(Duration::from_secs(1));
+    let placement = PlacementOptions::default().split(SplitMode::Auto);
+    let create = admin.create_keyspace_placed("carts", KeyspaceSpec::default(), KeyspaceOptions::default(), placement);
+    for error in [create.await.unwrap_err(), admin.split_shard(ShardId(1), SplitOptions::default()).await.unwrap_err()]
+    {
+        assert!(error.to_string().contains("older build"), "{error}");
+    }
+    assert!(admin.keyspaces(&[]).await.unwrap().iter().all(|keyspace| keyspace.name != "carts"));
+    assert_eq!(admin.placement("default").await.unwrap(), None);
+}

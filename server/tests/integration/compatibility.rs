@@ -280,6 +280,10 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     }
     run("index|create|notes|n:i64").await.refused(&["kvctl cluster upgrade finalize"]);
     run("keyspace|alter|notes|--max-bytes|1GiB").await.refused(&["kvctl cluster upgrade finalize"]);
+    for line in ["shard|split|1|--at|m", "keyspace|create|new|--split|auto", "keyspace|alter|notes|--keep-together|/"] {
+        run(line).await.refused(&["kvctl cluster upgrade finalize"]);
+    }
+    run("keyspace|describe|new").await.code_is(3);
     let file = cluster.root().join("large.jsonl");
     fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();
     let large_txn = format!("-k|notes|txn|{}", file.display());

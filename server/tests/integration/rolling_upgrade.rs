@@ -223,6 +223,8 @@ async fn released_cluster_is_upgraded_to_tls_and_refuses_plaintext_once_finalize
         node.start();
     }
     cluster.leader().await;
+    let refused = kvctl(&cluster, &["keyspace", "create", "new", "--split", "auto"]).await;
+    assert!(refused.code != 0 && refused.err.contains("older build"), "{refused:?}");
     // A node of this build joins through released ones, and a released one through a node of this build.
     assert_eq!(cluster.join().await, 4);
     let mut old = cluster.prepare_joiner();

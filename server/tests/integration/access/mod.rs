@@ -5,6 +5,7 @@ mod every_call;
 mod quotas;
 mod revocation;
 mod snapshots;
+mod splits;
 
 use crate::cluster::{Cluster, certificates::TestCa};
 use bytes::{Buf as _, BufMut as _, Bytes};

@@ -11,6 +11,7 @@ mod indexes;
 mod openapi;
 mod security;
 mod snapshots;
+mod splits;
 
 use crate::cluster::{Kvd, WAIT_TIMEOUT};
 use serde_json::Value;

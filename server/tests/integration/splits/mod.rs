@@ -1,5 +1,7 @@
 //! Shard splits and placement rules against real nodes, and the fixture that these tests share.
 
+mod admin;
+mod admin_regions;
 mod backups;
 mod growth;
 mod requests;
