@@ -14,6 +14,7 @@ const FILES: &[&str] = &[
     "diagnostics.proto",
     "drops.proto",
     "gossip.proto",
+    "hot.proto",
     "indexes.proto",
     "keyspaces.proto",
     "monitor.proto",

@@ -5,7 +5,9 @@
 //! **Invariant.** A check whose facts could not be read says so; it never passes silently.
 
 use kvorum_api::{
-    proto::{ClusterSample, Finding, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply},
+    proto::{
+        ClusterSample, Finding, HotShard, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply,
+    },
     text::{self, listed, named, plural},
     units,
 };
@@ -94,6 +96,23 @@ pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
         found.warn("access_control", "access control is off: every client may read, change and drop everything", fix);
     }
     found.0.sort_by_key(|finding| finding.severity != ERROR);
+    found.0
+}
+
+/// The warnings about hot shards. They name no key, since support bundles hold them.
+#[must_use]
+pub fn check_load(shards: &Result<Vec<HotShard>, String>) -> Vec<Finding> {
+    let mut found = Findings::default();
+    let Some(shards) = found.known("hot_shard", shards) else { return found.0 };
+    for HotShard { keyspace, shard, node, reads_per_second, writes_per_second, state, advice, .. } in shards {
+        let load = format!("shard {keyspace}/{shard} serves {} requests/s", reads_per_second + writes_per_second);
+        if state == "hot_key" {
+            let message = format!("{load}, most of them for one key; `kvctl shard hot -k {keyspace}` shows it");
+            found.warn("hot_key", message, advice);
+        } else if state == "hot" {
+            found.warn("hot_shard", format!("{load}, which gives node {node} far more than its share"), advice);
+        }
+    }
     found.0
 }
 

@@ -1,5 +1,6 @@
 //! Settings shared by all layers: a shard's placement, timings and size limits.
 
+use crate::load::SplitConfig;
 use kvorum_api::{KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
@@ -191,6 +192,8 @@ pub struct SizeLimits {
     pub drop_retention: Duration,
     /// Balancer settings, used while this node leads the metadata group.
     pub balance: BalanceConfig,
+    /// Request sampling and automatic splits.
+    pub split: SplitConfig,
 }
 
 impl Default for SizeLimits {
@@ -212,6 +215,7 @@ impl Default for SizeLimits {
             recover_after: Duration::from_secs(60),
             drop_retention: Duration::from_secs(24 * 3_600),
             balance: BalanceConfig::default(),
+            split: SplitConfig::default(),
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::{
     durability::poison_if_fatal,
     env::Env,
     health::Health,
+    load::LoadSampler,
     net::{liveness::Liveness, peers::Peers},
     rate_limit::RateLimiter,
 };
@@ -45,6 +46,7 @@ pub struct NodeContext {
     pub(crate) peers: Arc<Peers>,
     pub(crate) rate_limiter: RateLimiter,
     pub(crate) liveness: Arc<Liveness>,
+    pub(crate) load: LoadSampler,
     /// Held by the one AP replica that is running a full repair.
     pub(crate) full_repair_permits: Semaphore,
     pub(crate) issued: DotAllocators,
@@ -64,6 +66,7 @@ impl NodeContext {
         size_limits: SizeLimits,
     ) -> Arc<Self> {
         Arc::new(NodeContext {
+            load: LoadSampler::new(env.seed, size_limits.split.window),
             env,
             actor: Actor { node: peers.me.node, start: peers.me.start },
             addresses: ArcSwap::from_pointee(addresses),

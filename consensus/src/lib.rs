@@ -9,6 +9,7 @@
 //! - `txn`: transactions across CP shards, leases and snapshots.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `ordered_watch`: that feed in version order, for watches of whole transactions.
+//! - `load`: request sampling, for hot keys and automatic splits.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
@@ -33,6 +34,7 @@ mod error;
 pub mod feed;
 pub mod hard_state;
 pub mod health;
+pub mod load;
 pub mod metadata;
 pub mod net;
 pub mod node;

@@ -13,6 +13,7 @@ mod bounds;
 mod drops;
 pub mod events;
 pub mod gossip;
+pub mod hot;
 mod indexes;
 pub(crate) mod keyspace_options;
 pub mod monitor;

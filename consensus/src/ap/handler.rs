@@ -77,6 +77,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::Transaction
         | MessageKind::TermCheck
         | MessageKind::Server
+        | MessageKind::Load
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

@@ -18,6 +18,7 @@ use crate::{
     durability::poison_if_fatal,
     error::StartError,
     feed::{Subscription, check_majority},
+    load::RequestKind,
     metadata::{ClusterMap, MetadataService},
     net::message::Incoming,
     replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
@@ -253,6 +254,7 @@ impl Replicator for ApReplica {
         commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
+        self.core.node.load.count_writes(self.shard_id(), &commands, || true);
         let span = self.span("write", &context);
         Box::pin(self.writes.coordinate(commands, context).instrument(span))
     }
@@ -263,11 +265,14 @@ impl Replicator for ApReplica {
         level: ReadLevel,
         context: RequestContext,
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
+        let keys = std::slice::from_ref(&key);
+        self.core.node.load.count_reads(self.shard_id(), keys, RequestKind::ReplicaRead, || false);
         let span = self.span(level.as_str(), &context);
         Box::pin(self.reads.read(key, level, context).instrument(span))
     }
 
     fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
+        self.core.node.load.count_reads(self.shard_id(), &keys, RequestKind::ReplicaRead, || false);
         let span = self.span(level.as_str(), &context);
         Box::pin(multi_get::read_many(&self.reads, keys, level, context).instrument(span))
     }

@@ -68,6 +68,8 @@ pub enum MessageKind {
     UncleanRestart = 28,
     /// AP: compares the digests of several keys.
     DigestRead = 29,
+    /// Node to node: asks for request samples or a split point. From feature version 5 on.
+    Load = 30,
 }
 
 impl MessageKind {
@@ -104,6 +106,7 @@ impl MessageKind {
             27 => MessageKind::ScanDigest,
             28 => MessageKind::UncleanRestart,
             29 => MessageKind::DigestRead,
+            30 => MessageKind::Load,
             _ => return None,
         })
     }

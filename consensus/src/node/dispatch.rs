@@ -59,6 +59,7 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         MessageKind::TermCheck => check_terms(node, request.envelope.payload.clone()).map_err(refused),
         MessageKind::Transaction => node.transactions.handle(request.envelope.payload.clone()).await.map_err(refused),
         MessageKind::Server => node.server_calls.handle(request.envelope.payload.clone()).map_err(refused),
+        MessageKind::Load => Box::pin(node.load.handle(request.envelope.payload.clone())).await.map_err(refused),
         MessageKind::Recover => Participant::new(&node.reconciler).handle(&request).await.map_err(refused),
     };
     match result {

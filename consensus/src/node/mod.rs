@@ -24,6 +24,7 @@ mod eligibility;
 mod handshakes;
 #[cfg(test)]
 mod hibernate_tests;
+mod load;
 mod server_calls;
 mod tasks;
 
@@ -72,6 +73,7 @@ pub use crate::{
     error::StartError,
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
 };
+pub use load::{LoadError, LoadService};
 pub use server_calls::{ServerCalls, Topic};
 
 /// Timeout of each final write at shutdown.
@@ -115,6 +117,7 @@ pub struct Node {
     reconciler: Reconciler,
     transactions: Transactions,
     server_calls: ServerCalls,
+    load: LoadService,
     handshakes: HandshakeTracker,
     workers: Workers,
 }
@@ -189,6 +192,7 @@ impl Node {
             reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
             transactions: Transactions::new(&context, &replicas, &metadata),
             server_calls: ServerCalls::new(&context, &metadata),
+            load: LoadService::new(&context, &replicas, &metadata),
             context,
             hard_state,
             replicas,
@@ -282,6 +286,11 @@ impl Node {
     /// Requests between this node's server and those of other nodes.
     pub fn server_calls(&self) -> &ServerCalls {
         &self.server_calls
+    }
+
+    /// The load of all shards, and their split points.
+    pub fn load(&self) -> &LoadService {
+        &self.load
     }
 
     /// The metadata service.

@@ -21,6 +21,8 @@
 //!   balancer     1 s      on the metadata leader: collects shard sizes, runs the balancer
 //!   drops        500 ms   counts down to the purge of dropped keyspaces
 //!   indexes      1 s      builds new indexes, removes dropped ones
+//!   load         1 s      frees old request samples; on the metadata leader: splits shards, places leaders by load
+//!   sizes        1 s      counts the rows of growing shards in keyspaces that split automatically
 //!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
 //! ```
 //!
@@ -100,10 +102,14 @@ pub(super) fn start_all(node: &Arc<Node>) {
         run_operators(&node.replicas, &node.metadata);
         Ok(())
     });
-    start(node, "balancer", 1_000, |node| async move { node.metadata.balance(node.context.size_limits.balance).await });
+    start(node, "balancer", 1_000, |node| async move {
+        node.metadata.balance(node.context.size_limits.balance, node.load.placed_shards()).await
+    });
     start(node, "drops", 500, |node| async move { node.metadata.run_drop_timers(&node.context.health.causes()).await });
     let index_work = node.replicas.index_work.clone();
     start_woken(node, "indexes", 1_000, index_work, |node| async move { node.replicas.index_round().await });
+    start(node, "load", 1_000, |node| async move { node.load.run_policy().await });
+    start(node, "sizes", 1_000, |node| async move { node.load.check_sizes().await });
     let split_work = node.replicas.splits.work.clone();
     start_woken(
         node,

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     cp::{Group, leadership, split},
     feed::{Subscription, TRAILING_MAX, check_majority},
+    load::RequestKind,
     net::{
         peers::{MessageKind, Outgoing},
         transport::Lane,
@@ -161,6 +162,16 @@ impl CpReplica {
         }
     }
 
+    fn is_leading(&self) -> bool {
+        self.group().is_some_and(|group| group.core.is_leading())
+    }
+
+    #[inline]
+    fn count_reads(&self, keys: &[Bytes], level: ReadLevel) {
+        let kind = if level == ReadLevel::Linearizable { RequestKind::LeaderRead } else { RequestKind::ReplicaRead };
+        self.context.load.count_reads(self.shard_id(), keys, kind, || self.is_leading());
+    }
+
     /// The group that serves a read, or `None` if the hibernated shard can serve it.
     async fn group_for_read(
         &self,
@@ -201,6 +212,7 @@ impl Replicator for CpReplica {
         commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
+        self.context.load.count_writes(self.shard_id(), &commands, || self.is_leading());
         Box::pin(async move {
             if let Some(sealed) = self.check_sealed(context.timeout).await {
                 return vec![Err(split::refuse_write(self.shard_id(), &sealed)); commands.len()];
@@ -224,6 +236,7 @@ impl Replicator for CpReplica {
         level: ReadLevel,
         context: RequestContext,
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
+        self.count_reads(std::slice::from_ref(&key), level);
         Box::pin(async move {
             let start = Instant::now();
             match self.group_for_read(level, &context).await? {
@@ -237,7 +250,10 @@ impl Replicator for CpReplica {
         Box::pin(async move {
             let start = Instant::now();
             match self.group_for_read(level, &context).await {
-                Ok(Some(active)) => active.group.get_many(keys, level, with_remaining_timeout(context, start)).await,
+                Ok(Some(active)) => {
+                    self.count_reads(&keys, level);
+                    active.group.get_many(keys, level, with_remaining_timeout(context, start)).await
+                }
                 Ok(None) => get_each(self, keys, level, context).await,
                 Err(error) => MultiGetResult::PerKey(vec![Err(error); keys.len()]),
             }

@@ -14,7 +14,7 @@ use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
 use kvorum_storage::{
     CpShard, Outcome,
     codec::encode_outcomes,
-    txn::{Footprint, Hold, Pending, TxnCommand, TxnId, TxnOutcome},
+    txn::{Footprint, Hold, Part, Pending, TxnCommand, TxnId, TxnOutcome},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -101,6 +101,9 @@ impl Participant {
             }
             Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
         }
+        if let Some(part) = part_of(call) {
+            replica.context.load.count_part(shard, part, is_leading);
+        }
         let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
         let active = active.map_err(|error| replica.write_error(error, timeout))?;
         match call {
@@ -168,6 +171,19 @@ impl Participant {
             parts.push((pending, timer.map_or(0, |it| it.first_seen.elapsed().as_millis() as u64)));
         }
         parts
+    }
+}
+
+/// The steps that a call evaluates.
+fn part_of(call: &Call) -> Option<&Part> {
+    match call {
+        Call::Read(part) => Some(part),
+        Call::Propose(command, _) => match &**command {
+            TxnCommand::Prepare { part, .. } => Some(part),
+            TxnCommand::Commit(commit) => Some(&commit.part),
+            _ => None,
+        },
+        _ => None,
     }
 }
 

@@ -158,6 +158,8 @@ async fn every_worker_is_listed() {
             "balancer",
             "drops",
             "indexes",
+            "load",
+            "sizes",
             "splits",
         ]
     );

@@ -266,7 +266,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Backup(Backup::List(_) | Backup::Verify(_)) => {
             &["level", "request_id", "keyspace", "endpoints", "session", "transport"]
         }
-        Command::Shard(Shard::List { .. })
+        Command::Shard(Shard::List { .. } | Shard::Hot { .. })
         | Command::History(_)
         | Command::Snapshot(SnapshotCommand::Create { .. } | SnapshotCommand::List(_))
         | Command::Backup(Backup::Create(_) | Backup::Restore(_))

@@ -252,6 +252,12 @@ pub enum Shard {
         #[arg(value_name = "SHARD", value_parser = parse::shard)]
         id: u64,
     },
+    /// Show the busiest shards and keys, of all keyspaces or of the one given with -k
+    Hot {
+        /// Show at most this many shards, and as many keys in a table
+        #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
+        limit: u32,
+    },
     /// Move a replica of a shard from one node to another
     Move(MoveReplica),
     /// Transfer a shard's leadership to another replica

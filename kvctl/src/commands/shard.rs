@@ -20,7 +20,7 @@ use kvorum_api::{
     NodeId, ShardId,
     proto::{KeyspaceDescription, ShardDescription},
 };
-use kvorum_client::admin::{Admin, operators::ListOperatorsRequest};
+use kvorum_client::admin::{Admin, hot::ListHotRequest, operators::ListOperatorsRequest};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -47,6 +47,10 @@ pub async fn run(
             list(&admin, output, &keyspaces).await
         }
         Shard::Describe { id } => describe(&admin, output, id).await,
+        Shard::Hot { limit } => {
+            let keyspace = if is_keyspace_given { find(&admin, &globals.keyspace).await?.name } else { String::new() };
+            super::hot::run(&admin, output, ListHotRequest { keyspace, limit }).await
+        }
         Shard::Move(args) => move_replica(&admin, output, args).await,
         Shard::TransferLeader(transfer) => transfer_leader(&admin, output, transfer).await,
         Shard::Split(args) => {

@@ -220,6 +220,12 @@ pub struct Balance {
     pub moves_per_node: usize,
     /// Rate limit for sending snapshots; 0 means unlimited.
     pub move_bytes_per_second: u64,
+    /// The window of request sampling.
+    pub load_window: Duration,
+    /// The load from which a shard may be hot.
+    pub split_requests_per_second: u64,
+    /// Maximum concurrent automatic splits.
+    pub splits_max: usize,
 }
 
 /// The log output format.
@@ -498,6 +504,9 @@ impl Config {
                 return invalid(field, "must be at least 2s: a restarting node must not count as lost".into());
             }
         }
+        if !(Duration::from_secs(1)..=Duration::from_secs(600)).contains(&self.balance.load_window) {
+            return invalid("balance.load_window", "must be from 1s to 10m".into());
+        }
         if self.query.replica_timeout.is_zero() {
             return invalid("query.replica_timeout", "must be above 0".into());
         }
@@ -629,6 +638,9 @@ fn balance(read: &Reader<'_>) -> Balance {
         recover_after: read.duration("balance", "recover_after"),
         moves_per_node: read.number("balance", "moves_per_node") as usize,
         move_bytes_per_second: read.size("balance", "move_bytes_per_second"),
+        load_window: read.duration("balance", "load_window"),
+        split_requests_per_second: read.number("balance", "split_requests_per_second"),
+        splits_max: read.number("balance", "splits_max") as usize,
     }
 }
 

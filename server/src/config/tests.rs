@@ -194,6 +194,8 @@ fn balance_defaults_overrides_and_validation() {
         ("balance.replace_after", "replace_after = 5"),
         ("balance.recover_after", "recover_after = \"1s\""),
         ("balance.moves_per_node", "moves_per_node = 0"),
+        ("balance.load_window", "load_window = \"0s\""),
+        ("balance.splits_max", "splits_max = 0"),
         ("balance.move_bytes_per_second", "move_bytes_per_second = \"4KiB\""),
         ("replace_after", "replaceafter = \"5s\""),
     ] {

@@ -9,8 +9,8 @@ use crate::{
     services::{
         ServerContext,
         admin::{
-            AdminCall, bounds, cluster, diagnostics, drops, gossip, history, indexes, keyspaces, monitor, recovery,
-            repair, snapshots, splits, upgrade,
+            AdminCall, bounds, cluster, diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor,
+            recovery, repair, snapshots, splits, upgrade,
         },
         auth, backup,
         snapshot::point_read,
@@ -151,6 +151,12 @@ serve! {
 serve! {
     proto::monitor_server::Monitor {
         sample(SampleRequest) -> ClusterSample = monitor::sample;
+    }
+}
+
+serve! {
+    proto::hotspots_server::Hotspots {
+        list_hot(ListHotRequest) -> ListHotReply = hot::list;
     }
 }
 

@@ -24,10 +24,10 @@ use futures::stream::BoxStream;
 use kvorum_api::proto::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
     collections_server::CollectionsServer, diagnostics_server::DiagnosticsServer, drops_server::DropsServer,
-    gossip_server::GossipServer, history_server::HistoryServer, indexes_server::IndexesServer,
-    keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer,
-    monitor_server::MonitorServer, query_server::QueryServer, recoveries_server::RecoveriesServer,
-    restores_server::RestoresServer, shard_watch_server::ShardWatchServer,
+    gossip_server::GossipServer, history_server::HistoryServer, hotspots_server::HotspotsServer,
+    indexes_server::IndexesServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
+    locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
+    recoveries_server::RecoveriesServer, restores_server::RestoresServer, shard_watch_server::ShardWatchServer,
     snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
     snapshots_server::SnapshotsServer, splits_server::SplitsServer, sql_server::SqlServer,
     transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
@@ -73,6 +73,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(RecoveriesServer::new(admin.clone()))
         .add_service(MonitorServer::new(admin.clone()))
         .add_service(DiagnosticsServer::new(admin.clone()))
+        .add_service(HotspotsServer::new(admin.clone()))
         .add_service(GossipServer::new(admin.clone()))
         .add_service(AdminServer::new(admin))
 }

@@ -222,6 +222,7 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/status", "Admin/NodeStatus", "", "This node's status"),
     admin("GET", "/v1/cluster", "Monitor/Sample", "", "The health, counters and resources of every node"),
     admin("GET", "/v1/findings", "Diagnostics/Check", "", "What is wrong or risky, as `kvctl doctor` lists it"),
+    admin("GET", "/v1/hot", "Hotspots/ListHot", "", "The busiest shards and the keys that the caller may read"),
     admin("GET", "/v1/events", "Diagnostics/ListEvents", "", "List recent cluster events"),
     admin("GET", "/v1/backups", "Diagnostics/BackupStatus", "", "Each keyspace's last backup, and unfinished restores"),
     admin("GET", "/v1/row-cache", "Keyspaces/RowCacheStats", "", "This node's row cache statistics"),

@@ -98,6 +98,7 @@ const METHODS: &[(&str, Judge)] = &[
     ("Splits/AlterPlaced", Judge::Handler),
     ("Splits/ListPlacements", Judge::Handler),
     ("Splits/SplitShard", Judge::Cluster(Permission::Admin)),
+    ("Hotspots/ListHot", Judge::Handler),
     ("Auth/WhoAmI", Judge::Handler),
     ("Auth/CanI", Judge::Handler),
     ("Auth/CreateToken", Judge::Handler),

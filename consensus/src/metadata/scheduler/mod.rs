@@ -13,6 +13,7 @@
 //! **Invariant.** The result is deterministic, and repeated application terminates: each balancing move is a strict
 //! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would refuse.
 
+pub(crate) mod auto_split;
 mod by_layout;
 mod by_size;
 pub mod dry_run;

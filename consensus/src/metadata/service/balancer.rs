@@ -20,7 +20,11 @@ use crate::{
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId};
 use kvorum_storage::{engine::ColumnFamily, keys};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,8 +53,9 @@ impl ShardSizes {
 }
 
 impl MetadataService {
-    /// Runs the balancer and submits its commands, if this node is the metadata leader.
-    pub(crate) async fn balance(&self, config: BalanceConfig) -> StepResult {
+    /// Runs the balancer and submits its commands, if this node is the metadata leader. The leaders of the `busy`
+    /// shards are placed by load, and stay.
+    pub(crate) async fn balance(&self, config: BalanceConfig, busy: BTreeSet<ShardId>) -> StepResult {
         let map = self.map();
         if !self.is_leader() || !map.is_bootstrapped() {
             self.lost_since.lock().clear();
@@ -59,7 +64,7 @@ impl MetadataService {
         }
         self.poll_shard_sizes().await;
         let unconfirmed = self.confirm_notices(&map).await;
-        let stats = self.stats();
+        let stats = ClusterStats { busy, ..self.stats() };
         let mut output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
         output.blocked.extend(unconfirmed);
         *self.blocked_moves.lock() = output.blocked;

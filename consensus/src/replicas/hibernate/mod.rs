@@ -161,6 +161,7 @@ impl CpReplica {
             | MessageKind::Transaction
             | MessageKind::TermCheck
             | MessageKind::Server
+            | MessageKind::Load
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

@@ -13,6 +13,7 @@ use clap::Args;
 use kvorum_api::{proto::Finding, text::plural};
 use kvorum_client::{
     Client,
+    admin::hot::{HotShard, ListHotRequest},
     doctor::{self as checks, ERROR, Facts, Thresholds, WARNING},
 };
 use serde_json::{Value, json};
@@ -45,9 +46,14 @@ pub struct Doctor {
 pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::Result<ExitCode> {
     let file = doctor.bundle.as_deref().map(bundle::Bundle::create).transpose()?;
     let client = client(globals, TIMEOUT)?;
-    let facts = facts(&client).await?;
+    let (facts, hot_shards) = tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)));
+    let facts = facts?;
     let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
     let mut findings = checks::check(&facts, thresholds);
+    // An older build samples no requests.
+    if let Some(shards) = &hot_shards {
+        findings.extend(checks::check_load(shards));
+    }
     for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
@@ -97,6 +103,15 @@ async fn facts(client: &Client) -> anyhow::Result<Facts> {
         has_access_control: caller.map(|caller| caller.enabled).map_err(|error| error.to_string()),
         backup_ages: times.map(ages).map_err(|error| error.to_string()),
     })
+}
+
+/// `None` if no node knows the call.
+async fn hot_shards(client: &Client) -> Option<Result<Vec<HotShard>, String>> {
+    match client.admin().hot_shards(ListHotRequest::default()).await {
+        Ok(reply) => Some(Ok(reply.shards)),
+        Err(error) if error.failure().is_some_and(|failure| failure.reason == "UNIMPLEMENTED") => None,
+        Err(error) => Some(Err(error.to_string())),
+    }
 }
 
 fn finding_json(finding: &Finding) -> Value {

@@ -15,7 +15,13 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
-use kvorum_client::{Admin, admin::monitor::ClusterSample};
+use kvorum_client::{
+    Admin, ClientError,
+    admin::{
+        hot::{HotShard, ListHotRequest},
+        monitor::ClusterSample,
+    },
+};
 use ratatui::{
     DefaultTerminal,
     crossterm::event::{self, Event, KeyCode, KeyModifiers},
@@ -56,12 +62,20 @@ pub async fn run(globals: &Globals, output: &Output, top: Top) -> anyhow::Result
         return ended;
     }
     sleep(top.interval).await;
-    let snapshot = Snapshot::new(admin.sample(false).await?, Some(&first));
+    let (sample, hot_shards) = measure(&admin).await?;
+    let snapshot = Snapshot { hot_shards, ..Snapshot::new(sample, Some(&first)) };
     match output.format {
         OutputFormat::Json => output.json(&tables::json(&snapshot))?,
         OutputFormat::Table | OutputFormat::Raw => output.line(&tables::text(&snapshot))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A sample and the busiest shards, which an older build does not know.
+async fn measure(admin: &Admin) -> Result<(ClusterSample, Vec<HotShard>), ClientError> {
+    let load = Box::pin(admin.hot_shards(ListHotRequest::default()));
+    let (sample, load) = tokio::join!(Box::pin(admin.sample(false)), load);
+    Ok((sample?, load.map(|load| load.shards).unwrap_or_default()))
 }
 
 async fn follow(
@@ -73,7 +87,7 @@ async fn follow(
 ) -> anyhow::Result<ExitCode> {
     let next = || async move {
         sleep(interval).await;
-        admin.sample(false).await
+        measure(admin).await
     };
     let mut screen = Screen::new(Snapshot::new(first, None));
     let mut sampling = Box::pin(next());

@@ -1,6 +1,9 @@
 //! Turns two samples of the cluster into rates and latencies.
 
-use kvorum_client::admin::monitor::{ClusterSample, NodeSample};
+use kvorum_client::admin::{
+    hot::HotShard,
+    monitor::{ClusterSample, NodeSample},
+};
 use std::collections::BTreeMap;
 
 /// What happened each second between two samples.
@@ -24,6 +27,8 @@ pub struct Snapshot {
     /// In the order of the sample's nodes; `None` unless both samples are of one run of the node.
     pub nodes: Vec<Option<Rates>>,
     pub total: Option<Rates>,
+    /// The busiest first.
+    pub hot_shards: Vec<HotShard>,
 }
 
 impl Snapshot {
@@ -35,7 +40,7 @@ impl Snapshot {
             writes: (total.writes - total.forwarded[1]).max(0.0),
             ..total
         });
-        Snapshot { sample, nodes, total }
+        Snapshot { sample, nodes, total, hot_shards: Vec::new() }
     }
 
     /// A quantile of the latency in milliseconds, interpolated within its bucket as Prometheus does.

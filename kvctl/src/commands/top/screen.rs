@@ -5,7 +5,10 @@ use super::{
     tables::{self, Level, Section},
 };
 use crate::output::escaped;
-use kvorum_client::{ClientError, admin::monitor::ClusterSample};
+use kvorum_client::{
+    ClientError,
+    admin::{hot::HotShard, monitor::ClusterSample},
+};
 use ratatui::{
     Frame,
     crossterm::event::KeyCode,
@@ -23,6 +26,7 @@ const PLOTS_FROM_LINES: u16 = 22;
 const PAGE_ROWS: usize = 10;
 /// The borders and the header of a table.
 const FRAME_LINES: u16 = 3;
+const TABLES: usize = 4;
 
 pub struct Screen {
     snapshot: Snapshot,
@@ -32,7 +36,7 @@ pub struct Screen {
     history: VecDeque<[u64; 2]>,
     /// The table that the arrow keys scroll, and the first row of each.
     focus: usize,
-    offsets: [usize; 3],
+    offsets: [usize; TABLES],
 }
 
 fn color(level: Level) -> Color {
@@ -50,13 +54,13 @@ fn block(title: String) -> Block<'static> {
 
 impl Screen {
     pub fn new(snapshot: Snapshot) -> Self {
-        Screen { snapshot, failure: None, history: VecDeque::new(), focus: 1, offsets: [0; 3] }
+        Screen { snapshot, failure: None, history: VecDeque::new(), focus: 1, offsets: [0; TABLES] }
     }
 
-    pub fn update(&mut self, sample: Result<ClusterSample, ClientError>) {
+    pub fn update(&mut self, sample: Result<(ClusterSample, Vec<HotShard>), ClientError>) {
         self.failure = sample.as_ref().err().map(|error| escaped(error.to_string().as_bytes()));
-        let point = sample.ok().and_then(|sample| {
-            self.snapshot = Snapshot::new(sample, Some(&self.snapshot.sample));
+        let point = sample.ok().and_then(|(sample, hot_shards)| {
+            self.snapshot = Snapshot { hot_shards, ..Snapshot::new(sample, Some(&self.snapshot.sample)) };
             let total = self.snapshot.total.as_ref()?;
             let p99_ms = self.snapshot.latency_ms(Some(total), 0.99).unwrap_or(0.0);
             Some([(total.reads + total.writes).ceil() as u64, (p99_ms * 1_000.0) as u64])
@@ -68,8 +72,8 @@ impl Screen {
     pub fn press(&mut self, key: KeyCode) {
         let offset = &mut self.offsets[self.focus];
         match key {
-            KeyCode::Tab => self.focus = (self.focus + 1) % 3,
-            KeyCode::BackTab => self.focus = (self.focus + 2) % 3,
+            KeyCode::Tab => self.focus = (self.focus + 1) % TABLES,
+            KeyCode::BackTab => self.focus = (self.focus + TABLES - 1) % TABLES,
             KeyCode::Down | KeyCode::Char('j') => *offset += 1,
             KeyCode::Up | KeyCode::Char('k') => *offset = offset.saturating_sub(1),
             KeyCode::PageDown => *offset += PAGE_ROWS,
@@ -83,14 +87,16 @@ impl Screen {
         let height = frame.area().height;
         let nodes = tables::nodes(snapshot);
         let keyspaces = tables::keyspaces(snapshot);
+        let shards = tables::hot_shards(snapshot);
         let moves = tables::moves(snapshot);
         let lines =
             |rows: usize, max: u16| Constraint::Length(rows.clamp(1, usize::from(max.max(1))) as u16 + FRAME_LINES);
-        let [head, plots, nodes_area, keyspaces_area, moves_area, foot] = Layout::vertical([
+        let [head, plots, nodes_area, keyspaces_area, shards_area, moves_area, foot] = Layout::vertical([
             Constraint::Length(1),
             Constraint::Length(if height >= PLOTS_FROM_LINES { (height / 6).clamp(4, 8) } else { 1 }),
             lines(nodes.rows.len(), height / 5),
             Constraint::Fill(1),
+            lines(shards.rows.len(), height / 10),
             lines(moves.rows.len(), height / 10),
             Constraint::Length(1),
         ])
@@ -105,7 +111,8 @@ impl Screen {
         self.draw_plots(frame, plots);
         self.draw_table(frame, nodes_area, 0, "Nodes", nodes);
         self.draw_table(frame, keyspaces_area, 1, "Keyspaces", keyspaces);
-        self.draw_table(frame, moves_area, 2, "Moves", moves);
+        self.draw_table(frame, shards_area, 2, "Busiest shards", shards);
+        self.draw_table(frame, moves_area, 3, "Moves", moves);
     }
 
     fn draw_plots(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -152,7 +159,8 @@ impl Screen {
         let width = |column: usize| {
             let cells = rows.iter().map(|(_, cells)| Span::raw(&cells[column]).width());
             let width = cells.fold(header[column].len(), usize::max);
-            let width = if header[column] == "DETAIL" { width.min(room.saturating_sub(2)) } else { width };
+            let is_text = matches!(header[column], "DETAIL" | "BUSIEST KEY");
+            let width = if is_text { width.min(room.saturating_sub(2)) } else { width };
             room = room.checked_sub(width + 2)?;
             Some(width as u16)
         };
@@ -171,7 +179,7 @@ impl Screen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::proto::{NodeDescription, NodeSample};
+    use kvorum_api::proto::{HotKey, NodeDescription, NodeSample};
     use ratatui::{Terminal, backend::TestBackend};
 
     #[test]
@@ -180,13 +188,15 @@ mod tests {
         let sample =
             ClusterSample { nodes: vec![NodeSample { description, ..Default::default() }], ..Default::default() };
         let mut screen = Screen::new(Snapshot::new(sample.clone(), None));
-        screen.update(Ok(sample));
+        let keys = vec![HotKey { key: "key\u{1b}[H".into(), ..Default::default() }];
+        screen.update(Ok((sample, vec![HotShard { keys, ..Default::default() }])));
         screen.press(KeyCode::PageDown);
         for (width, height) in [(0, 0), (1, 1), (7, 60), (200, 3), (80, 24), (200, 50)] {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
             let frame = terminal.draw(|frame| screen.draw(frame)).unwrap();
             let text: String = frame.buffer.content.iter().map(|cell| cell.symbol()).collect();
             assert!((width, height) != (200, 50) || text.contains(r"\u{1b}[2J\u{9b}\n"), "{text}");
+            assert!((width, height) != (200, 50) || text.contains(r"key\u{1b}[H"), "{text}");
         }
     }
 }

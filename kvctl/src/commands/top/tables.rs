@@ -5,7 +5,7 @@
 use super::rates::{Rates, Snapshot};
 use crate::{
     args::parse::bytes,
-    commands::operator::operator_json,
+    commands::{hot, operator::operator_json},
     output::{
         escaped,
         sample::{duration_text, node_id},
@@ -176,6 +176,25 @@ pub fn keyspaces(snapshot: &Snapshot) -> Section<9> {
     Section::new(header, keyspaces.into_iter().map(row))
 }
 
+/// The busiest first. Only a key can have a control character, and it is escaped from its bytes.
+pub fn hot_shards(snapshot: &Snapshot) -> Section<7> {
+    let mut rows = Vec::new();
+    for shard in &snapshot.hot_shards {
+        let key = shard.keys.first();
+        let cells = [
+            hot::shard_name(shard),
+            shard.state.clone(),
+            shard.node.to_string(),
+            shard.reads_per_second.to_string(),
+            shard.writes_per_second.to_string(),
+            or_dash(key.map(|key| hot::share_text(shard, key))),
+            or_dash(key.map(|key| escaped(&key.key))),
+        ];
+        rows.push((if shard.state == "normal" { Level::Good } else { Level::Degraded }, cells));
+    }
+    Section { header: ["SHARD", "STATE", "NODE", "READ/S", "WRITE/S", "KEY SHARE", "BUSIEST KEY"], rows }
+}
+
 pub fn moves(snapshot: &Snapshot) -> Section<8> {
     let row = |it: &OperatorDescription| {
         let detail = [&it.failure, &it.waits_for, &it.cause].into_iter().find(|text| !text.is_empty());
@@ -207,6 +226,9 @@ pub fn text(snapshot: &Snapshot) -> String {
     let mut moves = moves(snapshot);
     moves.rows.retain(|(level, _)| *level == Level::Degraded);
     let mut parts = vec![head, nodes(snapshot).text(), keyspaces(snapshot).text()];
+    if !snapshot.hot_shards.is_empty() {
+        parts.push(hot_shards(snapshot).text());
+    }
     if !moves.rows.is_empty() {
         parts.push(moves.text());
     }
@@ -246,6 +268,7 @@ pub fn json(snapshot: &Snapshot) -> Value {
         "rates": rates(&snapshot.total),
         "nodes": snapshot.sample.nodes.iter().zip(&snapshot.nodes).map(node).collect::<Value>(),
         "keyspaces": snapshot.sample.keyspaces.iter().map(keyspace).collect::<Value>(),
+        "hot_shards": snapshot.hot_shards.iter().map(hot::shard_json).collect::<Value>(),
         "operators": snapshot.sample.operators.iter().map(operator_json).collect::<Value>(),
     })
 }

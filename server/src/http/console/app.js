@@ -8,6 +8,7 @@ import { eventSources, eventsPage } from "./events.js";
 import { filterEvents } from "./filter.js";
 import { findingsPage } from "./findings.js";
 import { base64, bytesOf, shown } from "./format.js";
+import { hotPage, hotSources, maySeeHot } from "./hot.js";
 import { keys } from "./keys.js";
 import { HISTORY_MS, addRates, healthKey, verdict } from "./monitor.js";
 import { nodeSources, nodesPage } from "./nodes.js";
@@ -23,12 +24,14 @@ const CHECK_INTERVAL_MS = 5000;
 const SLOW_TIMEOUT_MS = 10_000;
 
 // `live` draws a page from each sample, and from the replies to the calls that `sources` names. With a name in the URL,
-// it is the page of one `noun`. `open` builds a page that belongs to a keyspace, once.
+// it is the page of one `noun`. Sources need the monitor grant, unless `mayAsk` says otherwise. `open` builds a page
+// that belongs to a keyspace, once.
 const PAGES = new Map([
   ["overview", { title: "Overview", live: cluster.overview }],
   ["findings", { title: "Findings", live: findingsPage }],
   ["nodes", { title: "Nodes", noun: "Node", live: nodesPage, sources: nodeSources }],
   ["keyspaces", { title: "Keyspaces", noun: "Keyspace", live: cluster.keyspaces, sources: cluster.keyspaceSources }],
+  ["load", { title: "Load", live: hotPage, sources: hotSources, mayAsk: maySeeHot }],
   ["moves", { title: "Moves and repairs", live: cluster.moves }],
   ["events", { title: "Events", live: eventsPage, sources: eventSources }],
   ["backups", { title: "Backups", live: backupsPage, sources: backupSources }],
@@ -55,9 +58,9 @@ const getSlowly = (path, parameters, signal) =>
   );
 
 // Keeps `view[member]` current until `signal` aborts. While this node does not answer, the last reply stays.
-async function follow(view, member, [path, parameters], signal) {
+async function follow(view, member, [path, parameters], mayAsk, signal) {
   for (; !signal.aborted; await sleep(SOURCE_INTERVAL_MS)) {
-    if (!state.sample) continue;
+    if (!mayAsk(state)) continue;
     const reply = await getSlowly(path, parameters, signal);
     if (signal.aborted) return;
     if (reply.problem?.status !== 0 || !view[member]) view[member] = reply;
@@ -65,11 +68,13 @@ async function follow(view, member, [path, parameters], signal) {
   }
 }
 
-function showLive({ live, sources }, name) {
+function showLive({ live, sources, mayAsk = (known) => known.sample }, name) {
   const area = html("div", { class: "stack live" });
   const view = { name };
   redraw = () => update(area, live(state, { ...view, width: main.clientWidth - 48 }));
-  for (const [member, source] of Object.entries(sources?.(name) ?? {})) follow(view, member, source, page.signal);
+  for (const [member, source] of Object.entries(sources?.(name) ?? {})) {
+    follow(view, member, source, mayAsk, page.signal);
+  }
   redraw();
   return area;
 }

@@ -8,7 +8,7 @@ const SUMMARY_MAX = 4;
 const TONES = { error: "bad", warning: "warn" };
 
 // Text in backticks is a command.
-const withCommands = (text) =>
+export const withCommands = (text) =>
   shown(text, 2000)
     .split("`")
     .map((part, index) => (index % 2 === 1 ? code(part) : part));

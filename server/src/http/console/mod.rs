@@ -17,7 +17,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path below `/console/`, the media type and the text.
-const FILES: [(&str, &str, &str); 17] = [
+const FILES: [(&str, &str, &str); 18] = [
     ("", "text/html; charset=utf-8", include_str!("index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("console.css")),
     ("icon.svg", "image/svg+xml", include_str!("icon.svg")),
@@ -31,6 +31,7 @@ const FILES: [(&str, &str, &str); 17] = [
     ("filter.js", SCRIPT, include_str!("filter.js")),
     ("findings.js", SCRIPT, include_str!("findings.js")),
     ("format.js", SCRIPT, include_str!("format.js")),
+    ("hot.js", SCRIPT, include_str!("hot.js")),
     ("keys.js", SCRIPT, include_str!("keys.js")),
     ("monitor.js", SCRIPT, include_str!("monitor.js")),
     ("nodes.js", SCRIPT, include_str!("nodes.js")),

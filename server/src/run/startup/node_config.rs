@@ -8,6 +8,7 @@ use crate::config::Config;
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     NodeConfig,
+    load::SplitConfig,
     metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
     node::{SizeLimits, Timing},
 };
@@ -83,6 +84,11 @@ pub fn node_config(config: &Config, startup: &StartupInfo) -> Result<NodeConfig,
                 is_enabled: config.balance.enabled,
                 replace_after: config.balance.replace_after,
                 moves_max: config.balance.moves_per_node,
+            },
+            split: SplitConfig {
+                window: config.balance.load_window,
+                requests_per_second: config.balance.split_requests_per_second,
+                splits_max: config.balance.splits_max,
             },
             ..SizeLimits::default()
         },

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** No call needs a majority, and no reply holds a key, value, secret or user name.
 
-use super::{AdminCall, monitor, upgrade};
+use super::{AdminCall, hot, monitor, upgrade};
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
@@ -16,7 +16,8 @@ const EVENTS_DEFAULT: usize = 100;
 
 pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::CheckReply, Error> {
     let frontend = call.frontend();
-    let sample = Box::pin(monitor::cluster_sample(&call.context, true)).await;
+    let sampling = Box::pin(monitor::cluster_sample(&call.context, true));
+    let (sample, load) = tokio::join!(sampling, Box::pin(hot::list(call, proto::ListHotRequest::default())));
     let table = frontend.router.table();
     let mut backup_ages = BTreeMap::new();
     for backup in backups(&table, frontend.access.now_ms()).keyspaces {
@@ -30,7 +31,9 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
         has_access_control: Ok(frontend.access.policy().1.rules.enabled),
         backup_ages: Ok(backup_ages),
     };
-    Ok(proto::CheckReply { findings: doctor::check(&input, Thresholds::DEFAULT) })
+    let mut findings = doctor::check(&input, Thresholds::DEFAULT);
+    findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));
+    Ok(proto::CheckReply { findings })
 }
 
 pub async fn inspect_node(call: &AdminCall, request: proto::InspectNodeRequest) -> Result<proto::NodeSample, Error> {

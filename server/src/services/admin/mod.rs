@@ -18,6 +18,7 @@ pub mod diagnostics;
 pub mod drops;
 pub mod gossip;
 pub mod history;
+pub mod hot;
 pub mod indexes;
 mod keyspace_spec;
 pub mod keyspaces;

@@ -39,7 +39,8 @@ const FOR_ANY_WRITER: [&str; 6] = [
 ];
 
 /// What a user may call that can read some key of the keyspace.
-const FOR_ANY_READER: [&str; 7] = [
+const FOR_ANY_READER: [&str; 8] = [
+    "Hotspots/ListHot",
     "Bounds/DescribeBound",
     "Indexes/ListIndexes",
     "Snapshots/CreateSnapshot",
@@ -72,6 +73,7 @@ const READS: &[&str] = &[
 
 /// The methods whose first field is the keyspace's name.
 const NAMES_A_KEYSPACE: &[&str] = &[
+    "Hotspots/ListHot",
     "Query/Mirrors",
     "Txn/ListTransactions",
     "Leases/GrantLease",
