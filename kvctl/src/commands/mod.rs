@@ -15,6 +15,7 @@ pub mod delete_range;
 pub(crate) mod doctor;
 pub(crate) mod export;
 pub(crate) mod history;
+pub(crate) mod hot;
 pub(crate) mod import;
 pub(crate) mod index;
 pub(crate) mod keyspace;

@@ -116,6 +116,20 @@ async function moves(page) {
   await screenshot(page, "moves");
 }
 
+async function hotKeys(page) {
+  let isShown = false;
+  const read = async () => {
+    while (!isShown) await call("GET", "default", encodeURIComponent(MARKUP));
+  };
+  const readers = Array.from({ length: 4 }, read);
+  await page.getByRole("link", { name: "Load", exact: true }).click();
+  await row(page, "Busiest keys", MARKUP).getByText("default/1").waitFor();
+  await row(page, "Busiest shards", "default/1").waitFor();
+  await screenshot(page, "load");
+  isShown = true;
+  await Promise.all(readers);
+}
+
 async function findingsAndBackups(page) {
   await page.locator("#health a").click();
   for (const { message } of JSON.parse(kvctl("doctor -o json")).findings) {
@@ -342,7 +356,7 @@ async function failures(page) {
   page.on("request", (it) => !it.url().startsWith(origin(0)) && faults.push(`a request to ${it.url()}`));
   try {
     const health = [overview, keyspacesByKeyboard, moves, findingsAndBackups, nodeAndEvents, filter];
-    for (const step of [...health, keys, query, roles, failures]) {
+    for (const step of [...health, hotKeys, keys, query, roles, failures]) {
       await step(page);
       assert.equal(await page.evaluate(() => window.injected ?? document.querySelector("main img, main script")), null);
       assert.deepEqual(faults, []);

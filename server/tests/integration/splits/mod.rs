@@ -2,8 +2,10 @@
 
 mod admin;
 mod admin_regions;
+mod auto;
 mod backups;
 mod growth;
+mod hot;
 mod requests;
 mod watches;
 
