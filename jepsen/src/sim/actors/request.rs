@@ -8,7 +8,7 @@ use crate::sim::{
     history::{Completion, Invocation, Key},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, ShardId, Stamp, WriteError};
+use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, Stamp, WriteError};
 use kvorum_consensus::{
     Replicator, RequestContext, WriteResult,
     metadata::{ClusterMap, ShardRow},
@@ -147,8 +147,8 @@ impl Client {
     }
 
     /// Picks a node and returns its replica of the key's shard. Like the real frontend, this requires that the node is
-    /// up, knows the shards of the key and the session, and accepts the client's stamp. A refused stamp came from a
-    /// node with a skewed clock, so the client drops it and repeats the handshake.
+    /// up, knows the shard and accepts the client's stamp. A refused stamp came from a node with a skewed clock, so
+    /// the client drops it and repeats the handshake.
     pub(crate) async fn pick_target(&mut self, key: &Key, needs_leader: bool) -> Option<Target> {
         sleep(self.rng.millis(0..3)).await;
         let random_node = *self.rng.pick(&self.ctx.nodes());
@@ -164,16 +164,14 @@ impl Client {
         }
         let reached = self.ctx.network.node(node_id).and_then(|(node, boot)| {
             let map = node.metadata().routing_map();
-            if self.sessions.get(&key.keyspace).is_some_and(|session| is_ahead_of(&session.token, &map)) {
-                return None;
-            }
             let placement = map.keyspaces.get(&key.keyspace)?.sharding.placement_key(&key.name);
             let row = map.shard_of(key.keyspace, &placement)?;
             let holders: Vec<NodeId> =
                 row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node).collect();
-            Some((node.replicator(row.shard), (placement, row.epoch, holders), node, boot))
+            let session = self.sessions.get(&key.keyspace).map(|session| token_for(session, &map, row));
+            Some((node.replicator(row.shard), (placement, row.epoch, holders, session), node, boot))
         });
-        let Some((replicator, (placement, epoch, holders), node, boot)) = reached else {
+        let Some((replicator, (placement, epoch, holders, session), node, boot)) = reached else {
             self.forget_leader(key);
             return None;
         };
@@ -191,7 +189,6 @@ impl Client {
             self.stamp = None;
             return None;
         }
-        let session = self.sessions.get(&key.keyspace).map(|session| session.token.clone());
         let context =
             RequestContext { timeout: ATTEMPT_TIMEOUT, stamp, session, epoch: Some(epoch), ..Default::default() };
         Some(Target { node: node_id, boot, replicator, placement, context })
@@ -236,10 +233,16 @@ impl Client {
     }
 }
 
-/// Whether a session has used a shard that does not serve yet in this map, whose parent may lack its writes.
-fn is_ahead_of(token: &SessionToken, map: &ClusterMap) -> bool {
-    let is_known = |shard: &ShardId| map.was_split(*shard) || map.shards.get(shard).is_some_and(ShardRow::is_serving);
-    !token.shards.keys().all(is_known)
+/// The token that the frontend gives a replica. If the session may have written to a child of the shard that this node
+/// does not know yet, the replica must catch up with its leader, and so learns of the seal.
+fn token_for(session: &Session, map: &ClusterMap, row: &ShardRow) -> SessionToken {
+    let mut token = session.token.clone();
+    let allows_splits = map.keyspaces.get(&row.keyspace).is_some_and(|it| it.options.layout.allows_splits());
+    let knows_all = token.shard_ids().all(|shard| shard < map.counters.next_shard);
+    if allows_splits && (!knows_all || row.children.is_some()) {
+        token.raise_floor(Stamp(u64::MAX));
+    }
+    token
 }
 
 fn operation(key: Bytes, op: &Invocation) -> Operation {
