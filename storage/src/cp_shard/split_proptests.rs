@@ -143,7 +143,8 @@ proptest! {
             match action {
                 Action::Write(operation) => {
                     let first_sent = Stamp::from_ms(time_ms);
-                    let request = RequestId { client: 1, sequence: sent.len() as u64, first_sent, lowest_unanswered: 0 };
+                    let sequence = sent.len() as u64;
+                    let request = RequestId { client: 1, sequence, first_sent, lowest_unanswered: 0 };
                     let write = WriteCommand { request: Some(request), principal: None, operations: vec![operation] };
                     prop_assert_eq!(split.write(time_ms, &write), whole.write(time_ms, &write));
                     sent.push(write);

@@ -7,7 +7,9 @@
 //! ```
 //!
 //! It deletes both the replica's current range and the snapshot's. A replica without settings has only the rows of an
-//! interrupted install, and other shards of the keyspace must stay untouched. A sealed replica or snapshot has no range.
+//! interrupted install, and other shards of the keyspace must stay untouched.
+//!
+//! A sealed replica has no range, and neither has its snapshot.
 //!
 //! **Invariant.** The install is idempotent: a retry reaches the same state whatever an interrupted attempt left. The
 //! shard serves nothing until one succeeds. The caller journals `InstallBegin` before and `InstallDone` after.
