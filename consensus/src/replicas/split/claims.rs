@@ -110,7 +110,7 @@ impl ReplicaRegistry {
             } else if !is_in_journal
                 && let Some(state) = stored_state(env, shard).await?
                 && state.position == Some(CHILD_START)
-                && !self.has_heir(map, shard, &state)
+                && !self.is_used_here(map, shard, &state)
             {
                 tracing::info!(%shard, "the state that a split left here belongs to no replica");
                 destroy::disown(env, group).await?;
@@ -124,7 +124,7 @@ impl ReplicaRegistry {
 
     /// Whether the map places a replica here that starts from the stored state: one of the state's members, or a
     /// successor. Any other must start empty, since the shard may have restarted without that state.
-    fn has_heir(&self, map: &ClusterMap, shard: ShardId, state: &AppliedState) -> bool {
+    fn is_used_here(&self, map: &ClusterMap, shard: ShardId, state: &AppliedState) -> bool {
         let me = self.context.me();
         let Some(replica) = map.replica_on(shard, me) else { return false };
         let is_successor = map.successors_on(me).iter().any(|(recovered, ..)| *recovered == shard);

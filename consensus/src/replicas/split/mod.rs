@@ -203,7 +203,7 @@ impl ReplicaRegistry {
             tracing::debug!(%shard, %ancestor, "the replica waits for the seal of an ancestor");
             return Ok(());
         }
-        if self.splits.is_search_pending.load(Ordering::Acquire) {
+        if self.splits.is_search_pending.load(Ordering::Acquire) || self.is_of_cancelled_split(&assignment) {
             return Ok(());
         }
         self.check_can_open(&assignment, map.counters.serial)?;
@@ -218,6 +218,13 @@ impl ReplicaRegistry {
         }
         let replica = self.load_replica(assignment).await?;
         self.start_child(&replica).await
+    }
+
+    /// Whether an old map shows this child, although a later split has sealed its parent.
+    fn is_of_cancelled_split(&self, assignment: &Assignment) -> bool {
+        let parent = assignment.lineage.parent.and_then(|parent| self.get(parent.into()));
+        let sealed = parent.and_then(|parent| parent.shard.sealed());
+        sealed.is_some_and(|sealed| !sealed.children().contains(&assignment.config.shard))
     }
 
     /// Whether a planted bug opens this child in spite of an ancestor's claim.
