@@ -799,6 +799,7 @@ mod tests {
             schema: Some("s".into()),
             row_cache: Some(RowCachePolicy::WriteAround),
             is_restoring: true,
+            layout: Default::default(),
         };
         for (spec, create, alter, words) in [
             (plain, 1, 2, format!("text:k {fields}")),
