@@ -16,7 +16,6 @@ use kvorum_api::{KeyFilter, KeyspaceId, PlacementRange, ReadError, ShardId, prot
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use prost::Message as _;
 use std::{sync::Arc, time::Duration};
-use tokio::time::timeout;
 
 /// The detail that names the children of a shard whose changes were all sent.
 const CHILDREN: &str = "children";
@@ -62,10 +61,7 @@ pub(super) fn find<'a>(
 
 /// The end of a subscription that has sent everything of a sealed shard.
 pub(super) async fn split(frontend: &Frontend, shard: ShardId, filter: &KeyFilter) -> Error {
-    let mut maps = frontend.node.metadata().watch_routing();
-    let shown = async { drop(maps.wait_for(|map| map.was_split(shard)).await) };
-    let _ = timeout(MAP_TIMEOUT, shown).await;
-    let table = frontend.refresh_routes();
+    let table = frontend.routes_when(MAP_TIMEOUT, |map| map.was_split(shard)).await;
     let map = &table.map;
     let error = Error::from(routing::retired(&table, shard));
     let Some(split) = map.splits.get(&shard) else { return error };
