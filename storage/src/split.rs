@@ -75,7 +75,7 @@ pub enum SplitRefusal {
 
 /// What a child has still to derive from its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rebuild {
+pub struct Rebuild {
     /// The first placement key that the expiry index may lack; `None` once it is complete.
     pub(crate) unindexed: Option<Bytes>,
     /// The engine key of the first page that is not counted; `None` once all are.

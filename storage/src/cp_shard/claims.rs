@@ -13,10 +13,8 @@ use crate::{
     error::StorageError,
     keys::{self, MetaKind},
     planted,
-    split::Sealed,
 };
 use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
-use std::sync::Arc;
 
 /// The format of the keyspace row.
 const FORMAT: u8 = 1;
@@ -47,29 +45,8 @@ pub fn claims(engine: &dyn Engine) -> Result<Vec<Claim>, StorageError> {
     Ok(claims)
 }
 
-/// The record of a shard's split, if this engine has it. May block on disk I/O.
-///
-/// # Errors
-/// An engine error or an unknown format.
-pub fn sealed(engine: &dyn Engine, shard: ShardId) -> Result<Option<Arc<Sealed>>, StorageError> {
-    match engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, shard))? {
-        Some(record) => Ok(ShardState::of_record(record)?.sealed),
-        None => Ok(None),
-    }
-}
-
-/// Deletes the state of a shard that is not open, and the rows that it claims. `keyspace` is used if the state has
-/// none; without either, the rows stay. Idempotent, and durable with the engine's next flush.
-///
-/// # Errors
-/// An engine error; retry.
-pub fn erase(engine: &dyn Engine, shard: ShardId, keyspace: Option<KeyspaceId>) -> Result<(), StorageError> {
-    let mut batch = Batch::new();
-    delete_shard(&*engine.view(), &mut batch, shard, keyspace)?;
-    engine.write(&batch)
-}
-
-/// Adds the deletes of [`erase`] to a batch.
+/// Deletes a shard's state and the rows that it claims. `keyspace` is used if the state has none; without either, the
+/// rows stay.
 pub(super) fn delete_shard(
     view: &dyn View,
     batch: &mut Batch,

@@ -123,11 +123,11 @@ pub struct ShardState {
     /// Set while the shard has a bound.
     pub usage: Option<Box<Usage>>,
     /// No `Seal` of this or an earlier operator is applied.
-    pub(crate) cancelled_split: Option<OperatorId>,
+    pub cancelled_split: Option<OperatorId>,
     /// Set once the shard has split.
     pub sealed: Option<Arc<Sealed>>,
     /// Set while a child of a split derives its expiry index and page count from its rows.
-    pub(crate) rebuild: Option<Box<Rebuild>>,
+    pub rebuild: Option<Box<Rebuild>>,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
     /// The seq the next change will get.

@@ -16,6 +16,7 @@ use crate::{
     cp_shard::{
         BOUND_STEP_ROWS_MAX, CpShard, ScanRange, ShardSpec,
         claims::{self, Claim},
+        orphans::Orphans,
     },
     engine::{ColumnFamily, mem::MemDisk},
     error::StorageError,
@@ -422,7 +423,6 @@ fn sealed_parent_never_touches_the_rows(fixture: &mut dyn Fixture) {
         range: shard.state().range().unwrap().clone(),
     };
     assert_eq!(claims::claims(&*replica.engine).unwrap(), [claim_of(&low), claim_of(&high)]);
-    assert_eq!(claims::sealed(&*replica.engine, SPEC.shard).unwrap(), replica.shard.sealed());
 
     let mut snapshot = unsealed.snapshot().unwrap();
     let mut receiver = replica.shard.receive_snapshot(2).unwrap();
@@ -436,10 +436,11 @@ fn sealed_parent_never_touches_the_rows(fixture: &mut dyn Fixture) {
     replica.shard.remove(Some(&outdated), &[1, 2]).unwrap();
     assert_eq!([contents_of(&low), contents_of(&high)], contents);
 
-    claims::erase(&*replica.engine, ShardId(HIGH), None).unwrap();
+    let erase = |shard| Orphans { shards: vec![ShardId(shard)], stages: Vec::new() }.erase(&*replica.engine, |_| false);
+    erase(HIGH).unwrap();
     assert_eq!(claims::claims(&*replica.engine).unwrap(), [claim_of(&low)]);
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 1);
-    claims::erase(&*replica.engine, ShardId(LOW), None).unwrap();
+    erase(LOW).unwrap();
     assert_eq!(everything(&replica), []);
 }
 
