@@ -3,8 +3,8 @@
 //! The engine's estimate includes overwritten and deleted rows, and is of compressed bytes. So it only decides when the
 //! live rows are counted: once it has grown by as much as the last count says is missing.
 //!
-//! **Invariant.** A shard that does not grow is not counted again. Counting reads no more than the split size, and
-//! pauses for as long as it reads.
+//! **Invariant.** An idle shard is not counted again, and one that is only overwritten is counted rarely. Counting
+//! reads no more than the split size, and pauses for as long as it reads.
 
 use super::local_split_point;
 use crate::{
@@ -31,6 +31,9 @@ const FIRST_COUNT_DIVISOR: u64 = 32;
 
 /// A shard just below the split size is counted again after growing by that size divided by this.
 const STEP_DIVISOR: u64 = 16;
+
+/// A shard whose estimate has grown but whose rows have not is left alone for this multiple of the time of its count.
+const REST_FACTOR: u32 = 50;
 
 /// An oversized shard that has not split after this many windows is counted again.
 const OVERSIZED_WINDOWS: u32 = 30;
@@ -59,6 +62,7 @@ struct ShardSize {
     /// The split size that the rest was measured against.
     limit: u64,
     count: Count,
+    rests_until: Option<Instant>,
     oversized: Option<(OversizedShard, Instant)>,
 }
 
@@ -106,11 +110,13 @@ impl SizeMonitor {
         let estimates = self.metadata.local_shard_sizes().await;
         for (shard, limit) in limits {
             let estimate = estimates.get(&shard).copied().unwrap_or(0);
-            if !self.is_due(shard, limit, estimate) {
-                continue;
-            }
+            let Some(last) = self.last_count_if_due(shard, limit, estimate) else { continue };
+            let started = Instant::now();
             let live_bytes = self.count(&map.shards[&shard], limit).await?;
-            let mut size = ShardSize { limit, count: Count { live_bytes, estimate }, oversized: None };
+            let mut size = ShardSize { limit, count: Count { live_bytes, estimate }, ..ShardSize::default() };
+            if live_bytes < last.live_bytes + limit / STEP_DIVISOR {
+                size.rests_until = Some(Instant::now() + REST_FACTOR * started.elapsed());
+            }
             if live_bytes >= limit {
                 match local_split_point(&self.context, &self.replicas, &map, shard).await {
                     Ok(Some(point)) => {
@@ -129,11 +135,12 @@ impl SizeMonitor {
         Ok(())
     }
 
-    fn is_due(&self, shard: ShardId, limit: u64, estimate: u64) -> bool {
+    fn last_count_if_due(&self, shard: ShardId, limit: u64, estimate: u64) -> Option<Count> {
         let mut shards = self.shards.lock();
         let size = shards.entry(shard).or_insert_with(|| ShardSize { limit, ..ShardSize::default() });
         size.count.estimate = size.count.estimate.min(estimate);
-        size.oversized.is_none() && estimate >= size.count.next_at(limit)
+        let is_resting = size.oversized.is_some() || size.rests_until.is_some_and(|until| Instant::now() < until);
+        if !is_resting && estimate >= size.count.next_at(limit) { Some(size.count) } else { None }
     }
 
     /// The bytes of the shard's rows and collection pages, or at least `limit`.
