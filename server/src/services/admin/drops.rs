@@ -56,7 +56,7 @@ async fn drop_keyspace(call: &AdminCall, request: proto::DropWithRequest) -> Res
     };
     // The replicas stay, so a node with an older map would go on serving them.
     frontend.node.metadata().nodes_behind(outcome.revision, PROPAGATION_WAIT.min(time_left())).await;
-    frontend.router.update(&frontend.node.map());
+    frontend.refresh_routes();
     Ok(proto::DropWithReply {
         id: outcome.keyspace.0,
         map_revision: outcome.revision,

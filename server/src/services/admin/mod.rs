@@ -97,9 +97,8 @@ impl AdminCall {
     ) -> Option<Arc<RoutingTable>> {
         let frontend = self.frontend();
         let mut maps = frontend.node.watch_map();
-        let map = Arc::clone(&*timeout_at(deadline.expires_at, maps.wait_for(|map| has_change(map))).await.ok()?.ok()?);
-        frontend.router.update(&map);
-        Some(frontend.router.table())
+        timeout_at(deadline.expires_at, maps.wait_for(|map| has_change(map))).await.ok()?.ok()?;
+        Some(frontend.refresh_routes())
     }
 
     /// Applies a keyspace change and describes the resulting keyspace.

@@ -64,13 +64,12 @@ async fn shards_split_on_request_and_stay_split_after_a_kill() {
     prefixes_stay_together(&cluster).await;
     bad_splits_change_nothing(&cluster).await;
     bad_options_create_nothing(&cluster).await;
-    misplaced_replica_is_shown(&cluster).await;
     cluster_file_takes_no_split_for_drift(&cluster).await;
 
     let before = starts(&cluster, "ranges").await;
-    for node in &mut cluster.nodes {
-        node.kill();
-    }
+    replica_is_misplaced_while_its_new_zone_is_down(&mut cluster).await;
+    cluster.node(1).kill();
+    cluster.node(3).kill();
     for node in &mut cluster.nodes {
         node.start();
     }
@@ -186,16 +185,22 @@ async fn bad_options_create_nothing(cluster: &Cluster) {
     assert_eq!(json_of(cluster, "keyspace describe ranges").await["wish"]["leases"], false);
 }
 
-/// The balancer is off, so the replica stays where it is.
-async fn misplaced_replica_is_shown(cluster: &Cluster) {
+/// Kills node 2.
+async fn replica_is_misplaced_while_its_new_zone_is_down(cluster: &mut Cluster) {
     let created = json_of(cluster, "keyspace create pinned --replicas 1 --region eu/=a").await;
     let shard = &created["shards"][1];
     assert_eq!((&shard["start"]["utf8"], &shard["nodes"]), (&json!("eu/"), &json!([1])), "{created}");
-    let altered = json_of(cluster, "keyspace alter pinned --region eu/=b").await;
+    cluster.node(2).kill();
+    let cluster = &*cluster;
+    let described = wait_until("the new region", || async {
+        run(cluster, "keyspace alter pinned --region eu/=b").await;
+        let described = run(cluster, "keyspace describe pinned").await.out;
+        described.contains("region eu/=b").then_some(described)
+    })
+    .await;
+    assert!(described.contains("outside its region (b)"), "{described}");
     let expected = json!([{ "shard": shard["id"], "node": 1, "zone": "a", "allowed_zones": ["b"] }]);
-    assert_eq!(altered["placement"]["misplaced"], expected);
-    let described = run(cluster, "keyspace describe pinned").await.ok().out;
-    assert!(described.contains("region eu/=b") && described.contains("outside its region (b)"), "{described}");
+    assert_eq!(json_of(cluster, "keyspace describe pinned").await["placement"]["misplaced"], expected);
 }
 
 async fn cluster_file_takes_no_split_for_drift(cluster: &Cluster) {
@@ -206,13 +211,15 @@ async fn cluster_file_takes_no_split_for_drift(cluster: &Cluster) {
     };
     let initial = "keyspaces:\n  ranges: {split-at: []}\n  hashes: {shard-by: 'hash:2', split: manual}\n";
     assert_eq!(apply(initial).await, "no changes\n");
-    let changes = "keyspaces:\n  pinned: {region: []}\n  filed: {split: auto, split-size: 1GiB, keep-together: ':', \
+    let changes = "keyspaces:\n  tenants: {leader-zone: c}\n  filed: {split: auto, split-size: 1GiB, keep-together: ':', \
                    region: ['eu:=c,a,b'], leader-zone: b}\n";
     assert!(apply(changes).await.ends_with("2 changes applied\n"));
     assert_eq!(apply(changes).await, "no changes\n");
     let dump = run(cluster, "dump").await.ok().out;
     assert!(dump.contains("split-size: 1GiB") && dump.contains("leader-zone: b"), "{dump}");
     assert_eq!(apply(&dump).await, "no changes\n");
+    assert!(apply("keyspaces:\n  filed: {region: []}\n").await.ends_with("1 change applied\n"));
+    assert_eq!(json_of(cluster, "keyspace describe filed").await["placement"]["regions"], json!([]));
 }
 
 #[tokio::test]
