@@ -226,7 +226,7 @@ async fn transactions_stay_whole_and_in_order(cluster: &Cluster) {
         }
         ids
     };
-    let ((), ids) = tokio::join!(split, join_all([0, 3].map(|turn| transfers(turn))));
+    let ((), ids) = tokio::join!(split, join_all([0, 3].map(&transfers)));
     let last = transfer(&client, 0).await.unwrap();
     let mut acknowledged = ids.concat();
     acknowledged.push(last.clone());
