@@ -4,6 +4,8 @@
 //! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
 //! `docs/adr/035-splits.md` gives the reasons for the rules.
 
+#![allow(clippy::print_stdout, reason = "the counterexamples are worth reading")]
+
 mod replicas;
 mod requests;
 

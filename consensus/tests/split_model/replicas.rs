@@ -345,18 +345,17 @@ impl Setup {
     fn child_step(&self, world: &mut World, at: usize, step: Step) {
         let mut node = world.nodes[at];
         let is_listed = node.map.child[at] && (node.map.stage >= Stage::Starting || node.memory.has_child);
+        let needs_snapshot = node.is_child_open && !node.has_child_log && world.map.child[at];
         match step {
             Step::OpenChild(_) if is_listed && !node.is_child_open && !self.is_claimed(&node, at) => {
                 node.is_child_open = true;
                 node.has_child_log |= node.memory.has_child || !self.has(Rule::ChildIsNeverBootstrapped);
             }
-            Step::InstallChild(_) if node.is_child_open && !node.has_child_log && world.map.child[at] => {
-                if self.child_has_leader(world) {
-                    node.has_child_log = true;
-                    for engine in [&mut node.memory, &mut node.disk] {
-                        engine.has_child = true;
-                        engine.rows = Rows::OfChild;
-                    }
+            Step::InstallChild(_) if needs_snapshot && self.child_has_leader(world) => {
+                node.has_child_log = true;
+                for engine in [&mut node.memory, &mut node.disk] {
+                    engine.has_child = true;
+                    engine.rows = Rows::OfChild;
                 }
             }
             Step::EraseChild(_) if !node.map.child[at] && (node.memory.has_child || node.is_child_open) => {
