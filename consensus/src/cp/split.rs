@@ -116,7 +116,7 @@ pub(crate) async fn seal(group: &Group, plan: SplitPlan) -> Result<TxnOutcome, W
         core.lazy_followers.on_catch_up_request(voter.0);
     }
     let log_seal = async {
-        core.is_sealing.store(true, Ordering::SeqCst);
+        core.sealing_term.store(core.known_leader().0, Ordering::SeqCst);
         let outcome = propose(group, TxnCommand::Seal(plan)).await?;
         if matches!(outcome, TxnOutcome::Sealed(_)) {
             group.lock_queue.reservations.release_all();
@@ -137,7 +137,7 @@ pub(crate) async fn cancel(group: &Group, operator: OperatorId) -> Result<TxnOut
 async fn propose(group: &Group, command: TxnCommand) -> Result<TxnOutcome, WriteError> {
     let applied = group.writes.propose(Command::Txn(Arc::new(command)), COMMIT_TIMEOUT, Bytes::new()).await?;
     // Every earlier `Seal` of this leader is applied too, also one that timed out.
-    group.core.is_sealing.store(false, Ordering::SeqCst);
+    group.core.sealing_term.store(0, Ordering::SeqCst);
     match applied.outcome {
         Outcome::Txn(outcome) => Ok(*outcome),
         other => Err(refuse_outcome(group, &other)),

@@ -59,8 +59,8 @@ pub(crate) struct GroupState {
     pub(crate) may_campaign: AtomicBool,
     /// See [`OpenOptions::is_rowless`].
     pub(crate) is_rowless: bool,
-    /// Whether this replica has proposed a `Seal` whose outcome it does not know.
-    pub(crate) is_sealing: AtomicBool,
+    /// The term in which this replica has proposed a `Seal` whose outcome it does not know; 0 = none.
+    pub(crate) sealing_term: AtomicU64,
     pub(crate) heartbeats: HeartbeatSwitch,
     /// First log index that a follower still needs. The leader sends it with every append.
     pub(crate) keep_from: AtomicU64,
@@ -108,7 +108,7 @@ impl GroupState {
             is_electable: AtomicBool::new(true),
             may_campaign: AtomicBool::new(options.may_campaign),
             is_rowless: options.is_rowless,
-            is_sealing: AtomicBool::new(false),
+            sealing_term: AtomicU64::new(0),
             heartbeats: HeartbeatSwitch::default(),
             keep_from: AtomicU64::new(0),
             stopped: OnceLock::new(),
@@ -270,7 +270,8 @@ impl GroupState {
     pub(crate) fn quorum_ack_time(&self) -> Option<Instant> {
         let acked_at = self.last_quorum_ack()?;
         // Read after the time: a `Seal` that is proposed later cannot have led to a write before it.
-        if self.is_sealing.load(Ordering::SeqCst) && self.store.shard.sealed().is_none() {
+        let sealing_term = self.sealing_term.load(Ordering::SeqCst);
+        if sealing_term != 0 && sealing_term == self.known_leader().0 && self.store.shard.sealed().is_none() {
             return None;
         }
         Some(acked_at)

@@ -68,7 +68,7 @@ impl ReplicaRegistry {
         Ok(true)
     }
 
-    /// Called for an erase: the replica may have written its children's states just before.
+    /// Called for a seal, and for an erase: that replica may have been sealed just before.
     pub(in crate::replicas) fn expect_strays(&self) {
         self.splits.may_have_strays.store(true, Ordering::Release);
     }
@@ -83,30 +83,32 @@ impl ReplicaRegistry {
     pub(in crate::replicas) async fn disown_strays(&self, map: &ClusterMap) -> Result<(), StartError> {
         // First, so that the search finds the states of every seal that ends a claim in this round.
         for replica in self.all() {
-            replica.note_seal();
+            if replica.note_seal() {
+                self.expect_strays();
+            }
         }
-        let has_children = map.shards.values().any(|row| row.parent.is_some());
-        if !has_children && !self.splits.may_have_strays.load(Ordering::Acquire) {
+        if !self.splits.may_have_strays.load(Ordering::Acquire) {
             return Ok(());
         }
         self.splits.is_search_pending.store(true, Ordering::Release);
         let env = &self.context.env;
         let engine = env.engine.clone();
         let mut unrecorded = BTreeSet::new();
-        let mut is_any_kept = false;
+        let mut is_any_unopened = false;
         for claim in env.blocking.run(move || claims(&*engine)).await? {
             let shard = claim.shard;
             let group = GroupId::from(shard);
             if self.get(group).is_some() {
                 continue;
             }
-            let is_in_journal = env.journal.group(group) != GroupState::default();
+            is_any_unopened = true;
+            // The map is older than the split.
             if !map.is_bootstrapped() || shard >= map.counters.next_shard {
-                // The map is older than the split.
-                is_any_kept = true;
-            } else if map.has_forgotten(shard) && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id)) {
+                continue;
+            }
+            let is_in_journal = env.journal.group(group) != GroupState::default();
+            if map.has_forgotten(shard) && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id)) {
                 unrecorded.insert(shard);
-                is_any_kept = true;
             } else if !is_in_journal
                 && let Some(state) = stored_state(env, shard).await?
                 && state.position == Some(CHILD_START)
@@ -117,7 +119,7 @@ impl ReplicaRegistry {
             }
         }
         *self.splits.unrecorded.lock() = unrecorded;
-        self.splits.may_have_strays.store(is_any_kept, Ordering::Release);
+        self.splits.may_have_strays.store(is_any_unopened, Ordering::Release);
         self.splits.is_search_pending.store(false, Ordering::Release);
         Ok(())
     }

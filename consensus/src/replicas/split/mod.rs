@@ -89,7 +89,7 @@ pub(crate) struct SplitTracker {
     pub(crate) work: Arc<Notify>,
     /// The open splits for which the engine was flushed in advance.
     prepared: Mutex<BTreeSet<OperatorId>>,
-    /// Whether the engine may hold a child's state although the map shows no child.
+    /// Whether the engine may hold the state of a shard that is not open.
     may_have_strays: AtomicBool,
     /// Whether the last search for such states failed. No child opens until one succeeds.
     is_search_pending: AtomicBool,
@@ -132,11 +132,10 @@ impl CpReplica {
         let _ = timeout(CHILDREN_WAIT_MAX.min(time_limit / 2), is_done).await;
     }
 
-    /// Ends the replica's claim if it is sealed by now. Only then may the reconciler open its children.
-    pub(super) fn note_seal(&self) {
-        if self.shard.sealed().is_some() {
-            self.handover.is_seal_seen.store(true, Ordering::Release);
-        }
+    /// Ends the replica's claim if it is sealed by now. Only then may the reconciler open its children. Returns
+    /// whether the seal is new.
+    pub(super) fn note_seal(&self) -> bool {
+        self.shard.sealed().is_some() && !self.handover.is_seal_seen.swap(true, Ordering::AcqRel)
     }
 
     /// The seal, if the replica has one, once requests can be routed to the children or a short wait is over.
