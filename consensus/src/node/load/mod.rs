@@ -231,6 +231,7 @@ impl LoadService {
         let decisions = self.policy.lock().step(&PolicyInput {
             map: &self.metadata.map(),
             config: self.config(),
+            moves_max: self.context.size_limits.balance.moves_max,
             now_ms: self.context.env.clock.now_ms(),
             lost: &self.metadata.lost(),
             loads: &loads,

@@ -1,4 +1,4 @@
-//! Finds the shards that have outgrown their keyspace's split size, on the node that should lead each.
+//! Finds the shards that have outgrown their keyspace's split size, on one replica of each.
 //!
 //! The engine's estimate includes overwritten and deleted rows, and is of compressed bytes. So it only decides when the
 //! live rows are counted: once it has grown by as much as the last count says is missing.
@@ -13,7 +13,7 @@ use crate::{
     metadata::{MetadataService, ShardRow, ShardStage, scheduler::auto_split::auto_keyspace_of},
     replicas::ReplicaRegistry,
 };
-use kvorum_api::ShardId;
+use kvorum_api::{NodeId, ShardId};
 use kvorum_storage::{
     StorageError,
     engine::{ColumnFamily, Direction, KeyRange},
@@ -92,7 +92,7 @@ impl SizeMonitor {
         let map = self.metadata.map();
         let mut limits = BTreeMap::new();
         for row in map.serving_shards() {
-            if row.preferred_leader == self.context.me()
+            if self.counter_of(row) == Some(self.context.me())
                 && row.stage == ShardStage::Ready
                 && let Some(keyspace) = auto_keyspace_of(&map, row.shard)
             {
@@ -133,6 +133,12 @@ impl SizeMonitor {
             self.shards.lock().insert(shard, size);
         }
         Ok(())
+    }
+
+    /// The node that counts a shard: its preferred leader, or another member while that one is down.
+    fn counter_of(&self, row: &ShardRow) -> Option<NodeId> {
+        let members = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
+        std::iter::once(row.preferred_leader).chain(members).find(|node| !self.context.liveness.is_lost(*node))
     }
 
     fn last_count_if_due(&self, shard: ShardId, limit: u64, estimate: u64) -> Option<Count> {

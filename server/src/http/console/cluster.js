@@ -177,7 +177,7 @@ export function moves({ sample }) {
     [
       ["Operator", (it) => it.id],
       ["State", (it) => badge(OPERATOR_TONES[it.state], it.state)],
-      ["Task", (it) => TASKS[it.task]],
+      ["Task", (it) => TASKS[it.task] ?? it.task],
       ["Shard", (it) => `${it.keyspace}/${it.shard}`],
       ["From node", (it) => it.from_node, "number"],
       ["To node", (it) => it.to_node, "number"],

@@ -63,6 +63,8 @@ pub(super) struct LoadBalancer<'a> {
     policy: &'a AutoSplitPolicy,
     input: &'a PolicyInput<'a>,
     loads: BTreeMap<NodeId, f64>,
+    /// Replicas being added to each node.
+    incoming: BTreeMap<NodeId, usize>,
     /// The busiest first.
     shards: Vec<LoadedShard<'a>>,
 }
@@ -73,14 +75,18 @@ impl<'a> LoadBalancer<'a> {
         let mut shards = Vec::new();
         for row in policy.placed.keys().filter_map(|shard| map.shards.get(shard)) {
             let leader = next_leader(map, row);
-            let mut targets: Vec<NodeId> = map.nodes.keys().copied().collect();
+            let mut targets: Vec<NodeId> = input.loads.keys().copied().collect();
             targets.retain(|node| *node != leader && may_take_over(map, row, *node));
             let rate = policy.history.rate(row.keyspace, &row.range);
             shards.push(LoadedShard { row, rate, leader, targets, is_resting: is_resting(input, row) });
         }
         shards.retain(|shard| shard.rate >= input.placed_rate_min());
         shards.sort_by(|left, right| right.rate.total_cmp(&left.rate));
-        LoadBalancer { policy, input, loads: policy.history.node_loads(map), shards }
+        let mut incoming = BTreeMap::new();
+        for replica in map.shards.values().flat_map(|row| &row.replicas).filter(|replica| !replica.is_member()) {
+            *incoming.entry(replica.node).or_default() += 1;
+        }
+        LoadBalancer { policy, input, loads: policy.history.node_loads(map), incoming, shards }
     }
 
     fn load(&self, node: NodeId) -> f64 {
@@ -118,6 +124,9 @@ impl<'a> LoadBalancer<'a> {
                 shard.targets.push(from);
                 *self.loads.entry(from).or_default() -= shard.rate;
                 *self.loads.entry(to).or_default() += shard.rate;
+                if self.input.map.replica_on(shard.row.shard, to).is_none() {
+                    *self.incoming.entry(to).or_default() += 1;
+                }
                 decisions.moves.push(command);
             }
         }
@@ -131,6 +140,9 @@ impl<'a> LoadBalancer<'a> {
         for (index, shard) in self.shards.iter().enumerate().filter(|(_, shard)| !shard.is_resting) {
             for to in self.useful_targets(shard) {
                 let has_replica = self.input.map.replica_on(shard.row.shard, to).is_some();
+                if !has_replica && self.incoming.get(&to).is_some_and(|count| *count >= self.input.moves_max) {
+                    continue;
+                }
                 // Half of what the sum of squared loads falls by.
                 let gain = shard.rate * (self.load(shard.leader) - self.load(to) - shard.rate);
                 if (has_replica, gain) > best_score {
@@ -256,5 +268,12 @@ fn load_median(windows: &[&[WeightedKey]], keyspace: &KeyspaceRow) -> Option<Byt
             best = Some(point);
         }
     }
-    best
+    let point = best?;
+    if keyspace.sharding == Sharding::Hash || !keyspace.options.layout.keep_together.is_empty() {
+        return Some(point);
+    }
+    // Users who may not read a key can see the bounds of shards, so a bound gets no more of it than it needs.
+    let before = windows.iter().copied().flatten().map(|it| &it.key).filter(|key| **key < point).max()?;
+    let common = before.iter().zip(&point).take_while(|(left, right)| left == right).count();
+    Some(point.slice(..=common))
 }

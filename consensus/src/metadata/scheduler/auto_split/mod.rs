@@ -42,6 +42,8 @@ const RETRY_WINDOWS: u64 = 6;
 pub(crate) struct PolicyInput<'a> {
     pub(crate) map: &'a ClusterMap,
     pub(crate) config: SplitConfig,
+    /// Concurrent incoming replicas per node.
+    pub(crate) moves_max: usize,
     /// Unix milliseconds.
     pub(crate) now_ms: u64,
     pub(crate) lost: &'a BTreeSet<NodeId>,
@@ -95,7 +97,8 @@ impl AutoSplitPolicy {
         split_by_size(input, &mut decisions);
         self.observe(input);
         // The requests of a node that did not answer are missing, or are served by other leaders than the map's.
-        if input.loads.len() < input.map.nodes.len() {
+        let mut replicas = input.map.serving_shards().flat_map(|row| &row.replicas);
+        if replicas.any(|replica| !input.loads.contains_key(&replica.node)) {
             self.history = LoadHistory::default();
         }
         if self.history.is_full() {

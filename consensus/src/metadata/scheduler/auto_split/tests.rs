@@ -94,6 +94,7 @@ impl Simulation {
         let decisions = self.policy.step(&PolicyInput {
             map: &self.map,
             config: SplitConfig::default(),
+            moves_max: ENABLED.moves_max,
             now_ms,
             lost: &BTreeSet::new(),
             loads: &loads,
@@ -183,6 +184,13 @@ fn bursts_cause_no_split() {
     }
     cluster.run(3, 20_000, UNIFORM);
     assert_eq!(cluster.shards(), 2);
+}
+
+#[test]
+fn split_point_is_no_longer_than_it_must_be() {
+    let mut cluster = Simulation::auto(3);
+    cluster.run(3, 20_000, |_, random| if random < 0.5 { "user/anna" } else { "user/bruno" }.to_owned());
+    assert_eq!(cluster.map.shards_of(KEYSPACE)[1].range.start, "user/b");
 }
 
 #[test]
