@@ -11,7 +11,7 @@
 //! | id | term | index |
 //! |---|---|---|
 //! | 0 | the [floor](SessionToken::floor) | 0 |
-//! | 2⁶⁴ − 1 | the shard that the token was cut for; 0 if it is whole | the highest shard id that the session has seen |
+//! | 2⁶⁴ − 1 | the shard that the token was cut for; 0 if it is whole | the session's highest shard id |
 //!
 //! **Invariant.** Merging two tokens covers what either covers. A token implies nothing about another keyspace, and a
 //! shard's position means something only in its incarnation.

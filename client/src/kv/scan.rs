@@ -361,7 +361,6 @@ impl ScanStream {
             let shard = open.shard;
             let target = open.target.clone();
             let broken = Some(open.node.clone());
-            self.receipts.retain(|receipt| receipt.shard.0 != shard);
             Box::pin(self.open_shard(shard, target, broken)).await?;
         }
     }
@@ -489,6 +488,8 @@ impl ScanStream {
                     } else {
                         self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
                     }
+                    // A resumed scan opens a shard again.
+                    self.receipts.retain(|receipt| receipt.shard != meta.receipt.shard);
                     self.receipts.push(meta.receipt);
                 }
                 Err(failure) => return Err(self.fail(failure)),
