@@ -24,7 +24,7 @@ pub enum Rule {
     SealChecksVoters,
     /// A node erases a child that its map does not give it only if that map has seen the plan.
     OnlyNewerMapErasesChild,
-    /// The log from the seal on is kept until the children are ready, so whoever has the seal needs no snapshot.
+    /// The log from the seal on is kept until the children are ready, so a replica that has it needs no snapshot.
     LogIsKeptUntilReady,
     /// The parent stays in the map until the children are ready.
     ParentStaysUntilReady,
