@@ -11,7 +11,7 @@ use crate::{
     output::{Output, bytes_json},
     shard_status::ShardStatuses,
 };
-use kvorum_api::proto::{ChangeReply, KeyspaceDescription};
+use kvorum_api::proto::{ChangeReply, KeyspaceDescription, ShardDescription};
 use kvorum_client::admin::{Admin, Split, SplitOptions};
 use serde_json::json;
 use std::{os::unix::ffi::OsStrExt as _, process::ExitCode, time::Duration};
@@ -59,6 +59,10 @@ pub async fn run(admin: &Admin, output: &Output, args: SplitShard) -> anyhow::Re
     Ok(ExitCode::SUCCESS)
 }
 
+fn contains(shard: &ShardDescription, point: &[u8]) -> bool {
+    &shard.start[..] <= point && shard.end.as_deref().is_none_or(|end| point < end)
+}
+
 /// The keyspace with only the shards that took the parent's place, once they are ready for another split or a move.
 async fn wait_for_children(admin: &Admin, split: &Split, timeout: Duration) -> anyhow::Result<KeyspaceDescription> {
     let parent = split.operator.as_ref().map(|operator| operator.shard);
@@ -67,7 +71,8 @@ async fn wait_for_children(admin: &Admin, split: &Split, timeout: Duration) -> a
         let mut keyspace = find(admin, &split.keyspace).await?;
         // The responding node's map may lag.
         let is_listed = keyspace.shards.iter().all(|shard| Some(shard.id) != parent);
-        keyspace.shards.retain(|shard| split.children.iter().any(|child| child.id == shard.id));
+        // By range, because a child may have split again.
+        keyspace.shards.retain(|shard| split.children.iter().any(|child| contains(child, &shard.start)));
         if is_listed && keyspace.shards.iter().all(|shard| shard.state == "ready") {
             return Ok(keyspace);
         }
