@@ -22,8 +22,12 @@ const CHILD_POLL: Duration = Duration::from_millis(2);
 
 /// Keeps the first changes of a sealed shard's children in memory, so that its subscribers get their values.
 pub fn retain_in_children(frontend: &Frontend, parent: ShardId) {
-    let Some(children) = frontend.node.map().shards.get(&parent).and_then(|row| row.children) else { return };
+    let map = frontend.node.map();
+    let Some(children) = map.shards.get(&parent).and_then(|row| row.children) else { return };
     for child in children {
+        if map.replica_on(child, frontend.id).is_none() {
+            continue;
+        }
         let node = frontend.node.clone();
         let drain = frontend.wait_for_drain();
         frontend.tasks.spawn(async move {

@@ -216,6 +216,7 @@ impl<'a> Restore<'a> {
             note(self.output, &format!("keyspace {name} had {had} replicas, and gets {most} in this cluster"));
         }
         spec.replicas = self.request.args.replicas.unwrap_or(spec.replicas.min(most));
+        placement::fit_split_keys(spec);
         let wanted = proto::PlacementOptions::decode(backup.placement.0.clone())?;
         let keyspace = placement::create(self.cluster, name, settings, &wanted).await?;
         let saved = SavedKeyspace {

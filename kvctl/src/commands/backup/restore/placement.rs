@@ -2,7 +2,10 @@
 
 use super::temporary;
 use crate::{commands::backup::Cluster, exit::print_stderr};
-use kvorum_api::proto::{self, KeyspaceDescription, PlacementOptions};
+use kvorum_api::{
+    limits::SPLIT_BYTES_MAX,
+    proto::{self, KeyspaceDescription, PlacementOptions},
+};
 use kvorum_client::{ClientError, FailureKind};
 
 /// Creates the temporary keyspace for `name`. The settings hold from its first moment, so that no row is loaded outside
@@ -33,6 +36,14 @@ pub async fn create(
         }
     }
     unreachable!("the last fallback has no settings")
+}
+
+/// Joins neighbouring shards until a keyspace can be created with them. Splits have no limit on the size of all keys.
+pub fn fit_split_keys(spec: &mut proto::KeyspaceSpec) {
+    while spec.split_at.iter().map(|key| key.len()).sum::<usize>() > SPLIT_BYTES_MAX {
+        spec.split_at = spec.split_at.iter().skip(1).step_by(2).cloned().collect();
+        spec.shards = spec.split_at.len() as u32 + 1;
+    }
 }
 
 fn is_refusal(error: &ClientError) -> bool {
@@ -68,6 +79,18 @@ fn left_out(wanted: &PlacementOptions, given: &PlacementOptions) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shards_are_joined_only_if_their_keys_are_too_long_together() {
+        let shards_after = |keys: u8| {
+            let split_at = (0..keys).map(|key| vec![key; SPLIT_BYTES_MAX / 128].into()).collect();
+            let mut spec = proto::KeyspaceSpec { split_at, shards: u32::from(keys) + 1, ..Default::default() };
+            fit_split_keys(&mut spec);
+            (spec.shards, spec.split_at.len())
+        };
+        assert_eq!(shards_after(128), (129, 128));
+        assert_eq!(shards_after(129), (65, 64));
+    }
 
     #[test]
     fn regions_are_given_up_only_after_the_leader_zone() {
