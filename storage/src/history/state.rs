@@ -59,6 +59,15 @@ impl History {
         }
     }
 
+    /// The history of a split's child. It counts half the bytes, since it may get half the limit.
+    pub(crate) fn of_child(&self) -> Self {
+        let mut child = self.clone();
+        for bucket in &mut child.buckets {
+            bucket.bytes = bucket.bytes.div_ceil(2);
+        }
+        child
+    }
+
     /// The oldest stamp that can be read.
     #[must_use]
     pub fn floor(&self) -> Stamp {

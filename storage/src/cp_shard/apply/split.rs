@@ -15,6 +15,7 @@ use crate::{
     cp_shard::{AppliedState, ShardSpec, ShardState, claims},
     engine::ColumnFamily,
     error::StorageError,
+    history::History,
     journal::BatchNumber,
     keys::{self, MetaKind},
     pages::PageCounts,
@@ -179,7 +180,7 @@ fn write_child(context: &mut ApplyContext<'_>, child: &ChildPlan, settings: Sett
         rolling_hash: context.overlay.end_entry(),
         settings: Some(settings),
         drop_epoch: parent.drop_epoch,
-        history: parent.history.clone(),
+        history: parent.history.as_ref().map(History::of_child),
         // An upper bound, which the sweep of the marks corrects.
         pages: PageCounts { pages: 0, marks: parent.pages.marks },
         usage: parent.usage.as_ref().map(|usage| Box::new(usage.of_child(is_first))),

@@ -386,6 +386,8 @@ fn inherited_history_is_kept_and_then_swept(fixture: &mut dyn Fixture) {
     apply_one(&open(&replica, HIGH), now_ms, seal("x", 30));
     let undo_rows = rows_in(&replica, ColumnFamily::History);
     let shards = [SPEC.shard.0, LOW, HIGH, 30, 31].map(|shard| open(&replica, shard));
+    let counted = |at: usize| shards[at].state().history.unwrap().bytes();
+    assert!(counted(1).abs_diff(counted(3) + counted(4)) < 8, "each split halves the count");
     let sweep_all = || {
         for shard in &shards {
             while shard.sweep_history().unwrap() {}
