@@ -6,12 +6,12 @@ use super::{
 };
 use crate::{
     metadata::commands::{drop_keyspace, run_command},
-    support::{Setup, TestCluster, context, put, wait_until},
+    support::{Setup, TestCluster, context, node_row, put, wait_until},
 };
 use kvorum_api::{NodeId, ReadError, ReadLevel, ShardId, WriteError};
 use kvorum_consensus::{
     Replicator as _,
-    metadata::{KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin, ShardStage},
+    metadata::{BootstrapConfig, KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin, ShardStage},
 };
 use kvorum_storage::{Journal as _, cp_shard::ScanRange};
 use std::time::Duration;
@@ -122,8 +122,12 @@ async fn cancel_that_races_the_seal_ends_with_one_owner_of_each_key() {
 async fn children_serve_during_a_metadata_outage_and_the_parent_keeps_its_log() {
     let mut cluster = TestCluster::bootstrapped(Setup::Metadata(1)).await;
     for directory in [2, 3] {
-        cluster.add_node(directory).await;
+        let id = cluster.add_node(directory).await;
+        // Only a node that has announced its build counts towards the majority that admits a restarted one.
+        cluster.stop(id).await;
+        cluster.start_with_bootstrap(id, BootstrapConfig { nodes: vec![node_row(id)], keyspaces: Vec::new() }).await;
     }
+    wait_until("the builds", || newest_map(&cluster).nodes.values().all(|row| !row.build.is_empty())).await;
     let parent = create_with_rows(&cluster, KeyspaceSpec { replicas: Some(3), ..KeyspaceSpec::default() }).await;
     let (_, children) = begin_split(&cluster, parent, "m").await;
     wait_until("the plan", || cluster.nodes.values().all(|node| node.map().shards.contains_key(&children[0]))).await;
