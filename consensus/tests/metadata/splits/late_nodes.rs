@@ -124,5 +124,9 @@ async fn parent_leaves_the_map_after_the_retention_and_a_late_node_erases_it() {
         for id in cluster.nodes.keys() {
             wait_until("the parent is gone", || !cluster.journals[id].groups().contains(&parent.into())).await;
         }
+        // They would run on through the long sleeps of the next round.
+        for id in 1..=3 {
+            cluster.stop(id).await;
+        }
     }
 }
