@@ -59,7 +59,8 @@ async fn changes_invalidate_what_was_read() {
     // A split ends no feed: nothing else is invalidated, and a blocked client still wakes.
     let mut blocked = Redis::connect(node, 0);
     blocked.send(super::encode("BLPOP queue 0"));
-    plain.pipeline(&["GET early", "GET late"]);
+    let mut plain = tracker(node, "ON");
+    assert_eq!(plain.pipeline(&["SELECT 0", "GET early", "GET late"]), ["+OK", "_", "_"]);
     split_at(&cluster, "default", "k").await;
     for key in ["early", "late"] {
         write(&[key]);
