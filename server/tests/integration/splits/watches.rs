@@ -62,6 +62,9 @@ async fn every_kind_of_watch_shows_every_change_once_across_splits() {
         cluster.node(id).kill();
         cluster.node(id).start();
     }
+    for id in 1..=3 {
+        cluster.node(id).ready().await;
+    }
     assert_eq!(resumed(&client_of(&cluster).keyspace("k"), start).await, written);
 }
 
