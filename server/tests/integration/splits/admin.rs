@@ -16,8 +16,8 @@ pub(super) async fn start_in_zones(zones: &[&str], settings: &str) -> Cluster {
     for (id, zone) in (1..).zip(zones) {
         text = text.replace(&format!("id = {id}\nclient"), &format!("id = {id}\nzone = \"{zone}\"\nclient"));
     }
-    for node in &mut cluster.nodes {
-        node.configure(&text);
+    for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
+        node.configure(&format!("zone = \"{zone}\"\n{text}"));
         node.start();
     }
     for node in &mut cluster.nodes {
