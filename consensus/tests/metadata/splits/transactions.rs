@@ -190,11 +190,14 @@ async fn transfers_and_batches_in_both_directions_neither_fail_nor_repeat_while_
         let to = KEYS[(number + 1 + number / 4) % 4];
         let mut count = 0;
         while !is_done.get() {
+            let started = Instant::now();
             if number.is_multiple_of(2) {
                 bank.transact(node, None, transfer(from, to)).await.results.unwrap();
             } else {
                 assert!(parts_of(bank.batch(node, None, vec![add(from, -1), add(to, 1)]).await).0);
             }
+            // Time is simulated. A deadlock or an abandoned lock would cost at least a second.
+            assert!(started.elapsed() < Duration::from_secs(1), "teller {number}: {:?}", started.elapsed());
             count += 1;
             sleep(Duration::from_millis(20)).await;
         }

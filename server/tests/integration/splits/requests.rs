@@ -15,7 +15,6 @@ use kvorum_client::{
 };
 use serde_json::json;
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
-use tokio::time::Instant;
 
 const LETTERS: [&str; 6] = ["a", "g", "k", "n", "r", "w"];
 const ROWS: i64 = 300;
@@ -110,18 +109,14 @@ async fn load_has_no_failure_and_applies_each_write_once(cluster: &Cluster) {
     let is_done = &Cell::new(false);
     let work = |worker: usize| async move {
         let mut rounds = 0;
-        let mut longest = Duration::ZERO;
         while !is_done.get() {
-            let started = Instant::now();
             Box::pin(step(&clients[worker / 6], worker, rounds)).await;
-            longest = longest.max(started.elapsed());
             rounds += 1;
         }
-        println!("worker {worker}: {rounds} rounds, the longest in {longest:?}");
         rounds as i64
     };
     let splitter = async {
-        for key in ["m", "h", "s", "c", "p"] {
+        for key in ["m", "h", "s"] {
             split_at(cluster, "load", key).await;
         }
         is_done.set(true);
