@@ -62,7 +62,8 @@ pub fn operator(frontend: &Frontend, table: &RoutingTable, row: &OperatorRow) ->
     let (task, from, to) = task_fields(row.task);
     let is_finished = !row.is_open();
     let now_ms = frontend.node.stamp().ms();
-    let until_ms = if is_finished { row.ended_ms } else { now_ms };
+    // A split that this node has seen sealed has no time of its end until the map records it.
+    let until_ms = if is_finished && row.ended_ms > 0 { row.ended_ms } else { now_ms };
     let waits_for = frontend.node.operator_blocked_reason(row.shard).filter(|_| !is_finished);
     proto::OperatorDescription {
         id: row.id.0,
@@ -81,7 +82,7 @@ pub fn operator(frontend: &Frontend, table: &RoutingTable, row: &OperatorRow) ->
             }
         },
         created_ms: row.created_ms,
-        ended_ms: is_finished.then_some(row.ended_ms),
+        ended_ms: is_finished.then_some(until_ms),
         age_ms: until_ms.saturating_sub(row.created_ms),
         waits_for: waits_for.unwrap_or_default(),
     }

@@ -60,7 +60,9 @@ async fn regions_and_leader_zones_hold_through_a_drain_and_a_repair() {
     })
     .await;
 
-    let drained = eu_shard(&cluster, "cp").await.unwrap().replicas[0].node;
+    let cp = eu_shard(&cluster, "cp").await.unwrap().replicas;
+    let ap = eu_shard(&cluster, "ap").await.unwrap().replicas;
+    let drained = cp.iter().find(|replica| ap.iter().any(|other| other.node == replica.node)).unwrap().node;
     run(&cluster, &format!("node drain {drained} --wait=60s")).await.ok();
     wait_for_regions(&cluster, drained).await;
     run(&cluster, &format!("node recommission {drained}")).await.ok();
