@@ -112,7 +112,11 @@ pub fn schedule_faults(
     if kinds.is_empty() {
         kinds.push(Kind::CrashOne);
     }
-    let interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
+    let splits = SplitScenario::new(seed);
+    let mut interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
+    if splits.is_some_and(|splits| splits.has_few_other_faults) {
+        interval_ms_max = 30_000;
+    }
     let mut builder = ScheduleBuilder { steps: Vec::new(), nodes, rng, cuts: 0 };
     let mut at = builder.rng.millis(1_000..3_000);
     while at < length {
@@ -132,7 +136,7 @@ pub fn schedule_faults(
     if let Some(wrong_clock) = wrong_clock {
         builder.steps.extend(wrong_clock.steps(seed, nodes, length));
     }
-    if let Some(splits) = SplitScenario::new(seed) {
+    if let Some(splits) = splits {
         builder.steps.extend(splits.steps(seed, nodes, length));
     }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }

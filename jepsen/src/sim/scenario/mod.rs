@@ -121,7 +121,8 @@ impl Scenario {
             txn: TxnScenario::new(seed),
             snapshot: snapshot::draw(seed),
             splits,
-            wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
+            wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes)
+                .filter(|_| !splits.is_some_and(|splits| splits.has_few_other_faults)),
             leaderless,
             membership,
             changelog_readers: changelog_rng.within(1..4),

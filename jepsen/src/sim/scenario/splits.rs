@@ -13,6 +13,9 @@ pub const FIRST_SPLIT_SEED: u64 = 20_000;
 /// Above the ids of all other cuts.
 const FIRST_CUT: CutId = 4_000_000;
 
+/// No fault is aimed at a split for this long after the last one.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+
 /// The splits of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SplitScenario {
@@ -24,6 +27,8 @@ pub struct SplitScenario {
     interrupted_per_mille: u32,
     /// Whether the keyspaces allow splits from their creation, rather than from their first split.
     pub is_allowed_at_creation: bool,
+    /// Whether other faults are rare and no node boots with a wrong clock. Under many faults few splits are accepted.
+    pub has_few_other_faults: bool,
     /// Whether the run goes on until the retired shards have left the map, which takes over ten simulated minutes.
     pub awaits_removal: bool,
 }
@@ -37,10 +42,11 @@ impl SplitScenario {
         }
         let mut rng = SimRng::new(seed, "splits");
         Some(SplitScenario {
-            interval_ms_max: *rng.pick(&[1_000, 2_500, 5_000]),
-            missed_per_mille: *rng.pick(&[0, 200, 500]),
-            interrupted_per_mille: *rng.pick(&[0, 200, 500]),
-            is_allowed_at_creation: rng.hits(700),
+            interval_ms_max: *rng.pick(&[800, 1_600, 3_000]),
+            missed_per_mille: *rng.pick(&[0, 400, 800]),
+            interrupted_per_mille: *rng.pick(&[0, 400, 800]),
+            is_allowed_at_creation: rng.hits(900),
+            has_few_other_faults: rng.hits(750),
             awaits_removal: seed % 10 == 3,
         })
     }
@@ -52,12 +58,15 @@ impl SplitScenario {
         let mut steps = Vec::new();
         let mut at = rng.millis(1_000..2_500);
         let mut cut = FIRST_CUT;
+        let mut calm_at = Duration::ZERO;
         while at < length {
             steps.push((at, Fault::Split(rng.any() >> 32)));
-            if rng.hits(self.missed_per_mille) {
+            let is_calm = at >= calm_at;
+            if is_calm && rng.hits(self.missed_per_mille) {
                 let node = *rng.pick(nodes);
                 let from = at - rng.millis(0..1_000);
                 let until = at + rng.millis(300..3_000);
+                calm_at = until + RECOVERY_TIME;
                 if rng.hits(500) {
                     steps.extend([(from, Fault::Crash(node)), (until, Fault::Restart(node))]);
                 } else {
@@ -65,8 +74,8 @@ impl SplitScenario {
                     cut += 1;
                 }
             }
-            if rng.hits(self.interrupted_per_mille) {
-                interrupt(&mut rng, nodes, at, &mut steps);
+            if is_calm && rng.hits(self.interrupted_per_mille) {
+                calm_at = calm_at.max(interrupt(&mut rng, nodes, at, &mut steps) + RECOVERY_TIME);
             }
             at += rng.millis(100..self.interval_ms_max);
         }
@@ -74,8 +83,8 @@ impl SplitScenario {
     }
 }
 
-/// Adds a power loss during or just after the split that begins `at`.
-fn interrupt(rng: &mut SimRng, nodes: &[NodeId], at: Duration, steps: &mut Vec<(Duration, Fault)>) {
+/// Adds a power loss during or just after the split that begins `at`. Returns when it ends.
+fn interrupt(rng: &mut SimRng, nodes: &[NodeId], at: Duration, steps: &mut Vec<(Duration, Fault)>) -> Duration {
     let node = *rng.pick(nodes);
     let delay_ms_max = *rng.pick(&[30, 150, 600]);
     let struck = at + rng.millis(0..delay_ms_max);
@@ -86,7 +95,9 @@ fn interrupt(rng: &mut SimRng, nodes: &[NodeId], at: Duration, steps: &mut Vec<(
         3 => steps.push((struck, Fault::FailPowerAfter(node, Store::Journal, rng.within(1..20)))),
         _ => steps.push((at, Fault::FailPowerAfter(node, Store::Engine, rng.within(1..6)))),
     }
-    steps.push((struck + rng.millis(200..1_500), Fault::RestartAll));
+    let end = struck + rng.millis(200..1_500);
+    steps.push((end, Fault::RestartAll));
+    end
 }
 
 impl fmt::Display for SplitScenario {
