@@ -176,7 +176,7 @@ pub(super) fn settled_shard(map: &ClusterMap, shard: ShardId) -> Result<&ShardRo
         if map.was_split(shard) {
             return Err(already_split(map, shard));
         }
-        return Err(AdminError::NotFound { what: format!("shard {shard}: kvctl shard list KEYSPACE shows them") });
+        return Err(AdminError::NotFound { what: format!("shard {shard}: kvctl shard list shows them") });
     };
     let state = match row.stage {
         ShardStage::Ready => return Ok(row),
