@@ -31,6 +31,7 @@ async fn wait_for_regions(cluster: &Cluster, avoided: u64) {
 }
 
 #[tokio::test]
+#[ignore = "five nodes, a drain and a repair take half a minute: ./dev splits"]
 async fn regions_and_leader_zones_hold_through_a_drain_and_a_repair() {
     let mut cluster = start_in_zones(&["us", "eu-a", "eu-a", "eu-b", "eu-b"], FAST_BALANCER).await;
     let admin = client_of(&cluster).admin();
