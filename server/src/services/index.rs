@@ -140,6 +140,10 @@ pub fn record_metrics(node: &Node) {
     let map = node.map();
     let mut totals: BTreeMap<(KeyspaceId, u64), Totals> = BTreeMap::new();
     for replica in node.replicas().all() {
+        // A shard that was split has no rows, and never builds its indexes again.
+        if replica.shard().sealed().is_some() {
+            continue;
+        }
         for progress in replica.shard().index_progress() {
             let totals = totals.entry((replica.shard().spec().keyspace, progress.id)).or_default();
             totals.building += u64::from(!progress.is_ready);
