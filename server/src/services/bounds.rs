@@ -186,6 +186,10 @@ pub fn render_metrics(node: &Node) -> String {
     let map = node.map();
     for replica in node.replicas().all() {
         let state = replica.shard().state();
+        // A shard that was split keeps its last settings, but its children have the share.
+        if state.sealed.is_some() {
+            continue;
+        }
         pages += state.pages.pages;
         marks += state.pages.marks;
         let usage = ShardUsage::of(&state);
