@@ -204,7 +204,7 @@ fn check_zone(map: &ClusterMap, field: &'static str, zone: &str) -> Result<(), A
         return Ok(());
     }
     let fix = if zones.is_empty() {
-        "start the nodes with --zone".to_owned()
+        "set node.zone in each node's configuration before its first start".to_owned()
     } else {
         format!("add a node there, or take one of {}", Vec::from_iter(zones).join(", "))
     };
