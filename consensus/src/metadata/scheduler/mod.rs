@@ -758,7 +758,10 @@ pub(super) mod tests {
                 map
             };
             let spread = |map: &ClusterMap| {
-                let on = loads(map);
+                let mut on = loads(map);
+                for replica in &map.metadata {
+                    *on.get_mut(&replica.node).unwrap() += 1;
+                }
                 on.values().max().unwrap() - on.values().min().unwrap()
             };
             let squares = |map: &ClusterMap| -> u128 {
@@ -769,7 +772,7 @@ pub(super) mod tests {
             let stats = ClusterStats { bytes: bytes.clone(), ..ClusterStats::default() };
             run_to_completion(&mut weighed, &stats, ENABLED);
             prop_assert!(squares(&weighed) <= squares(&by_counts));
-            prop_assert!(spread(&weighed) <= spread(&by_counts).max(1) + 1);
+            prop_assert!(spread(&weighed) <= spread(&by_counts).max(1));
             let mut at_once = map.clone();
             run_to_completion(&mut at_once, &stats, ENABLED);
             prop_assert_eq!(balance(&at_once, &stats, ENABLED).commands, []);
