@@ -8,8 +8,8 @@ use crate::{
 use kvorum_api::Stamp;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A time to live counts from the shard's time, which a write's stamp may be ahead of.
-const EXPIRY_SLACK_MS: u64 = 400;
+/// A time to live counts from the shard's time, which a write's stamp may be ahead of by `raft.clock_offset_max`.
+const EXPIRY_SLACK_MS: u64 = 500;
 
 /// The moment that an operation read.
 pub(super) struct Moment<'a> {
