@@ -48,6 +48,7 @@ pub mod status;
 pub mod txn;
 pub mod worker;
 
+pub use cp::storage::destroy::NO_OWNER;
 pub use env::{Clock, Env, IdleProbe};
 pub use net::transport::{Lane, Transport, TransportError};
 pub use node::{Node, NodeConfig};

@@ -1,7 +1,7 @@
 //! Tests the shim on ordinary programs: synced data survives a power loss, unsynced data may not, and injected faults
 //! apply.
 //!
-//! The programs are a shell and coreutils, which know nothing of the shim.
+//! The programs are a shell, coreutils and `kvd`, which know nothing of the shim.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
@@ -13,8 +13,10 @@ use rand::{SeedableRng as _, rngs::SmallRng};
 use std::{
     collections::BTreeSet,
     fs,
+    io::{BufRead as _, BufReader},
+    net::TcpListener,
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
 };
 
 /// A data directory with a shim.
@@ -108,6 +110,31 @@ fn synced_file_may_vanish_if_directory_is_unsynced() {
         outcomes_after_power_loss(&format!("{script} && sync ."), |fixture| fixture.read("f")).unwrap(),
         set(&[Some("x")])
     );
+}
+
+#[test]
+fn engine_of_a_new_node_survives_a_power_loss() {
+    let Some(fixture) = Fixture::new() else { return };
+    let kvd = Path::new(env!("CARGO_BIN_EXE_jepsen")).with_file_name("kvd");
+    if !kvd.exists() {
+        println!("SKIPPED: {} is missing", kvd.display());
+        return;
+    }
+    let mut command = Command::new(kvd);
+    fixture.shim.apply_to(&mut command).unwrap();
+    command.env("KV__NODE__DATA", fixture.data().join("node")).env("KV__STORAGE__BALLAST", "0B");
+    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    for (name, listener) in ["CLIENT", "PEER", "ADMIN"].into_iter().zip(listeners) {
+        command.env(format!("KV__NODE__LISTEN_{name}"), listener.local_addr().unwrap().to_string());
+    }
+    let mut node = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(node.stderr.take().unwrap()).lines();
+    let has_led = log.any(|line| line.unwrap().contains("became leader"));
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert!(has_led);
+    fixture.lose_power(0);
+    assert!(fixture.read("node/engine/db/CURRENT").is_some());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Atomic, durable replacement of small files.
+//! Atomic, durable replacement of small files, and durable creation of their directory.
 //!
 //! ```text
 //!   name.new ── written, synced ── renamed over name ── directory synced
@@ -41,6 +41,20 @@ pub(crate) fn replace_secret(directory: &Path, name: &str, bytes: &[u8]) -> io::
 /// An I/O error.
 pub(crate) fn rename(directory: &Path, from: &str, to: &str) -> io::Result<()> {
     fs::rename(directory.join(from), directory.join(to))
+}
+
+/// Creates a directory and its missing ancestors, and syncs the name of each.
+///
+/// # Errors
+/// An I/O error.
+pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    fs::create_dir_all(&path)?;
+    for parent in path.ancestors().skip(1).take(missing) {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 fn write(directory: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {

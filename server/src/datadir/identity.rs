@@ -163,7 +163,7 @@ impl DataDirectory {
     /// It cannot be created or written, or another process holds the lock.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         let failed = |operation| move |why| IdentityError::Io { directory: path.to_owned(), operation, why };
-        fs::create_dir_all(path).map_err(failed("create it"))?;
+        atomic_file::create_directory(path).map_err(failed("create it"))?;
         let lock = File::options().create(true).truncate(false).write(true).open(path.join(LOCK));
         let lock = lock.map_err(failed("write in it"))?;
         match lock.try_lock() {

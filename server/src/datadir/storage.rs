@@ -8,7 +8,7 @@
 use super::encryption;
 use crate::config::Config;
 use kvorum_api::ShardId;
-use kvorum_consensus::metadata::METADATA_KEYSPACE;
+use kvorum_consensus::{NO_OWNER, metadata::METADATA_KEYSPACE};
 #[cfg(feature = "rocks")]
 use kvorum_storage::engine::{
     Buffer, BufferOptions, Encrypted,
@@ -47,7 +47,32 @@ impl Storage {
     /// # Errors
     /// An I/O error, corruption with its location, or a storage key that is missing or wrong.
     pub fn open(config: &Config, directory: &Path) -> Result<Self, StorageError> {
-        Storage::open_with(config, directory, encryption::prepare(config, directory)?, BatchNumber(0))
+        let storage = Storage::open_with(config, directory, encryption::prepare(config, directory)?, BatchNumber(0))?;
+        if storage.has_lost_engine()? {
+            return Err(StorageError::Engine(format!(
+                "{} is empty, but the journal continues from rows that were stored there: put that directory back, or \
+                 replace the node",
+                directory.join(ENGINE).display()
+            )));
+        }
+        Ok(storage)
+    }
+
+    /// Whether the engine is empty although a log was purged, which happens only after a flush.
+    fn has_lost_engine(&self) -> Result<bool, StorageError> {
+        let mut states = self.engine.view().cursor(ColumnFamily::Meta, KeyRange::all(), Direction::Forward);
+        if states.next()?.is_some() {
+            return Ok(false);
+        }
+        for group in self.journal.groups() {
+            let log = self.journal.group(group);
+            // An erase and a snapshot install both remove a shard's state on purpose.
+            let is_erased = log.replica == Some(NO_OWNER.0) || log.installing.is_some();
+            if log.purged.is_some() && !is_erased {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Opens both as encrypted or not. New batches are numbered above `batch_min`.

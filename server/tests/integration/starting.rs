@@ -2,6 +2,7 @@
 
 use crate::cluster;
 use crate::cluster::{CLUSTER, Cluster, Kvd, Ports, calls, kvd, small_config, wait_until};
+use crate::splits;
 use kvorum_api::proto;
 use rustix::process::Signal;
 use std::{
@@ -158,6 +159,28 @@ async fn corrupt_identity_file_is_named() {
     fs::write(&file, text.replace("\nstart 1\n", "\nstart 2\n")).unwrap();
     let message = startup_error(&mut node).await;
     assert!(message.contains("data/identity cannot be parsed (checksum mismatch)"), "{message}");
+}
+
+#[tokio::test]
+async fn node_without_its_engine_is_refused_until_it_is_put_back() {
+    let mut cluster = Cluster::start(1).await;
+    splits::run(&cluster, "keyspace create rows --replicas 1 --shards 1").await.ok();
+    splits::run(&cluster, "-k rows put k v").await.ok();
+    // The logs of the children begin after rows that only the engine has.
+    splits::split_at(&cluster, "rows", "k").await;
+    let node = cluster.node(1);
+    assert!(node.stop().await.success());
+    let engine = node.data().join("engine");
+    let elsewhere = node.data().with_file_name("engine");
+    fs::rename(&engine, &elsewhere).unwrap();
+    let message = startup_error(node).await;
+    assert!(message.contains("data/engine is empty") && message.contains("put that directory back"), "{message}");
+
+    fs::remove_dir_all(&engine).unwrap();
+    fs::rename(&elsewhere, &engine).unwrap();
+    node.start();
+    node.ready().await;
+    assert_eq!(splits::run(&cluster, "-k rows get k").await.ok().out.trim(), "v");
 }
 
 /// The start count also grows after a crash, and the generated cluster id is kept.

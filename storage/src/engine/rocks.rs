@@ -34,6 +34,7 @@ use rocksdb::{
 use self_cell::self_cell;
 use snapshot::RocksView;
 use std::{
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -87,10 +88,12 @@ impl RocksEngine {
     /// The directory is in use by another process, is not writable, or is corrupt.
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
         ffi::return_freed_memory();
+        let path = directory.join("db");
+        // RocksDB would create it without syncing its name. Opening the stages syncs both.
+        fs::create_dir_all(&path).map_err(|why| StorageError::io("create", path.display().to_string(), &why))?;
         let stages = StageDirectory::open(directory)?;
         let tuning = Tuning::new(options);
         let health = Arc::new(Health::default());
-        let path = directory.join("db");
         let map_open_error = |error: rocksdb::Error| error::open_error(&path, &error);
         let database_options = tuning.database();
         ffi::configure(&database_options, Arc::clone(&health));

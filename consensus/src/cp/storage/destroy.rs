@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// The owner recorded in the journal for data that is being erased. No replica has this id.
-pub(crate) const NO_OWNER: ReplicaId = ReplicaId(0);
+pub const NO_OWNER: ReplicaId = ReplicaId(0);
 
 /// Durably marks a group's data as unowned.
 pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError> {
