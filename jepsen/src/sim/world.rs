@@ -16,6 +16,7 @@ use super::{
         indexer,
         keyspace_admin::KeyspaceAdmin,
         membership::Membership,
+        repeater,
     },
     env::{
         disk::OpenedDisk,
@@ -238,6 +239,9 @@ impl World {
         if indexer::has_indexes(self.seed) {
             clients.spawn(indexer::change_indexes(self.seed, ctx.clone()));
             clients.spawn(indexer::check_lookups(self.seed, ctx.clone(), Arc::clone(&self.observer.index_lookups)));
+        }
+        if self.scenario.splits.is_some() {
+            clients.spawn(repeater::run(self.seed, ctx.clone()));
         }
         self.feed = feed::start(&mut clients, self.seed, ctx);
         self.expiry = ExpiryWorkload::start(&mut clients, self.seed, ctx);

@@ -1,20 +1,25 @@
-//! Requests the splits of the fault schedule, and cancels some of them at once.
+//! Requests the splits of the fault schedule, cancels some of them at once, and races their seals with writes.
 //!
 //! A refusal is no violation: the shard may be busy, or the node's map old.
 
 use super::cp_client::WorkloadContext;
 use crate::{
-    sim::{env::rng::SimRng, world::World},
+    sim::{
+        env::{network::Boot, rng::SimRng},
+        world::World,
+    },
     workload::txn::split_point,
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, PlacementRange, Sharding};
+use kvorum_api::{Mode, PlacementRange, ShardId, Sharding};
 use kvorum_consensus::{
-    Node,
+    Node, Replicator, RequestContext,
     metadata::{ClusterMap, MetadataCommand, Origin, ShardRow, SplitRequest},
+    replicator::Role,
 };
-use std::time::Duration;
-use tokio::time::sleep;
+use kvorum_storage::{Condition, Operation, WriteCommand};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -28,6 +33,10 @@ const INITIAL_PER_MILLE: u32 = 850;
 
 /// A hash shard with fewer of the 65,536 hashes is not split, so that the final checks find a key for each.
 const HASHES_MIN: u64 = 2_048;
+
+/// How long, and with how many writes, a split is raced.
+const RACE_TIME: Duration = Duration::from_secs(1);
+const RACING_WRITES_MAX: usize = 6;
 
 impl World {
     /// Asks a random node for a split. `draw` seeds its choices.
@@ -53,6 +62,7 @@ async fn split(node: &Node, rng: &mut SimRng, ctx: &WorkloadContext) {
     for _ in 0..ATTEMPTS_MAX {
         let Some(request) = draw_request(&node.map(), rng, ctx) else { continue };
         ctx.trace.event(format_args!("the splitter requests {request:?}"));
+        let shard = request.shard;
         let result = node.metadata().split_shard(request, COMMAND_TIMEOUT).await;
         ctx.trace.event(format_args!("the splitter gets {result:?}"));
         let Ok(reply) = result else { continue };
@@ -64,8 +74,70 @@ async fn split(node: &Node, rng: &mut SimRng, ctx: &WorkloadContext) {
             let result = node.change_metadata(MetadataCommand::CancelOperator { operator }, COMMAND_TIMEOUT).await;
             ctx.trace.event(format_args!("the splitter cancels operator {operator}: {result:?}"));
         }
-        return;
+        return race_seal(node, shard, ctx).await;
     }
+}
+
+/// Writes to a shard whenever its leader has an entry in flight, until the split has ended. A write then follows the
+/// seal in the log, which other clients achieve only by luck. The invariants of splits check that it has no effect.
+async fn race_seal(node: &Node, shard: ShardId, ctx: &WorkloadContext) {
+    let Some(key) = placement_key_in(&node.map(), shard) else { return };
+    let until = Instant::now() + RACE_TIME;
+    let mut writes = 0;
+    while writes < RACING_WRITES_MAX && Instant::now() < until && node.map().operator_of(shard).is_some() {
+        let Some((leader, boot)) = busy_leader(shard, ctx) else {
+            sleep(Duration::from_millis(1)).await;
+            continue;
+        };
+        writes += 1;
+        let put = Operation::Put {
+            key: key.clone(),
+            value: Bytes::from_static(b"race"),
+            ttl_ms: None,
+            condition: Condition::Always,
+            return_previous: false,
+        };
+        let command = WriteCommand { request: None, principal: None, operations: vec![put] };
+        let context = RequestContext { timeout: RACE_TIME, ..RequestContext::default() };
+        let is_written = tokio::select! {
+            biased;
+            () = boot.ended() => false,
+            result = leader.write(command, context) => result.is_ok(),
+        };
+        ctx.trace.event(format_args!("the splitter's write to shard {shard} is acknowledged: {is_written}"));
+    }
+}
+
+/// The shard's leader, if it has logged an entry and not applied it yet.
+fn busy_leader(shard: ShardId, ctx: &WorkloadContext) -> Option<(Arc<dyn Replicator>, Boot)> {
+    for id in ctx.nodes() {
+        let Some((node, boot)) = ctx.network.node(id) else { continue };
+        let Some(replicator) = node.replicator(shard) else { continue };
+        let status = replicator.status();
+        let applied = status.state.applied.position.map_or(0, |position| position.index);
+        if status.role == Role::Leader && status.last_log_index > applied {
+            return Some((replicator, boot));
+        }
+    }
+    None
+}
+
+/// A key of the shard that no workload uses.
+fn placement_key_in(map: &ClusterMap, shard: ShardId) -> Option<Bytes> {
+    let row = map.shards.get(&shard)?;
+    let sharding = map.keyspaces.get(&row.keyspace)?.sharding;
+    let prefix = match sharding {
+        Sharding::Range => String::from_utf8_lossy(&row.range.start).into_owned(),
+        Sharding::Hash => String::new(),
+    };
+    for number in 0..1_000 {
+        let name = Bytes::from(format!("{prefix}!race{number}"));
+        let key = sharding.placement_key(&name);
+        if row.range.contains(&key) {
+            return Some(key);
+        }
+    }
+    None
 }
 
 fn draw_request(map: &ClusterMap, rng: &mut SimRng, ctx: &WorkloadContext) -> Option<SplitRequest> {

@@ -80,7 +80,7 @@ impl World {
         self.check_ap_convergence(ctx).await;
         self.check_changelogs(ctx).await;
         self.check_dropped_replicas(ctx, &map).await;
-        self.check_splits().await;
+        self.check_splits(&mut last).await;
         if !self.wait_until(CONVERGE_TIMEOUT, World::has_no_leaked_data).await {
             let found: Vec<String> = self.find_leaks().map(|(id, found)| format!("node {id}: {found:?}")).collect();
             self.report_violation(format!(

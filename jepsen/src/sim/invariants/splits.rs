@@ -4,8 +4,12 @@
 //! - No node has two open replicas that claim the same rows, or a child open while an ancestor claims them.
 //! - Replicas agree on the seal, nothing is written after it, and the map never retires a shard in another way.
 //! - In the end the replicas of a shard store the same rows, and will expire each that has a time to live.
+//! - Removing the retired shards changes no read.
 
-use crate::sim::world::{CONVERGE_TIMEOUT, World};
+use crate::sim::{
+    actors::cp_client::Client,
+    world::{CONVERGE_TIMEOUT, World},
+};
 use bytes::Bytes;
 use kvorum_api::{NodeId, PlacementRange, ShardId};
 use kvorum_consensus::{
@@ -120,7 +124,7 @@ fn state_of(node: &Node, shard: ShardId) -> Option<ShardState> {
 
 impl World {
     /// Checks the rows that splits have left, and in some scenarios again once the parents are removed.
-    pub(super) async fn check_splits(&mut self) {
+    pub(super) async fn check_splits(&mut self, reader: &mut Client) {
         let Some(scenario) = self.scenario.splits else { return };
         self.check_rows().await;
         if !scenario.awaits_removal {
@@ -137,6 +141,24 @@ impl World {
         }
         self.wait_for_quiescence().await;
         self.check_rows().await;
+        self.repeat_final_reads(reader).await;
+    }
+
+    /// Finds rows that all replicas have lost alike. No client has written since the final reads.
+    async fn repeat_final_reads(&mut self, reader: &mut Client) {
+        for first in self.final_reads.clone() {
+            self.check_invariants();
+            let again = match reader.final_read(&first.key).await {
+                Ok(again) => again,
+                Err(why) => return self.report_violation(why),
+            };
+            if again.result != first.result {
+                return self.report_violation(format!(
+                    "{} has changed without a write, while retired shards were removed: from {:?} to {:?}",
+                    first.key, first.result, again.result
+                ));
+            }
+        }
     }
 
     fn retired_shards(&self) -> Vec<ShardId> {
