@@ -44,6 +44,21 @@ impl CpShard {
         candidates.retain(|key| *key > first);
         Ok(candidates.into_iter().min_by_key(|key| search.sizes_at(key).imbalance()))
     }
+
+    /// The shortest prefix of `point` that is above every stored key below it, or `None` if there is no such key. It
+    /// divides the rows as `point` does, and shows less of a key to those who see the bounds of shards.
+    ///
+    /// # Errors
+    /// As [`CpShard::split_point`].
+    pub fn shortest_separator(&self, point: &Bytes) -> Result<Option<Bytes>, StorageError> {
+        let (view, state) = self.pinned_rows()?;
+        let Some(range) = state.range() else { return Ok(None) };
+        let search = Search { engine: &*self.engine, view, keyspace: self.spec.keyspace, range };
+        let below = PlacementRange { start: range.start.clone(), end: Some(point.clone()) };
+        let Some(before) = search.key_in(&below, Direction::Reverse)? else { return Ok(None) };
+        let common = before.iter().zip(point.iter()).take_while(|(left, right)| left == right).count();
+        Ok(Some(point.slice(..point.len().min(common + 1))))
+    }
 }
 
 /// The estimated bytes on the two sides of a key, which itself counts as above.

@@ -288,5 +288,9 @@ async fn local_split_point(
         Sharding::Range => layout.boundary_at_or_before(&Bytes::copy_from_slice(key)),
     };
     let shard = replica.shard().clone();
-    Ok(context.env.blocking.run(move || shard.split_point(&round)).await?)
+    let search = move || match shard.split_point(&round) {
+        Ok(Some(point)) if sharding == Sharding::Range => shard.shortest_separator(&point),
+        found => found,
+    };
+    Ok(context.env.blocking.run(search).await?)
 }

@@ -60,6 +60,7 @@ async fn starts(cluster: &Cluster, keyspace: &str) -> Vec<Vec<u8>> {
 async fn shards_split_on_request_and_stay_split_after_a_kill() {
     let mut cluster = start_in_zones(&["a", "b", "c"], STEADY).await;
     range_splits_at_a_key_and_in_the_middle(&cluster).await;
+    split_point_shows_no_more_of_a_key_than_it_must(&cluster).await;
     hash_range_splits_in_the_middle(&cluster).await;
     prefixes_stay_together(&cluster).await;
     bad_splits_change_nothing(&cluster).await;
@@ -119,6 +120,16 @@ async fn range_splits_at_a_key_and_in_the_middle(cluster: &Cluster) {
     .await;
 }
 
+async fn split_point_shows_no_more_of_a_key_than_it_must(cluster: &Cluster) {
+    run(cluster, "keyspace create mail --split manual").await.ok();
+    for key in ["user/anna@example.com", "user/bruno@example.com"] {
+        client_of(cluster).keyspace("mail").put(key, "v").await.unwrap();
+    }
+    let parent = shards_of(cluster, "mail").await[0].id;
+    let split = json_of(cluster, &format!("shard split {parent}")).await;
+    assert_eq!(split["at"]["utf8"], "user/b");
+}
+
 async fn hash_range_splits_in_the_middle(cluster: &Cluster) {
     let first = create(cluster, "hashes", "--shard-by hash:2 --split manual").await;
     let split = run(cluster, &format!("shard split {first}")).await.ok();
@@ -132,7 +143,7 @@ async fn prefixes_stay_together(cluster: &Cluster) {
     run(cluster, &format!("shard split {parent} --at t3/5")).await.refused(&["kept together", "\"t3/\""]);
     let split = json_of(cluster, &format!("shard split {parent}")).await;
     let middle = split["at"]["utf8"].as_str().unwrap();
-    assert!(("t3".."t7").contains(&middle) && middle.len() <= "t0/".len(), "{split}");
+    assert!(("t3".."t7").contains(&middle) && middle.len() == "t0".len(), "{split}");
     assert_whole(cluster, "tenants").await;
     let described = run(cluster, "keyspace describe tenants").await.ok().out;
     assert!(described.contains("split manual, keeps together up to /"), "{described}");

@@ -56,7 +56,7 @@ async fn shards_split_by_their_live_bytes_and_by_lasting_load() {
         Some(shards_of(&cluster, "grown").await).filter(|shards| shards.len() >= 3)
     });
     let shards = shards.await;
-    assert!(shards[1..].iter().all(|shard| shard.start.ends_with(b"/")), "{shards:?}");
+    assert!(shards[1..].iter().all(|shard| shard.start.len() == "tenant0".len()), "{shards:?}");
     for reply in client.keyspace("grown").get_many(keys).await {
         assert_eq!(reply.unwrap().entry.unwrap().value, value);
     }

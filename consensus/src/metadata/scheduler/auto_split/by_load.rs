@@ -269,7 +269,7 @@ fn load_median(windows: &[&[WeightedKey]], keyspace: &KeyspaceRow) -> Option<Byt
         }
     }
     let point = best?;
-    if keyspace.sharding == Sharding::Hash || !keyspace.options.layout.keep_together.is_empty() {
+    if keyspace.sharding == Sharding::Hash {
         return Some(point);
     }
     // Users who may not read a key can see the bounds of shards, so a bound gets no more of it than it needs.

@@ -200,7 +200,7 @@ fn kept_together_prefixes_stay_whole() {
     assert_eq!(cluster.run(20, 20_000, |_, random| format!("a/{random}")), 0);
     cluster.run(40, 20_000, |_, random| format!("t{}/{random}", (random * 9.0) as u64));
     assert!(cluster.spread(3) < 1.5, "{:?}", cluster.served);
-    assert!(cluster.map.shards_of(KEYSPACE)[1..].iter().all(|row| row.range.start.ends_with(b"/")));
+    assert!(cluster.map.shards_of(KEYSPACE)[1..].iter().all(|row| row.range.start.len() <= "t0".len()));
 }
 
 #[test]
