@@ -230,11 +230,14 @@ pub(super) fn already_split(map: &ClusterMap, shard: ShardId) -> AdminError {
 
 /// The refusal of a keyspace's first split while `nodes` may not know that it can split.
 pub(in crate::metadata) fn notice_not_received(keyspace: &KeyspaceRow, nodes: &[NodeId]) -> AdminError {
+    let silent = match nodes {
+        [node] => format!("node {node} does not answer: start it, or forget it"),
+        _ => format!("nodes {} do not answer: start them, or forget them", names(nodes)),
+    };
     let problem = format!(
-        "before the first split of keyspace {:?}, every node with one of its replicas must learn of it, and node {} \
-         does not answer: start it, or forget it (kvctl node forget)",
-        keyspace.name,
-        names(nodes)
+        "before the first split of keyspace {:?}, every node with one of its replicas must learn of it, and {silent} \
+         (kvctl node forget)",
+        keyspace.name
     );
     invalid("split", problem)
 }

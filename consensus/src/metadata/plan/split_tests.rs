@@ -248,6 +248,8 @@ fn first_split_waits_until_the_nodes_know_that_the_keyspace_may_split() {
     let one_down = BTreeSet::from([NodeId(3)]);
     assert_refused(&map, &begin(FIRST, b"m"), "not every node knows");
     assert!(plan(&map, &begin(FIRST, b"m"), 1, &one_down).unwrap_err().to_string().contains("node 3 does not answer"));
+    let several = super::split::notice_not_received(&map.keyspaces[&KEYSPACE], &[NodeId(2), NodeId(4)]);
+    assert!(several.to_string().contains("nodes 2, 4 do not answer: start them"), "{several}");
 
     run(&mut map, &alter(with_mode(SplitMode::Auto)));
     let SplitNotice::Given(withdrawn) = notice(&map) else { panic!("no notice") };

@@ -3,7 +3,7 @@
 use super::{AdminCall, node_status, operator};
 use crate::{error::Error, services::describe};
 use kvorum_api::{
-    OperatorId,
+    AdminError, Effect, OperatorId,
     capabilities::{CAPABILITIES, Capability},
     proto,
 };
@@ -32,8 +32,17 @@ pub async fn list_operators(
     call: &AdminCall,
     request: proto::ListOperatorsRequest,
 ) -> Result<proto::ListOperatorsReply, Error> {
-    let table = call.frontend().router.table();
-    let operators = operator::operators(call.frontend(), &table, &request)?;
+    let frontend = call.frontend();
+    let mut table = frontend.router.table();
+    // It may just have been created through another node.
+    if request.ids.iter().any(|id| *id >= table.map.counters.next_operator.0) {
+        if let Err(error) = Box::pin(frontend.node.catch_up_with_map(call.deadline().time_left())).await {
+            let why = format!("this node does not know the operator, and cannot confirm its cluster map: {error}");
+            return Err(AdminError::Unavailable { why, effect: Effect::None }.into());
+        }
+        table = frontend.refresh_routes();
+    }
+    let operators = operator::operators(frontend, &table, &request)?;
     Ok(proto::ListOperatorsReply { operators, map_revision: table.map.revision })
 }
 

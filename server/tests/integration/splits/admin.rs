@@ -2,7 +2,7 @@
 
 use super::{STEADY, client_of, run, shards_of};
 use crate::cluster::{Cluster, program::kvctl, wait_until};
-use kvorum_api::{ShardId, placement::SHARDS_MAX};
+use kvorum_api::{OperatorId, ShardId, placement::SHARDS_MAX, proto::ListOperatorsRequest};
 use kvorum_client::admin::{KeyspaceSpec, SplitOptions};
 use serde_json::{Value, json};
 use std::fs;
@@ -61,6 +61,7 @@ async fn shards_split_on_request_and_stay_split_after_a_kill() {
     let mut cluster = start_in_zones(&["a", "b", "c"], STEADY).await;
     range_splits_at_a_key_and_in_the_middle(&cluster).await;
     split_point_shows_no_more_of_a_key_than_it_must(&cluster).await;
+    every_node_knows_a_new_operator(&cluster).await;
     hash_range_splits_in_the_middle(&cluster).await;
     prefixes_stay_together(&cluster).await;
     bad_splits_change_nothing(&cluster).await;
@@ -128,6 +129,21 @@ async fn split_point_shows_no_more_of_a_key_than_it_must(cluster: &Cluster) {
     let parent = shards_of(cluster, "mail").await[0].id;
     let split = json_of(cluster, &format!("shard split {parent}")).await;
     assert_eq!(split["at"]["utf8"], "user/b");
+}
+
+async fn every_node_knows_a_new_operator(cluster: &Cluster) {
+    let admin = client_of(cluster).admin();
+    let shard = ShardId(shards_of(cluster, "mail").await[1].id);
+    let split =
+        wait_until("a split", || async { admin.split_shard(shard, SplitOptions::default().at("v")).await.ok() });
+    let id = split.await.operator.unwrap().id;
+    for node in &cluster.nodes {
+        let request = ListOperatorsRequest { ids: vec![id], ..Default::default() };
+        let listed = node.admin().list_operators(request).await.unwrap().into_inner();
+        assert_eq!(listed.operators[0].id, id);
+    }
+    assert_eq!(admin.wait_for_operator(OperatorId(id), None).await.unwrap().state, "done");
+    run(cluster, &format!("operator show {}", id + 1_000)).await.code_is(3);
 }
 
 async fn hash_range_splits_in_the_middle(cluster: &Cluster) {
