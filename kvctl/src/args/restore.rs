@@ -19,6 +19,9 @@ pub struct RestoreBackup {
     /// Replicas of each shard [default: as in the backup, or as many as the cluster allows]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
+    /// Restore the keyspaces without their --region rules, so that their rows may be on any node
+    #[arg(long)]
+    pub without_regions: bool,
     /// Drop what an interrupted restore has loaded and begin again, instead of continuing it
     #[arg(long)]
     pub restart: bool,

@@ -176,8 +176,13 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     assert_eq!((kept.split, kept.split_bytes, &kept.keep_together[..]), (SplitMode::Auto, 64 << 20, &b"/"[..]));
     assert_eq!((kept.regions, &*kept.leader_zone), (vec![Region::new("eu/", ["a"])], "a"));
 
-    let warned = run(&elsewhere, &format!("backup restore {place} -k tenants")).await.ok();
-    assert!(warned.err.contains("restored without its --region"), "{warned:?}");
+    let crowded = run(&source, &format!("backup restore {place} -k tenants --as crowded --replicas 3")).await;
+    crowded.refused(&["3 replicas need as many nodes", "--without-regions"]);
+    let restore = format!("backup restore {place} -k tenants");
+    run(&elsewhere, &restore).await.refused(&["--region eu/=a", "no active node is in zone", "--without-regions"]);
+    assert_eq!(client_of(&elsewhere).admin().keyspaces(&[]).await.unwrap().len(), 1);
+    let warned = run(&elsewhere, &format!("{restore} --without-regions")).await.ok();
+    assert!(warned.err.contains("without its --region") && warned.err.contains("its --leader-zone"), "{warned:?}");
     let kept = client_of(&elsewhere).admin().placement("tenants").await.unwrap().unwrap();
     assert_eq!((kept.split, &kept.keep_together[..], kept.regions.len()), (SplitMode::Auto, &b"/"[..], 0));
     assert_eq!(entries(&client_of(&elsewhere), "tenants").await.len(), 1);

@@ -69,7 +69,8 @@ pub struct Checkpoint<'a> {
 }
 
 pub fn target_of(request: Request<'_>) -> String {
-    serde_json::json!([request.only, request.args.name, request.args.replicas]).to_string()
+    let target = serde_json::json!([request.only, request.args.name, request.args.replicas]);
+    if request.args.without_regions { format!("{target} without regions") } else { target.to_string() }
 }
 
 pub fn selection_of(request: Request<'_>) -> String {

@@ -124,6 +124,9 @@ impl<'a> Restore<'a> {
         }
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
+        if !request.args.without_regions {
+            placement::check_regions(cluster, &chosen, request.args, active_nodes, is_finalized).await?;
+        }
         if let Some(earlier) = earlier {
             note(output, "dropping what an interrupted restore to the same name has loaded");
             earlier.remove().await?;
@@ -209,15 +212,23 @@ impl<'a> Restore<'a> {
     async fn create(&self, backup: &KeyspaceBackup, name: &str) -> anyhow::Result<KeyspaceDescription> {
         let mut settings = proto::BackupSettings::decode(backup.settings.0.clone())?;
         let spec = settings.spec.get_or_insert_default();
-        // The largest odd number of nodes.
-        let most = self.active_nodes.saturating_sub(1) | 1;
-        if self.request.args.replicas.is_none() && spec.replicas > most {
-            let had = spec.replicas;
-            note(self.output, &format!("keyspace {name} had {had} replicas, and gets {most} in this cluster"));
+        let args = self.request.args;
+        let had = spec.replicas;
+        spec.replicas = placement::replicas(args, had, self.active_nodes);
+        if args.replicas.is_none() && spec.replicas < had {
+            let gets = spec.replicas;
+            note(self.output, &format!("keyspace {name} had {had} replicas, and gets {gets} in this cluster"));
         }
-        spec.replicas = self.request.args.replicas.unwrap_or(spec.replicas.min(most));
         placement::fit_split_keys(spec);
-        let wanted = proto::PlacementOptions::decode(backup.placement.0.clone())?;
+        let mut wanted = proto::PlacementOptions::decode(backup.placement.0.clone())?;
+        if args.without_regions && !wanted.regions.is_empty() {
+            wanted.regions.clear();
+            note(self.output, &format!("keyspace {name} is restored without its --region rules"));
+        }
+        if !wanted.regions.is_empty() {
+            // The regions add the boundaries that the keyspace had not been split at yet.
+            spec.shards = 0;
+        }
         let keyspace = placement::create(self.cluster, name, settings, &wanted).await?;
         let saved = SavedKeyspace {
             id: keyspace.id,

@@ -1,12 +1,77 @@
-//! Gives a restored keyspace those of its placement settings that the cluster can honour.
+//! Gives a restored keyspace its regions, and those of its other placement settings that the cluster can honour.
+//!
+//! **Invariant.** Only `--without-regions` leaves a region out.
 
-use super::temporary;
-use crate::{commands::backup::Cluster, exit::print_stderr};
+use super::{choice::Choice, temporary};
+use crate::{
+    args::RestoreBackup,
+    commands::backup::Cluster,
+    exit::{Usage, print_stderr},
+    output::escaped,
+};
 use kvorum_api::{
     limits::SPLIT_BYTES_MAX,
     proto::{self, KeyspaceDescription, PlacementOptions},
 };
 use kvorum_client::{ClientError, FailureKind};
+use prost::Message as _;
+
+/// The replicas of a restored keyspace that `had` this many.
+pub fn replicas(args: &RestoreBackup, had: u32, active_nodes: u32) -> u32 {
+    let largest_odd = active_nodes.saturating_sub(1) | 1;
+    args.replicas.unwrap_or(had.min(largest_odd))
+}
+
+/// Fails if the cluster would refuse a region of a chosen keyspace, before the restore has changed anything.
+pub async fn check_regions(
+    cluster: &Cluster,
+    choice: &Choice<'_>,
+    args: &RestoreBackup,
+    active_nodes: u32,
+    is_finalized: bool,
+) -> anyhow::Result<()> {
+    for (backup, name) in &choice.keyspaces {
+        let regions = PlacementOptions::decode(backup.placement.0.clone())?.regions;
+        if regions.is_empty() {
+            continue;
+        }
+        let spec = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
+        let needed = replicas(args, spec.replicas, active_nodes);
+        let mut nodes = cluster.client.admin().nodes().await?;
+        nodes.retain(|node| node.state == "active");
+        for region in &regions {
+            if let Some(problem) = region_problem(region, &nodes, needed, is_finalized) {
+                let name = escaped(name.as_bytes());
+                let rule = format!("{}={}", escaped(&region.prefix), escaped(region.zones.join(",").as_bytes()));
+                anyhow::bail!(Usage(format!(
+                    "keyspace {name} has --region {rule}, but {problem}, or pass --without-regions to allow its rows \
+                     on any node"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Why the active `nodes` cannot hold a region, and the fix.
+fn region_problem(
+    region: &proto::Region,
+    nodes: &[proto::NodeDescription],
+    replicas: u32,
+    is_finalized: bool,
+) -> Option<String> {
+    if !is_finalized {
+        return Some("the cluster's upgrade is not finalized: run `kvctl cluster upgrade finalize`".to_owned());
+    }
+    if let Some(zone) = region.zones.iter().find(|zone| nodes.iter().all(|node| node.zone != **zone)) {
+        return Some(format!("no active node is in zone {zone:?}: add one"));
+    }
+    let count = nodes.iter().filter(|node| region.zones.contains(&node.zone)).count();
+    if count >= replicas as usize {
+        return None;
+    }
+    Some(format!("{replicas} replicas need as many nodes, and its zones have {count}: add nodes, lower --replicas"))
+}
 
 /// Creates the temporary keyspace for `name`. The settings hold from its first moment, so that no row is loaded outside
 /// its region.
@@ -17,6 +82,7 @@ pub async fn create(
     wanted: &PlacementOptions,
 ) -> anyhow::Result<KeyspaceDescription> {
     let mut first_refusal = None;
+    let least = regions_only(wanted);
     for placement in fallbacks(wanted) {
         match temporary::create(cluster, name, settings.clone(), placement.clone()).await {
             Ok(keyspace) => {
@@ -29,13 +95,13 @@ pub async fn create(
                 }
                 return Ok(keyspace);
             }
-            Err(error) if placement != PlacementOptions::default() && is_refusal(&error) => {
+            Err(error) if placement != least && is_refusal(&error) => {
                 first_refusal.get_or_insert(error);
             }
             Err(error) => return Err(error.into()),
         }
     }
-    unreachable!("the last fallback has no settings")
+    unreachable!("the last fallback has only the regions")
 }
 
 /// Joins neighbouring shards until a keyspace can be created with them. Splits have no limit on the size of all keys.
@@ -50,14 +116,15 @@ fn is_refusal(error: &ClientError) -> bool {
     error.failure().is_some_and(|failure| failure.kind == FailureKind::Request || failure.reason == "UNIMPLEMENTED")
 }
 
-/// The settings to try, in order: all, then without those that name zones, and last none.
+fn regions_only(wanted: &PlacementOptions) -> PlacementOptions {
+    PlacementOptions { regions: wanted.regions.clone(), ..PlacementOptions::default() }
+}
+
+/// The settings to try, in order: all, then without the leader zone, and last only the regions.
 fn fallbacks(wanted: &PlacementOptions) -> Vec<PlacementOptions> {
     let without_leader_zone = PlacementOptions { leader_zone: None, ..wanted.clone() };
-    let without_regions = PlacementOptions { regions: Vec::new(), ..wanted.clone() };
-    let without_zones = PlacementOptions { leader_zone: None, ..without_regions.clone() };
     let mut distinct = Vec::new();
-    for placement in [wanted.clone(), without_leader_zone, without_regions, without_zones, PlacementOptions::default()]
-    {
+    for placement in [wanted.clone(), without_leader_zone, regions_only(wanted)] {
         if !distinct.contains(&placement) {
             distinct.push(placement);
         }
@@ -69,7 +136,6 @@ fn left_out(wanted: &PlacementOptions, given: &PlacementOptions) -> String {
     let flags = [
         ("--split", wanted.split != given.split),
         ("--keep-together", wanted.keep_together != given.keep_together),
-        ("--region", wanted.regions != given.regions),
         ("--leader-zone", wanted.leader_zone != given.leader_zone),
     ];
     let flags: Vec<&str> = flags.into_iter().filter(|(_, differs)| *differs).map(|(flag, _)| flag).collect();
@@ -93,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_are_given_up_only_after_the_leader_zone() {
+    fn regions_are_never_given_up() {
         let wanted = PlacementOptions {
             split: Some("auto".to_owned()),
             regions: vec![proto::Region { prefix: "eu/".into(), zones: vec!["a".to_owned()] }],
@@ -101,8 +167,8 @@ mod tests {
             ..PlacementOptions::default()
         };
         let lost: Vec<String> = fallbacks(&wanted).iter().map(|given| left_out(&wanted, given)).collect();
-        let both = "--region, --leader-zone";
-        assert_eq!(lost, ["", "--leader-zone", "--region", both, "--split, --region, --leader-zone"]);
+        assert_eq!(lost, ["", "--leader-zone", "--split, --leader-zone"]);
+        assert!(fallbacks(&wanted).iter().all(|given| given.regions == wanted.regions));
         assert_eq!(fallbacks(&PlacementOptions::default()).len(), 1);
     }
 }
