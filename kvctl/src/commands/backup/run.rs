@@ -15,6 +15,10 @@ use crate::{
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
+use kvorum_client::{
+    ClientError, FailureKind,
+    admin::{Admin, Placement, SplitMode},
+};
 use prost::Message as _;
 use std::{
     collections::BTreeMap,
@@ -48,6 +52,8 @@ const RESUMES_AT_ONCE: usize = 12;
 /// How long a continuous backup that is stopped waits for its shards. Longer than a node's barriers are apart.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(8);
 
+const SETTINGS_UNREAD: &str = "cannot read the settings of the keyspaces, which the backup must hold";
+
 pub struct Run {
     shared: Arc<CopyContext>,
     /// As last saved.
@@ -67,6 +73,8 @@ pub struct Run {
     pub is_superseded: bool,
     /// Whether a keyspace is back that the published manifest has as dropped, or under another name.
     has_undrop: bool,
+    /// Whether a keyspace's settings have not been read yet. The manifest is not published without them.
+    lacks_settings: bool,
     /// The cluster's clock at the last catalog.
     pub cluster_ms: u64,
     next_save: Instant,
@@ -89,6 +97,7 @@ impl Run {
             is_restorable: false,
             is_superseded: false,
             has_undrop: false,
+            lacks_settings: true,
             cluster_ms: 0,
             next_save: Instant::now() + SAVE_INTERVAL,
             next_record: Instant::now(),
@@ -97,7 +106,7 @@ impl Run {
         };
         run.write_manifest().await?;
         run.follow_catalog(catalog, true).await?;
-        run.follow_settings().await;
+        run.follow_settings().await.context(SETTINGS_UNREAD)?;
         Ok(run)
     }
 
@@ -142,6 +151,7 @@ impl Run {
             // The shards that can be read are saved while the cluster's metadata cannot.
             if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await {
                 self.follow_catalog(catalog, self.shared.is_continuous).await?;
+                // After a failure the settings that were last read stay.
                 let _ = timeout(SAVE_INTERVAL, self.follow_settings()).await;
             }
             self.save().await?;
@@ -273,6 +283,7 @@ impl Run {
                 // A restored keyspace gets its name long after it was created.
                 let absent_ms = created_ms.saturating_sub(1).max(last_catalog_ms);
                 manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
+                self.lacks_settings = true;
             }
             let Some(index) = manifest.keyspaces.iter().position(|kept| kept.id == id) else { continue };
             let kept = &mut manifest.keyspaces[index];
@@ -322,55 +333,48 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, placement, bounds, history. A failure changes
-    /// nothing.
-    async fn follow_settings(&mut self) {
+    /// Notes the settings that the catalog lacks: protection, indexes, placement, bounds, history. The client repeats
+    /// each call until its timeout. A released server has none of these settings.
+    async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
-        let Ok(drops) = admin.drops().await else { return };
-        if drops.is_enabled
-            && let Ok(indexes) = admin.index_definitions().await
-        {
-            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
-                let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
-                keyspace.indexes =
-                    own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
-            }
+        let drops = admin.drops().await?;
+        if !drops.is_enabled {
+            self.lacks_settings = false;
+            return Ok(());
         }
-        if drops.is_enabled
-            && let Ok(placements) = admin.placements().await
-        {
-            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
-                if let Some(placement) = placements.get(&keyspace.name) {
-                    let options = proto::PlacementOptions::from(placement.to_options());
-                    keyspace.placement = Base64(options.encode_to_vec().into());
-                }
-            }
-        }
-        if drops.is_enabled
-            && let Ok(bounds) = admin.bounds().await
-        {
-            for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
-                let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
-                keyspace.max_bytes = bound.max_bytes;
-                keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
-            }
-        }
+        let indexes = admin.index_definitions().await?;
+        let mut placements = admin.placements().await?;
+        let bounds = admin.bounds().await?;
         let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+            let placement = match placements.remove(&keyspace.name) {
+                Some(placement) => Some(placement),
+                None => unlisted_placement(&admin, &keyspace.name).await?,
+            };
+            if let Some(placement) = placement {
+                keyspace.placement = encoded_placement(&placement);
+            }
+            let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
+            keyspace.indexes = own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
+            let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
+            keyspace.max_bytes = bound.max_bytes;
+            keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
             keyspace.is_protected = drops.protected.contains(&keyspace.name);
             names.push(keyspace.name.as_str());
         }
-        if !drops.is_enabled || Instant::now() < self.next_history {
-            return;
+        self.lacks_settings = false;
+        if Instant::now() < self.next_history {
+            return Ok(());
         }
         self.next_history = Instant::now() + HISTORY_INTERVAL_PER_KEYSPACE * names.len() as u32;
-        let Ok(histories) = Box::pin(history::settings_of(&admin, &names)).await else { return };
+        let histories = Box::pin(history::settings_of(&admin, &names)).await?;
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             if let Some(settings) = histories.get(&keyspace.name) {
                 keyspace.history_keep_ms = settings.keep.as_millis() as u64;
                 keyspace.history_bytes_max = settings.bytes_max;
             }
         }
+        Ok(())
     }
 
     /// Puts what the copies have stored into the manifest. Their later files go to `next`.
@@ -415,6 +419,9 @@ impl Run {
     }
 
     async fn write_manifest(&mut self) -> anyhow::Result<()> {
+        if self.is_caught_up && self.lacks_settings {
+            Box::pin(self.follow_settings()).await.context(SETTINGS_UNREAD)?;
+        }
         let destination = &self.shared.destination;
         if self.is_caught_up {
             let checked = self.shared.files.check_own(destination, &self.manifest).await;
@@ -470,6 +477,23 @@ impl Run {
             print_stderr("warning: the backup is stored, but the cluster could not note its time for the metrics");
         }
     }
+}
+
+/// A node whose map lags lists no new keyspace, and catches up when it is asked by name. `None` if it was dropped.
+async fn unlisted_placement(admin: &Admin, name: &str) -> Result<Option<Placement>, ClientError> {
+    match admin.placement(name).await {
+        Err(error) if error.failure().is_some_and(|failure| failure.kind == FailureKind::Request) => Ok(None),
+        found => found,
+    }
+}
+
+fn encoded_placement(placement: &Placement) -> Base64 {
+    let mut options = placement.to_options();
+    // After a split, batches may cross shards even with `--split off`. In a new keyspace that takes `manual`.
+    if placement.splits > 0 && placement.split == SplitMode::Off {
+        options = options.split(SplitMode::Manual);
+    }
+    Base64(proto::PlacementOptions::from(options).encode_to_vec().into())
 }
 
 /// The start of a backup that builds on `parent`, without an id.

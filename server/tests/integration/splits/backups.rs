@@ -3,7 +3,11 @@
 use super::{STEADY, client_of, run, shards_of, split_at};
 use crate::{
     backup::{Background, destination, entries, fill, finished, time_text},
-    cluster::{Cluster, wait_until},
+    cluster::{
+        Cluster,
+        program::{Run, kvctl_at},
+        wait_until,
+    },
     kvctl::interrupt_export,
 };
 use kvorum_api::proto::{self, BackupPageFlag};
@@ -13,6 +17,14 @@ use kvorum_client::{
 };
 use serde_json::Value;
 use std::{cell::Cell, fs, path::Path};
+use tokio::task::JoinSet;
+use tonic::{
+    Code, Status,
+    body::Body,
+    service::Routes,
+    transport::{Server, server::TcpIncoming},
+};
+use tower::ServiceExt as _;
 
 async fn start() -> Cluster {
     Cluster::start_with(1, |_| STEADY.to_owned()).await
@@ -49,6 +61,7 @@ async fn chains_of_backups_cross_splits() {
         Box::pin(increments_build_on_the_files_of_ancestors(&cluster, "hashes", "hash:2")),
         Box::pin(continuous_backup_restores_the_times_around_splits(&cluster)),
         Box::pin(backup_goes_on_when_its_shard_is_split(&cluster)),
+        Box::pin(keyspace_that_no_longer_splits_is_restored_with_its_batches(&cluster)),
     );
     let child = shards_of(&cluster, "ranges").await[0].id;
     let request = proto::BackupReadRequest { shard: child, ..Default::default() };
@@ -57,6 +70,41 @@ async fn chains_of_backups_cross_splits() {
     assert_eq!(first.kind, i32::from(BackupPageFlag::Split));
     assert!(proto::backup_page::Kind::try_from(first.kind).is_err(), "an older kvctl stops at it");
     Box::pin(export_resumes_after_a_split(&cluster)).await;
+}
+
+async fn keyspace_that_no_longer_splits_is_restored_with_its_batches(cluster: &Cluster) {
+    let client = client_of(cluster);
+    let place = format!("{}-settled", destination(cluster));
+    run(cluster, "keyspace create settled --split manual").await.ok();
+    split_at(cluster, "settled", "m").await;
+    run(cluster, "keyspace alter settled --split off").await.ok();
+    client.keyspace("settled").batch().put("a", "1").put("z", "1").await.unwrap();
+    run(cluster, &format!("backup create {place} -k settled")).await.ok();
+    assert_eq!(restored(cluster, &place, "settled", "settled-copy", "").await.len(), 2);
+    client.keyspace("settled-copy").batch().put("b", "2").put("y", "2").await.unwrap();
+    split_at(cluster, "settled-copy", "x").await;
+    assert_eq!(shards_of(cluster, "settled-copy").await.len(), 3);
+    assert_eq!(entries(&client, "settled-copy").await.len(), 4);
+}
+
+/// Backs `tenants` up through a proxy that answers the listing of placements with `code`.
+async fn backup_without_placements(cluster: &Cluster, place: &str, code: Code) -> Run {
+    let node = cluster.nodes[0].channel();
+    let forward = move |request: axum::extract::Request| {
+        let node = node.clone();
+        async move {
+            if request.uri().path() == "/kv.v1.Splits/ListPlacements" {
+                return Status::new(code, "no placements").into_http::<Body>();
+            }
+            node.oneshot(request.map(Body::new)).await.unwrap()
+        }
+    };
+    let routes = Routes::from(axum::Router::<()>::new().fallback(forward));
+    let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = incoming.local_addr().unwrap().to_string();
+    let mut proxy = JoinSet::new();
+    proxy.spawn(Server::builder().add_routes(routes).serve_with_incoming(incoming));
+    kvctl_at(&[address], &["backup", "create", place, "-k", "tenants"]).await
 }
 
 async fn increments_build_on_the_files_of_ancestors(cluster: &Cluster, name: &str, shard_by: &str) {
@@ -169,6 +217,10 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     let flags = "--split auto --split-size 64MiB --keep-together / --region eu/=a --leader-zone a";
     run(&source, &format!("keyspace create tenants {flags}")).await.ok();
     client_of(&source).keyspace("tenants").put("eu/1", "v").await.unwrap();
+    let failed = backup_without_placements(&source, &place, Code::PermissionDenied).await;
+    assert!(failed.code != 0 && failed.err.contains("cannot read the settings"), "{failed:?}");
+    run(&source, &format!("backup restore {place} -k tenants --as copy")).await.code_is(3);
+    backup_without_placements(&source, &format!("{place}-older"), Code::Unimplemented).await.ok();
     run(&source, &format!("backup create {place} -k tenants")).await.ok();
 
     assert_eq!(restored(&source, &place, "tenants", "copy", "").await.len(), 1);
