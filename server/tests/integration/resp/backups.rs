@@ -9,6 +9,7 @@ use crate::{
         wait_until,
     },
     compatibility,
+    splits::split_at,
 };
 use kvorum_api::proto::{self, BackupRecord, backup_record::Kind};
 use kvorum_client::{Client, admin::BoundOptions};
@@ -176,6 +177,29 @@ async fn encrypted_chain_holds_collections_that_change_during_its_backups() {
     let mut copy = open(&cluster, 3);
     step(&mut copy, steps);
     assert_eq!(checked_steps(&mut copy), steps + 1);
+}
+
+#[tokio::test]
+async fn chain_across_splits_restores_every_element() {
+    let cluster = Cluster::start_with(1, |_| configuration()).await;
+    kvctl(&cluster, &["keyspace", "create", "jobs", "--split", "manual"]).await.ok();
+    let mut redis = open(&cluster, 0);
+    let place = destination(&cluster);
+    let create = ["backup", "create", &place, "-k", "jobs", "--incremental"];
+    populate(&mut redis);
+    let mut backups = vec![kvctl_json(&cluster, &create).await];
+    // Each split is at the key of a paged collection, with changes before and after it.
+    for (steps, key) in [(0, "set600"), (2, "list600")] {
+        step(&mut redis, steps);
+        split_at(&cluster, "jobs", key).await;
+        step(&mut redis, steps + 1);
+        backups.push(kvctl_json(&cluster, &create).await);
+    }
+    assert!(backups[1]["parent"] == backups[0]["id"] && backups[2]["parent"] == backups[1]["id"], "{backups:?}");
+    for (number, backup) in backups.iter().enumerate() {
+        let mut copy = restore(&cluster, number + 1, &["--backup", backup["id"].as_str().unwrap()]).await;
+        assert_eq!(checked_steps(&mut copy), 2 * number as u64);
+    }
 }
 
 #[tokio::test]
