@@ -4,6 +4,7 @@ mod crashes;
 mod handover;
 mod late_nodes;
 mod recovery;
+mod sealing;
 mod transactions;
 
 use super::commands::run_command;
