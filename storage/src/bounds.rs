@@ -23,6 +23,10 @@ pub const LOCK_TOKEN_BYTES_MAX: usize = 128;
 /// Beyond this, the two closest spans of candidates become one.
 const SPANS_MAX: usize = 8;
 
+/// A split's child may grow by this fraction of its parent's share even if that was full, or an empty child would keep
+/// no write.
+const CHILD_GROWTH_DIVISOR: u64 = 16;
+
 /// The bounds of one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BoundSettings {
@@ -64,6 +68,17 @@ impl LockRule {
     }
 }
 
+/// How much a split's child may grow before it evicts. It needs neither a count of its rows nor a share of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Allowance {
+    /// What is left of it; negative after writes for which too little could be evicted.
+    bytes: i64,
+    /// Of the settings that the child has inherited.
+    changed_ms: u64,
+}
+
+record!(Allowance { bytes, changed_ms });
+
 /// The replicated state of a shard that has a bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
@@ -75,22 +90,44 @@ pub struct Usage {
     pub(crate) uncounted: Option<Bytes>,
     pub(crate) locks: LockRule,
     pub(crate) candidates: Candidates,
+    /// Set from a split until the child has counted its rows and has newer settings.
+    allowance: Option<Allowance>,
 }
 
-record!(Usage { bytes, evicted_rows, uncounted, locks, candidates });
+record!(Usage { bytes, evicted_rows, uncounted, locks, candidates, allowance });
 
 impl Usage {
     /// The state of a bound that is added at this last stamp and logged time.
     pub(crate) fn starting_at(since: Stamp, time_ms: u64) -> Self {
         let locks = LockRule { since, until_ms: time_ms.saturating_add(EXISTING_LOCK_MS_MAX) };
-        Usage { bytes: 0, evicted_rows: 0, uncounted: Some(Bytes::new()), locks, candidates: Candidates::default() }
+        let uncounted = Some(Bytes::new());
+        Usage { bytes: 0, evicted_rows: 0, uncounted, locks, candidates: Candidates::default(), allowance: None }
     }
 
-    /// The state of a split's child, which counts its rows again. Only the first keeps the count of evictions.
-    pub(crate) fn of_child(&self, is_first: bool) -> Self {
+    /// The state of a split's child, which counts its rows again and gets half of the room that is free within the
+    /// parent's `bounds`. Only the first keeps the count of evictions.
+    pub(crate) fn of_child(&self, bounds: BoundSettings, is_first: bool) -> Self {
+        let mut free = bounds.bytes_max.saturating_sub(self.bytes);
+        if let Some(allowance) = self.allowance {
+            free = free.min(allowance.bytes.max(0).cast_unsigned());
+        }
+        let bytes = i64::try_from(free / 2 + bounds.bytes_max / CHILD_GROWTH_DIVISOR).unwrap_or(i64::MAX);
+        let allowance = Some(Allowance { bytes, changed_ms: bounds.changed_ms });
         let evicted_rows = if is_first { self.evicted_rows } else { 0 };
         let uncounted = Some(Bytes::new());
-        Usage { bytes: 0, evicted_rows, uncounted, locks: self.locks, candidates: Candidates::default() }
+        Usage { bytes: 0, evicted_rows, uncounted, locks: self.locks, candidates: Candidates::default(), allowance }
+    }
+
+    /// By how much `added` more bytes would exceed the allowance; 0 without one.
+    pub(crate) fn beyond_allowance(&self, added: u64) -> u64 {
+        self.allowance.map_or(0, |allowance| added.saturating_add_signed(allowance.bytes.saturating_neg()))
+    }
+
+    /// Ends the allowance once the rows are counted and `bounds` are newer than the split.
+    pub(crate) fn review_allowance(&mut self, bounds: BoundSettings) {
+        if !self.is_counting() {
+            self.allowance.take_if(|allowance| allowance.changed_ms < bounds.changed_ms);
+        }
     }
 
     /// Whether the rows from before the bound are still being counted. Until then it is not enforced.
@@ -111,6 +148,10 @@ impl Usage {
 
     /// Follows the change of a stored row. The count finds the rows that it has not reached as they are by then.
     pub(crate) fn change_row(&mut self, key: &[u8], before: Option<&Entry>, after: Option<&Entry>) {
+        if let Some(allowance) = &mut self.allowance {
+            let freed = row_bytes(key, before).wrapping_sub(row_bytes(key, after)).cast_signed();
+            allowance.bytes = allowance.bytes.saturating_add(freed);
+        }
         if self.uncounted.as_ref().is_some_and(|uncounted| key >= &uncounted[..]) {
             return;
         }
@@ -199,6 +240,23 @@ mod tests {
         }
         assert_eq!(candidates.spans.len(), SPANS_MAX);
         assert!(candidates.spans.iter().all(|span| span.until_ms - span.from_ms < 100), "{candidates:?}");
+    }
+
+    #[test]
+    fn children_divide_the_free_room_also_over_generations() {
+        let bounds = BoundSettings { bytes_max: 1_600, default_ttl_ms: 0, changed_ms: 1 };
+        let parent = Usage { bytes: 1_000, uncounted: None, ..Usage::starting_at(Stamp(1), 2) };
+        let mut child = parent.of_child(bounds, true);
+        assert_eq!(child.beyond_allowance(1_000), 1_000 - (300 + 100));
+        assert_eq!(child.of_child(bounds, true).beyond_allowance(1_000), 1_000 - (200 + 100));
+
+        let newer = BoundSettings { changed_ms: 2, ..bounds };
+        child.review_allowance(newer);
+        child.uncounted = None;
+        child.review_allowance(bounds);
+        assert!(child.allowance.is_some(), "it needs both a count and newer settings");
+        child.review_allowance(newer);
+        assert_eq!(child.beyond_allowance(1_000), 0);
     }
 
     proptest! {

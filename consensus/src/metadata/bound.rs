@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** The shares sum to at most the bound, and a shard is given only room that no other shard still uses.
 //! The exception lasts from the split of a range to the next [`divide`]: both halves have their parent's share, because
-//! the map does not know which of them has the rows.
+//! the map does not know which of them has the rows. Until then they limit their own growth.
 
 use super::{
     ClusterMap, ClusterVersion, KeyspaceRow, ShardRow, ShardStage,
@@ -119,12 +119,14 @@ fn share_of(map: &ClusterMap, row: &KeyspaceRow, shard: &ShardRow) -> u64 {
 }
 
 /// Changes the shares in `row` for the seal of `parent`, which still serves in `map`. The other shards keep theirs.
+///
+/// The children limit their growth until their settings are newer than the parent's, so only final shares are newer.
 pub(super) fn pass_share_on(map: &ClusterMap, row: &mut KeyspaceRow, parent: &ShardRow) {
     if row.options.bound.bytes_max == 0 {
         return;
     }
-    row.options.bound.changed_ms += 1;
     if row.sharding == Sharding::Hash {
+        row.options.bound.changed_ms += 1;
         row.options.bound_shares.clear();
         return;
     }
@@ -132,8 +134,10 @@ pub(super) fn pass_share_on(map: &ClusterMap, row: &mut KeyspaceRow, parent: &Sh
     for shard in map.shards_of(row.id) {
         shares.insert(shard.shard, share_of(map, row, shard));
     }
+    // With the room that no shard has, the sum exceeds the bound, so a division is certain to follow.
+    let unassigned = shares.values().fold(row.options.bound.bytes_max, |left, share| left.saturating_sub(*share));
     if let Some(share) = shares.remove(&parent.shard) {
-        shares.extend(parent.children.into_iter().flatten().map(|child| (child, share)));
+        shares.extend(parent.children.into_iter().flatten().map(|child| (child, share + unassigned)));
     }
     row.options.bound_shares = shares;
 }
@@ -216,6 +220,15 @@ mod tests {
     fn shares_that_a_split_has_doubled_return_to_the_bound_and_follow_the_rows() {
         assert_eq!(divided(800, &[(800, 500), (800, 50)]), Some(vec![700, 100]));
         assert_eq!(divided(800, &[(800, 0), (800, 0)]), Some(vec![400, 400]));
+    }
+
+    #[test]
+    fn full_cache_keeps_three_quarters_wherever_it_is_split() {
+        for low in (0..=800).step_by(10) {
+            let shares = divided(800, &[(800, low), (800, 800 - low)]).unwrap();
+            let kept = shares[0].min(low) + shares[1].min(800 - low);
+            assert!(kept >= 600 && shares[0] + shares[1] <= 800, "{low}: {shares:?}");
+        }
     }
 
     #[test]

@@ -235,11 +235,12 @@ impl CpShard {
         // Evicting clients or finding the next expiry scans an index. That needs a view, which may block.
         let state = self.state();
         // So does an eviction.
-        if let Some(usage) = &state.usage
-            && usage.bytes.saturating_add(self.txns.read().reserved_bytes + growth_max(entries))
-                > state.bound_settings().bytes_max
-        {
-            return false;
+        if let Some(usage) = &state.usage {
+            let added = self.txns.read().reserved_bytes + growth_max(entries);
+            let is_full = usage.bytes.saturating_add(added) > state.bound_settings().bytes_max;
+            if is_full || usage.beyond_allowance(added) > 0 {
+                return false;
+            }
         }
         // The undo row of a page is read from the page.
         let reads_pages = |edits: &PageEdits| state.history.is_some() && !edits.removed.is_empty();

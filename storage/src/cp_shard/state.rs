@@ -492,7 +492,8 @@ mod tests {
     #[test]
     fn page_counts_and_usage_golden_bytes() {
         let bytes = crate::golden::golden(
-            "1 24 u64:0 u64:0 u64:0 u64:1 u64:0 u64:0 u128:0  u64:2 u64:3  u64:0 u64:0 1 u32:0 u64:4 u64:300005 u32:0",
+            "1 24 u64:0 u64:0 u64:0 u64:1 u64:0 u64:0 u128:0  u64:2 u64:3 \
+             u64:0 u64:0 1 u32:0 u64:4 u64:300005 u32:0 0",
         );
         assert_eq!(bounded_state().encode_replicated(), bytes);
     }

@@ -35,7 +35,8 @@ impl PlanBuilder<'_> {
         Ok(())
     }
 
-    /// Does nothing if the bound has changed since `changed_ms`, because the shares were computed for that one.
+    /// Does nothing if the bound has changed since `changed_ms`, because the shares were computed for that one. Nor
+    /// during a split: a sealed parent reports no bytes, and its children would inherit the share of an empty shard.
     pub(super) fn share_bound(
         &mut self,
         keyspace: KeyspaceId,
@@ -44,10 +45,10 @@ impl PlanBuilder<'_> {
         now_ms: u64,
     ) -> Result<(), AdminError> {
         let Some(row) = self.map.keyspaces.get(&keyspace) else { return Ok(()) };
-        if row.options.bound.changed_ms != changed_ms {
+        let shards = self.map.shards_of(keyspace);
+        if row.options.bound.changed_ms != changed_ms || shards.iter().any(|shard| shard.children.is_some()) {
             return Ok(());
         }
-        let shards = self.map.shards_of(keyspace);
         let has_all = shards.iter().all(|row| shares.get(&row.shard).is_some_and(|share| *share > 0));
         let total: u128 = shares.values().map(|share| u128::from(*share)).sum();
         if !has_all || total > u128::from(row.options.bound.bytes_max) {

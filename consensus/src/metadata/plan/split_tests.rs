@@ -338,13 +338,16 @@ fn both_halves_of_a_range_keep_the_share_of_their_parent() {
         changed_ms: map.keyspaces[&KEYSPACE].options.bound.changed_ms,
         shares: shares.iter().map(|(shard, mib)| (*shard, mib << 20)).collect(),
     };
-    let uneven = divide(&map, &[(FIRST, 48), (ShardId(2), 16)]);
+    let uneven = divide(&map, &[(FIRST, 40), (ShardId(2), 16)]);
     run(&mut map, &uneven);
+    let before = map.keyspaces[&KEYSPACE].options.bound;
     run(&mut map, &begin(FIRST, b"c"));
-    assert_eq!(shares(&map, &map.pending_children(FIRST).unwrap()), [(48, 16), (48, 16)]);
-    let outdated = divide(&map, &[(FIRST, 32), (ShardId(2), 32)]);
-    end(&mut map, FIRST, OperatorResult::Done);
+    let outdated = divide(&map, &[(FIRST, 8), (ShardId(2), 56)]);
     run(&mut map, &outdated);
+    assert_eq!(shares(&map, &map.pending_children(FIRST).unwrap()), [(40, 16), (40, 16)]);
+    end(&mut map, FIRST, OperatorResult::Done);
+    assert_refused(&map, &outdated, "every shard needs a share");
+    assert_eq!(map.keyspaces[&KEYSPACE].options.bound, before, "newer settings would end the children's allowance");
     assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(48, 10), (48, 10), (16, 10)]);
 }
 

@@ -84,20 +84,20 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
 }
 
 /// The rows to [`evict`] for a command that adds `growth` bytes, or `None` if too few can be. A shard that is already
-/// over its bound frees only what the command adds.
+/// over its bound frees only what the command adds. The allowance of a split's child evicts too, but refuses nothing.
 pub(super) fn find_room(
     context: &mut ApplyContext<'_>,
     growth: i64,
     own: impl FnOnce() -> Footprint,
 ) -> Result<Option<Vec<Row>>, StorageError> {
-    let Some(usage) = context.state.usage.as_ref().filter(|usage| !usage.is_counting()) else {
-        return Ok(Some(Vec::new()));
-    };
+    let Some(usage) = &context.state.usage else { return Ok(Some(Vec::new())) };
     let bytes_max = context.state.bound_settings().bytes_max;
     let growth = u64::try_from(growth).unwrap_or(0);
-    let taken = usage.bytes.saturating_add(context.txns.read().reserved_bytes);
-    let needed = taken.saturating_add(growth).saturating_sub(bytes_max).min(growth);
-    if needed == 0 {
+    let added = growth.saturating_add(context.txns.read().reserved_bytes);
+    let excess = usage.bytes.saturating_add(added).saturating_sub(bytes_max);
+    let needed = if usage.is_counting() { 0 } else { excess.min(growth) };
+    let wanted = usage.beyond_allowance(added).clamp(needed, growth);
+    if wanted == 0 {
         return Ok(Some(Vec::new()));
     }
     if growth > bytes_max {
@@ -105,7 +105,7 @@ pub(super) fn find_room(
     }
     let slack = (bytes_max / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
     context.skips_left = context.skips_left.max(SKIPPED_PER_WRITE_MIN);
-    let selection = select(context, needed, slack, usize::MAX, &own())?;
+    let selection = select(context, wanted, slack, usize::MAX, &own())?;
     if selection.bytes >= needed {
         return Ok(Some(selection.rows));
     }
@@ -135,9 +135,12 @@ pub(super) fn evict(context: &mut ApplyContext<'_>, proposal: &Proposal, rows: V
 /// Starts or stops counting, after a `Configure`.
 pub(super) fn configure(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
     let state = &mut context.state;
-    if state.bound_settings().bytes_max == 0 {
+    let bounds = state.bound_settings();
+    if bounds.bytes_max == 0 {
         state.usage = None;
-    } else if state.usage.is_none() {
+    } else if let Some(usage) = &mut state.usage {
+        usage.review_allowance(bounds);
+    } else {
         state.usage = Some(Box::new(Usage::starting_at(state.last_version.stamp, state.logged_time_ms)));
         count(context)?;
     }
@@ -150,10 +153,12 @@ pub(super) fn maintain(
     proposal: &Proposal,
     images: ChangeImages,
 ) -> Result<bool, StorageError> {
-    let bytes_max = context.state.bound_settings().bytes_max;
+    let bounds = context.state.bound_settings();
+    let bytes_max = bounds.bytes_max;
     let Some(usage) = context.state.usage.as_ref().filter(|usage| usage.has_work(bytes_max)) else { return Ok(false) };
     if usage.is_counting() {
         count(context)?;
+        usage_mut(context).review_allowance(bounds);
     } else {
         let wanted = (usage.bytes - bytes_max).min(STEP_BYTES_MAX);
         let nothing = Footprint::of_steps(&[], Hold::Nothing);

@@ -183,7 +183,7 @@ fn write_child(context: &mut ApplyContext<'_>, child: &ChildPlan, settings: Sett
         history: parent.history.as_ref().map(History::of_child),
         // An upper bound, which the sweep of the marks corrects.
         pages: PageCounts { pages: 0, marks: parent.pages.marks },
-        usage: parent.usage.as_ref().map(|usage| Box::new(usage.of_child(is_first))),
+        usage: parent.usage.as_ref().map(|usage| Box::new(usage.of_child(parent.bound_settings(), is_first))),
         rebuild,
         // The seqs continue, so a reader that starts below them learns that it lacks the parent's changes.
         change_oldest_seq: parent.change_next_seq,

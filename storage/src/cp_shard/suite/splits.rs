@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{LogPosition, OperatorId, PlacementRange, ShardId};
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 pub(super) const CASES: &[Case] = &[
     ("children_take_over_at_the_seal_across_a_crash", children_take_over_at_the_seal_across_a_crash),
@@ -39,6 +39,7 @@ pub(super) const CASES: &[Case] = &[
     ("leases_go_to_the_first_child_and_markers_to_both", leases_go_to_the_first_child_and_markers_to_both),
     ("expiry_is_rebuilt_across_a_crash_and_another_split", expiry_is_rebuilt_across_a_crash_and_another_split),
     ("full_cache_takes_writes_while_it_is_counted", full_cache_takes_writes_while_it_is_counted),
+    ("full_cache_stays_near_its_bound_across_a_split", full_cache_stays_near_its_bound_across_a_split),
     ("pages_and_marks_are_counted_again", pages_and_marks_are_counted_again),
     ("inherited_history_is_kept_and_then_swept", inherited_history_is_kept_and_then_swept),
     ("sealed_parent_never_touches_the_rows", sealed_parent_never_touches_the_rows),
@@ -350,6 +351,47 @@ fn full_cache_takes_writes_while_it_is_counted(fixture: &mut dyn Fixture) {
     assert_eq!(low.state().usage.unwrap().bytes, rows * ROW);
     settle(&high, now_ms);
     assert_eq!(high.state().usage.unwrap().bytes, 0);
+}
+
+/// The lower child inherits every row, and the upper one none.
+fn full_cache_stays_near_its_bound_across_a_split(fixture: &mut dyn Fixture) {
+    const ROW: u64 = ROW_OVERHEAD_BYTES + 6;
+    let puts = many_puts(HOUR_MS);
+    let share = puts.len();
+    let bounds = BoundSettings { bytes_max: share as u64 * ROW, default_ttl_ms: 0, changed_ms: 1 };
+    let mut replica = TestReplica::with_settings(fixture, Settings { bounds, ..settings() });
+    replica.write_ok(puts);
+    let [low, high] = split(&mut replica);
+    let now_ms = replica.time_ms;
+    let batch = |prefix: char, numbers: Range<usize>| -> Vec<Operation> {
+        numbers.map(|number| put_ttl(&format!("{prefix}{number:04}"), "1", 2 * HOUR_MS)).collect()
+    };
+    let fill = |shard: &CpShard, prefix: char| {
+        for first in (0..600).step_by(100) {
+            write_ok(shard, now_ms, batch(prefix, first..first + 100));
+        }
+        let rows = keys_of(&low).len() + keys_of(&high).len();
+        assert!((share..=share + share / 8).contains(&rows), "{rows} rows after those with {prefix}");
+    };
+    write_ok(&high, now_ms, batch('x', 0..200));
+    apply_one(&low, now_ms, Command::Expire { up_to_ms: now_ms });
+    assert!(low.state().usage.unwrap().is_counting());
+    // On both sides of the count's position.
+    fill(&low, 'a');
+    fill(&low, 'l');
+    settle(&low, now_ms);
+    settle(&high, now_ms);
+    assert_eq!(low.state().usage.unwrap().bytes, keys_of(&low).len() as u64 * ROW);
+    // Each still has the whole share in its settings.
+    fill(&low, 'b');
+    fill(&high, 'y');
+    write_ok(&high, now_ms, batch('z', 0..1_000));
+    assert_eq!(keys_of(&high).len(), 1_000, "a write is taken although too little can be evicted");
+
+    let own = Settings { bounds: BoundSettings { changed_ms: 2, ..bounds }, ..high.state().settings.unwrap() };
+    assert_eq!(apply_one(&high, now_ms, Command::Configure(own)), Outcome::Configured);
+    write_ok(&high, now_ms, batch('w', 0..1_000));
+    assert_eq!(keys_of(&high).len(), 2_000, "a share of its own ends the allowance");
 }
 
 fn pages_and_marks_are_counted_again(fixture: &mut dyn Fixture) {
