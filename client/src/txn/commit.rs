@@ -6,6 +6,7 @@
 use super::{
     Committed, Transaction, TxnError,
     error::TXN_CONFLICT,
+    lease::LEASE_NOT_FOUND,
     reply::outcome_from,
     rpc::{self, Destination, Stalls},
 };
@@ -98,8 +99,12 @@ impl CommitCall {
     /// The outer error means that the call got no response.
     async fn send_until(&self, timeout: Duration) -> Result<Result<Committed, TxnError>, CallFailure> {
         let Transaction { inner, sessions, lock_checks, .. } = &self.transaction;
-        let (reply, scope) = run(inner, self, timeout).await?.reply;
+        let response = run(inner, self, timeout).await?;
         self.return_id();
+        let (reply, scope) = match response.reply {
+            Ok(answer) => answer,
+            Err(failure) => return Ok(Err(failure.into())),
+        };
         inner.pool.observe(Stamp(reply.stamp));
         for keyspace in sessions {
             let token = reply.session_tokens.get(&*keyspace.name).and_then(|token| SessionToken::decode(token).ok());
@@ -126,7 +131,7 @@ impl CommitCall {
         }
     }
 
-    /// An id that the caller gave may have been sent before, so no failure proves that it had no effect.
+    /// An id that the caller gave may have been sent before, so only an outcome proves that it had no effect.
     fn into_error(self, failure: Failure) -> TxnError {
         let mut failure = needs_upgrade(failure);
         if self.is_repeat || matches!(self.transaction.identity, Identity::Given(_)) {
@@ -187,7 +192,8 @@ impl CommitCall {
 }
 
 impl Call for CommitCall {
-    type Reply = (proto::TransactReply, Option<ReadScope>);
+    /// The failure is the transaction's final outcome.
+    type Reply = Result<(proto::TransactReply, Option<ReadScope>), Failure>;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.destination.keyspace
@@ -228,9 +234,11 @@ impl Call for CommitCall {
         let (request, was_sent) = self.request(inner);
         let operations = self.transaction.operations.len();
         match self.transact(inner, attempt, request).await {
-            Ok((reply, scope)) if reply.committed && reply.results.len() == operations => Ok((reply, scope)),
-            Ok((reply, scope)) if !reply.committed && reply.failure.is_some() => Ok((reply, scope)),
+            Ok((reply, scope)) if reply.committed && reply.results.len() == operations => Ok(Ok((reply, scope))),
+            Ok((reply, scope)) if !reply.committed && reply.failure.is_some() => Ok(Ok((reply, scope))),
             Ok(_) => Err(unexpected_response(node)),
+            // The shard stores this outcome under the request id, so no earlier copy has committed, or ever will.
+            Err(failure) if failure.is(LEASE_NOT_FOUND) && failure.effect == Effect::None => Ok(Err(failure)),
             // The earlier copy may have committed and released the reservation. Without one, the answer is definite.
             Err(failure) if failure.is(TXN_CONFLICT) && was_sent && self.policy == RetryPolicy::WithSameId => {
                 self.progress.lock().reservation = None;

@@ -285,6 +285,11 @@ async fn bad_transactions_are_refused_with_the_reason_and_write_nothing() {
     let lease = data.grant_lease(HOUR).await.unwrap().id;
     data.revoke_lease(lease).await.unwrap();
     assert_refused(begun().put_with_lease("data", Put::new("b", "1"), lease).await, "lease");
+    let id = RequestId { client: [6; 16], sequence: 1, first_sent: client.stamp().await.unwrap() };
+    for _ in 0..2 {
+        let error = begun().put_with_lease("data", Put::new("b", "1"), lease).request_id(id).await.unwrap_err();
+        assert_eq!((&*error.failure().unwrap().reason, error.effect()), ("LEASE_NOT_FOUND", Effect::None));
+    }
     for ended in [data.keep_lease_alive(lease).await.map(drop), data.revoke_lease(lease).await] {
         assert_eq!(ended.unwrap_err().failure().unwrap().reason, "LEASE_NOT_FOUND");
     }

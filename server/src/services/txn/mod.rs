@@ -35,6 +35,9 @@ use kvorum_consensus::txn::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+/// Real ids are derived from stamps, which are far larger.
+const UNGRANTED_LEASE: LeaseId = LeaseId(1);
+
 /// A caller's access to transactions and leases. Each method passes the gate, and is counted as a request.
 pub struct TxnCall<'a> {
     pub frontend: &'a Frontend,
@@ -234,13 +237,9 @@ impl<'a> OpenCall<'a> {
         let reservation = reservation.map(|token| self.reservation(token)).transpose()?;
         let header = observed_as(&operations, trace);
         let attached = self.leases_to_check(&operations);
-        let actions = self.actions(operations).await?;
+        let mut actions = self.actions(operations).await?;
         let started = Instant::now();
-        let mut checks = Vec::new();
-        for (keyspace, lease) in &attached {
-            checks.push(self.check_may_attach(keyspace, *lease));
-        }
-        try_join_all(checks).await?;
+        self.hide_foreign_leases(&attached, &mut actions).await?;
         let timeout = self.timeout.saturating_sub(started.elapsed());
         let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
         let request = Request { id, principal: self.authorizer.author(), reservation, actions, omits_deleted_values };
@@ -388,12 +387,34 @@ impl<'a> OpenCall<'a> {
         leases
     }
 
-    /// The lease of another user is not found: its owner could delete the key by revoking it.
-    async fn check_may_attach(&self, keyspace: &str, lease: LeaseId) -> Result<(), Error> {
+    /// Replaces the leases of other users, who could delete the key by revoking them, with one that does not exist. The
+    /// transaction then fails like any whose lease has ended, unless it is a retry that gets its stored outcome.
+    async fn hide_foreign_leases(
+        &self,
+        attached: &BTreeSet<(String, LeaseId)>,
+        actions: &mut [(KeyspaceId, Action)],
+    ) -> Result<(), Error> {
+        let checks = attached.iter().map(|(keyspace, lease)| self.is_foreign(keyspace, *lease));
+        let mut foreign = BTreeSet::new();
+        for ((_, lease), is_foreign) in attached.iter().zip(try_join_all(checks).await?) {
+            if is_foreign {
+                foreign.insert(*lease);
+            }
+        }
+        for (_, action) in actions {
+            if let Action::Write(_, Some(lease)) = action
+                && foreign.contains(lease)
+            {
+                *lease = UNGRANTED_LEASE;
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_foreign(&self, keyspace: &str, lease: LeaseId) -> Result<bool, Error> {
         match self.leases(keyspace).await?.get(lease).await {
-            Ok(lease) if !self.owns(keyspace, &lease) => Err(TxnError::NoLease.into()),
-            // The transaction finds out itself, unless it is a retry that gets its stored outcome.
-            Ok(_) | Err(TxnError::NoLease) => Ok(()),
+            Ok(lease) => Ok(!self.owns(keyspace, &lease)),
+            Err(TxnError::NoLease) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
