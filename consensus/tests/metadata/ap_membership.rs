@@ -127,6 +127,22 @@ async fn a_replica_moves_and_nothing_acknowledged_is_lost() {
     cluster.put_with_retry(4, shard, "after", WriteAck::All).await;
 }
 
+/// Its node may learn only seconds later that the move has ended, and would miss the writes at `all` meanwhile.
+#[tokio::test(start_paused = true)]
+async fn leaving_replica_stops_reading_alone_when_it_stops_coordinating() {
+    let (cluster, shard) = TestCluster::with_ap_shard(3).await;
+    assert!(cluster.put_through(2, shard, "k", WriteAck::All).await);
+    cluster.network.delay(2, 4, Duration::from_millis(100));
+    cluster.start_operator(shard, MOVE, Origin::User).await;
+    assert!(cluster.has(2, shard, "k", ReadLevel::One).await);
+    while cluster.put_through(2, shard, "other", WriteAck::One).await {
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert!(cluster.has(2, shard, "k", ReadLevel::Session).await, "it has not been removed yet");
+    assert!(!cluster.has(2, shard, "k", ReadLevel::One).await);
+    assert!(cluster.has(1, shard, "k", ReadLevel::One).await);
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_empty_shard_moves_at_once() {
     let (cluster, shard) = TestCluster::with_ap_shard(3).await;

@@ -158,6 +158,11 @@ impl ReadCoordinator {
             let why = "its replica on this node is still bootstrapping: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
+        // The move may have ended without this node knowing, and then no write reaches it any more.
+        if level == ReadLevel::One && self.core.has_left() {
+            let why = "its replica on this node is being moved: ask another node".to_owned();
+            return Err(ReadError::Stopped { shard, why });
+        }
         if !self.core.is_quorum_eligible() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
             let why =
                 "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
