@@ -1,0 +1,1 @@
+//! Sinks: the systems that a node delivers changes to.
