@@ -118,6 +118,10 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "index-keeps-old-term", what: "a write that changes a row's term leaves its index row as it was" },
     Bug { name: "index-misses-write-in-build", what: "a write behind the backfill's cursor is not indexed" },
     Bug { name: "index-ready-after-install", what: "an index counts as built after a snapshot has replaced the rows" },
+    Bug { name: "trim-ignores-consumers", what: "the changelog is trimmed past a consumer's position" },
+    Bug { name: "snapshot-omits-backlog", what: "a Raft snapshot leaves out the unacknowledged changes" },
+    Bug { name: "child-delivers-early", what: "a child delivers before its parent's last change is acknowledged" },
+    Bug { name: "ack-before-delivery", what: "a batch counts as acknowledged once it is handed out" },
 ];
 
 /// Released names, each with the name in the catalogue.
