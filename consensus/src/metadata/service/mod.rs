@@ -333,6 +333,13 @@ impl MetadataService {
         }
     }
 
+    /// Whether this node has a zone that the map lacks. The initial map has none for members that were listed without.
+    #[must_use]
+    pub fn has_unannounced_zone(&self) -> bool {
+        let has_zone = self.bootstrap.nodes.iter().any(|row| row.node == self.me && !row.zone.is_empty());
+        has_zone && self.map().nodes.get(&self.me).is_some_and(|row| row.zone.is_empty())
+    }
+
     /// Updates this node's row if its addresses, zone or build have changed.
     ///
     /// # Errors

@@ -186,6 +186,9 @@ impl Readiness {
         }
         if !map.is_bootstrapped() {
             faults.push("the cluster is not bootstrapped yet: its map is not known".to_owned());
+        } else if frontend.node.metadata().has_unannounced_zone() {
+            // A keyspace that is created once all nodes are ready must find every zone.
+            faults.push("its zone is not in the cluster map yet".to_owned());
         }
         faults
     }
