@@ -8,8 +8,8 @@
 //! It lets a node find its shards and peers at startup while no metadata replica is reachable. The map's encoding
 //! belongs to `consensus`.
 //!
-//! **Invariant.** A torn or corrupt file is skipped with a warning, and the previous one is used. A stale map is
-//! harmless, because a node catches up from any revision.
+//! **Invariant.** A torn or corrupt file is skipped with a warning, and the previous one is used. A node catches
+//! up from any revision that names a node which is still in the cluster.
 
 use super::atomic_file;
 use bytes::{Buf as _, BufMut as _, Bytes};

@@ -1,6 +1,6 @@
 //! Tests of joining a cluster: authentication, id assignment and interrupted joins.
 
-use crate::cluster::{self, Cluster, calls, small_config, wait_until};
+use crate::cluster::{self, Cluster, calls, program::kvctl, small_config, wait_until};
 use kvorum_api::proto;
 use kvorum_server::{datadir::identity::DataDirectory, peer::join::JoinRequest, run::startup::join};
 use std::{fs, time::Duration};
@@ -209,4 +209,34 @@ async fn joined_node_recovers_lost_map_with_join() {
     node.start();
     node.ready().await;
     assert_eq!(node.status().await.node, 2);
+}
+
+/// The only initial member has given its metadata replica away, so without its map files it knows no other node.
+#[tokio::test]
+async fn sole_initial_member_recovers_lost_map_from_a_copy() {
+    let mut cluster = Cluster::start_with(1, |_| "[balance]\nenabled = false\n".to_owned()).await;
+    assert_eq!(cluster.join().await, 2);
+    wait_until("the move of the metadata", || async {
+        let run = kvctl(&cluster, &["shard", "move", "0", "--from", "1", "--to", "2"]).await;
+        (run.code == 0).then_some(())
+    })
+    .await;
+    wait_until("node 1 to drop its metadata replica", || async {
+        let status = cluster.nodes[0].status().await;
+        status.replicas.iter().all(|replica| replica.shard != 0).then_some(())
+    })
+    .await;
+    let copy = cluster.node(2).data().join("map");
+    let node = cluster.node(1);
+    assert!(node.stop().await.success());
+    for file in ["map", "map.previous"] {
+        fs::write(node.data().join(file), b"torn").unwrap();
+    }
+    node.start();
+    wait_until("the hint", || async { (node.log_count("copy the file `map`") > 0).then_some(()) }).await;
+    node.kill();
+    fs::copy(copy, node.data().join("map")).unwrap();
+    node.start();
+    node.ready().await;
+    assert_eq!(node_ids_seen_by(&mut cluster, 1).await, [1, 2]);
 }

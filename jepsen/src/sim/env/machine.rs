@@ -121,7 +121,14 @@ impl Machine {
             1..=3 => draw % (self.maps.len() + 1),
             _ => self.maps.len(),
         };
-        self.maps.truncate(survived.max(self.maps_min));
+        let mut kept = survived.max(self.maps_min);
+        // A sole initial member that forgets every other node waits for an operator to give it their map.
+        if self.bootstrap.nodes.len() == 1
+            && let Some(first_with_peer) = self.maps.iter().position(|map| map.nodes.len() > 1)
+        {
+            kept = kept.max(first_with_peer + 1);
+        }
+        self.maps.truncate(kept);
         self.maps.last().map(|map| ClusterMap::clone(map))
     }
 }

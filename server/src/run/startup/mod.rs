@@ -176,6 +176,13 @@ async fn resume_member(
                 directory.path().display()
             )));
         }
+        if map.is_none() {
+            tracing::warn!(
+                directory = %directory.path().display(),
+                "no readable copy of the cluster map: if this node does not become ready because the metadata is now \
+                 on nodes that joined later, stop it and copy the file `map` from another node's data directory"
+            );
+        }
         let role = StartupRole::InitialMember {
             cluster_if_new: member.cluster,
             node: member.node,
