@@ -79,6 +79,13 @@ struct Waiter {
 }
 
 impl Waiter {
+    fn mark_proposed(&mut self) {
+        self.is_proposed = true;
+        if self.footprint.hold == Hold::Nothing {
+            self.signal.send_replace(());
+        }
+    }
+
     /// Whether a younger request waits behind this one.
     fn holds_up(&self, younger: &Footprint) -> bool {
         let is_stalled = self.stalled_on.as_ref().is_some_and(|lock| !lock.has_fired());
@@ -86,6 +93,14 @@ impl Waiter {
         let needs_no_turn = self.footprint.hold == Hold::Nothing && (self.is_proposed || younger.hold == Hold::Nothing);
         !is_stalled && !needs_no_turn && self.footprint.conflicts_with(younger)
     }
+}
+
+/// What a request takes when its turn comes.
+#[derive(Clone, Copy)]
+enum Claim {
+    Nothing,
+    Proposal,
+    Reservation(TxnId),
 }
 
 /// Counts a batch of plain writes as in flight until it is dropped.
@@ -126,9 +141,29 @@ impl LockQueue {
 }
 
 impl Place<'_> {
-    /// The next thing to wait for. The holder of a reservation skips the queue, which may be waiting for it.
-    fn blocker(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
-        let waiters = self.queue.waiters.lock();
+    /// Takes `claim`, or returns the next thing to wait for. Both happen under the queue's lock: otherwise a reservation
+    /// and a proposal could pass at once, and then wait for each other in the next shard.
+    fn try_claim(&self, shard: &CpShard, reservation: Option<TxnId>, claim: Claim) -> Option<Release> {
+        let mut waiters = self.queue.waiters.lock();
+        if let Some(blocker) = self.blocker(&waiters, shard, reservation) {
+            return Some(blocker);
+        }
+        let waiter = waiters.get_mut(&self.ticket).expect("a place is in the queue until it is dropped");
+        match claim {
+            Claim::Nothing => {}
+            Claim::Proposal => waiter.mark_proposed(),
+            Claim::Reservation(id) => self.queue.reservations.insert(id, waiter.footprint.clone()),
+        }
+        None
+    }
+
+    /// The holder of a reservation skips the queue, which may be waiting for it.
+    fn blocker(
+        &self,
+        waiters: &BTreeMap<Ticket, Waiter>,
+        shard: &CpShard,
+        reservation: Option<TxnId>,
+    ) -> Option<Release> {
         let own = &waiters[&self.ticket].footprint;
         if reservation.is_none()
             && let Some((_, ahead)) = waiters.range(..self.ticket).rev().find(|(_, other)| other.holds_up(own))
@@ -144,9 +179,9 @@ impl Place<'_> {
         self.queue.reservations.blocker(own, reservation).or_else(|| shard.blockers(own, reservation).pop())
     }
 
-    /// Waits for its turn, or until this replica no longer leads. Returns false at `until`.
-    async fn wait(&self, core: &GroupState, reservation: Option<TxnId>, until: Instant) -> bool {
-        while let Some(blocker) = self.blocker(&core.store.shard, reservation)
+    /// Waits for its turn and takes `claim`, or until this replica no longer leads. Returns false at `until`.
+    async fn wait(&self, core: &GroupState, reservation: Option<TxnId>, claim: Claim, until: Instant) -> bool {
+        while let Some(blocker) = self.try_claim(&core.store.shard, reservation, claim)
             && core.is_leading()
         {
             let now = Instant::now();
@@ -174,10 +209,7 @@ impl Place<'_> {
 
     fn mark_proposed(&self) {
         if let Some(waiter) = self.queue.waiters.lock().get_mut(&self.ticket) {
-            waiter.is_proposed = true;
-            if waiter.footprint.hold == Hold::Nothing {
-                waiter.signal.send_replace(());
-            }
+            waiter.mark_proposed();
         }
     }
 
@@ -225,10 +257,9 @@ pub(crate) async fn propose_txn(
         if let Some(footprint) = command.footprint() {
             let has_spans = footprint.has_spans();
             let place = group.lock_queue.join(footprint, began);
-            if !place.wait(&group.core, reservation, wait_until).await {
+            if !place.wait(&group.core, reservation, Claim::Proposal, wait_until).await {
                 return Ok(unlogged(group, TxnOutcome::Locked));
             }
-            place.mark_proposed();
             if has_spans {
                 permit = timeout_at(deadline, group.lock_queue.range_permits.acquire()).await.ok();
                 if permit.is_none() {
@@ -257,7 +288,7 @@ pub(super) async fn with_whole_shard<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let place = group.lock_queue.join(Footprint::whole_shard(), group.core.context.hlc.now());
-    if !place.wait(&group.core, None, wait_until).await && group.shard().has_locks() {
+    if !place.wait(&group.core, None, Claim::Proposal, wait_until).await && group.shard().has_locks() {
         return None;
     }
     place.mark_proposed();
@@ -280,16 +311,17 @@ pub(crate) async fn reserve(
 ) -> Result<AppliedCommand, WriteError> {
     let queue = &group.lock_queue;
     let place = queue.join(footprint.clone(), began);
-    if !place.wait(&group.core, None, wait_until).await {
+    if !place.wait(&group.core, None, Claim::Reservation(id), wait_until).await {
         return Ok(unlogged(group, TxnOutcome::Locked));
     }
     if !group.core.is_leading() {
+        queue.reservations.release(id);
         return Err(WriteError::NotLeader { shard: group.core.shard_id(), leader: None });
     }
     if let Some(sealed) = group.shard().sealed() {
+        queue.reservations.release(id);
         return Err(refuse_write(group.core.shard_id(), &sealed));
     }
-    queue.reservations.insert(id, footprint.clone());
     drop(place);
     // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a
     // steady writer could change a key after every read of the holder.
@@ -356,11 +388,10 @@ pub(super) async fn propose_unlocked(
     }
     loop {
         let place = group.lock_queue.join(Footprint::of_write(&write), began);
-        if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {
+        if !place.wait(&group.core, None, Claim::Proposal, deadline).await || left(deadline).is_zero() {
             let shard = group.core.shard_id();
             return Err(WriteError::DeadlineExceeded { shard, deadline: time.limit, effect: Effect::None });
         }
-        place.mark_proposed();
         match group.writes.propose(Command::Write(write), left(deadline), span::current()).await? {
             AppliedCommand { outcome: Outcome::Locked(again), .. } => write = *again,
             applied => return Ok(applied),
@@ -391,7 +422,7 @@ pub(crate) async fn read_unlocked<T: Send + 'static>(
             return Ok((found, staleness));
         }
         let place = place.get_or_insert_with(|| group.lock_queue.join(footprint.clone(), group.core.context.hlc.now()));
-        if !place.wait(&group.core, reservation, deadline).await || left(deadline).is_zero() {
+        if !place.wait(&group.core, reservation, Claim::Nothing, deadline).await || left(deadline).is_zero() {
             return Err(ReadError::DeadlineExceeded { shard, deadline: context.timeout });
         }
     }
