@@ -11,6 +11,7 @@ const FILES: &[&str] = &[
     "backup_records.proto",
     "bounds.proto",
     "collections.proto",
+    "consumers.proto",
     "diagnostics.proto",
     "drops.proto",
     "gossip.proto",

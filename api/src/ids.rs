@@ -48,6 +48,10 @@ id!(
     GroupId(u64)
 );
 id!(
+    /// A consumer. Never reused.
+    ConsumerId(u64)
+);
+id!(
     /// An operator: one change to a shard's replicas or leader. Never reused.
     OperatorId(u64)
 );

@@ -17,6 +17,7 @@ pub mod bound;
 pub mod byte_reader;
 pub mod capabilities;
 pub mod collection;
+pub mod consumer;
 pub mod error;
 mod expiry;
 pub mod frame;
@@ -42,7 +43,7 @@ mod watch;
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 #[doc(hidden)]
 pub use expiry::Expiry;
-pub use ids::{Actor, ClusterId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
+pub use ids::{Actor, ClusterId, ConsumerId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
 pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;
 pub use merge::MergeRule;

@@ -125,6 +125,27 @@ pub const INDEX_FIELD_BYTES_MAX: usize = 256;
 /// Values that one query looks up in an index. With more, it scans.
 pub const INDEX_TERMS_MAX: usize = 1_024;
 
+/// Consumers of all keyspaces together.
+pub const CLUSTER_CONSUMERS_MAX: usize = 256;
+
+/// Consumers of one keyspace.
+pub const KEYSPACE_CONSUMERS_MAX: usize = 16;
+
+/// Bytes of the name of a consumer or a sink.
+pub const CONSUMER_NAME_BYTES_MAX: usize = 64;
+
+/// Events in one batch of a consumer.
+pub const CONSUMER_BATCH_EVENTS_MAX: usize = 10_000;
+
+/// Bytes of keys and values at which a consumer's batch ends. A larger event is sent alone.
+pub const CONSUMER_BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The longest that a fetch waits for an event, in milliseconds.
+pub const CONSUMER_WAIT_MS_MAX: u64 = 60_000;
+
+/// The longest lease of a consumer's batch, in milliseconds: an hour.
+pub const CONSUMER_LEASE_MS_MAX: u64 = 3_600 * 1_000;
+
 /// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {

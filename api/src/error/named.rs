@@ -5,6 +5,7 @@ use super::Refused;
 use crate::{collection, ids::ShardId};
 
 const OUT_OF_MEMORY: &str = "out_of_memory";
+const BACKLOG_FULL: &str = "backlog_full";
 const WRONG_TYPE: &str = "wrong_type";
 const COLLECTION_NOT_ACCEPTED: &str = "collection_not_accepted";
 
@@ -21,6 +22,16 @@ impl Refused {
              without an expiry are never evicted: delete some, or raise it with `kvctl keyspace alter --max-bytes`"
         );
         Refused::Malformed { field: OUT_OF_MEMORY, problem }
+    }
+
+    /// A shard's changelog is full of changes that a consumer with the policy `refuse` has not acknowledged.
+    #[must_use]
+    pub fn backlog_full(shard: ShardId) -> Self {
+        let problem = format!(
+            "shard {shard} holds storage.change_bytes_max of changes that a consumer has not acknowledged, and that \
+             consumer is set to refuse writes: try again once it has caught up; `kvctl consumer list` shows which"
+        );
+        Refused::Malformed { field: BACKLOG_FULL, problem }
     }
 
     /// An operation does not apply to what the key holds.
@@ -64,6 +75,11 @@ impl Refused {
     #[must_use]
     pub fn is_out_of_memory(&self) -> bool {
         matches!(self, Refused::Malformed { field: OUT_OF_MEMORY, .. })
+    }
+
+    #[must_use]
+    pub fn is_backlog_full(&self) -> bool {
+        matches!(self, Refused::Malformed { field: BACKLOG_FULL, .. })
     }
 
     #[must_use]
