@@ -11,6 +11,7 @@
 //! - `progress` checks that operations succeed within their time limits.
 //! - `pubsub` checks that messages arrive at most once and in order, and that delivery resumes.
 //! - `queue` checks that no element of a queue is lost or delivered twice.
+//! - `consumer` checks that every change is processed at least once, in the order of its key.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
 //! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
@@ -25,6 +26,7 @@ mod budget;
 mod cache;
 mod changelog;
 pub mod command;
+mod consumer;
 mod counter;
 mod coverage;
 mod expiry;

@@ -1,7 +1,7 @@
 //! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
-    aggregate, bank, cache, changelog, counter, expiry, hashes,
+    aggregate, bank, cache, changelog, consumer, counter, expiry, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, mutex, progress, pubsub, queue, receipts,
     report::{InvalidHistory, Options, Report},
@@ -97,6 +97,7 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "mutex", about: "acquire and release: one holder at a time, growing tokens", run: mutex::check },
     Check { name: "pubsub", about: "publish and receive: at most once, in order, and resumed", run: pubsub::check },
     Check { name: "queue", about: "push, pop and move: nothing lost, repeated or made up", run: queue::check },
+    Check { name: "consumer", about: "every change is processed, in the order of its key", run: consumer::check },
 ];
 
 /// No check has the requested name.
@@ -139,6 +140,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if has("acquire") => "mutex",
         () if has("publish") => "pubsub",
         () if has("push") => "queue",
+        () if has("start") && has("status") => "consumer",
         () if has("aggregate") => "aggregate",
         // The operations do not record which mode a watch had, or that gets went through a cache.
         () if has("poll") || has("buffer") || has("flush") => return None,
