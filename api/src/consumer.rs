@@ -143,6 +143,8 @@ pub struct ConsumerSpec {
     pub dead_letter: Option<String>,
     /// `None` is `refuse` with a PostgreSQL sink, else `lose`. A status always has it.
     pub on_full: Option<BacklogPolicy>,
+    /// Whether it is created paused. A status never has it.
+    pub start_paused: bool,
 }
 
 impl ConsumerSpec {

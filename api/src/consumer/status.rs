@@ -74,6 +74,8 @@ pub struct ConsumerStatus {
     pub sink_kind: Option<SinkKind>,
     /// Each reset starts a higher run.
     pub run: u64,
+    /// Whether an unsafe recovery started this run.
+    pub is_recovered: bool,
     /// Whether it was paused.
     pub is_paused: bool,
     /// Whether its keyspace was dropped.
