@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
-//!           r │ stamp (8) │ node (8)      a │ id (16)      p │ parent shard (8)
+//!           r │ stamp (8) │ node (8)      a │ id (16)      p │ parent shard (8)      c │ consumer (8)
 //!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
@@ -30,6 +30,8 @@
 //!   (shard)  │ id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
 //!            │ written ms (8) │ voters (4) │ lost (4)
 //!   access   │ 1 │ byte string
+//!   consumer │ 1 │ name │ keyspace (4) │ prefix │ start │ (sink, kind)? │ dead letter? │ when full │ paused │ run (8)
+//!            │ cause │ created (8)
 //!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
 //! ```
 //!
@@ -40,7 +42,7 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    BoundOptions, DropState, HistoryOptions, KeyspaceOptions, LayoutOptions, SplitRow,
+    BoundOptions, ConsumerRow, DropState, HistoryOptions, KeyspaceOptions, LayoutOptions, SplitRow,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -89,6 +91,7 @@ tagged!(RowKey {
     b'r' => Recovery { 0: id },
     b'a' => Access { 0: id },
     b'p' => Split { 0: id },
+    b'c' => Consumer { 0: id },
     b'm' => Metadata {},
     b'i' => Counters {},
     b'b' => ClusterVersion {},
@@ -198,6 +201,7 @@ impl Row {
                 }
             }
             Row::Split(row) => row.put(&mut writer),
+            Row::Consumer(row) => row.put(&mut writer),
             Row::Metadata(replicas) => replicas.put(&mut writer),
             Row::Operator(row) => row.put(&mut writer),
             Row::ClusterVersion(version) => version.put(&mut writer),
@@ -225,7 +229,7 @@ impl Row {
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Recovery(row) if row.torn.is_some() => 2,
             Row::Shard(row) if row.parent.is_some() || row.children.is_some() => 3,
-            Row::Split(_) => 1,
+            Row::Split(_) | Row::Consumer(_) => 1,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
@@ -260,6 +264,10 @@ impl Row {
                 Row::Shard(row)
             }
             RowKey::Split(shard) => Row::Split(SplitRow { shard, ..Field::get(reader)? }),
+            RowKey::Consumer(id) => {
+                let row = ConsumerRow::get(reader)?;
+                Row::Consumer(ConsumerRow { id, prefix: unshared(&row.prefix), ..row })
+            }
             RowKey::Metadata if format == 1 => Row::Metadata(ReplicaRow::members(&Vec::<Address>::get(reader)?)),
             RowKey::Metadata => Row::Metadata(Field::get(reader)?),
             RowKey::Operator(id) => Row::Operator(OperatorRow { id, ..Field::get(reader)? }),

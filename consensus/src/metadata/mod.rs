@@ -18,6 +18,7 @@ mod wire;
 
 pub use crate::config::METADATA_SHARD;
 pub use bound::{BoundOptions, ShardFill, check_bound, divide};
+pub use model::consumer::{ConsumerChange, ConsumerRequest, ConsumerRow, RunCause, SinkRef};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::layout::{
     LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitMode, SplitNotice,
@@ -158,6 +159,8 @@ pub enum MetadataCommand {
     },
     /// Takes one step of a split.
     Split(SplitCommand),
+    /// Creates, pauses, resumes, resets or drops a consumer.
+    Consumer(ConsumerChange),
     /// Rolls an operator back.
     CancelOperator {
         /// The operator.

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 42] = [
+const FIELDS: [&str; 47] = [
     "name",
     "mode",
     "shard_by",
@@ -80,6 +80,11 @@ const FIELDS: [&str; 42] = [
     "region",
     "leader_zone",
     "at",
+    "consumer",
+    "keyspace",
+    "prefix",
+    "sink",
+    "dead_letter",
 ];
 
 /// A request to a metadata replica.
@@ -215,6 +220,7 @@ tagged!(MetadataCommand {
     26 => ConfigureBound { name, bytes_max, default_ttl_ms },
     27 => ShareBound { keyspace, changed_ms, shares },
     28 => Split { 0: command },
+    29 => Consumer { 0: change },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),

@@ -20,7 +20,8 @@ use super::{Reader, Writer};
 use crate::error::StorageError;
 use bytes::Bytes;
 use kvorum_api::{
-    GroupId, KeyspaceId, LogPosition, NodeId, OperatorId, ReplicaId, ShardId, Stamp, StartCount, Version, VersionVector,
+    ConsumerId, GroupId, KeyspaceId, LogPosition, NodeId, OperatorId, ReplicaId, ShardId, Stamp, StartCount, Version,
+    VersionVector,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -278,6 +279,7 @@ with!(Option<Arc<str>>, |writer, it| writer.principal(it.as_deref()), Reader::pr
 with!(Version, |writer, it| writer.version(*it), |reader| reader.version(), Version::BYTES);
 with!(VersionVector, Writer::vector, Reader::vector);
 
+record!(ConsumerId { 0 });
 record!(GroupId { 0 });
 record!(KeyspaceId { 0 });
 record!(NodeId { 0 });

@@ -3,6 +3,7 @@
 //! **Invariant.** The serving shards of a keyspace cover every placement key exactly once. A node holds at most one
 //! replica of a shard.
 
+pub mod consumer;
 pub mod drop_state;
 pub mod layout;
 pub mod operator;
@@ -11,9 +12,10 @@ pub mod split;
 
 use super::{METADATA_SHARD, bound};
 use bytes::Bytes;
+use consumer::ConsumerRow;
 use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
-    WriteAck, limits,
+    WriteAck, consumer::ConsumerId, limits,
 };
 use kvorum_storage::{
     command::{ChangeImages, Settings},
@@ -39,6 +41,8 @@ pub struct ClusterMap {
     pub shards: BTreeMap<ShardId, ShardRow>,
     /// Every split that has happened in these keyspaces, by its parent.
     pub splits: BTreeMap<ShardId, SplitRow>,
+    /// Every consumer, also those of dropped keyspaces that are not purged yet.
+    pub consumers: BTreeMap<ConsumerId, ConsumerRow>,
     /// The replicas of the metadata group.
     pub metadata: Vec<ReplicaRow>,
     /// Open operators and the most recently finished ones.
@@ -116,6 +120,8 @@ pub enum Row {
     Access(u128, Bytes),
     /// A split.
     Split(SplitRow),
+    /// A consumer.
+    Consumer(ConsumerRow),
 }
 
 /// The key of one row.
@@ -141,6 +147,8 @@ pub enum RowKey {
     Access(u128),
     /// The split of this shard.
     Split(ShardId),
+    /// A consumer.
+    Consumer(ConsumerId),
 }
 
 /// A change to one row.
@@ -167,6 +175,7 @@ impl Row {
             Row::Recovery(row) => RowKey::Recovery(row.id),
             Row::Access(id, _) => RowKey::Access(*id),
             Row::Split(row) => RowKey::Split(row.shard),
+            Row::Consumer(row) => RowKey::Consumer(row.id),
         }
     }
 }
@@ -369,6 +378,8 @@ impl ClusterMap {
             RowEdit::Put(Row::Recovery(row)) => drop(self.recoveries.insert(row.id, row)),
             RowEdit::Put(Row::Access(id, value)) => drop(self.access.insert(id, value)),
             RowEdit::Put(Row::Split(row)) => drop(self.splits.insert(row.shard, row)),
+            RowEdit::Put(Row::Consumer(row)) => drop(self.consumers.insert(row.id, row)),
+            RowEdit::Remove(RowKey::Consumer(id)) => drop(self.consumers.remove(&id)),
             RowEdit::Remove(RowKey::Split(shard)) => drop(self.splits.remove(&shard)),
             RowEdit::Remove(RowKey::Access(id)) => drop(self.access.remove(&id)),
             RowEdit::Remove(RowKey::Node(node)) => drop(self.nodes.remove(&node)),
@@ -400,6 +411,7 @@ impl ClusterMap {
             .chain(recoveries)
             .chain(access)
             .chain(self.splits.values().cloned().map(Row::Split))
+            .chain(self.consumers.values().cloned().map(Row::Consumer))
             .chain(last)
     }
 

@@ -1,6 +1,6 @@
 //! Plans a change of a keyspace's bound and default time to live, or of its shards' shares of the bound.
 
-use super::{PlanBuilder, keyspace_spec::invalid};
+use super::{PlanBuilder, consumer::check_no_table, keyspace_spec::invalid};
 use crate::metadata::{KeyspaceRow, Row, check_bound};
 use kvorum_api::{AdminError, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
@@ -17,6 +17,9 @@ impl PlanBuilder<'_> {
         let before = row.options.bound;
         let bound = before.with(bytes_max, default_ttl_ms);
         check_bound(self.map, row, bound)?;
+        if bound.is_set() {
+            check_no_table(self.map, row, if bound.bytes_max > 0 { "max_bytes" } else { "default_ttl" })?;
+        }
         self.keyspace = Some(row.id);
         if bound == before {
             return Ok(());

@@ -153,6 +153,7 @@ impl<'a> PlanBuilder<'a> {
         self.edits.extend(shards.map(|row| RowEdit::Remove(RowKey::Shard(row.shard))));
         let splits = self.map.splits.values().filter(|row| row.keyspace == id);
         self.edits.extend(splits.map(|row| RowEdit::Remove(RowKey::Split(row.shard))));
+        self.edits.extend(self.map.consumers_of(id).map(|row| RowEdit::Remove(RowKey::Consumer(row.id))));
         self.edits.push(RowEdit::Remove(RowKey::Keyspace(id)));
     }
 }

@@ -11,6 +11,7 @@ pub(super) mod access;
 mod ap_tests;
 mod backup;
 mod bound;
+mod consumer;
 mod history;
 mod index;
 mod keyspace_drop;
@@ -111,6 +112,7 @@ pub fn plan(
             builder.operate(request, now_ms, lost)?;
         }
         MetadataCommand::Split(command) => builder.change_splits(command, now_ms, lost)?,
+        MetadataCommand::Consumer(change) => builder.change_consumer(change, now_ms)?,
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
         MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, lost)?,
@@ -375,6 +377,7 @@ impl<'a> PlanBuilder<'a> {
             ..row.clone()
         };
         keyspace_spec::check_interval(&altered)?;
+        consumer::check_images(self.map, &altered)?;
         layout::alter(self.map, row, &mut altered, &spec.options.layout)?;
         self.keyspace = Some(row.id);
         if altered != *row {

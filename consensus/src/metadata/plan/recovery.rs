@@ -10,22 +10,24 @@ use super::{PlanBuilder, candidates, keyspace_spec::invalid};
 use crate::metadata::{
     model::{
         ClusterMap, Counters, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey, ShardRow, ShardStage,
+        consumer::RunCause,
         operator::{OperatorState, Task},
         recovery::{RecoveredShard, RecoveryRow},
     },
     scheduler::placement::place,
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the replica id range reserved for each of several competing metadata recoveries. Each skips this many ids
 /// times its lowest surviving node id.
 const REPLICAS_GAP: u64 = 1 << 20;
 
-/// Ids skipped because the lost nodes may have allocated them. `SHARDS_GAP` is the same for shards.
+/// Ids skipped because the lost nodes may have allocated them. The next two are the same for shards and serials.
 const ID_GAP: u32 = 100;
 const SHARDS_GAP: u64 = 4_096;
+const SERIALS_GAP: u64 = 1 << 20;
 
 /// The arguments of a recovery command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,6 +67,7 @@ impl PlanBuilder<'_> {
             map.metadata = ReplicaRow::members(&request.metadata);
             skip_ids(&mut map.counters, &request.metadata);
             skip_drop_epochs(&mut map);
+            skip_consumer_ids(&mut map);
         }
         let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
         // Competing recoveries that declare each other's nodes lost share no node, so they pick different incarnations.
@@ -72,6 +75,7 @@ impl PlanBuilder<'_> {
         let smallest = map.nodes.keys().find(|node| !gone.contains(node));
         let step = smallest.map_or(1, |node| u32::try_from(node.0).unwrap_or(u32::MAX));
         let mut row = RecoveryRow { at_ms: now_ms, ..request.row.clone() };
+        restart_consumers(&mut map, &row.shards, now_ms);
         abandon_splits(&mut map, &row.shards);
         for recovered_shard in &mut row.shards {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
@@ -120,6 +124,23 @@ fn skip_drop_epochs(map: &mut ClusterMap) {
         for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
             row.options.drop.epoch += 2 * u64::from(ID_GAP);
         }
+    }
+}
+
+/// Skips serials, because they are the ids of consumers: a shard may have one that only the lost nodes recorded.
+fn skip_consumer_ids(map: &mut ClusterMap) {
+    if map.feature_version.0 >= consumer::FEATURE_VERSION {
+        map.counters.serial += SERIALS_GAP;
+    }
+}
+
+/// Starts a higher run with a scan for each consumer of a recovered shard. The shard may have lost changes that were
+/// delivered, and will give their sequence numbers to others.
+fn restart_consumers(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
+    let rows = recovered_shards.iter().filter_map(|recovered| map.shards.get(&recovered.shard));
+    let keyspaces: BTreeSet<KeyspaceId> = rows.map(|row| row.keyspace).collect();
+    for row in map.consumers.values_mut().filter(|row| keyspaces.contains(&row.keyspace)) {
+        row.start_run(consumer::Start::Initial, RunCause::Recovery, now_ms);
     }
 }
 

@@ -15,8 +15,8 @@ mod sync;
 mod usage;
 
 use super::{
-    BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult, OperatorRow,
-    SplitCommand,
+    BootstrapConfig, ConsumerChange, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult,
+    OperatorRow, SplitCommand,
     model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
     plan::{Plan, plan, plan_bootstrap},
     wire::{CommandResult, MetadataRequest, MetadataResponse},
@@ -519,6 +519,9 @@ impl MetadataService {
 fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
         MetadataCommand::Split(command) => !matches!(command, SplitCommand::Begin(_)),
+        MetadataCommand::Consumer(change) => {
+            matches!(change, ConsumerChange::SetPaused { .. } | ConsumerChange::Drop { .. })
+        }
         MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }
         | MetadataCommand::CancelOperator { .. }
