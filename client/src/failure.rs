@@ -397,6 +397,18 @@ impl Failure {
         self.is("HISTORY_UNAVAILABLE")
     }
 
+    /// Whether a consumer has missed changes, and delivers nothing until it is reset.
+    #[must_use]
+    pub fn is_consumer_lost(&self) -> bool {
+        self.is("CONSUMER_LOST")
+    }
+
+    /// Whether a write was refused because a consumer that is set to refuse writes has a full backlog.
+    #[must_use]
+    pub fn is_backlog_full(&self) -> bool {
+        self.is("BACKLOG_FULL")
+    }
+
     /// For `kvctl` only: whether a batch was refused because it spans shards. On the wire only the message shows that.
     #[doc(hidden)]
     #[must_use]

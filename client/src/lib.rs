@@ -59,6 +59,7 @@ pub mod certificates;
 mod client;
 mod clock;
 pub mod collections;
+pub mod consumer;
 #[doc(hidden)]
 pub mod doctor;
 mod error;

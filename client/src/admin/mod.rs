@@ -10,6 +10,7 @@
 
 mod backup;
 mod bounds;
+mod consumers;
 mod drops;
 pub mod events;
 pub mod gossip;
@@ -72,6 +73,22 @@ pub struct Admin {
     timeout: Duration,
     /// How many times as long as the last one an attempt of a lookup may take.
     attempt_growth: u32,
+    poll: Option<Poll>,
+}
+
+/// How a consumer's call is sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Poll {
+    /// The index of the node that is asked first, modulo their number.
+    pub(crate) turn: usize,
+    /// The node may hold the request until then.
+    pub(crate) until: Instant,
+}
+
+impl Poll {
+    pub(crate) fn time_left(self) -> Duration {
+        self.until.saturating_duration_since(Instant::now())
+    }
 }
 
 /// The generated client of the admin service.
@@ -100,12 +117,17 @@ impl<T, F: Fn(Channel, Duration) -> R, R: Future<Output = Result<tonic::Response
 impl Admin {
     pub(crate) fn new(inner: Arc<Inner>) -> Self {
         let timeout = inner.options.timeout;
-        Admin { inner, timeout, attempt_growth: 1 }
+        Admin { inner, timeout, attempt_growth: 1, poll: None }
     }
 
     /// For a request that takes longer the more shards it visits, and would never finish in attempts of equal length.
     pub(crate) fn with_growing_attempts(self) -> Self {
         Admin { attempt_growth: 2, ..self }
+    }
+
+    /// For a long poll, whose wait counts against no timeout.
+    pub(crate) fn polling(&self, poll: Poll) -> Self {
+        Admin { timeout: self.timeout + poll.time_left(), poll: Some(poll), ..self.clone() }
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {
@@ -227,7 +249,11 @@ impl Admin {
             let address = match state.round.pop_front() {
                 Some(address) => address,
                 None if state.rounds == 0 || state.back_off(&self.inner, deadline).await => {
-                    state.begin_round(nodes.addresses_unresponsive_last().into(), false);
+                    let round = match self.poll {
+                        Some(poll) => nodes.routable_addresses_in_turn(poll.turn),
+                        None => nodes.addresses_unresponsive_last(),
+                    };
+                    state.begin_round(round.into(), false);
                     continue;
                 }
                 None => return Err(state.into_failure(self.timeout, true).failure),
@@ -265,7 +291,8 @@ impl Admin {
         let mut budget = left();
         if repeat == RetryPolicy::Always {
             let scale = self.attempt_growth.saturating_pow(state.sent);
-            budget = budget.min(self.inner.options.attempt_timeout.saturating_mul(scale));
+            let wait = self.poll.map_or(Duration::ZERO, Poll::time_left);
+            budget = budget.min(self.inner.options.attempt_timeout.saturating_mul(scale).saturating_add(wait));
         }
         state.record_send(Instant::now());
         match timeout(budget, send(node.channel(), budget)).await {

@@ -601,6 +601,15 @@ impl ConnectionPool {
         if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
     }
 
+    /// Those addresses, beginning with another at each turn, and with failed and unresponsive nodes last.
+    pub(crate) fn routable_addresses_in_turn(&self, turn: usize) -> Vec<Address> {
+        let mut all = self.routable_addresses();
+        let first = turn.checked_rem(all.len()).unwrap_or(0);
+        all.rotate_left(first);
+        all.sort_by_key(|address| self.health(address).max(Health::Slow));
+        all
+    }
+
     /// Every known address, with failed and unresponsive nodes last.
     pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
         let mut all = self.addresses();

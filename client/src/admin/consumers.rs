@@ -1,0 +1,115 @@
+//! Creates, inspects, pauses, resets and drops durable consumers, through [`Admin`].
+
+use super::keyspace_options::needs_upgrade;
+use crate::{
+    admin::Admin,
+    consumer::{ConsumerSpec, ConsumerStatus, Start, stub},
+    error::ClientError,
+    kv::write::with_timeout,
+    retry::RetryPolicy,
+};
+use kvorum_api::proto;
+
+impl Admin {
+    /// Creates a [consumer](crate::consumer) of a CP keyspace that keeps the values of its changes. Every write that
+    /// is acknowledged after this returns is delivered.
+    ///
+    /// # Errors
+    /// [`crate::FailureKind::Conflict`] if the name is taken; otherwise as [`Admin::alter_keyspace`]. It is refused
+    /// until the cluster's upgrade is finalized.
+    pub async fn create_consumer(&self, spec: ConsumerSpec) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::ConsumerSpec::from(spec);
+        let send = async |channel, budget| stub(channel).create(with_timeout(request.clone(), budget)).await;
+        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(ConsumerStatus::try_from(status)?)
+    }
+
+    /// The consumers of a keyspace, or all that the caller may see, with their state and lag. A node of an older build
+    /// has none.
+    ///
+    /// # Errors
+    /// No node responded, or the keyspace is unknown.
+    pub async fn consumers(&self, keyspace: Option<&str>) -> Result<Vec<ConsumerStatus>, ClientError> {
+        let keyspace = keyspace.unwrap_or_default().to_owned();
+        self.list_consumers(proto::ListConsumersRequest { keyspace, settings_only: false }).await
+    }
+
+    /// Every consumer without its shards and lag, from the responding node's map.
+    ///
+    /// # Errors
+    /// No node responded.
+    pub async fn consumer_definitions(&self) -> Result<Vec<ConsumerStatus>, ClientError> {
+        self.list_consumers(proto::ListConsumersRequest { keyspace: String::new(), settings_only: true }).await
+    }
+
+    async fn list_consumers(&self, request: proto::ListConsumersRequest) -> Result<Vec<ConsumerStatus>, ClientError> {
+        let send = async |channel, budget| stub(channel).list(with_timeout(request.clone(), budget)).await;
+        let reply = match self.clone().with_growing_attempts().call(RetryPolicy::Always, send).await {
+            Ok(reply) => reply,
+            Err(failure) if failure.is_unknown_method() => return Ok(Vec::new()),
+            Err(failure) => return Err(failure.without_effect().into()),
+        };
+        let mut consumers = Vec::new();
+        for status in reply.consumers {
+            consumers.push(ConsumerStatus::try_from(status)?);
+        }
+        Ok(consumers)
+    }
+
+    /// A consumer's settings, and its state and lag in each shard.
+    ///
+    /// # Errors
+    /// No node responded, or there is no such consumer.
+    pub async fn describe_consumer(&self, name: &str) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::ConsumerName { name: name.to_owned() };
+        let send = async |channel, budget| stub(channel).describe(with_timeout(request.clone(), budget)).await;
+        match self.clone().with_growing_attempts().call(RetryPolicy::Always, send).await {
+            Ok(status) => Ok(ConsumerStatus::try_from(status)?),
+            Err(failure) => Err(needs_upgrade(failure).without_effect().into()),
+        }
+    }
+
+    /// Stops the delivery. The changes are kept, so the backlog grows. Safe to repeat.
+    ///
+    /// # Errors
+    /// As [`Admin::alter_keyspace`]; also [`crate::FailureKind::Request`] if there is no such consumer.
+    pub async fn pause_consumer(&self, name: &str) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::ConsumerName { name: name.to_owned() };
+        let send = async |channel, budget| stub(channel).pause(with_timeout(request.clone(), budget)).await;
+        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(ConsumerStatus::try_from(status)?)
+    }
+
+    /// Continues the delivery where it was paused. Safe to repeat.
+    ///
+    /// # Errors
+    /// As [`Admin::pause_consumer`].
+    pub async fn resume_consumer(&self, name: &str) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::ConsumerName { name: name.to_owned() };
+        let send = async |channel, budget| stub(channel).resume(with_timeout(request.clone(), budget)).await;
+        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(ConsumerStatus::try_from(status)?)
+    }
+
+    /// Gives up the consumer's position, and starts a higher run at `start`. Its events have new ids.
+    ///
+    /// # Errors
+    /// As [`Admin::pause_consumer`].
+    pub async fn reset_consumer(&self, name: &str, start: Start) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::ResetConsumerRequest { name: name.to_owned(), from: start.to_string() };
+        let send = async |channel, budget| stub(channel).reset(with_timeout(request.clone(), budget)).await;
+        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(ConsumerStatus::try_from(status)?)
+    }
+
+    /// Removes a consumer. What it has not acknowledged is never delivered.
+    ///
+    /// # Errors
+    /// As [`Admin::pause_consumer`].
+    pub async fn drop_consumer(&self, name: &str) -> Result<(), ClientError> {
+        let request = proto::ConsumerName { name: name.to_owned() };
+        let send = async |channel, budget| stub(channel).delete(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(())
+    }
+}
