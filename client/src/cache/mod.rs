@@ -18,7 +18,7 @@
 //! cache has acknowledged. An entry is served only while that is proven, by its age or by a progress mark of the
 //! backend; otherwise the read goes to the backend.
 //!
-//! Apart from the near cache's backend, this module uses only tokio's time and tasks, so a simulation can run it.
+//! Apart from its backends, this module uses only tokio's time and tasks, so a simulation can run it.
 
 /// Whether a planted bug acts: constant `false` unless its feature is on. `KVORUM_PLANTED` chooses among those.
 macro_rules! planted {
@@ -33,6 +33,8 @@ mod flush_queue;
 mod invalidator;
 mod near;
 mod options;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod progress;
 mod shared;
 mod table;
@@ -46,6 +48,8 @@ pub use backend::{Backend, Invalidation, Record, Stored, Subscription};
 pub use error::{BackendError, CacheError};
 pub use near::{KeyspaceBackend, NearCache};
 pub use options::{CacheOptions, Strategy, WriteBehind};
+#[cfg(feature = "postgres")]
+pub use postgres::{PostgresBackend, PostgresCache, PostgresOptions};
 pub use table::Fill;
 pub use write_behind::FailedWrites;
 pub use write_buffer::FailedWrite;

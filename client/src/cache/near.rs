@@ -26,8 +26,8 @@ pub type NearCache = Cache<KeyspaceBackend>;
 #[derive(Debug)]
 pub struct KeyspaceBackend {
     /// Puts, deletes and gets are the same calls in both modes; the mode comes from the map.
-    keyspace: Keyspace<Cp>,
-    prefix: Bytes,
+    pub(super) keyspace: Keyspace<Cp>,
+    pub(super) prefix: Bytes,
 }
 
 impl<M> Keyspace<M> {
@@ -211,7 +211,7 @@ impl From<ClientError> for BackendError {
     }
 }
 
-fn record_of(reply: GetReply) -> Result<Record, BackendError> {
+pub(super) fn record_of(reply: GetReply) -> Result<Record, BackendError> {
     let Some(entry) = reply.entry else { return Ok(Record::new(None)) };
     if let Some(collection) = entry.collection() {
         return Err(BackendError::refused(format!(

@@ -3,7 +3,7 @@
 use super::CacheError;
 use std::time::Duration;
 
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// How reads and writes pass through a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,6 +185,6 @@ impl WriteBehind {
     }
 }
 
-fn require(holds: bool, option: &'static str, problem: &'static str) -> Result<(), CacheError> {
+pub(super) fn require(holds: bool, option: &'static str, problem: &'static str) -> Result<(), CacheError> {
     if holds { Ok(()) } else { Err(CacheError::Options { option, problem }) }
 }

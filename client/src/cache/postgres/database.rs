@@ -1,0 +1,165 @@
+//! Reads and writes of the table, over a bounded pool of connections.
+//!
+//! **Invariant.** A connection returns to the pool only after a call has succeeded on it.
+
+use super::{
+    PostgresOptions,
+    error::PostgresError,
+    statements::{COLUMNS, Column, Statements, quote_table},
+};
+use crate::cache::BackendError;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    task::JoinSet,
+    time::timeout,
+};
+use tokio_postgres::{
+    Client, Config, Row,
+    types::{ToSql, Type},
+};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+pub(super) struct Database {
+    pool: Pool,
+    pub(super) statements: Statements,
+}
+
+impl Database {
+    pub(super) async fn connect(options: &PostgresOptions) -> Result<Self, BackendError> {
+        let pool = Pool::new(options).map_err(BackendError::refused)?;
+        let table = quote_table(&options.table);
+        let rows = pool.query(COLUMNS, &[(&table, Type::TEXT)], PostgresError::without_effect).await?;
+        let mut columns = Vec::new();
+        for row in rows {
+            columns.push(Column { name: row.get(0), sql_type: row.get(1), is_unique: row.get(2) });
+        }
+        let statements = Statements::new(options, &columns).map_err(BackendError::refused)?;
+        Ok(Database { pool, statements })
+    }
+
+    /// `None` = there is no row, or its value is NULL.
+    pub(super) async fn read(&self, key: &[u8]) -> Result<Option<Bytes>, BackendError> {
+        let parameters: [Parameter<'_>; 1] = [(&key, Type::BYTEA)];
+        value_of(&self.pool.query(&self.statements.select, &parameters, PostgresError::without_effect).await?)
+    }
+
+    /// Stores a value, or without one deletes the row. Returns what a read of that write gives.
+    pub(super) async fn write(&self, key: &[u8], value: Option<&[u8]>) -> Result<Option<Bytes>, BackendError> {
+        let parameters: [Parameter<'_>; 2] = [(&key, Type::BYTEA), (&value, Type::BYTEA)];
+        let rows = match value {
+            Some(_) => self.pool.query(&self.statements.upsert, &parameters, PostgresError::of_write).await?,
+            None => self.pool.query(&self.statements.delete, &parameters[..1], PostgresError::of_write).await?,
+        };
+        value_of(&rows)
+    }
+}
+
+fn value_of(rows: &[Row]) -> Result<Option<Bytes>, BackendError> {
+    let Some(row) = rows.first() else { return Ok(None) };
+    let value: Option<Vec<u8>> = row.try_get(0).map_err(|error| BackendError::unknown(PostgresError::Driver(error)))?;
+    Ok(value.map(Bytes::from))
+}
+
+struct Pool {
+    config: Config,
+    tls: MakeRustlsConnect,
+    timeout: Duration,
+    permits: Semaphore,
+    idle: Mutex<Vec<Connection>>,
+}
+
+struct Connection {
+    client: Client,
+    /// Moves the bytes. Dropping it closes the socket.
+    _driver: JoinSet<()>,
+}
+
+impl Pool {
+    fn new(options: &PostgresOptions) -> Result<Self, PostgresError> {
+        // The parser's own message may quote a part of the password.
+        let config: Config = options.url.parse().map_err(|_| PostgresError::Url)?;
+        if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
+            return Err(PostgresError::Url);
+        }
+        Ok(Pool {
+            config,
+            tls: MakeRustlsConnect::new(tls_config(options.ca.as_deref())?),
+            timeout: options.timeout,
+            permits: Semaphore::new(options.connections_max),
+            idle: Mutex::new(Vec::new()),
+        })
+    }
+
+    /// `classify` judges a failure after the statement was sent.
+    async fn query(
+        &self,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+        classify: fn(PostgresError) -> BackendError,
+    ) -> Result<Vec<Row>, BackendError> {
+        let taken = timeout(self.timeout, self.take()).await.unwrap_or(Err(PostgresError::NoConnection(self.timeout)));
+        let (_permit, connection) = taken.map_err(PostgresError::without_effect)?;
+        let answer = timeout(self.timeout, connection.client.query_typed(statement, parameters)).await;
+        match answer {
+            Ok(Ok(rows)) => {
+                self.idle.lock().push(connection);
+                Ok(rows)
+            }
+            Ok(Err(error)) => Err(classify(PostgresError::Driver(error))),
+            Err(_) => Err(classify(PostgresError::Timeout(self.timeout))),
+        }
+    }
+
+    async fn take(&self) -> Result<(SemaphorePermit<'_>, Connection), PostgresError> {
+        let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        let connection = match self.take_idle() {
+            Some(connection) => connection,
+            None => Box::pin(self.open()).await?,
+        };
+        Ok((permit, connection))
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        idle.retain(|connection| !connection.client.is_closed());
+        idle.pop()
+    }
+
+    async fn open(&self) -> Result<Connection, PostgresError> {
+        let (client, connection) = self.config.connect(self.tls.clone()).await?;
+        let mut driver = JoinSet::new();
+        // The client's calls report the connection's errors.
+        driver.spawn(async move { drop(connection.await) });
+        // The server gives up first, so that a write which waits for a lock has a known outcome.
+        let server_timeout = (self.timeout * 9 / 10).as_millis().max(1);
+        client.batch_execute(&format!("SET statement_timeout = {server_timeout}")).await?;
+        Ok(Connection { client, _driver: driver })
+    }
+}
+
+fn tls_config(ca: Option<&[u8]>) -> Result<ClientConfig, PostgresError> {
+    let mut roots = RootCertStore::empty();
+    if let Some(ca) = ca {
+        for certificate in CertificateDer::pem_slice_iter(ca) {
+            roots.add(certificate.map_err(|_| PostgresError::Ca)?).map_err(|_| PostgresError::Ca)?;
+        }
+        if roots.is_empty() {
+            return Err(PostgresError::Ca);
+        }
+    } else {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Ok(builder.expect("ring supports the default versions").with_root_certificates(roots).with_no_client_auth())
+}
