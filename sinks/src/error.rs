@@ -1,0 +1,35 @@
+//! Why a sink did not take a batch.
+
+use std::error::Error;
+use thiserror::Error;
+
+/// A failed attempt. The message is shown to users, so it holds no secret.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum SinkError {
+    /// The receiver is down or wrongly set up. No event is at fault, so the same batch is tried again.
+    #[error("{0}")]
+    Failed(String),
+    /// The receiver will never take some event of the batch.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl SinkError {
+    pub fn failed(message: impl Into<String>) -> Self {
+        SinkError::Failed(message.into())
+    }
+
+    /// A failure with its chain of causes, each named once.
+    pub fn caused(what: &str, error: &dyn Error) -> Self {
+        let mut message = format!("{what}: {error}");
+        let mut source = error.source();
+        while let Some(cause) = source {
+            let text = cause.to_string();
+            if !message.contains(&text) {
+                message = format!("{message}: {text}");
+            }
+            source = cause.source();
+        }
+        SinkError::Failed(message)
+    }
+}

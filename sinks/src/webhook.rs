@@ -1,0 +1,140 @@
+//! The webhook sink: one POST for each batch, signed as the Standard Webhooks specification describes.
+
+use crate::{Delivery, Sink, SinkConfig, SinkError, http, json};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use futures::future::BoxFuture;
+use hmac::{Hmac, Mac as _};
+use reqwest::{Client, Response, StatusCode, Url};
+use sha2::{Digest as _, Sha256};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Marks a secret that is written in Base64.
+const ENCODED_SECRET_PREFIX: &str = "whsec_";
+
+const SECRET_BYTES_MIN: usize = 16;
+
+/// The status decides. The body is read only to quote it and to keep the connection, so both limits are small.
+const ANSWER_BYTES_MAX: usize = 4 << 10;
+const ANSWER_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// The statuses that blame the events.
+const REJECTIONS: [StatusCode; 3] =
+    [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
+
+pub struct WebhookSink {
+    client: Client,
+    url: Url,
+    key: Vec<u8>,
+}
+
+impl WebhookSink {
+    pub fn new(config: &SinkConfig, url: &str) -> Result<Self, SinkError> {
+        let Some(secret) = config.read_secret()? else {
+            return Err(SinkError::failed("a webhook is signed: set secret_file or secret"));
+        };
+        Ok(WebhookSink { url: http::url("url", url)?, key: signing_key(&secret)?, client: http::client(config)? })
+    }
+
+    async fn post(&self, delivery: Delivery<'_>) -> Result<(), SinkError> {
+        let body = body(delivery);
+        let id = format!("msg_{:.32x}", Sha256::digest(&body));
+        let timestamp = delivery.now_ms / 1000;
+        let request = self
+            .client
+            .post(self.url.clone())
+            .header("content-type", "application/json")
+            .header("webhook-signature", signature(&self.key, &id, timestamp, &body))
+            .header("webhook-id", id)
+            .header("webhook-timestamp", timestamp)
+            .body(body);
+        let response = match request.send().await {
+            Ok(response) => response,
+            Err(error) => return Err(SinkError::caused("the webhook cannot be reached", &error.without_url())),
+        };
+        let status = response.status();
+        let answer = start_of_body(response).await;
+        if status.is_success() {
+            Ok(())
+        } else if REJECTIONS.contains(&status) {
+            Err(SinkError::Rejected(format!("the webhook answered {status} {}", answer.trim()).trim_end().to_owned()))
+        } else if status.is_redirection() {
+            let fix = "redirects are not followed, so set url to the final address";
+            Err(SinkError::Failed(format!("the webhook answered {status}: {fix}")))
+        } else {
+            Err(SinkError::Failed(format!("the webhook answered {status}")))
+        }
+    }
+}
+
+impl Sink for WebhookSink {
+    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<(), SinkError>> {
+        Box::pin(self.post(delivery))
+    }
+}
+
+fn signing_key(secret: &str) -> Result<Vec<u8>, SinkError> {
+    let key = match secret.strip_prefix(ENCODED_SECRET_PREFIX) {
+        None => secret.as_bytes().to_vec(),
+        Some(encoded) => match BASE64.decode(encoded) {
+            Ok(key) => key,
+            Err(_) => return Err(SinkError::failed("the secret starts with whsec_, but the rest is not Base64")),
+        },
+    };
+    if key.len() < SECRET_BYTES_MIN {
+        let fix = "make one with `openssl rand -hex 32`";
+        return Err(SinkError::Failed(format!("the secret has fewer than {SECRET_BYTES_MIN} bytes: {fix}")));
+    }
+    Ok(key)
+}
+
+fn body(delivery: Delivery<'_>) -> Vec<u8> {
+    let consumer = serde_json::Value::from(delivery.source.consumer.as_str());
+    let mut body = format!("{{\"consumer\":{consumer},\"events\":[").into_bytes();
+    for (index, event) in delivery.events.iter().enumerate() {
+        if index > 0 {
+            body.push(b',');
+        }
+        body.extend(json::event_line(event));
+    }
+    body.extend(b"]}");
+    body
+}
+
+fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes a key of any length");
+    mac.update(format!("{id}.{timestamp}.").as_bytes());
+    mac.update(body);
+    format!("v1,{}", BASE64.encode(mac.finalize().into_bytes()))
+}
+
+async fn start_of_body(mut response: Response) -> String {
+    let deadline = Instant::now() + ANSWER_WAIT_MAX;
+    let mut start = Vec::new();
+    while start.len() < ANSWER_BYTES_MAX {
+        let Ok(Ok(Some(chunk))) = timeout_at(deadline, response.chunk()).await else { break };
+        start.extend_from_slice(&chunk);
+    }
+    start.truncate(ANSWER_BYTES_MAX);
+    String::from_utf8_lossy(&start).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected value is from Python's `hmac`.
+    #[test]
+    fn signature_covers_id_time_and_body() {
+        let key = signing_key("whsec_MDEyMzQ1Njc4OWFiY2RlZg==").unwrap();
+        assert_eq!(key, signing_key("0123456789abcdef").unwrap());
+        assert_eq!(signature(&key, "msg_1", 1_700_000_000, b"{}"), "v1,3uojc/2kvL+KpJkw4ZNrA/5YjEs9cdfKdc3lXIvRjkk=");
+    }
+
+    #[test]
+    fn weak_secret_is_refused_without_being_shown() {
+        for secret in ["hunter2", "whsec_hunter2!"] {
+            assert!(!signing_key(secret).unwrap_err().to_string().contains("hunter2"));
+        }
+    }
+}
