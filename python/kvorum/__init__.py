@@ -8,6 +8,7 @@ b'paid'
 """
 
 from . import aio
+from ._native import Lookup
 from ._records import (
     CacheStats,
     Change,
@@ -93,6 +94,7 @@ __all__ = [
     "Lock",
     "LockBusy",
     "LockLost",
+    "Lookup",
     "NotApplied",
     "OutcomeUnknown",
     "ReadScope",

@@ -461,12 +461,45 @@ class Keyspace(Resource[_native.Keyspace]):
         self,
         staleness: Seconds,
         *,
-        strategy: Literal["read_through", "write_through", "write_behind"] = "write_through",
+        strategy: Literal["cache_aside", "read_through", "write_through", "write_behind"] = "write_through",
         prefix: Data = b"",
         bytes_max: int = 64 << 20,
     ) -> Op[_native.Cache]:
         """A cache in this process whose reads reflect every write acknowledged more than `staleness` ago."""
         return self._native.near_cache(strategy, staleness, prefix, bytes_max)
+
+    def _postgres_cache(
+        self,
+        url: str,
+        table: str,
+        staleness: Seconds,
+        *,
+        strategy: Literal["cache_aside", "read_through", "write_through", "write_behind"] = "write_through",
+        key_column: str = "key",
+        value_column: str = "value",
+        prefix: str | None = None,
+        ca: Data | None = None,
+        ttl: Seconds = 300,
+        timeout: Seconds = 5,
+        connections_max: int = 8,
+        bytes_max: int = 64 << 20,
+    ) -> Op[_native.Cache]:
+        """A cache in this process in front of a PostgreSQL table, with this keyspace as the tier that processes share.
+
+        The keyspace keeps a value for `ttl`. `ca` holds the certificates, in PEM, that verify the server.
+        """
+        options = {
+            "url": url,
+            "table": table,
+            "key_column": key_column,
+            "value_column": value_column,
+            "prefix": prefix,
+            "ca": ca,
+            "ttl": ttl,
+            "timeout": timeout,
+            "connections_max": connections_max,
+        }
+        return self._native.postgres_cache(strategy, staleness, options, bytes_max)
 
     def _aggregate(
         self,
@@ -792,6 +825,14 @@ class Cache(Resource[_native.Cache]):
     def _get(self, key: Data) -> Op[bytes | None]:
         """The value of a key, loaded on a miss."""
         return self._native.get(key)
+
+    def _lookup(self, key: Data) -> Op[_native.Lookup]:
+        """The read of cache-aside. After a miss, read the value yourself and pass it to the answer's `fill`."""
+        return self._native.lookup(key)
+
+    def _invalidate(self, key: Data) -> Op[None]:
+        """Drops a key after a write that bypassed the cache; in front of PostgreSQL, for all processes."""
+        return self._native.invalidate(key)
 
     def _put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> Op[None]:
         """Stores a value; with write-behind, buffers it."""

@@ -122,9 +122,11 @@ class Lock(_calls.Lock):
 
 
 class Cache(_calls.Cache):
-    """A near cache. Leaving its `async with` block flushes it."""
+    """A cache in this process. Leaving its `async with` block flushes it."""
 
     get = awaitable(_calls.Cache._get)
+    lookup = awaitable(_calls.Cache._lookup)
+    invalidate = awaitable(_calls.Cache._invalidate)
     put = awaitable(_calls.Cache._put)
     delete = awaitable(_calls.Cache._delete)
     flush = awaitable(_calls.Cache._flush)
@@ -181,6 +183,7 @@ class Keyspace(_calls.Keyspace):
     revoke_lease = awaitable(_calls.Keyspace._revoke_lease)
     leases = awaitable(_calls.Keyspace._leases)
     near_cache = owned_async(Cache, awaitable(_calls.Keyspace._near_cache))
+    postgres_cache = owned_async(Cache, awaitable(_calls.Keyspace._postgres_cache))
     dataset = in_thread(_calls.Keyspace._dataset)
     to_arrow = in_thread(_calls.Keyspace._to_arrow)
     to_pandas = in_thread(_calls.Keyspace._to_pandas)

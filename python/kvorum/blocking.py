@@ -130,9 +130,11 @@ class Lock(_calls.Lock):
 
 
 class Cache(_calls.Cache):
-    """A near cache. Leaving its `with` block flushes it."""
+    """A cache in this process. Leaving its `with` block flushes it."""
 
     get = blocking(_calls.Cache._get)
+    lookup = blocking(_calls.Cache._lookup)
+    invalidate = blocking(_calls.Cache._invalidate)
     put = blocking(_calls.Cache._put)
     delete = blocking(_calls.Cache._delete)
     flush = blocking(_calls.Cache._flush)
@@ -189,6 +191,7 @@ class Keyspace(_calls.Keyspace):
     revoke_lease = blocking(_calls.Keyspace._revoke_lease)
     leases = blocking(_calls.Keyspace._leases)
     near_cache = owned(Cache, blocking(_calls.Keyspace._near_cache))
+    postgres_cache = owned(Cache, blocking(_calls.Keyspace._postgres_cache))
     dataset = _calls.Keyspace._dataset
     to_arrow = _calls.Keyspace._to_arrow
     to_pandas = _calls.Keyspace._to_pandas

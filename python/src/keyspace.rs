@@ -1,7 +1,7 @@
 //! A keyspace handle: reads, writes, scans, watches and queries.
 
 use crate::{
-    cache::Cache,
+    cache::{Cache, Table},
     convert::{self, Data, Deferred, NONE, Seconds, Test, invalid},
     error::Error,
     lease::{self, Lease},
@@ -390,6 +390,10 @@ impl Keyspace {
             return Err(invalid("a near cache writes with the keyspace's own ack: open it from a handle without one"));
         }
         Cache::open(self.handle()?.clone(), strategy, staleness, prefix, bytes_max)
+    }
+
+    fn postgres_cache(&self, strategy: &str, staleness: Seconds, table: Table, bytes_max: u64) -> PyResult<Op> {
+        Cache::open_postgres(self.handle()?.clone(), strategy, staleness, table, bytes_max)
     }
 }
 

@@ -25,7 +25,7 @@ mod watch;
 mod native {
     #[pymodule_export]
     use super::{
-        cache::Cache,
+        cache::{Cache, Lookup},
         client::Client,
         error::Unknown,
         keyspace::Keyspace,
