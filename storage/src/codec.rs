@@ -15,6 +15,7 @@
 //! Records have no checksums: the journal, the engine and snapshot chunks have their own.
 
 pub mod command;
+pub(crate) mod consumer;
 pub mod field;
 pub(crate) mod history;
 pub mod outcome;

@@ -23,6 +23,7 @@
 //! | `meta` | 16 · shard u64 · index u64 | the state of a local index, see [`crate::index`] |
 //! | `meta` | 17 · shard u64 · index u64 · hash u64 · placement key | an index row (the value is its format alone) |
 //! | `meta` | 18 · shard u64 | the shard's keyspace, see [`crate::cp_shard::claims`] |
+//! | `meta` | 19 · shard u64 | the consumer table, see [`crate::consumer`] |
 //!
 //! [`pages`] has the keys of the `locks` column, and of tag 1 in `history`.
 //!
@@ -87,11 +88,13 @@ pub enum MetaKind {
     Index = 17,
     /// The keyspace of a CP shard.
     Keyspace = 18,
+    /// The consumer table.
+    Consumers = 19,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 18] = [
+    pub const ALL: [MetaKind; 19] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -110,11 +113,12 @@ impl MetaKind {
         MetaKind::IndexState,
         MetaKind::Index,
         MetaKind::Keyspace,
+        MetaKind::Consumers,
     ];
 
     /// The replicated kinds, which a snapshot carries, in number order. The position, the changelog and the indexes
     /// are local to each replica, and AP replicas send no snapshots.
-    pub const REPLICATED: [MetaKind; 11] = [
+    pub const REPLICATED: [MetaKind; 12] = [
         MetaKind::State,
         MetaKind::Expiry,
         MetaKind::Client,
@@ -126,6 +130,7 @@ impl MetaKind {
         MetaKind::UndoIndex,
         MetaKind::Holds,
         MetaKind::Keyspace,
+        MetaKind::Consumers,
     ];
 }
 
@@ -305,10 +310,13 @@ pub fn undo_index_from(shard: ShardId, stamp: Stamp) -> KeyRange {
     KeyRange { start: undo_index_key(shard, stamp, 0).to_vec(), ..meta_range(MetaKind::UndoIndex, shard) }
 }
 
+/// The size of a key in the `changes` column.
+pub(crate) const CHANGE_KEY_BYTES: usize = 16;
+
 /// The key of the changelog page that ends with `seq`.
 #[must_use]
 pub fn change_key(shard: ShardId, seq: u64) -> Bytes {
-    let mut bytes = [0; 16];
+    let mut bytes = [0; CHANGE_KEY_BYTES];
     bytes[..8].copy_from_slice(&shard.0.to_be_bytes());
     bytes[8..].copy_from_slice(&seq.to_be_bytes());
     Bytes::copy_from_slice(&bytes)
@@ -557,6 +565,7 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         | MetaKind::ApState
         | MetaKind::ApChangelog
         | MetaKind::Keyspace
+        | MetaKind::Consumers
         | MetaKind::Holds => more == 0,
         MetaKind::Expiry | MetaKind::Hint => more >= 8,
         MetaKind::Client | MetaKind::UndoIndex => more == 16,
@@ -601,7 +610,7 @@ pub fn shard_ranges(
     placed.into_iter().flatten().chain(own_ranges(spec.shard))
 }
 
-/// The ranges that a snapshot carries, in transfer order.
+/// The ranges that every snapshot carries, in transfer order. The changelog pages that consumers need follow them.
 pub fn snapshot_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,

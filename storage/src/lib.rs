@@ -7,6 +7,7 @@
 //!   pages      the pages of its large collections
 //!   bounds     its byte count, default time to live and candidates for eviction
 //!   split      the plan of its split, and the record that seals it
+//!   consumer   the positions of its durable consumers
 //!   index      the definitions and the stored state of its local indexes
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
@@ -28,6 +29,7 @@ pub mod changelog;
 pub mod cipher;
 pub mod codec;
 pub mod command;
+pub mod consumer;
 pub mod copy;
 pub mod cp_shard;
 pub mod crdt;

@@ -167,7 +167,8 @@ pub(super) async fn check_health(group: &Group) {
     }
 }
 
-/// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round.
+/// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round. Then measures the
+/// consumers' backlogs against the configured limit: a full disk loses no consumer.
 pub(super) async fn trim_changelog(core: &GroupState) -> Result<(), StorageError> {
     let budget = core.context.size_limits;
     let age_ms_max = budget.change_age_max.as_millis() as u64;
@@ -175,10 +176,17 @@ pub(super) async fn trim_changelog(core: &GroupState) -> Result<(), StorageError
     let until = Instant::now() + TRIM_TIME_LIMIT;
     loop {
         let shard = core.store.shard.clone();
-        let step = move || shard.trim_changelog(age_ms_max, bytes_max);
+        let is_last = Instant::now() >= until;
+        let step = move || {
+            let has_more = shard.trim_changelog(age_ms_max, bytes_max)?.more && !is_last;
+            if !has_more {
+                shard.measure_backlogs(budget.change_bytes_max)?;
+            }
+            Ok(has_more)
+        };
         match core.context.env.blocking.maintenance().run(step).await {
-            Ok(collected) if collected.more && Instant::now() < until => {}
-            Ok(_) | Err(StorageError::Installing) => return Ok(()),
+            Ok(true) => {}
+            Ok(false) | Err(StorageError::Installing) => return Ok(()),
             Err(error) => return Err(error),
         }
     }

@@ -5,7 +5,7 @@
 //!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
 //!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
 //!             10 set drop epoch │ epoch    11 history │ command    12 load pages │ pages
-//!             13 seal │ plan    14 cancel split │ operator
+//!             13 seal │ plan    14 cancel split │ operator    15 consumer │ see `consumer`
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
@@ -13,7 +13,7 @@
 //!             11 put collection │ see `pages`    12 read pages │ see `pages`
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
-//!             9 sealed │ see `split`    10 split refused │ refusal
+//!             9 sealed │ see `split`    10 split refused │ refusal    11 keeps only keys
 //!   verdict   0 │ count │ (number │ previous │ flags │ integer? │ rows │ pages?) …   1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
@@ -198,6 +198,7 @@ tagged!(TxnCommand {
     12 => LoadPages { pages },
     13 => Seal { 0: plan },
     14 => CancelSplit { operator },
+    15 => Consumer { 0: command },
 });
 tagged!(TxnOutcome {
     1 => Prepared { stamp, verdict },
@@ -210,6 +211,7 @@ tagged!(TxnOutcome {
     8 => History { 0: result },
     9 => Sealed { 0: sealed },
     10 => SplitRefused { 0: refusal },
+    11 => KeepsOnlyKeys {},
 });
 tagged!(PendingState {
     1 => Reserved {},

@@ -1,14 +1,16 @@
 //! Changelog retention: trims a CP shard's changelog by age and size.
 //!
-//! Trimming is local to each replica. It affects only how far back the changelog reaches.
+//! Trimming is local to each replica. It stops at the lowest position that a consumer has acknowledged.
 
 use super::CpShard;
 use crate::{
     changelog::page::PageReader,
+    consumer::first_needed_seq,
     engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
-    keys,
+    keys, planted,
 };
+use std::sync::atomic::Ordering;
 
 /// A call stops at the next page boundary after removing this many changes.
 const TRIMMED_MAX: u64 = 4_096;
@@ -33,7 +35,7 @@ pub struct TrimResult {
 
 impl CpShard {
     /// Removes the oldest pages: those whose last change is older than `age_ms_max` in logged time, and as many as
-    /// needed to fit into `bytes_max`. Bounded per call. May block on disk I/O.
+    /// needed to fit into `bytes_max`. A page that a consumer needs stays. Bounded per call. May block on disk I/O.
     ///
     /// # Errors
     /// An engine error, or `Installing`.
@@ -41,18 +43,25 @@ impl CpShard {
         let mut oldest = self.trim_lock.lock();
         // Delete page by page: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
+        let installs = self.installs.load(Ordering::SeqCst);
+        let kept_seq = self.first_kept_seq();
         // No writer lock is needed for the scan: concurrent appends come after the removed pages.
         let (state, trimmed) = self.unless_installing(|| {
             let state = self.state();
             let cutoff_ms = state.logged_time_ms.saturating_sub(age_ms_max);
             let mut trimmed = TrimResult::default();
             let is_known = oldest.seq == state.change_oldest_seq && oldest.time_ms >= cutoff_ms;
-            if state.change_next_seq == state.change_oldest_seq || is_known && state.change_bytes <= bytes_max {
+            if state.change_next_seq.min(kept_seq) <= state.change_oldest_seq
+                || is_known && state.change_bytes <= bytes_max
+            {
                 return Ok((state, trimmed));
             }
             let range = keys::changes_from(self.spec.shard, state.change_oldest_seq);
             let mut cursor = self.engine.view().cursor(ColumnFamily::Changes, range, Direction::Forward);
             while let Some((key, row)) = cursor.next()? {
+                if keys::change_seq(&key) >= kept_seq {
+                    break;
+                }
                 let bytes = (key.len() + row.len()) as u64;
                 let page = PageReader::open(keys::change_seq(&key), row)?;
                 let seq = page.next_seq();
@@ -82,8 +91,12 @@ impl CpShard {
         let oldest_seq = state.change_oldest_seq + trimmed.changes;
         let _writer = self.writer.lock();
         let mut state = self.state();
-        if state.is_installing || state.change_oldest_seq >= oldest_seq {
+        if self.installs.load(Ordering::SeqCst) != installs {
             return Err(StorageError::Installing);
+        }
+        if self.first_kept_seq() < oldest_seq {
+            // A consumer was opened during the scan.
+            return Ok(TrimResult { more: true, ..TrimResult::default() });
         }
         state.change_oldest_seq = oldest_seq;
         state.change_bytes -= trimmed.bytes;
@@ -91,5 +104,13 @@ impl CpShard {
         self.engine.write_consuming(batch)?;
         self.publish(state);
         Ok(trimmed)
+    }
+
+    /// The first seq that a consumer needs.
+    fn first_kept_seq(&self) -> u64 {
+        if planted!("trim-ignores-consumers") {
+            return u64::MAX;
+        }
+        first_needed_seq(&self.consumers()).unwrap_or(u64::MAX)
     }
 }

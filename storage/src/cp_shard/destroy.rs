@@ -12,7 +12,7 @@
 //! The caller journals the removal first and repeats the call after a crash until it has succeeded and the engine is
 //! flushed. There is no flush here, because each one creates small files that the engine must soon compact.
 
-use super::{CpShard, snapshot::receive::StagedSnapshot};
+use super::{CpShard, consumers::ConsumerWriter, snapshot::receive::StagedSnapshot};
 use crate::{error::StorageError, txn::table::Records};
 
 impl CpShard {
@@ -28,6 +28,7 @@ impl CpShard {
         self.begin_installing();
         dedup.clear();
         self.txns.replace(Records::default());
+        self.consumers.publish(ConsumerWriter::default());
         if let Some(ring) = self.ring.get() {
             ring.close();
         }

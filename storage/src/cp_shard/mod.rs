@@ -46,6 +46,7 @@ mod changelog_retention;
 pub mod claims;
 #[cfg(test)]
 mod collection_proptests;
+mod consumers;
 mod destroy;
 #[cfg(test)]
 mod history_proptests;
@@ -88,6 +89,7 @@ pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION, bounds::BOUND_STEP_ROW
 use bytes::Bytes;
 use changelog_retention::OldestPage;
 pub use changelog_retention::TrimResult;
+use consumers::Consumers;
 use history_sweep::SweepMark;
 pub use indexes::IndexScan;
 use indexes::IndexTable;
@@ -135,6 +137,7 @@ pub struct CpShard {
     trim_lock: Mutex<OldestPage>,
     sweep_mark: SweepMark,
     indexes: IndexTable,
+    consumers: Consumers,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// A seqlock counter: odd while a snapshot is being installed.
@@ -169,6 +172,7 @@ impl CpShard {
             trim_lock: Mutex::default(),
             sweep_mark: SweepMark::new(),
             indexes: IndexTable::default(),
+            consumers: Consumers::default(),
             state: RwLock::new(ShardState::default()),
             installs: AtomicU64::new(0),
             batches: AtomicU64::new(0),
@@ -316,6 +320,7 @@ impl CpShard {
     fn write_batch(&self, mut context: ApplyContext<'_>) -> Result<(), StorageError> {
         let oldest_undo = context.oldest_undo_index();
         let indexes = context.finish_indexes();
+        let consumers = context.take_consumers();
         let (batch, state, changes) = context.finish()?;
         let batches = self.batches.fetch_add(1, Ordering::SeqCst);
         let written = self.engine.write_consuming(batch).map(|()| {
@@ -325,6 +330,9 @@ impl CpShard {
             self.sweep_mark.lower(oldest_undo);
             if let Some(indexes) = indexes {
                 self.indexes.publish(*indexes, batches + 2);
+            }
+            if let Some(consumers) = consumers {
+                self.consumers.publish(*consumers);
             }
             self.publish(state);
             self.txns.end_batch();
@@ -535,7 +543,7 @@ impl CpShard {
         ReadPoint::of(&self.state.read(), key)
     }
 
-    /// Loads the state and the lock table from the engine.
+    /// Loads the state, the lock table and the consumer table from the engine.
     fn load(&self) -> Result<ShardState, StorageError> {
         let view = self.engine.view();
         let mut state = ShardState::in_view(&*view, self.spec)?;
@@ -543,6 +551,7 @@ impl CpShard {
         self.txns.replace(Records::in_view(&*view, self.spec.shard)?);
         self.sweep_mark.load(&*view, self.spec.shard)?;
         self.indexes.load(&*view, self.spec.shard)?;
+        self.consumers.load(&*view, self.spec.shard)?;
         Ok(state)
     }
 

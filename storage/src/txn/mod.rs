@@ -21,6 +21,7 @@ pub use table::{Pending, PendingState, Release};
 
 use crate::{
     command::{Condition, Operation, OperationStatus, Previous, RequestId},
+    consumer::ConsumerCommand,
     cp_shard::Row,
     history::{HistoryCommand, HistoryGrant, HistoryRefusal},
     pages::{CollectionPut, PageRead, StoredPage},
@@ -263,6 +264,8 @@ pub enum TxnCommand {
     CancelSplit {
         operator: OperatorId,
     },
+    /// Changes a row of the consumer table. Needs feature version 5.
+    Consumer(ConsumerCommand),
 }
 
 impl TxnCommand {
@@ -282,6 +285,7 @@ impl TxnCommand {
             | TxnCommand::SetDropEpoch { .. }
             | TxnCommand::Seal(_)
             | TxnCommand::CancelSplit { .. }
+            | TxnCommand::Consumer(_)
             | TxnCommand::History(_) => None,
         }
     }
@@ -437,4 +441,6 @@ pub enum TxnOutcome {
     Sealed(Arc<Sealed>),
     /// This `Seal` can never be applied. Nothing happened.
     SplitRefused(SplitRefusal),
+    /// A consumer cannot be opened until the shard's changes have values. Nothing happened.
+    KeepsOnlyKeys,
 }

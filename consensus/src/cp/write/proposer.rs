@@ -40,6 +40,7 @@ use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
     command::{Command, Proposal},
+    consumer::is_refused_when_full,
     history::HistoryCommand,
     txn::{Step, Table, TxnCommand},
 };
@@ -198,7 +199,12 @@ impl Proposer {
             }
         }
         match self.core.role() {
-            RaftRole::Leader { .. } => None,
+            RaftRole::Leader { .. } => {
+                if self.core.store.shard.refusing_consumer().is_some() && is_refused_when_full(command) {
+                    return Some(Refused::backlog_full(shard).into());
+                }
+                None
+            }
             RaftRole::Follower { leader } => Some(self.not_leader(leader)),
             RaftRole::Stopped { why } => Some(WriteError::Stopped { shard, why, effect: Effect::None }),
         }

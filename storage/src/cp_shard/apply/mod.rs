@@ -10,6 +10,7 @@
 //! replicas are byte-identical whether they apply one entry at a time or a thousand.
 
 pub(super) mod bounds;
+mod consumer;
 pub(crate) mod dedup;
 mod evaluate;
 mod history;
@@ -24,6 +25,7 @@ mod undo;
 
 use super::{
     CpShard, claims,
+    consumers::ConsumerWriter,
     indexes::IndexWriter,
     state::{ShardSpec, ShardState},
 };
@@ -87,6 +89,8 @@ pub(super) struct ApplyContext<'a> {
     undo: UndoWriter,
     /// `None` if the shard has no index.
     indexes: Option<Box<IndexWriter>>,
+    /// `None` if the shard has no consumer, and the batch no consumer command.
+    consumers: Option<Box<ConsumerWriter>>,
     /// The changes with full images, if the shard has subscribers.
     collected: Option<Vec<Change>>,
 }
@@ -119,6 +123,7 @@ impl<'a> ApplyContext<'a> {
             page,
             undo,
             indexes: shard.indexes.writer(spec.shard),
+            consumers: shard.consumers.writer(),
             collected: None,
         }
     }
@@ -170,6 +175,11 @@ impl<'a> ApplyContext<'a> {
         let mut indexes = self.indexes.take()?;
         indexes.put_states(self.overlay.unhashed(), self.state.applied.position);
         Some(indexes)
+    }
+
+    /// The consumer table after the batch's last entry.
+    pub(super) fn take_consumers(&mut self) -> Option<Box<ConsumerWriter>> {
+        self.consumers.take()
     }
 
     /// The batch, the state once it is written, and the collected changes.
@@ -227,7 +237,12 @@ impl<'a> ApplyContext<'a> {
             return self.configure(proposal, settings);
         }
         let images = self.state.settings.as_ref().map(|settings| settings.images);
-        let images = images.expect("a group's first command must be Configure");
+        let mut images = images.expect("a group's first command must be Configure");
+        // A leader with an outdated map may turn the values off under a consumer.
+        if self.consumers.as_ref().is_some_and(|consumers| !consumers.table.is_empty()) && images == ChangeImages::Keys
+        {
+            images = ChangeImages::New;
+        }
         match command {
             Command::Write(write) => self.request(proposal, write, images),
             Command::Expire { up_to_ms } => {
@@ -559,6 +574,9 @@ impl<'a> ApplyContext<'a> {
         let key = keys::change_key(self.spec.shard, self.state.change_next_seq - 1);
         self.state.change_bytes += (key.len() + row.len()) as u64;
         self.overlay.put_change(key, row);
+        if let Some(consumers) = &mut self.consumers {
+            consumers.page_ends.push(self.state.change_next_seq - 1);
+        }
     }
 }
 

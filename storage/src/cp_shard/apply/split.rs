@@ -1,14 +1,14 @@
 //! Applies a split: seals the parent, and writes the state of its children in the same batch.
 //!
 //! ```text
-//!   Seal ─▶ each child: state, holds, request ids, watch markers; the first also the leases
-//!        ─▶ the parent: drops all but its decisions and its changelog
+//!   Seal ─▶ each child: state, holds, consumers, request ids, watch markers; the first also the leases
+//!        ─▶ the parent: drops all but its decisions, its changelog and its consumers
 //! ```
 //!
 //! **Invariant.** The work depends on the request ids and leases, and not on the rows, the history or the expiry
 //! index. What a child inherits is equal on every replica.
 
-use super::{ApplyContext, require_supported};
+use super::{ApplyContext, consumer, require_supported};
 use crate::{
     codec::history::{encode_holds, encode_undo_index},
     command::{Command, Outcome, Proposal, Settings},
@@ -56,6 +56,7 @@ pub(super) fn answer_sealed(state: &mut ShardState, command: &Command) -> Result
             | TxnCommand::Resolve { .. }
             | TxnCommand::Release { .. }
             | TxnCommand::Forget { .. }
+            | TxnCommand::Consumer(_)
             | TxnCommand::SetDropEpoch { .. } => None,
             TxnCommand::Prepare { .. }
             | TxnCommand::Commit(_)
@@ -114,6 +115,7 @@ pub(super) fn seal(
     ];
     for (child, range) in plan.children.iter().zip(ranges) {
         let rebuild = rebuild_of(context, &range, has_expiries);
+        consumer::inherit(context, child.shard, &range);
         write_child(context, child, Settings { range, epoch: child.epoch, ..settings.clone() }, rebuild);
     }
     let children = [plan.children[0].shard, plan.children[1].shard];

@@ -4,7 +4,7 @@
 //! engine. An abort record is dropped only once the request horizon refuses its transaction anyway.
 
 use super::{
-    ApplyContext, Author, bounds,
+    ApplyContext, Author, bounds, consumer,
     evaluate::RowChange,
     history, pages, split,
     steps::{Evaluation, engine_key, evaluate_steps, is_in_range},
@@ -54,6 +54,7 @@ pub(super) fn apply(
         TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
         TxnCommand::Seal(plan) => split::seal(apply.context, proposal, plan).map(outcome),
         TxnCommand::CancelSplit { operator } => Ok(outcome(split::cancel(&mut apply.context.state, *operator))),
+        TxnCommand::Consumer(command) => Ok(consumer::apply(apply.context, command)),
         TxnCommand::History(command) => {
             Ok(outcome(TxnOutcome::History(history::apply(&mut apply.context.state, proposal, command))))
         }

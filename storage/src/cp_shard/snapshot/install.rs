@@ -16,8 +16,9 @@
 
 use super::receive::StagedSnapshot;
 use crate::{
+    changelog::page::PageReader,
     cp_shard::{CpShard, claims, state::ShardState},
-    engine::{Batch, ColumnFamily},
+    engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys::{self, MetaKind},
 };
@@ -71,11 +72,18 @@ impl CpShard {
     /// Writes the replica-local records that a snapshot does not carry. The position is written last, so its presence
     /// proves that the install is complete.
     fn write_local_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
-        let mut state = ShardState::in_view(&*self.engine.view(), self.spec)?;
+        let view = self.engine.view();
+        let mut state = ShardState::in_view(&*view, self.spec)?;
         state.applied = staged.applied.clone();
-        // Snapshots do not carry the changelog, so this replica's starts here.
+        // This replica's changelog is the pages that the snapshot carried for consumers, if any.
         state.change_oldest_seq = state.change_next_seq;
         state.change_bytes = 0;
+        let mut pages = view.cursor(ColumnFamily::Changes, keys::changes_from(self.spec.shard, 0), Direction::Forward);
+        while let Some((key, row)) = pages.next()? {
+            state.change_bytes += (key.len() + row.len()) as u64;
+            let first_seq = PageReader::open(keys::change_seq(&key), row)?.next_seq();
+            state.change_oldest_seq = state.change_oldest_seq.min(first_seq);
+        }
         let mut batch = Batch::new();
         batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::Position, self.spec.shard), state.applied.encode());
         state.put_changelog_bounds_into(&mut batch, self.spec.shard);

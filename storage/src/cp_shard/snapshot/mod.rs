@@ -1,14 +1,15 @@
 //! Snapshot producer: streams a whole shard at one log position to another replica.
 //!
 //! ```text
-//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ undo rows … ─▶ pages … ─▶ replicated meta rows … ─▶ end, with totals
+//!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ undo rows … ─▶ pages … ─▶ replicated meta rows …
+//!                     ─▶ unacknowledged changelog pages … ─▶ end, with totals
 //! ```
 //!
 //! **Invariant.** The position is read from the same view as the rows, so head and rows match. At most one chunk is in
 //! memory.
 //!
-//! A snapshot is just a pinned view, with no file. It does not carry the changelog, and the sender's journal batch
-//! number means nothing to the receiver. That of a sealed shard has no rows.
+//! A snapshot is just a pinned view, with no file. Of the changelog it carries only what consumers need, and the
+//! sender's journal batch number means nothing to the receiver. That of a sealed shard has no rows.
 
 mod chunk;
 #[cfg(test)]
@@ -16,8 +17,12 @@ mod corruption_tests;
 mod install;
 pub(crate) mod receive;
 
-use super::state::{AppliedState, ShardSpec, ShardState};
+use super::{
+    consumers::table_in,
+    state::{AppliedState, ShardSpec, ShardState},
+};
 use crate::{
+    consumer::first_needed_seq,
     engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     error::StorageError,
     keys, planted,
@@ -58,6 +63,11 @@ impl ShardSnapshot {
         let mut ranges: VecDeque<_> = keys::snapshot_ranges(spec, range.as_ref()).collect();
         if planted!("history-not-in-snapshot") {
             ranges.retain(|(column, _)| *column != ColumnFamily::History);
+        }
+        if let Some(seq) = first_needed_seq(&table_in(&*view, spec.shard)?)
+            && !planted!("snapshot-omits-backlog")
+        {
+            ranges.push_back((ColumnFamily::Changes, keys::changes_from(spec.shard, seq)));
         }
         Ok(ShardSnapshot {
             spec,

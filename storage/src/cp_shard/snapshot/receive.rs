@@ -1,11 +1,13 @@
 //! Snapshot receiver: verifies each chunk and stages the rows as engine files.
 //!
 //! **Invariant.** A [`StagedSnapshot`] exists only if every chunk verified and arrived in order, the totals match, the
-//! head's range equals the range in the replicated state, and the files and their directory are synced. The shard
-//! itself is not touched. Invalid input is `Refused`; any other error is a local disk failure.
+//! head's range equals the range in the replicated state, its changelog pages run without a gap to the last change,
+//! and the files and their directory are synced. The shard itself is not touched. Invalid input is `Refused`; any other
+//! error is a local disk failure.
 
 use super::chunk::{self, Body, Head, Totals};
 use crate::{
+    changelog::page::PageReader,
     codec::{Reader, Writer},
     cp_shard::state::{AppliedState, ShardSpec, ShardState},
     engine::{ColumnFamily, Engine, IngestWriter, KeyRange, StageFile, StageManifest},
@@ -29,6 +31,10 @@ pub struct SnapshotReceiver {
     head: Option<Head>,
     /// The range in the received replicated state.
     range_seen: Option<PlacementRange>,
+    /// The next seq in the received replicated state.
+    next_seq_seen: Option<u64>,
+    /// The last seq of the last changelog page received.
+    last_seq: Option<u64>,
     /// The key ranges that may still arrive, in order.
     ranges: Vec<(ColumnFamily, KeyRange)>,
     /// The last row received.
@@ -57,6 +63,8 @@ impl SnapshotReceiver {
             next_sequence: 0,
             head: None,
             range_seen: None,
+            next_seq_seen: None,
+            last_seq: None,
             ranges: Vec::new(),
             last: None,
             totals: Totals::default(),
@@ -79,6 +87,7 @@ impl SnapshotReceiver {
         match chunk.body {
             Body::Head(Head { applied, range }) if chunk.sequence == 0 => {
                 self.ranges = keys::snapshot_ranges(self.spec, range.as_ref()).collect();
+                self.ranges.push((ColumnFamily::Changes, keys::changes_from(self.spec.shard, 0)));
                 self.head = Some(Head { applied: AppliedState { batch: BatchNumber(0), ..applied }, range });
             }
             Body::Rows(column, rows) if chunk.sequence > 0 => {
@@ -112,6 +121,9 @@ impl SnapshotReceiver {
         if range != self.range_seen {
             return Err(self.refused("the head says another range than the state"));
         }
+        if self.last_seq.is_some_and(|last_seq| Some(last_seq + 1) != self.next_seq_seen) {
+            return Err(self.refused("the changelog does not end with the shard's last change"));
+        }
         Ok(StagedSnapshot { spec: self.spec, applied, range, manifest: self.stage.finish()? })
     }
 
@@ -133,11 +145,28 @@ impl SnapshotReceiver {
             return Err(self.refused(format!("a row of column {} that is out of order", column.name())));
         }
         if column == ColumnFamily::Meta && *key == keys::meta_key(MetaKind::State, self.spec.shard) {
-            self.range_seen = ShardState::of_record(Bytes::copy_from_slice(value))?.range().cloned();
+            let state = ShardState::of_record(Bytes::copy_from_slice(value))?;
+            self.range_seen = state.range().cloned();
+            self.next_seq_seen = Some(state.change_next_seq);
+        }
+        if column == ColumnFamily::Changes {
+            self.check_page(key, value)?;
         }
         self.last = Some((column, Bytes::copy_from_slice(key)));
         self.totals.add_row(key, value);
         self.stage.put(column, key, value)
+    }
+
+    fn check_page(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        if key.len() != keys::CHANGE_KEY_BYTES || Some(keys::change_seq(key)) >= self.next_seq_seen {
+            return Err(self.refused("a changelog page with a malformed key, or beyond the shard's last change"));
+        }
+        let page = PageReader::open(keys::change_seq(key), Bytes::copy_from_slice(value))?;
+        if self.last_seq.is_some_and(|last_seq| last_seq + 1 != page.next_seq()) {
+            return Err(self.refused("a gap between changelog pages"));
+        }
+        self.last_seq = Some(keys::change_seq(key));
+        Ok(())
     }
 
     fn refused(&self, why: impl Into<String>) -> StorageError {
