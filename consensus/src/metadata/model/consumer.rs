@@ -58,7 +58,7 @@ pub struct SinkRef {
 pub enum RunCause {
     Create,
     Reset,
-    /// An unsafe recovery of one of the keyspace's shards.
+    /// An unsafe recovery of the metadata, or of one of the keyspace's shards.
     Recovery,
 }
 

@@ -12,6 +12,8 @@ mod ap_tests;
 mod backup;
 mod bound;
 mod consumer;
+#[cfg(test)]
+mod consumer_tests;
 mod history;
 mod index;
 mod keyspace_drop;

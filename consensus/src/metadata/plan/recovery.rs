@@ -75,7 +75,9 @@ impl PlanBuilder<'_> {
         let smallest = map.nodes.keys().find(|node| !gone.contains(node));
         let step = smallest.map_or(1, |node| u32::try_from(node.0).unwrap_or(u32::MAX));
         let mut row = RecoveryRow { at_ms: now_ms, ..request.row.clone() };
-        restart_consumers(&mut map, &row.shards, now_ms);
+        let keyspaces =
+            if is_applied { keyspaces_of(&map, &row.shards) } else { map.keyspaces.keys().copied().collect() };
+        restart_consumers(&mut map, &keyspaces, now_ms);
         abandon_splits(&mut map, &row.shards);
         for recovered_shard in &mut row.shards {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
@@ -134,11 +136,15 @@ fn skip_consumer_ids(map: &mut ClusterMap) {
     }
 }
 
-/// Starts a higher run with a scan for each consumer of a recovered shard. The shard may have lost changes that were
-/// delivered, and will give their sequence numbers to others.
-fn restart_consumers(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
+fn keyspaces_of(map: &ClusterMap, recovered_shards: &[RecoveredShard]) -> BTreeSet<KeyspaceId> {
     let rows = recovered_shards.iter().filter_map(|recovered| map.shards.get(&recovered.shard));
-    let keyspaces: BTreeSet<KeyspaceId> = rows.map(|row| row.keyspace).collect();
+    rows.map(|row| row.keyspace).collect()
+}
+
+/// Starts a higher run with a scan for each consumer of these keyspaces. A recovered shard may have lost changes that
+/// were delivered, and gives their sequence numbers to others. A recovered map may lack a reset or a drop that a shard
+/// has logged.
+fn restart_consumers(map: &mut ClusterMap, keyspaces: &BTreeSet<KeyspaceId>, now_ms: u64) {
     for row in map.consumers.values_mut().filter(|row| keyspaces.contains(&row.keyspace)) {
         row.start_run(consumer::Start::Initial, RunCause::Recovery, now_ms);
     }
