@@ -6,6 +6,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Sharding,
+    consumer::ConsumerStatus,
     proto::{self, BackupCatalog},
 };
 use prost::Message as _;
@@ -83,6 +84,9 @@ pub struct KeyspaceBackup {
     /// The definitions of its indexes. A restore builds them again.
     #[serde(default)]
     pub indexes: Vec<IndexBackup>,
+    /// The definitions of its consumers, without their positions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consumers: Vec<ConsumerBackup>,
     /// Up to this time it did not exist under its name.
     pub absent_ms: u64,
     /// When it was found to be dropped.
@@ -99,6 +103,16 @@ pub struct IndexBackup {
     pub field: String,
     #[serde(rename = "type")]
     pub kind: String,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ConsumerBackup {
+    pub name: String,
+    pub prefix: Base64,
+    pub sink: Option<String>,
+    pub dead_letter: Option<String>,
+    /// The name of its backlog policy.
+    pub on_full: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -203,6 +217,19 @@ fn union(mut windows: Vec<Window>) -> Vec<Window> {
         touches
     });
     windows
+}
+
+impl ConsumerBackup {
+    pub fn of(status: &ConsumerStatus) -> Self {
+        let spec = &status.spec;
+        ConsumerBackup {
+            name: spec.name.clone(),
+            prefix: Base64(spec.prefix.clone()),
+            sink: spec.sink.clone(),
+            dead_letter: spec.dead_letter.clone(),
+            on_full: spec.backlog_policy(status.sink_kind).to_string(),
+        }
+    }
 }
 
 impl KeyRange {

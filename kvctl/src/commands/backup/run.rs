@@ -6,7 +6,9 @@ use super::{
     copy::{CopyContext, Outage, ShardCopy},
     inventory::{new_id, successor},
     lineage,
-    manifest::{Base64, IndexBackup, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
+    manifest::{
+        Base64, ConsumerBackup, IndexBackup, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path,
+    },
 };
 use crate::{
     commands::keyspace::history,
@@ -333,8 +335,8 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, placement, bounds, history. The client repeats
-    /// each call until its timeout. A released server has none of these settings.
+    /// Notes the settings that the catalog lacks: protection, indexes, consumers, placement, bounds, history. The client
+    /// repeats each call until its timeout. A released server has none of these settings.
     async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
         let drops = admin.drops().await?;
@@ -343,6 +345,9 @@ impl Run {
             return Ok(());
         }
         let indexes = admin.index_definitions().await?;
+        let mut consumers = admin.consumer_definitions().await?;
+        // A dropped keyspace may have had the name of a live one.
+        consumers.retain(|consumer| !consumer.is_keyspace_dropped);
         let mut placements = admin.placements().await?;
         let bounds = admin.bounds().await?;
         let mut names = Vec::new();
@@ -356,6 +361,8 @@ impl Run {
             }
             let own = indexes.iter().filter(|index| index.keyspace == keyspace.name);
             keyspace.indexes = own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
+            let own = consumers.iter().filter(|consumer| consumer.spec.keyspace == keyspace.name);
+            keyspace.consumers = own.map(ConsumerBackup::of).collect();
             let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
             keyspace.max_bytes = bound.max_bytes;
             keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;

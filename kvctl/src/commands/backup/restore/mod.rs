@@ -10,6 +10,7 @@
 mod access;
 mod checkpoint;
 mod choice;
+mod consumers;
 mod names;
 mod placement;
 mod temporary;
@@ -283,6 +284,7 @@ impl<'a> Restore<'a> {
             }
             self.set_bound(backup, name).await;
             self.create_indexes(backup, name).await;
+            consumers::restore(&admin, self.output, backup, name).await;
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
                 continue;

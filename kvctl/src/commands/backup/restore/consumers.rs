@@ -1,0 +1,76 @@
+//! Creates the consumers of a restored keyspace again.
+//!
+//! **Invariant.** A restored consumer is paused, so that a trial restore reaches no receiver. It has a new run with a
+//! scan, because the restored rows may be older than what was delivered.
+
+use crate::{
+    commands::backup::{
+        manifest::{ConsumerBackup, KeyspaceBackup},
+        note,
+    },
+    exit::print_stderr,
+    output::{Output, escaped},
+};
+use kvorum_client::{
+    Admin, FailureKind,
+    consumer::{ConsumerSpec, Start},
+};
+
+/// Safe to repeat. A consumer that cannot be created is named in a warning.
+pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, keyspace: &str) {
+    for consumer in &backup.consumers {
+        let name = escaped(consumer.name.as_bytes());
+        if backup.name != keyspace {
+            note(output, &format!("the consumer {name} is not restored, since {keyspace} is a copy under a new name"));
+            continue;
+        }
+        match Box::pin(create(admin, consumer, keyspace)).await {
+            Ok(()) => print_stderr(&format!(
+                "warning: the consumer {name} is paused, and its backlog grows: `kvctl consumer resume {name}` \
+                 delivers every row of {keyspace} again, and then its changes"
+            )),
+            Err(error) => print_stderr(&format!(
+                "warning: keyspace {keyspace} had the consumer {name}, and may not now: {}. Create it with `kvctl \
+                 consumer create {name} -k {keyspace} --from initial {}`",
+                escaped(format!("{error:#}").as_bytes()),
+                flags(consumer)
+            )),
+        }
+    }
+}
+
+async fn create(admin: &Admin, consumer: &ConsumerBackup, keyspace: &str) -> anyhow::Result<()> {
+    let mut spec = ConsumerSpec::new(&consumer.name, keyspace);
+    spec.prefix = consumer.prefix.0.clone();
+    spec.start = Start::Initial;
+    spec.start_paused = true;
+    spec.sink.clone_from(&consumer.sink);
+    spec.dead_letter.clone_from(&consumer.dead_letter);
+    spec.on_full = Some(consumer.on_full.parse()?);
+    let Err(error) = admin.create_consumer(spec).await else { return Ok(()) };
+    if error.failure().is_some_and(|failure| failure.kind == FailureKind::Conflict) {
+        let existing = admin.describe_consumer(&consumer.name).await?;
+        if existing.spec.keyspace == keyspace && !existing.is_keyspace_dropped {
+            // An interrupted run of this restore created it.
+            return Ok(());
+        }
+    }
+    Err(error.into())
+}
+
+/// Its settings as flags, quoted for a shell.
+fn flags(consumer: &ConsumerBackup) -> String {
+    let settings = [
+        ("on-full", consumer.on_full.as_bytes()),
+        ("prefix", &consumer.prefix.0[..]),
+        ("sink", consumer.sink.as_deref().unwrap_or_default().as_bytes()),
+        ("dead-letter", consumer.dead_letter.as_deref().unwrap_or_default().as_bytes()),
+    ];
+    let mut flags = Vec::new();
+    for (flag, value) in settings {
+        if !value.is_empty() {
+            flags.push(format!("--{flag}='{}'", escaped(value).replace('\'', r"'\''")));
+        }
+    }
+    flags.join(" ")
+}
