@@ -11,6 +11,7 @@ mod files;
 mod http;
 pub mod json;
 mod kafka;
+mod postgres;
 mod tls;
 mod webhook;
 
@@ -69,6 +70,6 @@ pub fn open(config: &SinkConfig) -> Result<Box<dyn Sink>, SinkError> {
         Target::S3(target) => Box::new(files::FileSink::in_bucket(config, target)?),
         Target::Kafka(target) => Box::new(kafka::KafkaSink::new(config, target)?),
         Target::Amqp(target) => Box::new(amqp::AmqpSink::new(config, target)?),
-        Target::Postgres(_) => return Err(SinkError::failed("this build has no PostgreSQL sink")),
+        Target::Postgres(target) => Box::new(postgres::PostgresSink::new(config, target)?),
     })
 }

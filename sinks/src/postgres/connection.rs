@@ -1,0 +1,161 @@
+//! One connection of the PostgreSQL sink. Each statement commits by itself, so a dropped call leaves nothing open.
+
+use super::{
+    Rows,
+    statements::{COLUMNS, Column, Statements, quote_table},
+};
+use crate::{SinkError, Source};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio_postgres::{
+    Client, Config, Error,
+    types::{ToSql, Type},
+};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// The SQLSTATE classes of a bad value, a constraint and a size limit, and a trigger's `RAISE EXCEPTION`.
+const REJECTIONS: [&str; 4] = ["22", "23", "54", "P0001"];
+
+pub struct Connection {
+    client: Client,
+    statements: Statements,
+    /// Moves the bytes. Dropping it closes the socket.
+    _driver: JoinSet<()>,
+}
+
+impl Connection {
+    /// Connects, checks the table, and creates the table of runs if it is missing.
+    pub async fn open(
+        config: &Config,
+        tls: MakeRustlsConnect,
+        table: &str,
+        timeout: Duration,
+    ) -> Result<Self, SinkError> {
+        let (client, connection) = config.connect(tls).await.map_err(connect_failure)?;
+        let mut driver = JoinSet::new();
+        // The client's calls report the connection's errors.
+        driver.spawn(async move { drop(connection.await) });
+        // The cluster forgets what it has delivered, so a commit must be durable.
+        let settings = format!(
+            "SET statement_timeout = {}; SELECT set_config('synchronous_commit', 'on', false) \
+             WHERE current_setting('synchronous_commit') = 'off'",
+            timeout.as_millis()
+        );
+        client.batch_execute(&settings).await.map_err(failure)?;
+
+        let quoted = quote_table(table);
+        let mut columns = Vec::new();
+        for row in client.query_typed(COLUMNS, &[(&quoted, Type::TEXT)]).await.map_err(failure)? {
+            columns.push(Column {
+                name: row.get(0),
+                sql_type: row.get(1),
+                is_required: row.get(2),
+                is_not_null: row.get(3),
+                is_unique: row.get(4),
+                schema: row.get(5),
+            });
+        }
+        let statements = Statements::new(table, &columns)?;
+        // Even with IF NOT EXISTS, creating needs a right that the user may lack.
+        let exists = "SELECT true WHERE to_regclass($1) IS NOT NULL";
+        if client.query_typed(exists, &[(&statements.runs, Type::TEXT)]).await.map_err(failure)?.is_empty() {
+            // The lock keeps two connections from creating it at once. Its number is "kvorum" in ASCII.
+            let create = format!("SELECT pg_advisory_xact_lock(118156420085101); {}", statements.create_runs);
+            if let Err(error) = client.batch_execute(&create).await {
+                return Err(SinkError::Failed(format!("{}: run {}", failure(error), statements.create_runs)));
+            }
+        }
+        Ok(Connection { client, statements, _driver: driver })
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.client.is_closed()
+    }
+
+    pub async fn upsert(&self, source: &Source, rows: &Rows<'_>) -> Result<(), SinkError> {
+        if self.try_upsert(source, rows).await? {
+            return Ok(());
+        }
+        self.claim(source).await?;
+        if self.try_upsert(source, rows).await? {
+            return Ok(());
+        }
+        Err(SinkError::Failed(format!("the table's row in {} changed during the batch", self.statements.runs)))
+    }
+
+    /// Returns `false`, and writes nothing, unless the run is the table's current one.
+    async fn try_upsert(&self, source: &Source, rows: &Rows<'_>) -> Result<bool, SinkError> {
+        let run = source.run.cast_signed();
+        let parameters: [Parameter<'_>; 7] = [
+            (&self.statements.name, Type::TEXT),
+            (&source.keyspace, Type::TEXT),
+            (&source.consumer, Type::TEXT),
+            (&run, Type::INT8),
+            (&rows.keys, Type::BYTEA_ARRAY),
+            (&rows.values, Type::BYTEA_ARRAY),
+            (&rows.versions, Type::BYTEA_ARRAY),
+        ];
+        match self.client.query_typed(&self.statements.upsert, &parameters).await {
+            Ok(current) => Ok(!current.is_empty()),
+            Err(error) if is_rejection(&error) => Err(SinkError::Rejected(failure(error).to_string())),
+            Err(error) => Err(failure(error)),
+        }
+    }
+
+    /// Makes the run the table's current one.
+    async fn claim(&self, source: &Source) -> Result<(), SinkError> {
+        let Statements { name, runs, claim, .. } = &self.statements;
+        let run = source.run.cast_signed();
+        let parameters: [Parameter<'_>; 4] =
+            [(name, Type::TEXT), (&source.keyspace, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8)];
+        let row = self.client.query_typed_one(claim, &parameters).await.map_err(failure)?;
+        let keyspace: String = row.try_get(0).map_err(failure)?;
+        let consumer: String = row.try_get(1).map_err(failure)?;
+        let current: i64 = row.try_get(2).map_err(failure)?;
+        if keyspace != source.keyspace || consumer != source.consumer {
+            return Err(SinkError::Failed(format!(
+                "table {name} belongs to consumer {consumer} of keyspace {keyspace}: use another table, or drop that \
+                 consumer and delete the table's row from {runs}"
+            )));
+        }
+        if current != run {
+            return Err(SinkError::Failed(format!(
+                "table {name} is at run {current}, and takes nothing of run {run}: unless another cluster writes it \
+                 now, run `kvctl consumer reset {consumer} --from initial`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Marks the rows deleted that the run's scan has not written.
+    pub async fn delete_older_runs(&self, source: &Source) -> Result<(), SinkError> {
+        // The scan of an empty keyspace has sent no batch, so older runs could still write.
+        self.claim(source).await?;
+        let run = source.run.cast_signed();
+        let parameters: [Parameter<'_>; 1] = [(&run, Type::INT8)];
+        while self.client.execute_typed(&self.statements.sweep, &parameters).await.map_err(failure)? > 0 {}
+        Ok(())
+    }
+}
+
+fn is_rejection(error: &Error) -> bool {
+    error.code().is_some_and(|code| REJECTIONS.iter().any(|class| code.code().starts_with(class)))
+}
+
+/// Without the server's DETAIL, which repeats the row.
+fn failure(error: Error) -> SinkError {
+    match error.as_db_error() {
+        Some(error) => SinkError::Failed(format!("PostgreSQL: {} (SQLSTATE {})", error.message(), error.code().code())),
+        None => SinkError::caused("PostgreSQL", &error),
+    }
+}
+
+fn connect_failure(error: Error) -> SinkError {
+    let message = failure(error).to_string();
+    if message.contains("invalid peer certificate") {
+        return SinkError::Failed(format!("{message}: set ca_file, or add sslmode=disable to the url"));
+    }
+    SinkError::Failed(message)
+}
