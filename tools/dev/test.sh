@@ -128,10 +128,15 @@ test_queries() {
   KVORUM_SEEDS=$1 test_integration sql_acceptance::
 }
 
+install_minio() {
+  install_from_conda_forge "$CARGO_TARGET_DIR/minio" minio-server || die "cannot install MinIO: install micromamba"
+  export KVORUM_TEST_MINIO="$CARGO_TARGET_DIR/minio/bin/minio"
+}
+
 test_s3() {
   prepare
-  install_from_conda_forge "$CARGO_TARGET_DIR/minio" minio-server || die "cannot install MinIO: install micromamba"
-  KVORUM_TEST_MINIO="$CARGO_TARGET_DIR/minio/bin/minio" test_integration backup::s3
+  install_minio
+  test_integration backup::s3
 }
 
 soak() {
