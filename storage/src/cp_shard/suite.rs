@@ -8,6 +8,7 @@
 //!   transactions   locks and decisions                  history     reads in the past, holds, floor, sweep
 //!   collections    pages, marks, their sweep            bounds      byte count, default time to live, eviction
 //!   splits         the seal, what children inherit, claims
+//!   consumers      their table, trimming, full backlogs, batches
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -17,6 +18,7 @@
 pub(super) mod bounds;
 mod changelog;
 pub(super) mod collections;
+pub(super) mod consumers;
 mod crashes;
 mod expiry;
 mod failpoint;
@@ -52,7 +54,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
     let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES, splits::CASES].concat();
-    [&data, &lifecycle, history::CASES, holds::CASES, collections::CASES, bounds::CASES].concat()
+    [&data, &lifecycle, history::CASES, holds::CASES, collections::CASES, bounds::CASES, consumers::CASES].concat()
 }
 
 #[cfg(test)]

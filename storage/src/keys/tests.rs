@@ -24,6 +24,7 @@ fn keys_of(spec: ShardSpec, key: &[u8], number: u64, client: u128) -> Vec<(Colum
     keys.push((ColumnFamily::History, undo_key(spec.keyspace, key, Stamp(number))));
     keys.push((ColumnFamily::Meta, undo_index_key(shard, Stamp(number), client as u64)));
     keys.push((ColumnFamily::Meta, meta_key(MetaKind::Holds, shard)));
+    keys.push((ColumnFamily::Meta, meta_key(MetaKind::Consumers, shard)));
     keys
 }
 
@@ -166,7 +167,7 @@ fn outcomes_of_the_last_client_stay_inside_their_kind() {
 #[test]
 fn key_layouts_golden_bytes() {
     let keys = keys_of(spec(2, 3), b"k", 4, 5);
-    let fixtures: [&[u8]; 14] = [
+    let fixtures: [&[u8]; 15] = [
         &[0, 0, 0, 3, b'k'],
         &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4],
         &[3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, b'k'],
@@ -181,6 +182,7 @@ fn key_layouts_golden_bytes() {
         &[0, 0, 0, 3, 0, b'k', 0, 1, 0, 0, 0, 0, 0, 0, 0, 4],
         &[14, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5],
         &[15, 0, 0, 0, 0, 0, 0, 0, 2],
+        &[19, 0, 0, 0, 0, 0, 0, 0, 2],
     ];
     assert_eq!(undo_key(KeyspaceId(3), &[0, 7, 0], Stamp(4))[4..12], [0, 0, 255, 7, 0, 255, 0, 1]);
     for ((_, key), fixture) in keys.iter().zip(fixtures) {

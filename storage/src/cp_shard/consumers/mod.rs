@@ -4,6 +4,8 @@
 //! at a position sees its table.
 
 mod limit;
+#[cfg(test)]
+mod proptests;
 mod read;
 
 use super::CpShard;
