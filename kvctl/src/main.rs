@@ -77,6 +77,9 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Box::pin(commands::snapshot::run(&globals, &output, command, is_keyspace_given)).await
         }
         Command::Watch(watch) => commands::watch::run(&globals, &output, watch).await,
+        Command::Consumer(command) => {
+            Box::pin(commands::consumer::run(&globals, &output, command, is_keyspace_given)).await
+        }
         Command::Batch(batch) => commands::batch::run(&globals, &output, batch).await,
         Command::Txn(txn) => commands::txn::run(&globals, &output, txn, is_keyspace_given).await,
         Command::Lease(lease) => commands::lease::run(&globals, &output, lease).await,

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterFileCommand {
-    /// Create and alter keyspaces, roles, users and quotas to match a cluster file
+    /// Create and alter keyspaces, consumers, roles, users and quotas to match a cluster file
     Apply(Apply),
     /// Show what `apply` would change
     Diff(Diff),
-    /// Write the keyspaces, roles, users and quotas as a cluster file
+    /// Write the keyspaces, consumers, roles, users and quotas as a cluster file
     Dump,
 }
 
@@ -18,7 +18,7 @@ pub struct PlanFlags {
     /// The cluster file, YAML or JSON, in the form that `kvctl dump` writes; - is stdin
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
-    /// Also remove what the file's sections do not list: keyspaces, roles, grants, users, their roles and quotas
+    /// Also remove what the file's sections do not list: keyspaces, consumers, roles, grants, users, their roles and quotas
     #[arg(long)]
     pub prune: bool,
 }
@@ -27,7 +27,7 @@ pub struct PlanFlags {
 pub struct Apply {
     #[command(flatten)]
     pub plan: PlanFlags,
-    /// Do not ask before dropping a keyspace or removing a user
+    /// Do not ask before dropping a keyspace or a consumer, or removing a user
     #[arg(long, requires = "prune")]
     pub yes: bool,
 }

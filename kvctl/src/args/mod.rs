@@ -6,6 +6,7 @@ mod analytics;
 mod backup;
 mod cluster;
 mod cluster_file;
+mod consumer;
 mod data;
 mod files;
 #[cfg(test)]
@@ -28,6 +29,7 @@ pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
+pub use consumer::{Consumer, CreateConsumer, RunConsumer, consumer_name};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
@@ -84,7 +86,7 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
     /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply, keyspace
-    /// create, shard split and snapshot create: 30s; aggregate: as long as the nodes work on it]
+    /// create, shard split, snapshot create, consumer create and reset: 30s; aggregate: as long as the nodes work]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
@@ -157,6 +159,9 @@ pub enum Command {
     Snapshot(SnapshotCommand),
     /// Print the changes to a key or prefix as they happen
     Watch(crate::commands::watch::Watch),
+    /// Deliver the changes of a keyspace reliably, to programs or to a sink
+    #[command(subcommand)]
+    Consumer(Consumer),
     /// Apply an atomic batch of operations from JSON Lines
     Batch(Batch),
     /// Apply a transaction across shards and keyspaces from JSON Lines, or list the pending ones
@@ -261,6 +266,8 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Watch(_) | Command::Txn(_) | Command::Lease(_) | Command::Lock(_) | Command::Elect(_) => {
             &["level", "request_id", "session", "transport"]
         }
+        Command::Consumer(Consumer::Create(_) | Consumer::List) => &["level", "request_id", "session", "transport"],
+        Command::Consumer(Consumer::Run(_)) => &["level", "request_id", "keyspace", "session", "transport", "output"],
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
         Command::Backup(Backup::List(_) | Backup::Verify(_)) => {
@@ -289,6 +296,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Doctor(_)
         | Command::Keyspace(_)
         | Command::Index(_)
+        | Command::Consumer(_)
         | Command::ClusterFile(_)
         | Command::Node(_)
         | Command::Operator(_)
@@ -330,7 +338,9 @@ pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
 /// Rejects flags that the command would ignore.
 pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     let name = match matches.subcommand() {
-        Some(("backup", inner)) => format!("backup {}", inner.subcommand_name().unwrap_or_default()),
+        Some((group @ ("backup" | "consumer"), inner)) => {
+            format!("{group} {}", inner.subcommand_name().unwrap_or_default())
+        }
         _ => matches.subcommand_name().unwrap_or_default().to_owned(),
     };
     let unused = unused(&cli.command);
@@ -367,6 +377,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Doctor(_)
                 | Command::Keyspace(_)
                 | Command::Index(_)
+                | Command::Consumer(_)
                 | Command::ClusterFile(_)
                 | Command::Node(_)
                 | Command::Shard(_)
@@ -436,6 +447,9 @@ mod tests {
             "kvctl keyspace list -k x",
             "kvctl apply -f c.yaml -k x",
             "kvctl dump -o raw",
+            "kvctl consumer describe a -k x",
+            "kvctl consumer list -o raw",
+            "kvctl consumer run a -o json",
             "kvctl shard describe 5 -k x",
             "kvctl workers --level local",
             "kvctl operator list -k x",
@@ -608,6 +622,12 @@ mod tests {
             "kvctl put a b --lease 7",
             "kvctl put a b --lease 00000000000000ff --ack one",
             "kvctl lock a ls",
+            "kvctl consumer create ../a",
+            "kvctl consumer create a --from later",
+            "kvctl consumer create a --dead-letter b",
+            "kvctl consumer reset a",
+            "kvctl consumer run a --attempts 2",
+            "kvctl consumer run a --lease 2h -- true",
             "kvctl elect a b --observe",
             "kvctl --nonsense get a",
         ];

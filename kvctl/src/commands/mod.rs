@@ -9,6 +9,7 @@ pub mod cache;
 pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod cluster_file;
+pub(crate) mod consumer;
 pub(crate) mod context;
 pub(crate) mod crdt;
 pub mod delete_range;

@@ -64,7 +64,7 @@ impl Stdout {
 }
 
 /// JSON allows DEL and the C1 control characters as they are; a terminal acts on them.
-fn json_text(value: &Value) -> String {
+pub fn json_text(value: &Value) -> String {
     let text = value.to_string();
     if !text.contains(char::is_control) {
         return text;

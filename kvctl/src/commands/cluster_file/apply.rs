@@ -1,6 +1,7 @@
 //! `kvctl apply`: confirms a plan, makes its changes one by one, and waits for new keyspaces.
 //!
-//! **Invariant.** Only keyspaces and users that were confirmed are removed. Exit code 2 means that nothing was changed.
+//! **Invariant.** Only keyspaces, consumers and users that were confirmed are removed. Exit code 2 means that nothing
+//! was changed.
 
 use super::{
     Comparison, PlanContext,

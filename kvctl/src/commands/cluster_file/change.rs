@@ -1,18 +1,20 @@
 //! One step of a plan: how it is shown, and the requests that make it.
 
 use super::{
+    consumers,
     dump::grants_value,
     settings::{Settings, size_text},
     yaml::{flow, quoted},
 };
 use crate::{
-    commands::{auth::print::grants_text, index::Definition, keyspace::drops},
+    commands::{auth::print::grants_text, consumer::drop_loss, index::Definition, keyspace::drops},
     output::non_zero,
 };
 use kvorum_client::{
     Client, ClientError,
     admin::{BoundOptions, DropOptions, KeyspaceDescription},
     auth::Grant,
+    consumer::ConsumerSpec,
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -20,7 +22,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// Of the keyspace, role or user.
+    /// Of the keyspace, consumer, role or user.
     pub name: String,
     pub action: Action,
 }
@@ -34,6 +36,10 @@ pub enum Action {
     ConfigureBound(BoundOptions, Vec<Difference>),
     CreateIndex(Definition),
     DropIndex(Definition),
+    CreateConsumer(Box<ConsumerSpec>),
+    /// `false` resumes it.
+    PauseConsumer(bool),
+    DropConsumer,
     Protect(bool),
     DropKeyspace,
     /// In bytes; 0 is none.
@@ -84,10 +90,7 @@ impl Change {
         let name = quoted(&self.name);
         match &self.action {
             Action::CreateKeyspace(_, values) if values.is_empty() => format!("+ create keyspace {name}"),
-            Action::CreateKeyspace(_, values) => {
-                let values: Vec<String> = values.iter().map(|(key, value)| format!("{key} {}", flow(value))).collect();
-                format!("+ create keyspace {name}: {}", values.join(", "))
-            }
+            Action::CreateKeyspace(_, values) => format!("+ create keyspace {name}: {}", values_text(values)),
             Action::AlterKeyspace(_, differences)
             | Action::ConfigureHistory(_, differences)
             | Action::ConfigureBound(_, differences) => {
@@ -98,6 +101,12 @@ impl Change {
                 format!("+ create index {} on keyspace {name}", flow(&json!(index.to_string())))
             }
             Action::DropIndex(index) => format!("- drop index {} of keyspace {name}", flow(&json!(index.to_string()))),
+            Action::CreateConsumer(spec) => {
+                format!("+ create consumer {name}: {}", values_text(&consumers::values(spec)))
+            }
+            Action::PauseConsumer(true) => format!("~ pause consumer {name}"),
+            Action::PauseConsumer(false) => format!("~ resume consumer {name}"),
+            Action::DropConsumer => format!("- drop consumer {name}"),
             Action::Protect(true) => format!("+ protect keyspace {name}"),
             Action::Protect(false) => format!("- unprotect keyspace {name}"),
             Action::DropKeyspace => format!("- drop keyspace {name}"),
@@ -130,6 +139,12 @@ impl Change {
             }
             Action::CreateIndex(index) => ("create_index", json!({ "field": index.field, "type": index.kind })),
             Action::DropIndex(index) => ("drop_index", json!({ "field": index.field, "type": index.kind })),
+            Action::CreateConsumer(spec) => {
+                ("create_consumer", json!({ "settings": Value::from_iter(consumers::values(spec)) }))
+            }
+            Action::PauseConsumer(true) => ("pause_consumer", json!({})),
+            Action::PauseConsumer(false) => ("resume_consumer", json!({})),
+            Action::DropConsumer => ("drop_consumer", json!({})),
             Action::Protect(true) => ("protect_keyspace", json!({})),
             Action::Protect(false) => ("unprotect_keyspace", json!({})),
             Action::DropKeyspace => ("drop_keyspace", json!({})),
@@ -153,6 +168,7 @@ impl Change {
     pub fn loss(&self) -> Option<String> {
         match self.action {
             Action::DropKeyspace => Some(format!("dropping {} drops everything in it", self.name)),
+            Action::DropConsumer => Some(drop_loss(&self.name)),
             Action::RemoveUser => Some(format!("removing user {} ends its password and tokens", self.name)),
             _ => None,
         }
@@ -207,6 +223,10 @@ impl Change {
                 return Ok(());
             }
             Action::DropIndex(index) => return admin.drop_index(name, &index.field).await,
+            Action::CreateConsumer(spec) => return admin.create_consumer(ConsumerSpec::clone(spec)).await.map(drop),
+            Action::PauseConsumer(true) => return admin.pause_consumer(name).await.map(drop),
+            Action::PauseConsumer(false) => return admin.resume_consumer(name).await.map(drop),
+            Action::DropConsumer => return admin.drop_consumer(name).await,
             Action::Protect(protect) => return admin.protect_keyspace(name, *protect).await,
             Action::DropKeyspace => {
                 let outcome = admin.drop_keyspace_with(name, DropOptions::default()).await?;
@@ -231,6 +251,11 @@ impl Change {
         aftermath.unconfirmed_nodes = reply.unconfirmed_nodes;
         Ok(())
     }
+}
+
+fn values_text(values: &[(&str, Value)]) -> String {
+    let values: Vec<String> = values.iter().map(|(key, value)| format!("{key} {}", flow(value))).collect();
+    values.join(", ")
 }
 
 fn quota_text(subject: &str, from: u64, to: u64, text: fn(u64) -> String) -> String {

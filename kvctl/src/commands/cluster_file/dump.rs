@@ -3,6 +3,7 @@
 //! **Invariant.** Applying the result to that cluster changes nothing, also with `--prune`.
 
 use super::{
+    consumers,
     file::{DUMP_HEADER, END_MARK},
     is_being_restored,
     settings::{key_value, size_text},
@@ -13,14 +14,14 @@ use anyhow::Context as _;
 use kvorum_client::auth::{Grant, Permission};
 use serde_json::{Map, Value, json};
 
-/// A keyspace, role or user with its keys, in the order in which they are written.
+/// A keyspace, consumer, role or user with its keys, in the order in which they are written.
 struct Entry {
     name: String,
     fields: Vec<(&'static str, Value)>,
 }
 
 pub struct Dump {
-    sections: [(&'static str, Vec<Entry>); 3],
+    sections: Vec<(&'static str, Vec<Entry>)>,
 }
 
 impl Dump {
@@ -51,7 +52,18 @@ impl Dump {
             }
             users.push(Entry { name: name.clone(), fields });
         }
-        Ok(Dump { sections: [("keyspaces", keyspaces), ("roles", roles), ("users", users)] })
+        let mut sections = vec![("keyspaces", keyspaces), ("roles", roles), ("users", users)];
+        let mut entries = Vec::new();
+        for consumer in state.consumers.values().filter(|consumer| consumers::is_managed(consumer)) {
+            let mut spec = consumer.spec.clone();
+            spec.start_paused = consumer.is_paused;
+            entries.push(Entry { name: spec.name.clone(), fields: consumers::values(&spec) });
+        }
+        // An older kvctl refuses the section, even if it is empty.
+        if !entries.is_empty() {
+            sections.insert(1, ("consumers", entries));
+        }
+        Ok(Dump { sections })
     }
 
     pub fn yaml(&self) -> String {

@@ -3,20 +3,27 @@
 //! **Invariant.** No key or value is ignored, and a missing value never widens a grant.
 
 use super::{
+    consumers::{self, ConsumerEntry},
     problems::{Problems, suggestion},
     settings::{self, Kind, Setting},
     yaml::{self, Content, Node},
 };
 use crate::{
-    args::security::{rate_or_none, size_or_none},
+    args::{
+        consumer_name,
+        security::{rate_or_none, size_or_none},
+    },
     commands::index::Definition,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use kvorum_api::limits::{
     ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, CLUSTER_SHARDS_MAX, INDEXES_MAX, KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX,
 };
-use kvorum_client::auth::{Grant, Permission};
-use std::collections::BTreeMap;
+use kvorum_client::{
+    auth::{Grant, Permission},
+    consumer::ConsumerSpec,
+};
+use std::{collections::BTreeMap, fmt::Display, str::FromStr};
 
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 
@@ -30,6 +37,7 @@ pub type Section<Entry> = Option<BTreeMap<String, Entry>>;
 #[derive(Debug, Default, PartialEq)]
 pub struct ClusterFile {
     pub keyspaces: Section<KeyspaceEntry>,
+    pub consumers: Section<ConsumerEntry>,
     pub roles: Section<RoleEntry>,
     pub users: Section<UserEntry>,
     pub ending: Ending,
@@ -93,9 +101,10 @@ impl ClusterFile {
         }
         let document = yaml::parse(&text)?.unwrap_or(Node { line: 1, content: Content::Null });
         let mut reader = Reader::default();
-        for (key, node) in reader.fields(&document, &["keyspaces", "roles", "users"]) {
+        for (key, node) in reader.fields(&document, &["keyspaces", "consumers", "roles", "users"]) {
             match key {
                 "keyspaces" => file.keyspaces = Some(reader.section(node, "keyspace", Reader::keyspace)),
+                "consumers" => file.consumers = Some(reader.section(node, "consumer", Reader::consumer)),
                 "roles" => file.roles = Some(reader.section(node, "role", Reader::role)),
                 _ => file.users = Some(reader.section(node, "user", Reader::user)),
             }
@@ -103,8 +112,9 @@ impl ClusterFile {
         if !reader.problems.is_empty() {
             return Err(reader.problems);
         }
-        if file.keyspaces.is_none() && file.roles.is_none() && file.users.is_none() {
-            return Err(Problems::one(1, "the file is empty: it needs keyspaces, roles or users; see `kvctl dump`"));
+        if file.keyspaces.is_none() && file.consumers.is_none() && file.roles.is_none() && file.users.is_none() {
+            let problem = "the file is empty: it needs keyspaces, consumers, roles or users; see `kvctl dump`";
+            return Err(Problems::one(1, problem));
         }
         Ok(file)
     }
@@ -231,6 +241,38 @@ impl Reader {
             (Kind::Count | Kind::Text, _) => self.text(key, node)?.to_owned(),
         };
         Some(vec![text.into_bytes()])
+    }
+
+    fn consumer(&mut self, name: &str, node: &Node) -> ConsumerEntry {
+        let found_before = self.problems.len();
+        let mut spec = ConsumerSpec::new(name, "");
+        let mut given = BTreeMap::new();
+        for (key, value) in self.fields(node, &consumers::KEYS) {
+            given.insert(key, value.line);
+            match key {
+                "keyspace" => spec.keyspace = self.keyspace_name(key, value).unwrap_or_default(),
+                "prefix" => spec.prefix = self.key(key, value).unwrap_or_default().into(),
+                "from" => spec.start = self.parsed(key, value, word).unwrap_or_default(),
+                "sink" => spec.sink = self.parsed(key, value, consumer_name),
+                "dead-letter" => spec.dead_letter = self.keyspace_name(key, value),
+                "on-full" => spec.on_full = self.parsed(key, value, word),
+                _ => spec.start_paused = self.parsed(key, value, boolean).unwrap_or_default(),
+            }
+        }
+        if self.problems.len() == found_before {
+            if spec.keyspace.is_empty() {
+                self.add(node, "it has no keyspace: add \"keyspace: NAME\"");
+            } else if let Err(error) = spec.validate() {
+                self.add(node, &error.to_string().replace("dead_letter", "dead-letter"));
+            }
+        }
+        ConsumerEntry { line: node.line, spec, given }
+    }
+
+    fn keyspace_name(&mut self, key: &str, node: &Node) -> Option<String> {
+        let name = self.text(key, node)?;
+        self.check_keyspace_name(name, node);
+        Some(name.to_owned())
     }
 
     fn role(&mut self, name: &str, node: &Node) -> RoleEntry {
@@ -409,6 +451,10 @@ fn unknown_key(key: &str, known: &[&str]) -> String {
     format!("unknown key {}: {fix}", shown(key))
 }
 
+fn word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+    text.parse::<T>().map_err(|error| error.to_string())
+}
+
 /// The spellings of YAML 1.1, which other tools write.
 fn boolean(text: &str) -> Result<bool, String> {
     match text.to_lowercase().as_str() {
@@ -480,6 +526,9 @@ mod tests {
             ("keyspaces:\n  a:\n    indexes: [email: text]\n", 3, "without a space"),
             ("keyspaces:\n  a:\n    indexes: [a:text, a:i64]\n", 3, "listed twice"),
             ("keyspaces:\n  a: {}\n---\nroles: {}\n", 4, "a second document"),
+            ("consumers:\n  a: {}\n", 2, "it has no keyspace"),
+            ("consumers:\n  a:\n    keyspace: b\n    from: later\n", 4, "now, begin, initial"),
+            ("consumers:\n  a: {keyspace: b, dead-letter: c}\n", 2, "name a sink"),
             ("users:\n  a:\n    password: x\n", 3, "holds no secrets"),
             ("roles:\n  admin: {}\n", 2, "built in"),
             (&format!("{grant}prefix: eu/\n"), 4, "either"),

@@ -1,4 +1,4 @@
-//! `kvctl apply`, `diff` and `dump`: the keyspaces, roles, users and quotas of a cluster as one file.
+//! `kvctl apply`, `diff` and `dump`: the keyspaces, consumers, roles, users and quotas of a cluster as one file.
 //!
 //! ```text
 //!   bytes ─ yaml ─▶ file ──┐
@@ -11,6 +11,7 @@
 
 mod apply;
 mod change;
+mod consumers;
 mod dump;
 mod file;
 mod plan;

@@ -18,6 +18,7 @@ use kvorum_client::{
     Client, ClientError, FailureKind,
     admin::KeyspaceDescription,
     auth::{Grant, UserDescription, WhoAmIReply},
+    consumer::ConsumerStatus,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +28,8 @@ use std::{
 #[derive(Debug, Default)]
 pub struct State {
     pub keyspaces: BTreeMap<String, Keyspace>,
+    /// Without their shards.
+    pub consumers: BTreeMap<String, ConsumerStatus>,
     /// The names of the keyspaces that can be undropped.
     pub dropped: BTreeSet<String>,
     /// `None` if the caller may not read it.
@@ -159,6 +162,9 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         if let Some(keyspace) = state.keyspaces.get_mut(&index.keyspace) {
             keyspace.indexes.push(Definition::of(&index));
         }
+    }
+    for consumer in admin.consumer_definitions().await? {
+        state.consumers.insert(consumer.spec.name.clone(), consumer);
     }
     if is_administrator(&caller) {
         state.feature_version = admin.upgrade_status().await?.behaviour;

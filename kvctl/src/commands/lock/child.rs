@@ -1,10 +1,9 @@
-//! The command that runs under a lock, as the holder controls it through its [`supervisor`].
+//! The command that runs under a lock or a batch's lease, as the holder controls it through its [`supervisor`].
 
 use super::{
     descendants::{self, Descendants},
     supervisor::{self, Order, Setup},
 };
-use kvorum_client::txn::Lock;
 use rustix::{
     io::{FdFlags, fcntl_setfd},
     process::{Signal, getpgrp},
@@ -12,7 +11,7 @@ use rustix::{
 use std::{
     env,
     ffi::OsString,
-    io::{self, IsTerminal as _, PipeWriter, Write as _},
+    io::{self, IsTerminal as _, PipeReader, PipeWriter, Write as _},
     os::{fd::AsRawFd as _, unix::process::CommandExt as _},
     process::Command,
     time::Duration,
@@ -36,10 +35,16 @@ pub struct Child {
 
 impl Child {
     /// The command starts at the first [`Child::run_until`]. It gets `grace` between SIGTERM and SIGKILL.
-    pub fn spawn(lock: &Lock, command: &[OsString], grace: Duration) -> io::Result<Self> {
+    /// Without `input` it has this process's stdin.
+    pub fn spawn(
+        command: &[OsString],
+        environment: &[(&str, String)],
+        input: Option<PipeReader>,
+        grace: Duration,
+    ) -> io::Result<Self> {
         let exits = unix::signal(SignalKind::child())?;
         descendants::adopt_orphans()?;
-        let is_on_terminal = io::stdin().is_terminal();
+        let is_on_terminal = input.is_none() && io::stdin().is_terminal();
         let (inherited, orders) = io::pipe()?;
         fcntl_setfd(&inherited, FdFlags::empty())?;
         let group = if is_on_terminal { Some(getpgrp().as_raw_nonzero().get()) } else { None };
@@ -48,7 +53,10 @@ impl Child {
         let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe()? };
         let mut supervisor = Command::new(program);
         supervisor.arg0(supervisor::NAME).arg(setup).args(command).process_group(0);
-        supervisor.env("KVORUM_FENCING_TOKEN", lock.token().to_string()).env("KVORUM_LEASE", lock.lease().to_string());
+        supervisor.envs(environment.iter().cloned());
+        if let Some(input) = input {
+            supervisor.stdin(input);
+        }
         let supervisor = Descendants::new(&supervisor.spawn()?, true);
         Ok(Child { supervisor, orders, is_on_terminal, grace, exits })
     }

@@ -1,6 +1,6 @@
 //! `kvctl lock` and `kvctl elect`: hold a lock while a command runs or until a signal, and show an election's leader.
 
-mod child;
+pub(crate) mod child;
 mod descendants;
 pub(crate) mod signals;
 pub(crate) mod supervisor;
@@ -154,8 +154,10 @@ async fn hold_until_signal(output: &Output, lock: &Lock, signals: &mut Signals) 
 }
 
 async fn run_command(lock: &Lock, command: &[OsString], ttl: Duration, signals: &mut Signals) -> anyhow::Result<u8> {
+    let environment = [("KVORUM_FENCING_TOKEN", lock.token().to_string()), ("KVORUM_LEASE", lock.lease().to_string())];
     // The deadline is a tenth of the time to live before the lease can expire.
-    let mut child = Child::spawn(lock, command, ttl / 20).context("cannot start the command's supervisor")?;
+    let mut child =
+        Child::spawn(command, &environment, None, ttl / 20).context("cannot start the command's supervisor")?;
     let mut deadline = lock.keeper().valid_until();
     child.run_until(deadline);
     loop {

@@ -1,4 +1,5 @@
 //! The supervisor: a second kvctl process, between the one that holds a lock and the command that runs under it.
+//! `kvctl consumer run` holds the lease of a batch in the same way.
 //!
 //! The holder sends it each new deadline of the lease through a pipe. It has a process group and a name of its own, so
 //! what suspends or kills the holder does not reach it.

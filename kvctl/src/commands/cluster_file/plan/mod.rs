@@ -4,6 +4,7 @@
 //! rest. What is added comes before what is removed, so a right that is held before and after is held throughout.
 
 mod access;
+mod consumers;
 mod indexes;
 mod keyspaces;
 mod rules;
@@ -42,12 +43,14 @@ impl Plan {
         indexes::drop_changed(input, &mut plan);
         keyspaces::create_and_alter(input, &mut plan);
         indexes::create_and_prune(input, &mut plan);
+        consumers::plan(input, &mut plan);
         access::plan(input, &mut plan);
         // Last, because a drop fails while one of its shards is down, which must not hold up a revocation.
         keyspaces::drop_unlisted(input, &mut plan);
         if input.is_pruning {
             let has_removals = !plan.kept.is_empty();
             plan.changes.append(&mut plan.kept);
+            consumers::check_drops(input, &mut plan);
             let is_revocation = |change: &Change| matches!(change.action, Action::Revoke(_));
             if let Ending::WithinLine(line) = input.file.ending
                 && (has_removals || plan.changes.iter().any(is_revocation))

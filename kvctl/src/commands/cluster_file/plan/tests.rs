@@ -6,7 +6,10 @@ use crate::commands::cluster_file::{
     state::{Access, Keyspace},
 };
 use crate::commands::index::Definition;
-use kvorum_client::auth::{Permission, UserDescription, WhoAmIReply};
+use kvorum_client::{
+    auth::{Permission, UserDescription, WhoAmIReply},
+    consumer::{ConsumerSpec, ConsumerStatus},
+};
 
 /// Three nodes with access control, the keyspaces `default` and `orders`, and the caller `ops`.
 fn state() -> State {
@@ -179,4 +182,35 @@ fn full_role_loses_its_old_grants_before_it_gets_the_new_ones() {
     }
     let changes = pruning(&state, &text).unwrap();
     assert!(matches!(&changes[..], [first, second] if first.starts_with("- revoke") && second.starts_with("+ grant")));
+}
+
+#[test]
+fn consumers_are_checked_against_their_keyspaces_and_never_recreated() {
+    let mut state = state();
+    for (text, fix) in [
+        ("consumers: {a: {keyspace: orders}}\n", "give it \"changes: new\""),
+        ("consumers: {a: {keyspace: odrers}}\n", "unknown keyspace odrers"),
+        ("keyspaces: {orders: {}, b: {mode: ap}}\nconsumers: {a: {keyspace: b}}\n", "mode cp"),
+        (
+            "keyspaces: {orders: {changes: new}}\nconsumers: {a: {keyspace: orders, sink: s, dead-letter: x}}\n",
+            "unknown",
+        ),
+    ] {
+        let problems = pruning(&state, text).unwrap_err();
+        assert!(problems[0].contains(fix), "{text}: {problems:?}");
+    }
+    let mut mailer = ConsumerStatus::default();
+    mailer.spec = ConsumerSpec::new("mailer", "orders");
+    state.consumers.insert("mailer".to_owned(), mailer);
+    let paused = pruning(&state, "consumers: {mailer: {keyspace: orders, from: begin, paused: true}}\n");
+    assert_eq!(paused.unwrap(), ["~ pause consumer mailer"]);
+    assert_eq!(pruning(&state, "consumers: {}\n").unwrap(), ["- drop consumer mailer"]);
+    for (text, fix) in [
+        ("consumers: {mailer: {keyspace: orders, prefix: eu/}}\n", "prefix is not set and cannot become eu/"),
+        ("keyspaces: {orders: {changes: keys}}\n", "consumer mailer rules it out"),
+        ("keyspaces: {default: {}}\nconsumers: {mailer: {keyspace: orders}}\n# end of file\n", "would drop orders"),
+    ] {
+        let problems = pruning(&state, text).unwrap_err();
+        assert!(problems[0].contains(fix), "{text}: {problems:?}");
+    }
 }

@@ -1,0 +1,98 @@
+//! `kvctl consumer`: manages durable consumers, and works on their events.
+
+mod print;
+mod worker;
+
+use crate::{
+    TIMEOUT_DEFAULT, TIMEOUT_LONG,
+    args::{Consumer, CreateConsumer, Globals, OutputFormat, parse},
+    client,
+    commands::keyspace::drops::confirm,
+    output::Output,
+};
+use kvorum_client::consumer::{ConsumerSpec, ConsumerStatus, Start};
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+pub async fn run(
+    globals: &Globals,
+    output: &Output,
+    command: Consumer,
+    is_keyspace_given: bool,
+) -> anyhow::Result<ExitCode> {
+    // These wait for every shard.
+    let is_slow = matches!(command, Consumer::Create(_) | Consumer::Reset { .. });
+    let client = client(globals, if is_slow { TIMEOUT_LONG } else { TIMEOUT_DEFAULT })?;
+    let admin = client.admin();
+    match command {
+        Consumer::Create(create) => {
+            let status = admin.create_consumer(spec_of(create, &globals.keyspace)).await?;
+            let ConsumerSpec { name, keyspace, start, .. } = &status.spec;
+            report(output, &status, &format!("created consumer {name} of {keyspace}, from {start}"))?;
+        }
+        Consumer::List => {
+            let keyspace = if is_keyspace_given { Some(globals.keyspace.as_str()) } else { None };
+            let consumers = admin.consumers(keyspace).await?;
+            if output.format == OutputFormat::Json {
+                let consumers: Vec<Value> = consumers.iter().map(print::status_json).collect();
+                output.json(&json!({ "consumers": consumers }))?;
+            } else {
+                output.line(&print::list_text(&consumers))?;
+            }
+        }
+        Consumer::Describe { name } => {
+            let status = admin.describe_consumer(&name).await?;
+            report(output, &status, &print::status_text(&status))?;
+        }
+        Consumer::Pause { name } => {
+            let status = admin.pause_consumer(&name).await?;
+            report(output, &status, &format!("paused consumer {name}: its changes are kept"))?;
+        }
+        Consumer::Resume { name } => {
+            let status = admin.resume_consumer(&name).await?;
+            report(output, &status, &format!("resumed consumer {name}"))?;
+        }
+        Consumer::Reset { name, from, yes } => {
+            if from == Start::Now && !yes {
+                admin.describe_consumer(&name).await?;
+                confirm(&name, &format!("resetting {name} to now skips what it has not acknowledged"))?;
+            }
+            let status = admin.reset_consumer(&name, from).await?;
+            report(output, &status, &format!("reset consumer {name}: run {}, from {from}", status.run))?;
+        }
+        Consumer::Drop { name, yes } => {
+            if !yes {
+                admin.describe_consumer(&name).await?;
+                confirm(&name, &drop_loss(&name))?;
+            }
+            admin.drop_consumer(&name).await?;
+            if output.format == OutputFormat::Json {
+                output.json(&json!({ "name": name, "dropped": true }))?;
+            } else {
+                output.line(&format!("dropped consumer {name}"))?;
+            }
+        }
+        Consumer::Run(args) => return Box::pin(worker::run(&client, args)).await,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What a user confirms before a drop.
+pub fn drop_loss(name: &str) -> String {
+    format!("dropping consumer {name} gives up its position, and what it has not acknowledged")
+}
+
+fn spec_of(create: CreateConsumer, keyspace: &str) -> ConsumerSpec {
+    let mut spec = ConsumerSpec::new(create.name, keyspace);
+    spec.prefix = parse::key(create.prefix.unwrap_or_default()).into();
+    spec.start = create.from;
+    spec.sink = create.sink;
+    spec.dead_letter = create.dead_letter;
+    spec.on_full = create.on_full;
+    spec.start_paused = create.paused;
+    spec
+}
+
+fn report(output: &Output, status: &ConsumerStatus, text: &str) -> anyhow::Result<()> {
+    if output.format == OutputFormat::Json { output.json(&print::status_json(status)) } else { output.line(text) }
+}
