@@ -3,6 +3,7 @@
 //! Most structs here are `#[non_exhaustive]`: start from `new` or `default`, then set fields.
 
 mod event;
+mod json;
 mod status;
 mod token;
 mod wire;

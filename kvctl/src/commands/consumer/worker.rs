@@ -18,6 +18,7 @@ use kvorum_client::{
     Client, ClientError, ShardId,
     consumer::{Batch, Consumer, is_transient},
 };
+use serde_json::json;
 use std::{
     collections::BTreeMap,
     io::{self, Write as _},
@@ -182,7 +183,7 @@ fn print(batch: &Batch) -> anyhow::Result<Outcome> {
 fn json_lines(batch: &Batch) -> String {
     let mut lines = String::new();
     for event in &batch.events {
-        lines += &json_text(&event.to_json());
+        lines += &json_text(&json!(event));
         lines.push('\n');
     }
     lines
