@@ -17,6 +17,8 @@ pub struct SinkConfig {
     /// The limit of one call of the sink, connecting included. The caller enforces it.
     pub timeout: Duration,
     pub batch_events_max: usize,
+    /// The least time between two batches of a shard that has no backlog.
+    pub batch_interval: Duration,
     /// The longest pause between two attempts.
     pub backoff_max: Duration,
 }

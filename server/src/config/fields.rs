@@ -4,6 +4,7 @@
 //! **Invariant.** Only the fields listed here are accepted, and their defaults are defined only here.
 
 use super::units;
+use kvorum_api::limits::CONSUMER_BATCH_EVENTS_MAX;
 
 /// The type of a field's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +28,7 @@ pub enum Kind {
 /// One configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Field {
-    /// `cluster.nodes` and `keyspaces` are arrays of tables.
+    /// `cluster.nodes` and `keyspaces` are arrays of tables, and `sinks` is a table of named tables.
     pub section: &'static str,
     pub name: &'static str,
     pub kind: Kind,
@@ -299,6 +300,49 @@ pub const FIELDS: &[Field] = &[
          earlier keys"),
     field("encryption", "key_command", Kind::Text, Some(""),
         "shell command that prints what `key_file` would hold"),
+    field("sinks", "kind", Kind::Word(&["webhook", "files", "kafka", "amqp", "postgres"]), None,
+        "`webhook`, `files`, `kafka`, `amqp` or `postgres`; required"),
+    field("sinks", "url", Kind::Text, None,
+        "webhook: `https://HOST/PATH`; files: `s3://BUCKET/PREFIX`; amqp: `amqp://HOST:PORT/VHOST` or `amqps://`; \
+         postgres: `postgres://USER@HOST:PORT/DATABASE`"),
+    field("sinks", "user", Kind::Text, None,
+        "the user name; for S3, the access key id"),
+    field("sinks", "secret_file", Kind::Text, None,
+        "file with the signing key of a webhook, the password, or the secret access key of S3"),
+    field("sinks", "secret", Kind::Text, None,
+        "what `secret_file` would hold"),
+    field("sinks", "ca_file", Kind::Text, None,
+        "PEM certificates of the CAs that are trusted in place of the system's"),
+    field("sinks", "path", Kind::Text, None,
+        "files: an existing directory, in place of `url`"),
+    field("sinks", "endpoint", Kind::Text, None,
+        "S3: `https://HOST:PORT` of a store other than Amazon's"),
+    field("sinks", "region", Kind::Text, Some("us-east-1"),
+        "S3: the bucket's region"),
+    field("sinks", "metadata_endpoint", Kind::Text, None,
+        "S3: the instance metadata service that gives credentials, in place of `user` and a secret"),
+    field("sinks", "brokers", Kind::Texts, None,
+        "kafka: bootstrap brokers, each as `host:port`"),
+    field("sinks", "topic", Kind::Text, None,
+        "kafka: an existing topic"),
+    field("sinks", "tls", Kind::Flag, Some("false"),
+        "kafka: whether to connect with TLS"),
+    field("sinks", "sasl", Kind::Word(&["plain", "scram-sha-256", "scram-sha-512"]), Some("plain"),
+        "kafka: how `user` signs in: `plain`, `scram-sha-256` or `scram-sha-512`"),
+    field("sinks", "exchange", Kind::Text, Some(""),
+        "amqp: an existing exchange; empty for the default exchange"),
+    field("sinks", "routing_key", Kind::Text, None,
+        "amqp: the routing key of all messages; default each event's key"),
+    field("sinks", "table", Kind::Text, None,
+        "postgres: `TABLE` or `SCHEMA.TABLE`"),
+    field("sinks", "timeout", Kind::Duration, Some("10s"),
+        "how long one attempt at a batch may take, from 10ms to 10m"),
+    field("sinks", "backoff_max", Kind::Duration, Some("5s"),
+        "longest pause between two attempts, from 10ms to 10m"),
+    field("sinks", "batch_events_max", Kind::Number(1, CONSUMER_BATCH_EVENTS_MAX as u64), Some("1000"),
+        "maximum events in one batch"),
+    field("sinks", "batch_interval", Kind::Duration, None,
+        "least time between two batches of a shard that has no backlog, at most 10m; default 10ms, for files 1s"),
     field("log", "filter", Kind::Text, Some("info,openraft=error"),
         "log levels by module, e.g. `info,kvorum_consensus=debug`"),
     field("log", "format", Kind::Word(&["auto", "text", "json"]), Some("auto"),

@@ -7,7 +7,10 @@
 //! **Invariant.** Nothing is silently ignored: an unknown section, field or variable is refused, with the nearest
 //! known name as a suggestion.
 
-use super::fields::{self, ALIASES, FIELDS, LISTS};
+use super::{
+    fields::{self, ALIASES, FIELDS, LISTS},
+    sinks,
+};
 use thiserror::Error;
 use toml::{Table, Value};
 
@@ -64,8 +67,10 @@ pub fn effective(
     check(&table)?;
     let mut overrides = Table::new();
     for (name, text) in environment {
-        if let Some(path) = name.strip_prefix(ENVIRONMENT_PREFIX) {
-            override_field(&mut overrides, &name, path, &text)?;
+        let Some(path) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
+        match path.strip_prefix("SINKS__") {
+            Some(path) => sinks::override_field(&mut table, &name, path, &text)?,
+            None => override_field(&mut overrides, &name, path, &text)?,
         }
     }
     resolve_aliases(&mut overrides)?;
@@ -91,9 +96,12 @@ fn resolve_aliases(table: &mut Table) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Prints the effective configuration. Renamed keys keep their old spelling, because programs read this output.
+/// Prints the effective configuration, without the secrets of sinks. Renamed keys keep their old spelling, because
+/// programs read this output.
 pub fn print(effective: &Table) -> String {
-    let text = toml::to_string(effective).expect("a parsed table can be serialized");
+    let mut effective = effective.clone();
+    sinks::hide_secrets(&mut effective);
+    let text = toml::to_string(&effective).expect("a parsed table can be serialized");
     ALIASES.iter().fold(text, |text, (_, name, old_name)| {
         text.replace(&format!("\n{name} = "), &format!("\n# the old spelling of {name}\n{old_name} = "))
     })
@@ -109,6 +117,7 @@ fn check(table: &Table) -> Result<(), ConfigError> {
         }
         match (LISTS.contains(&section.as_str()), value) {
             (true, list) => check_list(section, list)?,
+            (false, named) if section == sinks::SECTION => sinks::check_names_and_types(named)?,
             (false, Value::Table(fields)) => check_section(section, fields)?,
             (false, _) => return Err(ConfigError::invalid(section, format!("is a section: write [{section}]"))),
         }
@@ -150,7 +159,7 @@ fn check_section(section: &str, table: &Table) -> Result<(), ConfigError> {
 }
 
 fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> Result<(), ConfigError> {
-    let settable = || FIELDS.iter().filter(|field| !LISTS.contains(&field.section));
+    let settable = || FIELDS.iter().filter(|field| !LISTS.contains(&field.section) && field.section != sinks::SECTION);
     let name_of = |field: &fields::Field| format!("{}__{}", field.section, field.name).to_uppercase();
     let alias = ALIASES.iter().find(|(section, _, old_name)| format!("{section}__{old_name}").to_uppercase() == path);
     let aliased = alias.and_then(|(section, name, _)| fields::find(section, name));
@@ -180,6 +189,8 @@ fn fill_defaults(table: &mut Table) {
                     entry.entry(field.name).or_insert_with(value);
                 }
             }
+            // Its defaults depend on each sink's kind.
+            sinks::SECTION => {}
             section => {
                 section_mut(table, section).entry(field.name).or_insert_with(value);
             }

@@ -13,6 +13,7 @@ pub mod fields;
 mod layers;
 mod peers;
 mod security;
+mod sinks;
 mod sizing;
 pub mod units;
 
@@ -26,8 +27,9 @@ use kvorum_api::{
     ClusterId, NodeId,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
 };
+use kvorum_sinks::SinkConfig;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -79,6 +81,8 @@ pub struct Config {
     pub audit: Audit,
     /// `None` if encryption at rest is off.
     pub storage_key: Option<StorageKeySource>,
+    /// `[sinks.NAME]`, by name.
+    pub sinks: BTreeMap<String, SinkConfig>,
     pub log: Log,
     pub tracing: Tracing,
     pub fault: Fault,
@@ -336,6 +340,7 @@ impl Config {
             auth: security::auth(&read),
             audit: security::audit(&read),
             storage_key: security::storage_key(&read)?,
+            sinks: sinks::parse(&effective)?,
             log: Log {
                 filter: read.text("log", "filter").to_owned(),
                 format: match read.text("log", "format") {

@@ -5,7 +5,7 @@
 //!      ┌────────┴────────┐
 //!   storage            client     analytics
 //!      │                 ├───────────┤
-//!   consensus ──────── server      kvctl     lua, which only the server imports
+//!   consensus ──────── server      kvctl     lua and sinks, which only the server imports
 //!                        │
 //!                 jepsen, benches
 //! ```
@@ -37,9 +37,10 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule { name: "collections", may_import: &["api"], forbidden: &["tokio", "axum"] },
     CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
+    CrateRule { name: "sinks", may_import: &["api"], forbidden: &["tonic", "prost", "axum", "openraft"] },
     CrateRule {
         name: "server",
-        may_import: &["api", "storage", "consensus", "analytics", "collections", "lua", "client"],
+        may_import: &["api", "storage", "consensus", "analytics", "collections", "lua", "sinks", "client"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
