@@ -162,7 +162,7 @@ impl Consumer {
     pub async fn ack(&self, token: &BatchToken) -> Result<bool, ClientError> {
         let request = self.request(token);
         let send = async |channel, budget| stub(channel).ack(with_timeout(request.clone(), budget)).await;
-        let reply = self.at_last_node().call(RetryPolicy::Always, send).await.map_err(needs_upgrade)?;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
         Ok(reply.accepted)
     }
 
@@ -173,7 +173,7 @@ impl Consumer {
     pub async fn nack(&self, token: &BatchToken) -> Result<bool, ClientError> {
         let request = self.request(token);
         let send = async |channel, budget| stub(channel).nack(with_timeout(request.clone(), budget)).await;
-        let reply = self.at_last_node().call(RetryPolicy::Always, send).await.map_err(needs_upgrade)?;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
         Ok(reply.accepted)
     }
 

@@ -10,12 +10,16 @@ b'paid'
 from . import aio
 from ._native import Lookup
 from ._records import (
+    Batch,
     CacheStats,
     Change,
     Collection,
     Commit,
     Committed,
+    ConsumerInfo,
+    ConsumerShard,
     Entry,
+    Event,
     FailedWrite,
     HistoryInfo,
     IndexInfo,
@@ -32,6 +36,7 @@ from ._records import (
 from .blocking import (
     Cache,
     Client,
+    Consumer,
     Keyspace,
     LeaderWatch,
     Lease,
@@ -47,6 +52,7 @@ from .blocking import (
 from .errors import (
     ConditionFailed,
     Conflict,
+    ConsumerLost,
     DataWarning,
     Denied,
     DuplicateKeyWarning,
@@ -65,6 +71,7 @@ from .errors import (
 )
 
 __all__ = [
+    "Batch",
     "Cache",
     "CacheStats",
     "Change",
@@ -74,10 +81,15 @@ __all__ = [
     "Committed",
     "ConditionFailed",
     "Conflict",
+    "Consumer",
+    "ConsumerInfo",
+    "ConsumerLost",
+    "ConsumerShard",
     "DataWarning",
     "Denied",
     "DuplicateKeyWarning",
     "Entry",
+    "Event",
     "FailedWrite",
     "HistoryInfo",
     "HistoryUnavailable",

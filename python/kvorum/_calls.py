@@ -11,12 +11,15 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast
 
 from . import _native, _parameters
+from ._consumers import Worker
 from ._parameters import Parameters
 from ._records import (
     CacheStats,
     Change,
     Commit,
     Committed,
+    ConsumerInfo,
+    ConsumerStart,
     Entry,
     FailedWrite,
     HistoryInfo,
@@ -223,6 +226,36 @@ class Client(Resource[_native.Client]):
     def _keyspaces(self) -> Op[list[str]]:
         """The names of the keyspaces that the caller may see."""
         return self._native.keyspaces()
+
+    def _create_consumer(
+        self,
+        name: str,
+        keyspace: str | Keyspace,
+        *,
+        prefix: Data = b"",
+        start: ConsumerStart = "now",
+        sink: str | None = None,
+        dead_letter: str | None = None,
+        on_full: Literal["lose", "refuse"] | None = None,
+        paused: bool = False,
+    ) -> Op[ConsumerInfo]:
+        """Makes the cluster keep the changes of a CP keyspace with `changes="new"` until they are acknowledged.
+
+        With `sink`, a name of the nodes' configuration, the nodes deliver them. Raises `Conflict` if the name is taken.
+        """
+        source = {"keyspace": _names(keyspace)[0], "prefix": prefix, "start": start}
+        delivery = {"sink": sink, "dead_letter": dead_letter, "on_full": on_full, "paused": paused}
+        return self._native.consumer(name).create({**source, **delivery})
+
+    def _consumer(self, name: str, *, batch_size: int = 1_000, lease: Seconds = 30.0) -> Worker:
+        """A handle to a consumer. A batch that is not acknowledged within `lease` is handed out again."""
+        if batch_size < 1:
+            raise ValueError("batch_size is at least 1")
+        return Worker(self._native.consumer(name), name, batch_size, lease)
+
+    def _consumers(self, keyspace: str | Keyspace | None = None) -> Op[list[ConsumerInfo]]:
+        """The consumers of a keyspace, or all that the caller may see."""
+        return self._native.consumers(keyspace.name if isinstance(keyspace, Keyspace) else keyspace)
 
     def _configure_history(self, name: str, keep: Seconds | None = None, *, bytes_max: int | None = None) -> Op[None]:
         """Sets how far back a CP keyspace can be read, from now on; 0 is off. What is left out stays as it is."""

@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 from . import errors
 
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     import pyarrow
 
 T = TypeVar("T")
+
+ConsumerStart: TypeAlias = Literal["now", "begin", "initial"]
 
 _SCOPE_KEY = b"kvorum.scope"
 _WARNINGS_KEY = b"kvorum.warnings"
@@ -88,6 +90,71 @@ class Commit(NamedTuple):
     changes: list[Change]
     cursor: str
     """Resumes a watch right after it."""
+
+
+class Event(NamedTuple):
+    """One change to one key, or one initial row, as a consumer gets it."""
+
+    id: str
+    """The same at every delivery, to deduplicate by."""
+    keyspace: str
+    kind: Literal["insert", "modify", "remove", "expire"]
+    key: bytes
+    version: str
+    time: datetime
+    entry: Entry | None
+    """None if the key is gone."""
+    previous: Entry | None
+    """None if the key was absent, or the keyspace does not keep old values."""
+    is_initial: bool
+    principal: str
+    """The user that wrote it, or empty."""
+    transaction: str
+    """The id of the transaction that wrote it, or empty."""
+
+
+class Batch(NamedTuple):
+    """Consecutive events of one shard, which hands out no others until these are acknowledged."""
+
+    events: list[Event]
+    shard: int
+    token: str
+    """Acknowledges the batch, also in another process."""
+
+
+class ConsumerShard(NamedTuple):
+    """A consumer in one shard."""
+
+    shard: int
+    leader: int | None
+    state: str
+    message: str
+    lag_changes: int
+    lag_seconds: float
+    dead_letters: int
+
+
+class ConsumerInfo(NamedTuple):
+    """A consumer's settings, and how far it has come."""
+
+    name: str
+    keyspace: str
+    prefix: bytes
+    start: ConsumerStart
+    sink: str | None
+    dead_letter: str | None
+    on_full: Literal["lose", "refuse"]
+    run: int
+    """Each reset starts a higher one."""
+    is_paused: bool
+    state: str
+    """That of the shard that needs the most attention, such as "active", "retrying" or "lost"."""
+    message: str
+    lag_changes: int
+    """The changes that are not acknowledged."""
+    lag_seconds: float
+    """The age of the oldest of them."""
+    shards: list[ConsumerShard]
 
 
 class Resolved(NamedTuple):
@@ -252,6 +319,12 @@ def error(kind: str, message: str, reason: str, details: Iterable[tuple[str, obj
     made: errors.KvorumError = getattr(errors, kind)(message)
     vars(made).update(details, reason=reason)
     return made
+
+
+def consumer_info(
+    settings: tuple[Any, ...], run: tuple[int, bool], progress: tuple[Any, ...], shards: list[ConsumerShard]
+) -> ConsumerInfo:
+    return ConsumerInfo._make((*settings, *run, *progress, shards))
 
 
 def incomplete(count: int, failures: list[tuple[bytes, errors.KvorumError]]) -> errors.KvorumError:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native, _parameters, errors
-from ._records import Change, Entry, Leader, import_pyarrow
+from . import _calls, _consumers, _native, _parameters, errors
+from ._records import Batch, Change, Entry, Leader, import_pyarrow
 from ._resources import owned, owned_async
 from ._settings import Seconds, Settings, settings
 from ._wait import awaitable, in_thread, run, wrapped
@@ -78,6 +79,31 @@ class LeaderWatch(_calls.Buffered):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+class Consumer(_consumers.Consumer):
+    """A handle to a consumer, and an endless asynchronous iterator over its batches. Cancelling a wait loses none."""
+
+    fetch = awaitable(_consumers.Consumer._fetch)
+    ack = awaitable(_consumers.Consumer._ack)
+    nack = awaitable(_consumers.Consumer._nack)
+    describe = awaitable(_consumers.Consumer._describe)
+    pause = awaitable(_consumers.Consumer._pause)
+    resume = awaitable(_consumers.Consumer._resume)
+    reset = awaitable(_consumers.Consumer._reset)
+    drop = awaitable(_consumers.Consumer._drop)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Batch:
+        while True:
+            try:
+                if (batch := await self.fetch(_consumers.POLL_TIME)) is not None:
+                    return batch
+            except _consumers.TRANSIENT as error:
+                self._log_retry(error)
+                await asyncio.sleep(_consumers.RETRY_PAUSE)
 
 
 class Lease(_calls.Lease):
@@ -221,6 +247,9 @@ class Client(_calls.Client):
     create_keyspace = awaitable(_calls.Client._create_keyspace)
     drop_keyspace = awaitable(_calls.Client._drop_keyspace)
     keyspaces = awaitable(_calls.Client._keyspaces)
+    create_consumer = awaitable(_calls.Client._create_consumer)
+    consumer = owned(Consumer, _calls.Client._consumer)
+    consumers = awaitable(_calls.Client._consumers)
     configure_history = awaitable(_calls.Client._configure_history)
     describe_history = awaitable(_calls.Client._describe_history)
     snapshot = owned_async(Snapshot, awaitable(_calls.Client._snapshot))

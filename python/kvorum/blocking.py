@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from . import _calls, _native, _parameters, errors
-from ._records import Change, Entry, Leader, import_pyarrow
+from . import _calls, _consumers, _native, _parameters, errors
+from ._records import Batch, Change, Entry, Leader, import_pyarrow
 from ._resources import owned
 from ._settings import Seconds, Settings, settings
 from ._wait import blocking, wrapped
@@ -86,6 +87,31 @@ class LeaderWatch(_calls.Buffered):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class Consumer(_consumers.Consumer):
+    """A handle to a consumer, and an endless iterator over its batches that outlasts failures of the cluster."""
+
+    fetch = blocking(_consumers.Consumer._fetch)
+    ack = blocking(_consumers.Consumer._ack)
+    nack = blocking(_consumers.Consumer._nack)
+    describe = blocking(_consumers.Consumer._describe)
+    pause = blocking(_consumers.Consumer._pause)
+    resume = blocking(_consumers.Consumer._resume)
+    reset = blocking(_consumers.Consumer._reset)
+    drop = blocking(_consumers.Consumer._drop)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Batch:
+        while True:
+            try:
+                if (batch := self.fetch(_consumers.POLL_TIME)) is not None:
+                    return batch
+            except _consumers.TRANSIENT as error:
+                self._log_retry(error)
+                time.sleep(_consumers.RETRY_PAUSE)
 
 
 class Lease(_calls.Lease):
@@ -229,6 +255,9 @@ class Client(_calls.Client):
     create_keyspace = blocking(_calls.Client._create_keyspace)
     drop_keyspace = blocking(_calls.Client._drop_keyspace)
     keyspaces = blocking(_calls.Client._keyspaces)
+    create_consumer = blocking(_calls.Client._create_consumer)
+    consumer = owned(Consumer, _calls.Client._consumer)
+    consumers = blocking(_calls.Client._consumers)
     configure_history = blocking(_calls.Client._configure_history)
     describe_history = blocking(_calls.Client._describe_history)
     snapshot = owned(Snapshot, blocking(_calls.Client._snapshot))

@@ -41,6 +41,10 @@ class HistoryUnavailable(InvalidRequest):
     """The oldest time that the refusing shard can read, if it keeps any."""
 
 
+class ConsumerLost(InvalidRequest):
+    """Changes were trimmed before the consumer acknowledged them. It delivers nothing until it is reset."""
+
+
 class Denied(NotApplied):
     """The credentials are missing or wrong, no grant allows the call, or TLS failed."""
 

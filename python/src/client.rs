@@ -1,6 +1,7 @@
 //! The client: connecting, keyspace administration, and the start of transactions.
 
 use crate::{
+    consumer::{self, Consumer},
     convert::{self, Data, Deferred, NONE, Seconds, invalid},
     error::Error,
     keyspace::Keyspace,
@@ -196,6 +197,18 @@ impl Client {
         Ok(Op::new(async move {
             let indexes = admin.indexes(Some(&keyspace)).await?;
             Ok(indexes.into_iter().map(index_info).collect::<Vec<_>>())
+        }))
+    }
+
+    fn consumer(&self, name: String) -> PyResult<Consumer> {
+        Ok(Consumer::new(self.0.get()?, name))
+    }
+
+    fn consumers(&self, keyspace: Option<String>) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move {
+            let consumers = admin.consumers(keyspace.as_deref()).await?;
+            Ok(consumers.into_iter().map(consumer::info).collect::<Vec<_>>())
         }))
     }
 

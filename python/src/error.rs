@@ -40,6 +40,7 @@ impl Error {
             _ if failure.effect == Effect::Unknown => "OutcomeUnknown",
             _ if failure.is_snapshot_not_found() => "SnapshotNotFound",
             _ if failure.is_history_unavailable() => "HistoryUnavailable",
+            _ if failure.is_consumer_lost() => "ConsumerLost",
             FailureKind::Request => "InvalidRequest",
             FailureKind::Denied => "Denied",
             FailureKind::Throttled => "Throttled",

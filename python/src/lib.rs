@@ -11,6 +11,7 @@
 
 mod cache;
 mod client;
+mod consumer;
 mod convert;
 mod error;
 mod keyspace;
@@ -27,6 +28,7 @@ mod native {
     use super::{
         cache::{Cache, Lookup},
         client::Client,
+        consumer::Consumer,
         error::Unknown,
         keyspace::Keyspace,
         lease::Lease,

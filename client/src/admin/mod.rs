@@ -289,7 +289,7 @@ impl Admin {
         let node = self.inner.pool.connect(address, None, left()).await?;
         // A change waits for the metadata leader and for the updated map, so it gets all the remaining time.
         let mut budget = left();
-        if repeat == RetryPolicy::Always {
+        if repeat == RetryPolicy::Always || self.poll.is_some() {
             let scale = self.attempt_growth.saturating_pow(state.sent);
             let wait = self.poll.map_or(Duration::ZERO, Poll::time_left);
             budget = budget.min(self.inner.options.attempt_timeout.saturating_mul(scale).saturating_add(wait));
