@@ -12,6 +12,7 @@ mod cluster;
 mod cluster_file;
 mod compatibility;
 mod configuration;
+mod consumer_cli;
 mod discovery;
 mod doctor;
 mod drops;

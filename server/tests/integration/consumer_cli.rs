@@ -1,0 +1,175 @@
+//! `kvctl consumer`, consumers in the cluster file, and the library's workers, against real nodes.
+
+use crate::cluster::{
+    Cluster,
+    program::{Run, kvctl, kvctl_json, program},
+    wait_until,
+};
+use kvorum_client::{Client, Options, consumer::ConsumerSpec};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{BufRead as _, BufReader},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+const FILE: &str = "\
+keyspaces:
+  orders: {shard-by: 'hash:2', changes: new_and_old}
+consumers:
+  billing: {keyspace: orders, prefix: eu/, on-full: refuse}
+";
+
+/// A key that a shell or a terminal would act on.
+const HOSTILE_KEY: &str = "job/$(exit 1)'\u{1b}[2J";
+
+#[tokio::test]
+async fn consumers_are_managed_and_worked_on() {
+    let mut cluster = Cluster::start(3).await;
+    let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
+    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    file_creates_pauses_and_prunes(&cluster).await;
+    mistakes_are_refused(&cluster).await;
+    only_a_command_that_succeeds_acknowledges(&cluster, &client).await;
+    interrupted_command_does_not_acknowledge(&cluster, &client).await;
+    reset_and_drop(&cluster).await;
+    Box::pin(workers_share_a_consumer_across_a_kill(&mut cluster, &client)).await;
+}
+
+async fn consumer(cluster: &Cluster, line: &str) -> Run {
+    let arguments: Vec<&str> = line.split(' ').collect();
+    kvctl(cluster, &[&["consumer"], &arguments[..]].concat()).await
+}
+
+/// Runs the consumer `jobs` with a shell script.
+async fn run_script(cluster: &Cluster, flags: &[&str], script: &str) -> Run {
+    kvctl(cluster, &[&["consumer", "run", "jobs"], flags, &["--", "/bin/sh", "-c", script]].concat()).await
+}
+
+fn events(run: &Run) -> Vec<Value> {
+    run.out.lines().map(|line| serde_json::from_str(line).expect("a line is an event")).collect()
+}
+
+async fn apply(cluster: &Cluster, flags: &[&str], text: &str) -> Run {
+    let path = cluster.root().join("cluster.yaml");
+    fs::write(&path, text).expect("the directory is writable");
+    kvctl(cluster, &[&["apply", "-f", &path.to_string_lossy()], flags].concat()).await
+}
+
+async fn file_creates_pauses_and_prunes(cluster: &Cluster) {
+    let created = apply(cluster, &[], FILE).await.ok().out;
+    assert!(created.contains("+ create consumer billing: keyspace orders, prefix eu/, from now"), "{created}");
+    let paused = apply(cluster, &[], &FILE.replace("refuse}", "refuse, paused: true}")).await.ok().out;
+    assert_eq!(paused, "~ pause consumer billing\n1 change applied\n");
+    let dump = kvctl(cluster, &["dump"]).await.ok().out;
+    assert!(dump.contains("consumers:\n  billing:\n") && dump.contains("paused: true"), "{dump}");
+    assert_eq!(apply(cluster, &["--prune"], &dump).await.ok().out, "no changes\n");
+    apply(cluster, &[], &FILE.replace("eu/", "us/")).await.refused(&["line 4", "cannot become us/"]);
+    apply(cluster, &["--prune"], "consumers: {}\n").await.refused(&["--yes"]);
+    let pruned = apply(cluster, &["--prune", "--yes"], "consumers: {}\n").await.ok().out;
+    assert_eq!(pruned, "- drop consumer billing\n1 change applied\n");
+}
+
+async fn mistakes_are_refused(cluster: &Cluster) {
+    consumer(cluster, "create a").await.refused(&["changes"]);
+    consumer(cluster, "create a -k orders --sink nowhere").await.refused(&["nowhere"]);
+    for line in ["describe a", "pause a", "drop a --yes", "run a"] {
+        consumer(cluster, line).await.code_is(3);
+    }
+    consumer(cluster, "create jobs -k orders --prefix job/").await.ok();
+    consumer(cluster, "create jobs -k orders").await.code_is(5);
+}
+
+async fn only_a_command_that_succeeds_acknowledges(cluster: &Cluster, client: &Client) {
+    let orders = client.keyspace("orders");
+    orders.put(HOSTILE_KEY, "one").await.unwrap();
+    orders.put(HOSTILE_KEY, "two").await.unwrap();
+    let listed = kvctl_json(cluster, &["consumer", "list", "-k", "orders"]).await;
+    assert_eq!(listed["consumers"][0]["lag_changes"], 2, "{listed}");
+
+    let failed = run_script(cluster, &["--attempts", "2", "--batch", "1"], "/bin/cat; exit 42").await;
+    let seen = events(&failed);
+    assert!(failed.code == 42 && seen.len() == 2 && seen[0] == seen[1], "{failed:?}");
+    assert_eq!(consumer(cluster, "run jobs -- /no/such/program").await.code, 127);
+    let slow = run_script(cluster, &["--attempts", "1", "--lease", "200ms"], "exec /bin/sleep 600").await;
+    assert!(slow.code == 1 && slow.err.contains("--lease"), "{slow:?}");
+
+    let done = run_script(cluster, &["--count", "2"], "test $KVORUM_CONSUMER = jobs && /bin/cat").await.ok();
+    let delivered = events(&done);
+    assert_eq!(delivered[0], seen[0]);
+    assert_eq!(delivered[1]["key"], HOSTILE_KEY);
+    assert_eq!((&delivered[1]["value"], &delivered[1]["previous"]), (&json!("two"), &json!("one")));
+    assert_eq!(consumer(cluster, "run jobs --until-idle 100ms").await.ok().out, "");
+}
+
+async fn interrupted_command_does_not_acknowledge(cluster: &Cluster, client: &Client) {
+    client.keyspace("orders").put("job/2", "x").await.unwrap();
+    let script = "trap 'exit 0' TERM; echo started; /bin/sleep 600 & wait";
+    let mut command = Command::new(program());
+    command.env_clear().args(["consumer", "run", "jobs", "-e", &cluster.endpoints()[0], "--", "/bin/sh", "-c", script]);
+    let mut worker = command.stdout(Stdio::piped()).spawn().unwrap();
+    let started = BufReader::new(worker.stdout.take().unwrap()).lines().next();
+    kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
+    assert_eq!(worker.wait().unwrap().code(), Some(143));
+    assert_eq!(started.unwrap().unwrap(), "started");
+    assert_eq!(events(&consumer(cluster, "run jobs --count 1").await.ok())[0]["key"], "job/2");
+}
+
+async fn reset_and_drop(cluster: &Cluster) {
+    let paused = consumer(cluster, "pause jobs -o json").await.ok().json();
+    assert_eq!(paused["state"], "paused");
+    consumer(cluster, "resume jobs").await.ok();
+    consumer(cluster, "reset jobs --from now").await.refused(&["--yes"]);
+    let reset = consumer(cluster, "reset jobs --from initial -o json").await.ok().json();
+    assert!(reset["run"].as_u64() > paused["run"].as_u64());
+    let rows = events(&consumer(cluster, "run jobs --count 2").await.ok());
+    assert!(rows.len() == 2 && rows.iter().all(|row| row["initial"] == true), "{rows:?}");
+    let described = consumer(cluster, "describe jobs").await.ok().out;
+    assert!(described.contains("from initial") && described.contains("SHARD"), "{described}");
+    consumer(cluster, "drop jobs").await.refused(&["--yes"]);
+    consumer(cluster, "drop jobs --yes").await.ok();
+}
+
+/// Every write arrives, and each key's first deliveries are in order.
+async fn workers_share_a_consumer_across_a_kill(cluster: &mut Cluster, client: &Client) {
+    const KEYS: usize = 8;
+    const ROUNDS: u64 = 6;
+    let status = client.admin().create_consumer(ConsumerSpec::new("shared", "orders")).await.unwrap();
+    let leader = status.shards.iter().find_map(|shard| shard.leader).map_or(1, |node| node.0);
+    let latest = parking_lot::Mutex::new(BTreeMap::<Vec<u8>, u64>::new());
+    let work = async || {
+        let shared = client.consumer("shared").with_batch_size(3).with_lease(Duration::from_secs(1));
+        loop {
+            let batch = shared.next_batch().await.unwrap();
+            for event in &batch.events {
+                let round: u64 = str::from_utf8(&event.new.as_ref().unwrap().value).unwrap().parse().unwrap();
+                let mut latest = latest.lock();
+                let known = latest.entry(event.key.to_vec()).or_default();
+                assert!(round <= *known + 1, "{:?} skips from round {known} to {round}", event.key);
+                *known = round.max(*known);
+            }
+            shared.ack(&batch.token).await.unwrap();
+        }
+    };
+    let write = async {
+        let orders = client.keyspace("orders");
+        for round in 1..=ROUNDS {
+            for key in 0..KEYS {
+                orders.put(format!("key-{key}"), round.to_string()).await.unwrap();
+            }
+            if round == ROUNDS / 2 {
+                cluster.node(leader).kill();
+            }
+        }
+        let is_complete = || latest.lock().values().filter(|round| **round == ROUNDS).count() == KEYS;
+        wait_until("the workers have every write", || std::future::ready(is_complete().then_some(()))).await;
+    };
+    tokio::select! {
+        () = Box::pin(write) => {}
+        () = Box::pin(work()) => {}
+        () = Box::pin(work()) => {}
+    }
+}
