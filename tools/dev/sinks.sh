@@ -1,43 +1,36 @@
 # The tests of sinks against real receivers. Sourced by ./dev.
 
-readonly POSTGRES_VERSION=18 RABBITMQ_VERSION=4.2
+readonly RABBITMQ_VERSION=4.2
+
+# PREFIX PACKAGE: unpacks it, and the dependencies that this system lacks. Installing it would start its service.
+unpack_from_debian() {
+  if [[ -e "$1/installed" ]]; then return 0; fi
+  say "unpacking the package $2"
+  rm -rf "$1"
+  mkdir -p "$1"
+  local packages package
+  mapfile -t packages < <(apt-get install --simulate --no-install-recommends "$2" | awk '$1 == "Inst" { print $2 }')
+  (cd "$1" && apt-get download -q "$2" "${packages[@]}" >&2) || die "cannot download $2: run apt-get update"
+  for package in "$1"/*.deb; do dpkg -x "$package" "$1"; done
+  rm "$1"/*.deb
+  touch "$1/installed"
+}
 
 # Installs the receivers under the target directory, and names them in the variables that the tests read.
 install_receivers() {
-  local postgres="$CARGO_TARGET_DIR/postgresql-$POSTGRES_VERSION" rabbitmq="$CARGO_TARGET_DIR/rabbitmq-$RABBITMQ_VERSION"
-  install_from_conda_forge "$postgres" "postgresql=$POSTGRES_VERSION" || die "cannot install PostgreSQL: install micromamba"
-  install_from_conda_forge "$rabbitmq" "rabbitmq-server=$RABBITMQ_VERSION" || die "cannot install RabbitMQ: install micromamba"
-  export KVORUM_TEST_POSTGRES="$postgres/bin" KVORUM_TEST_RABBITMQ="$rabbitmq"
+  have apt-get || die "PostgreSQL and kcat are unpacked from the system's packages: run this on Debian or Ubuntu"
+  export KVORUM_TEST_POSTGRES="$CARGO_TARGET_DIR/postgresql" KVORUM_TEST_KCAT="$CARGO_TARGET_DIR/kcat"
+  export KVORUM_TEST_RABBITMQ="$CARGO_TARGET_DIR/rabbitmq-$RABBITMQ_VERSION"
+  # Unlike conda-forge's build, this one runs from a copy, which root needs to start it as another user.
+  local postgres
+  postgres=$(apt-cache depends postgresql | awk '$1 == "Depends:" && $2 ~ /^postgresql-[0-9]+$/ { print $2 }') || true
+  [[ -n "$postgres" ]] || die "apt knows no package postgresql: run apt-get update"
+  unpack_from_debian "$KVORUM_TEST_POSTGRES" "$postgres"
+  # kcat has librdkafka's mock of a Kafka broker.
+  unpack_from_debian "$KVORUM_TEST_KCAT" kcat
+  install_from_conda_forge "$KVORUM_TEST_RABBITMQ" "rabbitmq-server=$RABBITMQ_VERSION" ||
+    die "cannot install RabbitMQ: install micromamba"
   install_minio
-  install_kcat
-}
-
-# kcat has librdkafka's mock of a Kafka broker. Debian's packages are unpacked, not installed.
-install_kcat() {
-  local prefix="$CARGO_TARGET_DIR/kcat"
-  if [[ ! -e "$prefix/installed" ]] && have kcat; then
-    KVORUM_TEST_KCAT=$(command -v kcat)
-    export KVORUM_TEST_KCAT
-    return
-  fi
-  if [[ ! -e "$prefix/installed" ]]; then
-    have apt-get || die "kcat is missing: install it with your package manager"
-    say "unpacking Debian's kcat"
-    rm -rf "$prefix"
-    mkdir -p "$prefix"
-    local packages package
-    mapfile -t packages < <(apt-get install --simulate --no-install-recommends kcat | awk '$1 == "Inst" { print $2 }')
-    (cd "$prefix" && apt-get download -q "${packages[@]}" >&2) || die "cannot download kcat: run apt-get update"
-    for package in "$prefix"/*.deb; do dpkg -x "$package" "$prefix"; done
-    cat >"$prefix/kcat" <<'SCRIPT'
-#!/bin/sh
-here=$(dirname "$0")
-LD_LIBRARY_PATH="$here/usr/lib/$(uname -m)-linux-gnu" exec "$here/usr/bin/kcat" "$@"
-SCRIPT
-    chmod +x "$prefix/kcat"
-    touch "$prefix/installed"
-  fi
-  export KVORUM_TEST_KCAT="$prefix/kcat"
 }
 
 # [FILTER]: one at a time, because some print rates.
