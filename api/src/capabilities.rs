@@ -106,6 +106,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("time to live", Yes, Yes),
         Capability::of("scan", Yes, Yes),
         Capability::of("change streams", Yes, Yes),
+        Capability::of("consumers and sinks", Yes, Refused),
         Capability::of("caches", Yes, Yes),
         Capability::of("aggregates", Yes, Yes),
         Capability::of("durability synced", Always, Default),

@@ -5,6 +5,7 @@
 //! **Invariant.** A check whose facts could not be read says so; it never passes silently.
 
 use kvorum_api::{
+    consumer::{ConsumerState, ConsumerStatus},
     proto::{
         ClusterSample, Finding, HotShard, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply,
     },
@@ -24,6 +25,7 @@ pub const WARNING: &str = "warning";
 const DISK_FREE_PERCENT_MIN: u64 = 10;
 const OPEN_FILES_MIN: u64 = 16_384;
 const OPERATOR_AGE_MAX_MS: u64 = 10 * 60_000;
+const CONSUMER_LAG_MS_MAX: u64 = 5 * 60_000;
 const REPLICAS_SAFE: u32 = 3;
 /// Of the final name, within the temporary name of a restore.
 const RESTORE_NAME_BYTES_MAX: usize = 40;
@@ -112,6 +114,16 @@ pub fn check_load(shards: &Result<Vec<HotShard>, String>) -> Vec<Finding> {
         } else if state == "hot" {
             found.warn("hot_shard", format!("{load}, which gives node {node} far more than its share"), advice);
         }
+    }
+    found.0
+}
+
+/// The findings about consumers. They name no prefix, which is part of a key.
+#[must_use]
+pub fn check_consumers(consumers: &Result<Vec<ConsumerStatus>, String>) -> Vec<Finding> {
+    let mut found = Findings::default();
+    for consumer in found.known("consumer", consumers).into_iter().flatten() {
+        found.consumer(consumer);
     }
     found.0
 }
@@ -271,6 +283,44 @@ impl Findings {
         {
             let message = format!("node {id}: the background task `{}` fails: {}", worker.name, worker.last_error);
             self.warn("worker", message, format!("see `kvctl workers --node {id}`, and the node's log"));
+        }
+    }
+
+    fn consumer(&mut self, consumer: &ConsumerStatus) {
+        let name = &consumer.spec.name;
+        let keyspace = &consumer.spec.keyspace;
+        let subject = format!("consumer {name} of keyspace {keyspace}");
+        let cause = if consumer.message().is_empty() { String::new() } else { format!(": {}", consumer.message()) };
+        let drop = format!("`kvctl consumer drop {name}`");
+        let catch_up = match &consumer.spec.sink {
+            _ if consumer.is_paused => format!("`kvctl consumer resume {name}`, or {drop}"),
+            Some(sink) => format!("check the receiver of sink {sink}, and [sinks.{sink}] on every node"),
+            None => format!("start its workers or add some, or {drop}"),
+        };
+        match consumer.state() {
+            ConsumerState::Lost => {
+                let message = format!("{subject} is lost: changes are gone that it had not acknowledged");
+                return self.error("consumer", message, format!("`kvctl consumer reset {name} --from initial`"));
+            }
+            ConsumerState::KeyspaceDropped => {
+                let fix = format!("`kvctl keyspace undrop {keyspace}`, or {drop}");
+                return self.warn("consumer", format!("the keyspace of consumer {name} was dropped"), fix);
+            }
+            ConsumerState::Full => {
+                self.error("consumer", format!("{subject} has a full backlog, so writes are refused"), &catch_up);
+            }
+            ConsumerState::Stopped => self.error("consumer", format!("{subject} has stopped{cause}"), &catch_up),
+            ConsumerState::Retrying => self.warn("consumer", format!("{subject} cannot deliver{cause}"), &catch_up),
+            ConsumerState::Unavailable => {
+                let fix = format!("`kvctl consumer describe {name}` shows the shards");
+                self.warn("consumer", format!("{subject} is not checked in every shard{cause}"), fix);
+            }
+            _ => {}
+        }
+        if consumer.lag_ms() > CONSUMER_LAG_MS_MAX {
+            let changes = plural(consumer.lag_changes() as usize, "change");
+            let message = format!("{subject} is {changes} and {} behind", text::duration(consumer.lag_ms()));
+            self.warn("consumer_lag", message, catch_up);
         }
     }
 

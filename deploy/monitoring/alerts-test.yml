@@ -272,3 +272,24 @@ tests:
             exp_annotations:
               summary: Node n1 could not record audit events.
               runbook: Check the disk of audit.file.
+  - interval: 1m
+    input_series:
+      - {series: 'kv_consumer_lag_seconds{job="kvorum",instance="n1",consumer="mailer"}', values: 0+60x60}
+      - {series: 'kv_consumer_lag_seconds{job="kvorum",instance="n2",consumer="quiet"}', values: 1x60}
+      - {series: 'kv_consumer_shards{job="kvorum",instance="n1",consumer="mailer",state="lost"}', values: 1x60}
+      - {series: 'kv_consumer_shards{job="kvorum",instance="n2",consumer="quiet",state="active"}', values: 4x60}
+    alert_rule_test:
+      - alertname: KvorumConsumerLagging
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, consumer: mailer}
+            exp_annotations:
+              summary: Consumer mailer is more than 5 minutes behind.
+              runbook: 'Run `kvctl consumer describe`, and check its workers or the receiver of its sink.'
+      - alertname: KvorumConsumerFailed
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvorum, consumer: mailer, state: lost}
+            exp_annotations:
+              summary: Consumer mailer is lost.
+              runbook: 'Run `kvctl doctor` for the cause and the fix; see consumers.md.'

@@ -93,6 +93,20 @@ groups:
         annotations:
           summary: 'The p99 latency of {{ $labels.keyspace }} is above 250 ms.'
           runbook: Find the shard and the caller in the slow-request log, and the slow step in a trace.
+      - alert: KvorumConsumerLagging
+        expr: max by (job, consumer) (kv_consumer_lag_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} is more than 5 minutes behind.'
+          runbook: 'Run `kvctl consumer describe`, and check its workers or the receiver of its sink.'
+      - alert: KvorumConsumerFailed
+        expr: sum by (job, consumer, state) (kv_consumer_shards{state=~"stopped|full|lost"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} is {{ $labels.state }}.'
+          runbook: 'Run `kvctl doctor` for the cause and the fix; see consumers.md.'
       - alert: KvorumBackupTooOld
         expr: min by (job, keyspace) (kv_backup_age_seconds) > 26 * 3600
         for: 10m

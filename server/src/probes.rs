@@ -6,7 +6,7 @@
 //!   /readyz    200 ready │ 503 with one reason per line; takes `mode=ap` and `replicated=true`
 //! ```
 
-use crate::services::{ServerContext, scrape};
+use crate::services::{ServerContext, consumers, scrape};
 use axum::{
     Router,
     extract::State,
@@ -17,7 +17,7 @@ use kvorum_api::Mode;
 use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// A disk that hangs costs a scrape only the sizes of the keyspaces.
+/// A disk that hangs costs a scrape only the sizes of the keyspaces, and the lag of consumers.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Builds the HTTP router.
@@ -31,7 +31,8 @@ pub fn routes(context: Arc<ServerContext>) -> Router {
 
 async fn render_metrics(State(context): State<Arc<ServerContext>>) -> String {
     let sizes = timeout(SIZES_TIMEOUT, context.frontend.node.metadata().local_shard_sizes()).await;
-    scrape::page(&context, &sizes.unwrap_or_default())
+    let consumers = timeout(SIZES_TIMEOUT, consumers::metrics::render(&context.frontend.node)).await;
+    [scrape::page(&context, &sizes.unwrap_or_default()), consumers.unwrap_or_default()].join("\n")
 }
 
 async fn ready(State(context): State<Arc<ServerContext>>, uri: Uri) -> (StatusCode, String) {

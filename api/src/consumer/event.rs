@@ -166,11 +166,13 @@ impl FetchOptions {
     /// # Errors
     /// [`Refused::Malformed`], with the field at fault.
     pub fn validate(&self) -> Result<(), Refused> {
-        let within = |field, actual: u128, min: u64, max: u64| {
+        let within = |field: &'static str, actual: u128, min: u64, max: u64| {
             if (u128::from(min)..=u128::from(max)).contains(&actual) {
                 return Ok(());
             }
-            Err(Refused::Malformed { field, problem: format!("{actual} is out of range: give {min} to {max}") })
+            let unit = if field == "events_max" { "" } else { " ms" };
+            let problem = format!("{actual}{unit} is out of range: give {min} to {max}{unit}");
+            Err(Refused::Malformed { field, problem })
         };
         within("events_max", self.events_max as u128, 1, CONSUMER_BATCH_EVENTS_MAX as u64)?;
         within("wait_ms", self.wait.as_millis(), 0, CONSUMER_WAIT_MS_MAX)?;

@@ -1,18 +1,27 @@
 //! Converts the errors of the libraries, and the answers of other nodes, to [`Error`].
 
 use super::{Error, RETRY_LATER, RETRY_SOON, Reason};
-use kvorum_api::{AdminError, Effect, ReadError, Refused, Retry, WriteError, error::LeaderHint};
+use kvorum_api::{
+    AdminError, Effect, ReadError, Refused, Retry, WriteError, consumer::ConsumerError, error::LeaderHint,
+};
 use kvorum_client::ClientError;
 use kvorum_consensus::txn::{TxnError, snapshot::SnapshotError};
+use std::time::Duration;
 
 /// Error metadata travels in a trailer, which gRPC clients limit to 8 KiB.
 const ATTEMPTS_CHARS_MAX: usize = 1_500;
+
+/// A consumer frees room as it catches up.
+const BACKLOG_RETRY: Retry = Retry::Later(Duration::from_secs(1));
 
 impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
         let new = |reason| Error::new(reason, &refused, refused.retry());
         match &refused {
             _ if refused.is_out_of_memory() => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
+            _ if refused.is_backlog_full() => {
+                Error::new(Reason::BacklogFull, &refused, BACKLOG_RETRY).with_detail("limit", "change_bytes_max")
+            }
             _ if refused.is_wrong_type() => new(Reason::WrongType),
             _ if refused.is_collection_not_accepted() => new(Reason::CollectionNotAccepted),
             Refused::Malformed { field, .. } => new(Reason::Malformed).with_detail("field", field),
@@ -130,6 +139,28 @@ impl From<SnapshotError> for Error {
             }
             SnapshotError::DiskFull { .. } => new(Reason::DiskFull, RETRY_LATER).with_detail("limit", "low_water"),
             SnapshotError::Unavailable { .. } => new(Reason::ShardUnavailable, RETRY_SOON),
+        }
+    }
+}
+
+impl From<ConsumerError> for Error {
+    fn from(error: ConsumerError) -> Self {
+        let new = |reason| Error::new(reason, &error, Retry::Never);
+        match &error {
+            ConsumerError::Refused(refused) => refused.clone().into(),
+            ConsumerError::Admin(error) => error.clone().into(),
+            // Any node serves a consumer, so its caller has no routes to correct.
+            ConsumerError::Read(ReadError::NotLeader { shard, .. } | ReadError::StaleEpoch { shard, .. })
+            | ConsumerError::Write(WriteError::NotLeader { shard, .. } | WriteError::StaleEpoch { shard, .. }) => {
+                Error::new(Reason::NoQuorum, &error, RETRY_SOON).with_detail("shard", shard)
+            }
+            ConsumerError::Read(error) => error.clone().into(),
+            ConsumerError::Write(error) => error.clone().into(),
+            ConsumerError::NotFound { .. } => new(Reason::NotFound),
+            ConsumerError::Lost { shard, .. } => new(Reason::ConsumerLost).with_detail("shard", shard),
+            ConsumerError::KeyspaceDropped { .. } => new(Reason::KeyspaceDropped),
+            ConsumerError::HasSink { .. } => new(Reason::Malformed).with_detail("field", "name"),
+            _ => Error::internal(&error),
         }
     }
 }

@@ -64,6 +64,7 @@ reasons! {
     ClockSuspect = "CLOCK_SUSPECT", Unavailable;
     DiskFull = "DISK_FULL", ResourceExhausted;
     OutOfMemory = "OUT_OF_MEMORY", ResourceExhausted;
+    BacklogFull = "BACKLOG_FULL", ResourceExhausted;
     WrongType = "WRONG_TYPE", InvalidArgument;
     CollectionNotAccepted = "COLLECTION_NOT_ACCEPTED", InvalidArgument;
     Poisoned = "POISONED", Unavailable;
@@ -79,6 +80,9 @@ reasons! {
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound;
     SnapshotNotFound = "SNAPSHOT_NOT_FOUND", NotFound;
     HistoryUnavailable = "HISTORY_UNAVAILABLE", OutOfRange;
+    ConsumerLost = "CONSUMER_LOST", OutOfRange;
+    ConsumerNotStarted = "CONSUMER_NOT_STARTED", Unavailable;
+    KeyspaceDropped = "KEYSPACE_DROPPED", NotFound;
     QueryInvalid = "QUERY_INVALID", InvalidArgument;
     QueryLimit = "QUERY_LIMIT", ResourceExhausted;
     ShardUnavailable = "SHARD_UNAVAILABLE", Unavailable;

@@ -215,7 +215,11 @@ fn is_callers_own(error: &Error) -> bool {
     error.is_over_share()
         || matches!(
             error.reason(),
-            Reason::QuotaExceeded | Reason::OutOfMemory | Reason::TxnConflict | Reason::AccessChanged
+            Reason::QuotaExceeded
+                | Reason::OutOfMemory
+                | Reason::BacklogFull
+                | Reason::TxnConflict
+                | Reason::AccessChanged
         )
 }
 

@@ -1,4 +1,4 @@
-//! The admin, auth, backup and snapshot services: a table from each method to the function that serves it.
+//! The admin, auth, backup, snapshot and consumer services: a table from each method to the function that serves it.
 
 use super::{Replies, Reply, parsed, snapshot_reads::versions_request};
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
             AdminCall, bounds, cluster, diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor,
             recovery, repair, snapshots, splits, upgrade,
         },
-        auth, backup,
+        auth, backup, consumers,
         snapshot::point_read,
     },
 };
@@ -145,6 +145,21 @@ serve! {
         create_index(CreateIndexRequest) -> IndexDescription = indexes::create;
         drop_index(DropIndexRequest) -> DropIndexReply = indexes::drop;
         list_indexes(ListIndexesRequest) -> ListIndexesReply = indexes::list;
+    }
+}
+
+serve! {
+    proto::consumers_server::Consumers {
+        create(ConsumerSpec) -> ConsumerStatus = consumers::admin::create;
+        reset(ResetConsumerRequest) -> ConsumerStatus = consumers::admin::reset;
+        pause(ConsumerName) -> ConsumerStatus = consumers::admin::pause;
+        resume(ConsumerName) -> ConsumerStatus = consumers::admin::resume;
+        delete(ConsumerName) -> DeleteConsumerReply = consumers::admin::delete;
+        describe(ConsumerName) -> ConsumerStatus = consumers::admin::describe;
+        list(ListConsumersRequest) -> ListConsumersReply = consumers::admin::list;
+        fetch(FetchBatchRequest) -> FetchBatchReply = consumers::worker::fetch;
+        ack(AckBatchRequest) -> AckBatchReply = consumers::worker::ack;
+        nack(AckBatchRequest) -> AckBatchReply = consumers::worker::nack;
     }
 }
 

@@ -77,6 +77,7 @@ fn every_refused() -> Vec<Refused> {
         Refused::Draining,
         Refused::StampAhead { ahead_ms: 2, max_ms: 1 },
         Refused::out_of_memory(ShardId(1)),
+        Refused::backlog_full(ShardId(1)),
         Refused::wrong_type("p"),
         Refused::collection_not_accepted(b"k", kvorum_api::collection::Kind::List),
     ]
@@ -188,6 +189,9 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
     let others = [
         Error::new(Reason::ForwardFailed, "", Retry::SameRequestId).with_unknown_effect(),
         Error::new(Reason::TlsRequired, "", Retry::Never),
+        Error::new(Reason::ConsumerNotStarted, "", Retry::Never).with_unknown_effect(),
+        kvorum_api::consumer::ConsumerError::Lost { name: String::new(), shard: ShardId(1) }.into(),
+        kvorum_api::consumer::ConsumerError::KeyspaceDropped { name: String::new() }.into(),
         Error::internal(""),
     ];
     let mut statuses: Vec<Status> = every_refused().into_iter().map(status_of).collect();

@@ -23,14 +23,15 @@ use crate::{
 use futures::stream::BoxStream;
 use kvorum_api::proto::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
-    collections_server::CollectionsServer, diagnostics_server::DiagnosticsServer, drops_server::DropsServer,
-    gossip_server::GossipServer, history_server::HistoryServer, hotspots_server::HotspotsServer,
-    indexes_server::IndexesServer, keyspaces_server::KeyspacesServer, kv_server::KvServer, leases_server::LeasesServer,
-    locks_server::LocksServer, monitor_server::MonitorServer, query_server::QueryServer,
-    recoveries_server::RecoveriesServer, restores_server::RestoresServer, shard_watch_server::ShardWatchServer,
-    snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
-    snapshots_server::SnapshotsServer, splits_server::SplitsServer, sql_server::SqlServer,
-    transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
+    collections_server::CollectionsServer, consumers_server::ConsumersServer, diagnostics_server::DiagnosticsServer,
+    drops_server::DropsServer, gossip_server::GossipServer, history_server::HistoryServer,
+    hotspots_server::HotspotsServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
+    kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
+    query_server::QueryServer, recoveries_server::RecoveriesServer, restores_server::RestoresServer,
+    shard_watch_server::ShardWatchServer, snapshot_queries_server::SnapshotQueriesServer,
+    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, splits_server::SplitsServer,
+    sql_server::SqlServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
+    watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -67,6 +68,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(IndexesServer::new(admin.clone()))
         .add_service(BoundsServer::new(admin.clone()))
         .add_service(SplitsServer::new(admin.clone()))
+        .add_service(ConsumersServer::new(admin.clone()))
         .add_service(AuthServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(DropsServer::new(admin.clone()))

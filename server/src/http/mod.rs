@@ -11,6 +11,7 @@
 mod admin;
 mod body;
 mod console;
+mod consumers;
 mod continuation;
 mod history;
 mod json;
@@ -225,6 +226,7 @@ impl Server {
             Handler::ReleaseSnapshot => snapshots::release(&request).boxed().await,
             Handler::ListSnapshots => snapshots::list(&request).boxed().await,
             Handler::KeyHistory => history::versions(&request).boxed().await,
+            Handler::FetchBatch => consumers::fetch(&request).boxed().await,
             Handler::Query => request.until_revoked(query::run(&request)).boxed().await,
             Handler::Watch => watch::open(&request).boxed().await,
             Handler::Admin { bound } => admin::call(&request, bound).boxed().await,

@@ -23,7 +23,7 @@ use std::fmt::Display;
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
 /// Fields of the gRPC API, and what stands for them here.
-const FIELD_NAMES: [(&str, &str); 7] = [
+const FIELD_NAMES: [(&str, &str); 9] = [
     ("request_id", "Idempotency-Key"),
     ("session_token", "Kvorum-Session"),
     ("context", "Kvorum-Context"),
@@ -31,6 +31,8 @@ const FIELD_NAMES: [(&str, &str); 7] = [
     ("return_previous", "prev"),
     ("ttl_ms", "ttl"),
     ("keep_ms", "keep"),
+    ("wait_ms", "wait"),
+    ("lease_ms", "lease"),
 ];
 
 /// An error response.
@@ -161,7 +163,7 @@ fn status_of(error: &Error) -> StatusCode {
         Reason::OverLimit if error.detail("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
         Reason::DiskFull | Reason::OutOfMemory => StatusCode::INSUFFICIENT_STORAGE,
         Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
-        Reason::SnapshotNotFound | Reason::HistoryUnavailable => StatusCode::GONE,
+        Reason::SnapshotNotFound | Reason::HistoryUnavailable | Reason::ConsumerLost => StatusCode::GONE,
         Reason::TxnConflict | Reason::WrongType => StatusCode::CONFLICT,
         _ => match error.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,

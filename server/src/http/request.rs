@@ -11,7 +11,7 @@ use super::{
 use crate::{
     access::{Caller, Denial},
     frontend::{Frontend, RequestHeader, RequestId},
-    services::txn::TxnCall,
+    services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
 use bytes::Bytes;
@@ -269,6 +269,10 @@ impl<'a> Request<'a> {
             timeout: self.timeout()?,
             ..RequestHeader::of(self.keyspace()?)
         })
+    }
+
+    pub fn admin_call(&self) -> Result<AdminCall, Problem> {
+        Ok(AdminCall { context: self.server.context.clone(), caller: self.caller.clone(), timeout: self.timeout()? })
     }
 
     pub fn txn_call(&self) -> Result<TxnCall<'_>, Problem> {

@@ -22,6 +22,7 @@ pub enum Handler {
     ReleaseSnapshot,
     ListSnapshots,
     KeyHistory,
+    FetchBatch,
     Query,
     Watch,
     /// Transcodes the route's call. `bound` is the request's field that the path gives, if any.
@@ -192,6 +193,9 @@ pub static ROUTES: &[Route] = &[
     Route::new("GET", VERSIONS, "History/KeyHistory", Handler::KeyHistory)
         .about("List the versions of a key that are kept, newest first", &[(200, "Versions")])
         .takes(Input::None, "limit continuation collections timeout"),
+    Route::new("POST", "/v1/consumers/{consumer}/fetch", "Consumers/Fetch", Handler::FetchBatch)
+        .about("Lease a consumer's next batch of events", &[(200, "Batch")])
+        .takes(Input::Json("Fetch", 1 << 10), "timeout"),
     Route::new("GET", "/v1/openapi.json", "OpenApi/Get", Handler::OpenApi).about("This document", &[(200, "Document")]),
 
     admin("GET", "/v1/keyspaces", "Admin/ListKeyspaces", "", "List keyspaces"),
@@ -215,6 +219,15 @@ pub static ROUTES: &[Route] = &[
     admin("GET", INDEXES, "Indexes/ListIndexes", "keyspace", "List a keyspace's indexes and their progress"),
     admin("POST", INDEXES, "Indexes/CreateIndex", "keyspace", "Create an index on a JSON field"),
     admin("POST", "/v1/keyspaces/{keyspace}/indexes/drop", "Indexes/DropIndex", "keyspace", "Drop an index"),
+    admin("GET", "/v1/consumers", "Consumers/List", "", "List consumers with their state and lag"),
+    admin("POST", "/v1/consumers", "Consumers/Create", "", "Create a consumer of a keyspace's changes"),
+    admin("GET", "/v1/consumers/{consumer}", "Consumers/Describe", "name", "A consumer's state and lag in each shard"),
+    admin("POST", "/v1/consumers/{consumer}/ack", "Consumers/Ack", "name", "Acknowledge a batch"),
+    admin("POST", "/v1/consumers/{consumer}/nack", "Consumers/Nack", "name", "Give a batch back"),
+    admin("POST", "/v1/consumers/{consumer}/pause", "Consumers/Pause", "name", "Stop delivering, and keep the changes"),
+    admin("POST", "/v1/consumers/{consumer}/resume", "Consumers/Resume", "name", "Deliver again"),
+    admin("POST", "/v1/consumers/{consumer}/reset", "Consumers/Reset", "name", "Start a new run of a consumer"),
+    admin("POST", "/v1/consumers/{consumer}/drop", "Consumers/Delete", "name", "Drop a consumer and its backlog"),
     admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),

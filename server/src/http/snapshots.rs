@@ -6,18 +6,10 @@ use super::{
     problem::Problem,
     request::{Request, parse_at},
 };
-use crate::services::admin::{AdminCall, snapshots};
+use crate::services::admin::snapshots;
 use hyper::HeaderMap;
 use kvorum_api::{proto, snapshot::time_text};
 use serde_json::{Value, json};
-
-fn call(request: &Request<'_>) -> Result<AdminCall, Problem> {
-    Ok(AdminCall {
-        context: request.server.context.clone(),
-        caller: request.caller.clone(),
-        timeout: request.timeout()?,
-    })
-}
 
 fn id_in_path(request: &Request<'_>) -> Result<String, Problem> {
     Ok(String::from_utf8_lossy(&request.capture(0)?).into_owned())
@@ -49,7 +41,7 @@ pub async fn create(request: &Request<'_>) -> Result<Response, Problem> {
         stamp: 0,
     };
     document.finish()?;
-    let snapshot = snapshots::create(&call(request)?, create).await?;
+    let snapshot = snapshots::create(&request.admin_call()?, create).await?;
     Ok(body::json_response(&snapshot_json(&snapshot), HeaderMap::new()))
 }
 
@@ -58,18 +50,19 @@ pub async fn renew(request: &Request<'_>) -> Result<Response, Problem> {
     let keep_ms = document.require("keep", json::duration_ms)?;
     document.finish()?;
     let renew = proto::RenewSnapshotRequest { id: id_in_path(request)?, keep_ms };
-    let snapshot = snapshots::renew(&call(request)?, renew).await?;
+    let snapshot = snapshots::renew(&request.admin_call()?, renew).await?;
     Ok(body::json_response(&snapshot_json(&snapshot), HeaderMap::new()))
 }
 
 pub async fn release(request: &Request<'_>) -> Result<Response, Problem> {
-    let reply = snapshots::release(&call(request)?, proto::ReleaseSnapshotRequest { id: id_in_path(request)? }).await?;
+    let reply =
+        snapshots::release(&request.admin_call()?, proto::ReleaseSnapshotRequest { id: id_in_path(request)? }).await?;
     Ok(body::json_response(&json!({ "existed": reply.existed }), HeaderMap::new()))
 }
 
 pub async fn list(request: &Request<'_>) -> Result<Response, Problem> {
     let keyspaces = request.parse("keyspace", |name| Ok(name.to_owned()))?.into_iter().collect();
-    let reply = snapshots::list(&call(request)?, proto::ListSnapshotsRequest { keyspaces }).await?;
+    let reply = snapshots::list(&request.admin_call()?, proto::ListSnapshotsRequest { keyspaces }).await?;
     let snapshots: Value = reply.snapshots.iter().map(snapshot_json).collect();
     let document = json!({ "snapshots": snapshots, "unreachable_shards": reply.unreachable_shards });
     Ok(body::json_response(&document, HeaderMap::new()))

@@ -46,7 +46,9 @@ pub struct Doctor {
 pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::Result<ExitCode> {
     let file = doctor.bundle.as_deref().map(bundle::Bundle::create).transpose()?;
     let client = client(globals, TIMEOUT)?;
-    let (facts, hot_shards) = tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)));
+    let admin = client.admin();
+    let (facts, hot_shards, consumers) =
+        tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)), Box::pin(admin.consumers(None)));
     let facts = facts?;
     let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
     let mut findings = checks::check(&facts, thresholds);
@@ -54,6 +56,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     if let Some(shards) = &hot_shards {
         findings.extend(checks::check_load(shards));
     }
+    findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string())));
     for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
@@ -78,7 +81,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
         }
     }
     if let Some(file) = file {
-        let path = file.write(&facts, document, &client.admin().keyspaces(&[]).await.unwrap_or_default())?;
+        let path = file.write(&facts, document, &admin.keyspaces(&[]).await.unwrap_or_default())?;
         if !output.quiet {
             print_stderr(&format!("wrote {}; it names hosts, paths and keyspaces: read it first", path.display()));
         }

@@ -3,6 +3,7 @@
 import { events, get, hasCredentials, needsRead, noKeyspaces, readGrants, setCredentials } from "./api.js";
 import { backupSources, backupsPage } from "./backups.js";
 import * as cluster from "./cluster.js";
+import { consumerSources, consumersPage } from "./consumers.js";
 import { badge, code, field, form, html, muted, notice, stack, update } from "./dom.js";
 import { eventSources, eventsPage } from "./events.js";
 import { filterEvents } from "./filter.js";
@@ -31,6 +32,10 @@ const PAGES = new Map([
   ["findings", { title: "Findings", live: findingsPage }],
   ["nodes", { title: "Nodes", noun: "Node", live: nodesPage, sources: nodeSources }],
   ["keyspaces", { title: "Keyspaces", noun: "Keyspace", live: cluster.keyspaces, sources: cluster.keyspaceSources }],
+  [
+    "consumers",
+    { title: "Consumers", noun: "Consumer", live: consumersPage, sources: consumerSources, mayAsk: () => true },
+  ],
   ["load", { title: "Load", live: hotPage, sources: hotSources, mayAsk: maySeeHot }],
   ["moves", { title: "Moves and repairs", live: cluster.moves }],
   ["events", { title: "Events", live: eventsPage, sources: eventSources }],

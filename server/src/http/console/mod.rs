@@ -17,7 +17,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path below `/console/`, the media type and the text.
-const FILES: [(&str, &str, &str); 18] = [
+const FILES: [(&str, &str, &str); 19] = [
     ("", "text/html; charset=utf-8", include_str!("index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("console.css")),
     ("icon.svg", "image/svg+xml", include_str!("icon.svg")),
@@ -26,6 +26,7 @@ const FILES: [(&str, &str, &str); 18] = [
     ("backups.js", SCRIPT, include_str!("backups.js")),
     ("chart.js", SCRIPT, include_str!("chart.js")),
     ("cluster.js", SCRIPT, include_str!("cluster.js")),
+    ("consumers.js", SCRIPT, include_str!("consumers.js")),
     ("dom.js", SCRIPT, include_str!("dom.js")),
     ("events.js", SCRIPT, include_str!("events.js")),
     ("filter.js", SCRIPT, include_str!("filter.js")),

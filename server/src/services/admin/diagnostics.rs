@@ -6,7 +6,7 @@ use super::{AdminCall, hot, monitor, upgrade};
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
-    services::{describe, events},
+    services::{consumers, describe, events},
 };
 use kvorum_api::{AdminError, proto};
 use kvorum_client::doctor::{self, Facts, Thresholds};
@@ -17,7 +17,9 @@ const EVENTS_DEFAULT: usize = 100;
 pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::CheckReply, Error> {
     let frontend = call.frontend();
     let sampling = Box::pin(monitor::cluster_sample(&call.context, true));
-    let (sample, load) = tokio::join!(sampling, Box::pin(hot::list(call, proto::ListHotRequest::default())));
+    let measuring = Box::pin(hot::list(call, proto::ListHotRequest::default()));
+    let all = proto::ListConsumersRequest::default();
+    let (sample, load, consumers) = tokio::join!(sampling, measuring, Box::pin(consumers::admin::statuses(call, &all)));
     let table = frontend.router.table();
     let mut backup_ages = BTreeMap::new();
     for backup in backups(&table, frontend.access.now_ms()).keyspaces {
@@ -33,6 +35,8 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     };
     let mut findings = doctor::check(&input, Thresholds::DEFAULT);
     findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));
+    findings.extend(doctor::check_consumers(&consumers.map_err(|error| error.to_string())));
+    findings.sort_by_key(|finding| finding.severity != doctor::ERROR);
     Ok(proto::CheckReply { findings })
 }
 

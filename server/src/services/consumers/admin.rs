@@ -1,0 +1,207 @@
+//! Creates, changes and describes consumers. The map has their settings, and each shard's leader their lag.
+//!
+//! **Invariant.** A create or reset succeeds only once every shard keeps the changes of the new run.
+
+use super::Definition;
+use crate::{
+    access::Need,
+    error::{Error, Reason},
+    frontend::{Cost, Deadline},
+    services::{admin::AdminCall, snapshot::moment::refresh_map},
+};
+use futures::future::join_all;
+use kvorum_api::{
+    AdminError, Retry,
+    consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, FEATURE_VERSION, SinkKind, Start},
+    proto,
+};
+use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, MetadataCommand, RunCause};
+use std::time::Duration;
+
+/// How long a status waits for a shard's leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<proto::ConsumerStatus, Error> {
+    let deadline = call.deadline();
+    // A sink acts with the nodes' credentials, outside the cluster.
+    let scope = if request.sink.is_empty() { request.keyspace.as_str() } else { "" };
+    call.authorize(&request, scope).await?;
+    let spec = ConsumerSpec::try_from(request)?;
+    spec.validate()?;
+    require_feature(call, deadline).await?;
+    let sink_kind = match &spec.sink {
+        Some(name) => Some(configured_sink(call, name)?),
+        None => None,
+    };
+    change(call, ConsumerChange::Create(ConsumerRequest::new(&spec, sink_kind))).await?;
+    started(call, &spec.name, deadline).await
+}
+
+/// The metadata leader checks this too, but one of an older build could not even decode the command.
+async fn require_feature(call: &AdminCall, deadline: Deadline) -> Result<(), AdminError> {
+    let frontend = call.frontend();
+    if frontend.node.map().feature_version.0 < FEATURE_VERSION {
+        refresh_map(frontend, deadline.time_left()).await;
+    }
+    let version = frontend.node.map().feature_version.0;
+    if version >= FEATURE_VERSION {
+        return Ok(());
+    }
+    let problem = format!(
+        "needs feature version {FEATURE_VERSION}, and the cluster is at {version}: upgrade every node, then run \
+         `kvctl cluster upgrade finalize`"
+    );
+    Err(AdminError::Invalid { field: "consumer", problem })
+}
+
+fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError> {
+    let sinks = &call.context.config.sinks;
+    if let Some(sink) = sinks.get(name) {
+        return Ok(sink.kind());
+    }
+    let names: Vec<&str> = sinks.keys().map(String::as_str).collect();
+    let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    let problem = format!(
+        "node {} has no sink {name:?} (it has {known}): add [sinks.{name}] to the configuration of every node, and \
+         restart them",
+        call.frontend().id
+    );
+    Err(AdminError::Invalid { field: "sink", problem })
+}
+
+pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
+    let deadline = call.deadline();
+    let consumer = Definition::find_fresh(call, &request.name).await?;
+    call.authorize(&request, &consumer.keyspace).await?;
+    let start = match request.from.parse::<Start>() {
+        Ok(start) => start,
+        Err(unknown) => return Err(AdminError::Invalid { field: "from", problem: unknown.to_string() }.into()),
+    };
+    change(call, ConsumerChange::Reset { id: consumer.row.id, start }).await?;
+    started(call, &request.name, deadline).await
+}
+
+pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+    set_paused(call, request, true).await
+}
+
+pub async fn resume(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+    set_paused(call, request, false).await
+}
+
+async fn set_paused(
+    call: &AdminCall,
+    request: proto::ConsumerName,
+    is_paused: bool,
+) -> Result<proto::ConsumerStatus, Error> {
+    let deadline = call.deadline();
+    let consumer = Definition::find_fresh(call, &request.name).await?;
+    call.authorize(&request, &consumer.keyspace).await?;
+    change(call, ConsumerChange::SetPaused { id: consumer.row.id, is_paused }).await?;
+    let consumer = Definition::find_local(call, &request.name).map_err(Error::with_unknown_effect)?;
+    Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
+}
+
+pub async fn delete(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::DeleteConsumerReply, Error> {
+    let consumer = Definition::find_fresh(call, &request.name).await?;
+    call.authorize(&request, &consumer.keyspace).await?;
+    change(call, ConsumerChange::Drop { id: consumer.row.id }).await?;
+    Ok(proto::DeleteConsumerReply {})
+}
+
+async fn change(call: &AdminCall, change: ConsumerChange) -> Result<(), AdminError> {
+    Box::pin(call.change(MetadataCommand::Consumer(change))).await?;
+    Ok(())
+}
+
+/// Waits until every shard has the consumer's new run, which the map has already.
+async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
+    let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
+    let consumers = call.frontend().node.consumers();
+    if let Err(cause) = Box::pin(consumers.wait_until_open(consumer.row.id, deadline.time_left())).await {
+        let message = format!(
+            "consumer {name:?} is in the cluster's map, but not every shard keeps its changes yet ({cause}): they \
+             start by themselves, and `kvctl consumer describe {name}` shows when they have"
+        );
+        return Err(Error::new(Reason::ConsumerNotStarted, message, Retry::Never).with_unknown_effect());
+    }
+    Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
+}
+
+pub async fn describe(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+    let deadline = call.deadline();
+    let consumer = Definition::find_fresh(call, &request.name).await?;
+    Ok(status(call, &consumer, deadline).await?.into())
+}
+
+pub async fn list(call: &AdminCall, request: proto::ListConsumersRequest) -> Result<proto::ListConsumersReply, Error> {
+    let consumers = statuses(call, &request).await?;
+    Ok(proto::ListConsumersReply { consumers: consumers.into_iter().map(Into::into).collect() })
+}
+
+/// The consumers of the keyspaces that the caller may list, by name.
+pub async fn statuses(call: &AdminCall, request: &proto::ListConsumersRequest) -> Result<Vec<ConsumerStatus>, Error> {
+    let frontend = call.frontend();
+    let deadline = call.deadline();
+    let authorizer = call.caller.authorizer()?;
+    let keyspace = &request.keyspace;
+    if !keyspace.is_empty() && !authorizer.lists(keyspace) {
+        authorizer.require_visible(keyspace)?;
+    }
+    let _pass = frontend.admit(&authorizer, [], Cost::request(keyspace.len()))?;
+    refresh_map(frontend, deadline.time_left()).await;
+    let map = frontend.node.map();
+    if !keyspace.is_empty() && !map.keyspaces.values().any(|row| row.name == *keyspace) {
+        let shown: String = keyspace.chars().take(64).collect();
+        return Err(AdminError::NotFound { what: format!("keyspace {shown:?}: see `kvctl keyspace list`") }.into());
+    }
+    let mut consumers: Vec<Definition> = map.consumers.values().filter_map(|row| Definition::of(&map, row)).collect();
+    consumers.retain(|it| authorizer.lists(&it.keyspace) && (keyspace.is_empty() || it.keyspace == *keyspace));
+    consumers.sort_by(|left, right| left.row.name.cmp(&right.row.name));
+    if request.settings_only {
+        return consumers.iter().map(|consumer| settings(call, consumer)).collect();
+    }
+    let mut found = Vec::new();
+    for result in join_all(consumers.iter().map(|consumer| status(call, consumer, deadline))).await {
+        match result {
+            Ok(status) => found.push(status),
+            // It was dropped meanwhile.
+            Err(error) if error.is(&Reason::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+async fn status(call: &AdminCall, consumer: &Definition, deadline: Deadline) -> Result<ConsumerStatus, Error> {
+    let mut status = settings(call, consumer)?;
+    if consumer.is_keyspace_dropped {
+        return Ok(status);
+    }
+    let timeout = LEADER_TIMEOUT.min(deadline.time_left() / 2);
+    match Box::pin(call.frontend().node.consumers().status(consumer.row.id, timeout)).await {
+        Ok(shards) => status.shards = shards,
+        Err(ConsumerError::KeyspaceDropped { .. }) => status.is_keyspace_dropped = true,
+        Err(error) => return Err(error.into()),
+    }
+    Ok(status)
+}
+
+/// A status without shards. A prefix is part of a key, so only a caller that may read those keys gets it.
+fn settings(call: &AdminCall, consumer: &Definition) -> Result<ConsumerStatus, Error> {
+    let row = &consumer.row;
+    let mut spec = ConsumerSpec::new(&row.name, &consumer.keyspace);
+    if call.caller.authorizer()?.allows(Need::read(&consumer.keyspace, &row.prefix)) {
+        spec.prefix = row.prefix.clone();
+    }
+    spec.start = row.start;
+    spec.sink = row.sink.as_ref().map(|sink| sink.name.clone());
+    spec.dead_letter.clone_from(&row.dead_letter);
+    spec.on_full = Some(row.when_full);
+    let mut status = ConsumerStatus::new(row.id, spec, row.run);
+    status.sink_kind = row.sink.as_ref().map(|sink| sink.kind);
+    status.is_recovered = row.run_cause == RunCause::Recovery;
+    status.is_paused = row.is_paused;
+    status.is_keyspace_dropped = consumer.is_keyspace_dropped;
+    Ok(status)
+}

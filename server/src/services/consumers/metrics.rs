@@ -1,0 +1,38 @@
+//! The metrics of consumers, for the shards that this node leads.
+//!
+//! **Invariant.** The series are rendered at scrape time, so they go with their consumer and with the leadership.
+
+use crate::{frontend::keyspace_stats::Family, observability::help::with_help};
+use kvorum_api::consumer::{ConsumerId, ConsumerState, ShardStatus};
+use kvorum_consensus::Node;
+use std::collections::BTreeMap;
+
+/// Their part of the metrics page.
+pub async fn render(node: &Node) -> String {
+    let mut by_consumer: BTreeMap<ConsumerId, Vec<ShardStatus>> = BTreeMap::new();
+    for (id, shard) in Box::pin(node.consumers().local_status()).await {
+        by_consumer.entry(id).or_default().push(shard);
+    }
+    let mut changes = Family::new("kv_consumer_lag_changes", "gauge");
+    let mut seconds = Family::new("kv_consumer_lag_seconds", "gauge");
+    let mut states = Family::new("kv_consumer_shards", "gauge");
+    let map = node.map();
+    for (id, shards) in by_consumer {
+        let Some(row) = map.consumers.get(&id) else { continue };
+        let labels = format!("consumer=\"{}\"", row.name);
+        let mut lag_changes = 0;
+        let mut lag_ms = 0;
+        let mut counts: BTreeMap<ConsumerState, u64> = BTreeMap::new();
+        for shard in shards {
+            lag_changes += shard.lag_changes;
+            lag_ms = shard.lag_ms.max(lag_ms);
+            *counts.entry(shard.state).or_default() += 1;
+        }
+        changes.add("", &labels, lag_changes);
+        seconds.add("", &labels, lag_ms as f64 / 1_000.0);
+        for (state, count) in counts {
+            states.add("", format_args!("{labels},state=\"{state}\""), count);
+        }
+    }
+    with_help(&[changes, seconds, states].map(|family| family.text).join("\n"))
+}

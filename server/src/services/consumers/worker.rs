@@ -1,0 +1,97 @@
+//! The calls of a consumer's workers: fetch a batch, and acknowledge it or give it back.
+//!
+//! **Invariant.** A batch leaves the node only if its caller may still read it after the wait.
+
+use super::Definition;
+use crate::{
+    access::Need,
+    error::Error,
+    frontend::{Cost, Intent, Pass, convert::malformed},
+    services::admin::AdminCall,
+};
+use kvorum_api::{
+    Refused,
+    consumer::{Batch, BatchToken, ConsumerError, FetchOptions},
+    proto,
+};
+
+fn need_to_read(consumer: &Definition) -> Need<'_> {
+    Need::read(&consumer.keyspace, &consumer.row.prefix)
+}
+
+/// Admits a worker's call. The position of a consumer with a sink is the nodes' alone.
+fn admit(call: &AdminCall, consumer: &Definition, intent: Intent<'_>) -> Result<Pass, Error> {
+    let name = &consumer.row.name;
+    let pass = call.frontend().admit(&call.caller.authorizer()?, [intent], Cost::request(name.len()))?;
+    if let Some(sink) = &consumer.row.sink {
+        return Err(ConsumerError::HasSink { name: name.clone(), sink: sink.name.clone() }.into());
+    }
+    Ok(pass)
+}
+
+/// Leases the next batch of any shard, and waits for one if the request says so.
+pub async fn next_batch(call: &AdminCall, request: &proto::FetchBatchRequest) -> Result<Option<Batch>, Error> {
+    let mut options = FetchOptions::try_from(request)?;
+    if let Some(timeout) = call.timeout {
+        options.wait = options.wait.min(timeout - timeout / 10);
+    }
+    let frontend = call.frontend();
+    let consumers = frontend.node.consumers();
+    let consumer = Definition::find(call, &request.name).await?;
+    let _pass = admit(call, &consumer, Intent::Data(need_to_read(&consumer)))?;
+    let fetched = tokio::select! {
+        biased;
+        fetched = Box::pin(consumers.fetch(consumer.row.id, options)) => fetched?,
+        () = frontend.wait_for_drain() => return Err(Refused::Draining.into()),
+    };
+    let Some(batch) = fetched else { return Ok(None) };
+    let verdict = call.caller.authorizer().and_then(|authorizer| authorizer.require(need_to_read(&consumer)));
+    if let Err(denial) = verdict {
+        // If this fails, the other workers wait until the lease ends.
+        let _ = Box::pin(consumers.nack(&batch.token, call.deadline().time_left())).await;
+        return Err(denial.into());
+    }
+    Ok(Some(batch))
+}
+
+pub async fn fetch(call: &AdminCall, request: proto::FetchBatchRequest) -> Result<proto::FetchBatchReply, Error> {
+    Ok(proto::FetchBatchReply { batch: next_batch(call, &request).await?.map(Into::into) })
+}
+
+#[derive(Clone, Copy)]
+enum Verdict {
+    Ack,
+    Nack,
+}
+
+pub async fn ack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<proto::AckBatchReply, Error> {
+    end_lease(call, request, Verdict::Ack).await
+}
+
+pub async fn nack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<proto::AckBatchReply, Error> {
+    end_lease(call, request, Verdict::Nack).await
+}
+
+async fn end_lease(
+    call: &AdminCall,
+    request: proto::AckBatchRequest,
+    verdict: Verdict,
+) -> Result<proto::AckBatchReply, Error> {
+    let deadline = call.deadline();
+    let node = &call.frontend().node;
+    let consumer = Definition::find(call, &request.name).await?;
+    let _pass = admit(call, &consumer, Intent::Grant(need_to_read(&consumer)))?;
+    let token: BatchToken = request.token.parse()?;
+    if token.consumer != consumer.row.id {
+        if node.map().consumers.contains_key(&token.consumer) {
+            return Err(malformed("token", "is of another consumer: send it with that consumer's name").into());
+        }
+        // Its consumer was dropped, and the name is used again.
+        return Ok(proto::AckBatchReply { accepted: false });
+    }
+    let accepted = match verdict {
+        Verdict::Ack => Box::pin(node.consumers().ack(&token, deadline.time_left())).await?,
+        Verdict::Nack => Box::pin(node.consumers().nack(&token, deadline.time_left())).await?,
+    };
+    Ok(proto::AckBatchReply { accepted })
+}
