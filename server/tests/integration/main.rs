@@ -13,6 +13,7 @@ mod cluster_file;
 mod compatibility;
 mod configuration;
 mod consumer_cli;
+mod consumers;
 mod discovery;
 mod doctor;
 mod drops;

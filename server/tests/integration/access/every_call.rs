@@ -5,7 +5,9 @@ use crate::cluster::{
     CLUSTER,
     calls::{get_from, header_of, put_in, refusal},
 };
-use kvorum_api::{ClusterId, KeyspaceId, ReadAt, SnapshotId, Stamp, frame, proto::txn_operation::Kind as Step};
+use kvorum_api::{
+    ClusterId, KeyspaceId, ReadAt, SnapshotId, Stamp, consumer::BatchToken, frame, proto::txn_operation::Kind as Step,
+};
 use prost::Message;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tonic::Code;
@@ -15,7 +17,8 @@ use tonic_reflection::pb::v1::{
 };
 
 /// What any user may call. The replies name only keyspaces that it has a grant on.
-const FOR_ANY_USER: [&str; 10] = [
+const FOR_ANY_USER: [&str; 11] = [
+    "Consumers/List",
     "Splits/ListPlacements",
     "Bounds/ListBounds",
     "Kv/Handshake",
@@ -39,7 +42,8 @@ const FOR_ANY_WRITER: [&str; 6] = [
 ];
 
 /// What a user may call that can read some key of the keyspace.
-const FOR_ANY_READER: [&str; 8] = [
+const FOR_ANY_READER: [&str; 9] = [
+    "Consumers/Describe",
     "Hotspots/ListHot",
     "Bounds/DescribeBound",
     "Indexes/ListIndexes",
@@ -51,6 +55,9 @@ const FOR_ANY_READER: [&str; 8] = [
 ];
 
 const READS: &[&str] = &[
+    "Consumers/Fetch",
+    "Consumers/Ack",
+    "Consumers/Nack",
     "SnapshotReads/GetAt",
     "SnapshotReads/ScanAt",
     "SnapshotReads/TransactAt",
@@ -278,6 +285,12 @@ fn request(method: &str) -> Vec<u8> {
         "Auth/Change" => {
             proto::ChangeAuthRequest { change: Some(proto::change_auth_request::Change::Disable(true)) }.encode_to_vec()
         }
+        "Consumers/Create" => [field(1, "another"), field(2, SHOP)].concat(),
+        "Consumers/List" => Vec::new(),
+        "Consumers/Ack" | "Consumers/Nack" => {
+            [field(1, CONSUMER), field(2, BatchToken::default().to_string())].concat()
+        }
+        _ if method.starts_with("Consumers/") => field(1, CONSUMER),
         _ if NAMES_A_KEYSPACE.contains(&method) => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),
         _ => Vec::new(),
     }
@@ -326,6 +339,7 @@ async fn no_method_lets_a_caller_without_a_valid_credential_through() {
 #[tokio::test]
 async fn no_method_lets_a_user_past_its_grants() {
     let secured = Secured::start(1, "").await;
+    secured.create_consumer().await;
     let narrowed = secured.admin.auth().create_token(None, HOUR, read_write(SHOP, "app0")).await.unwrap().secret;
     let callers = [
         ("wrong keyspace", secured.user("other", vec![grant(Action::Admin, "default", "")]).await),
@@ -512,6 +526,7 @@ async fn transactions_and_leases_reach_nothing_past_the_grants() {
 #[tokio::test]
 async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
     let secured = Secured::start(1, "").await;
+    secured.create_consumer().await;
     let split = proto::KeyspaceSpec { split_at: vec![KEY.into()], ..Default::default() };
     secured.create_keyspace("split", Some(split)).await;
     let grants = vec![kvorum_api::Permission::Monitor.on("", "")];

@@ -1,5 +1,6 @@
 //! Access control against real nodes with TLS: a cluster with users, and calls of any method as any caller.
 
+mod consumers;
 mod credentials;
 mod every_call;
 mod quotas;
@@ -22,6 +23,7 @@ use tonic::{
 const SHOP: &str = "shop";
 const KEY: &str = "app/secret";
 const MARKER: &str = "marker-7f3a91";
+const CONSUMER: &str = "mailer";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// What a caller presents: a certificate with its key, and an `authorization` header.
@@ -72,6 +74,16 @@ impl Secured {
     async fn create_keyspace(&self, name: &str, wish: Option<proto::KeyspaceSpec>) {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish };
         self.call::<()>(&self.root(), "Admin/CreateKeyspace", request).await.unwrap();
+    }
+
+    /// Creates `CONSUMER`, which gets the later changes of `KEY`.
+    async fn create_consumer(&self) {
+        let wish = Some(proto::KeyspaceSpec { changes: "new".to_owned(), ..Default::default() });
+        let alter = proto::AlterKeyspaceRequest { name: SHOP.to_owned(), wish };
+        self.call::<()>(&self.root(), "Admin/AlterKeyspace", alter).await.unwrap();
+        let mut spec = kvorum_api::consumer::ConsumerSpec::new(CONSUMER, SHOP);
+        spec.prefix = KEY.into();
+        self.admin.admin().create_consumer(spec).await.unwrap();
     }
 
     /// Adds a user and a role of one name, and returns a token of that user.

@@ -5,6 +5,7 @@ mod bounds;
 mod clients;
 mod collections;
 mod console;
+mod consumers;
 mod data;
 mod drops;
 mod indexes;

@@ -1,0 +1,36 @@
+//! Who may create a consumer, and a worker that loses its grant.
+
+use super::*;
+use crate::cluster::calls::refusal;
+
+#[tokio::test]
+async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
+    let secured = Secured::start(1, "").await;
+    secured.create_consumer().await;
+    let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
+    let spec = proto::ConsumerSpec { name: "own".to_owned(), keyspace: SHOP.to_owned(), ..Default::default() };
+    let with_sink = proto::ConsumerSpec { sink: "hook".to_owned(), ..spec.clone() };
+    let denial = refusal(secured.call::<()>(&owner, "Consumers/Create", with_sink).await);
+    assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
+    secured.call::<()>(&owner, "Consumers/Create", spec).await.unwrap();
+
+    let grants = vec![grant(Action::Read, SHOP, "app/")];
+    let worker = Who::token(&secured.user("worker", grants.clone()).await);
+    let fetch = |name: &str| proto::FetchBatchRequest { name: name.to_owned(), wait_ms: 50_000, ..Default::default() };
+    assert_eq!(refusal(secured.call::<()>(&worker, "Consumers/Fetch", fetch("own")).await).reason, "DENIED");
+
+    // The fetch may or may not be waiting when the grant goes. Either way it gets no event, and holds none back.
+    let revoke_and_write = async {
+        secured.admin.auth().revoke("worker", grants).await.unwrap();
+        secured.admin.keyspace(SHOP).put(KEY, "later").await.unwrap();
+    };
+    let (fetched, ()) = tokio::join!(secured.call::<()>(&worker, "Consumers/Fetch", fetch(CONSUMER)), revoke_and_write);
+    let denial = refusal(fetched);
+    assert_eq!(denial.reason, "DENIED");
+    let reply: proto::FetchBatchReply = secured.call(&owner, "Consumers/Fetch", fetch(CONSUMER)).await.unwrap();
+    let batch = reply.batch.unwrap();
+    assert_eq!(batch.events[0].principal, "root");
+    let ack = proto::AckBatchRequest { name: CONSUMER.to_owned(), token: batch.token };
+    let denial = refusal(secured.call::<()>(&worker, "Consumers/Ack", ack).await);
+    assert!(denial.reason == "DENIED" && !denial.message.contains(SHOP), "{denial:?}");
+}

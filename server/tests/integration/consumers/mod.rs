@@ -1,0 +1,4 @@
+//! Durable consumers and sinks, against real nodes.
+
+mod api;
+mod operations;
