@@ -15,6 +15,8 @@ workloads:
   - {workload: expiry, rate: 30, always: true}
   - {workload: snapshot, clients: 3, rate: 20, always: true}
   - {workload: index, clients: 3, rate: 15, always: true}
+  - {workload: consumer, clients: 4, rate: 24, always: true}
+  - {workload: webhook, clients: 2, rate: 16, always: true}
   - {workload: retry, clients: 3, rate: 15}
   - {workload: scan, clients: 2, rate: 10}
   - {workload: sessions, clients: 3, rate: 15}

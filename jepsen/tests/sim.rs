@@ -6,7 +6,7 @@ use kvorum_jepsen::{
     sim::{
         replay::{self, LENGTH, Options},
         report::Report,
-        scenario::{Scenario, splits::FIRST_SPLIT_SEED},
+        scenario::{Scenario, consumers::FIRST_CONSUMER_SEED, splits::FIRST_SPLIT_SEED},
     },
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -156,4 +156,19 @@ fn seeds_with_splits_pass() {
         splits += report.splits.unwrap();
     }
     assert!(splits >= 3, "{splits} splits in three seeds");
+}
+
+/// Consumers get every change across splits and faults, with each policy for a full backlog. Such a run repeats too.
+#[test]
+fn seeds_with_consumers_pass() {
+    let options = Options { length: Duration::from_secs(8), prints: false };
+    for seed in FIRST_CONSUMER_SEED..FIRST_CONSUMER_SEED + 3 {
+        let run = if seed == FIRST_CONSUMER_SEED { replay::run_twice } else { replay::run };
+        let report = run(seed, options);
+        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        let (_, records) = report.histories.into_iter().find(|(file, _)| *file == "consumer.jsonl").unwrap();
+        let history = History::from_records(records).unwrap();
+        let verdict = (check::find("consumer").unwrap().run)(&history, &check::Options::default()).unwrap();
+        assert!(verdict.coverage.checked > 10 || HAS_BUG, "seed {seed}: {} events", verdict.coverage.checked);
+    }
 }

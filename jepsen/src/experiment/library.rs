@@ -8,6 +8,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("all-killed", include_str!("../../experiments/all-killed.yaml")),
     ("asymmetric", include_str!("../../experiments/asymmetric.yaml")),
     ("clock-scramble", include_str!("../../experiments/clock-scramble.yaml")),
+    ("consumers", include_str!("../../experiments/consumers.yaml")),
     ("corrupt-engine", include_str!("../../experiments/corrupt-engine.yaml")),
     ("corrupt-journal", include_str!("../../experiments/corrupt-journal.yaml")),
     ("disk-full", include_str!("../../experiments/disk-full.yaml")),

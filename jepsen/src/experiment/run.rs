@@ -256,6 +256,7 @@ fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
         has_leases: experiment.has_leases,
         is_secure: *is_secure,
         has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter()),
+        has_webhook: experiment.loads.iter().any(|load| load.kind.name == "webhook"),
         has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
         hibernate_after: experiment.hibernate_after,
         zones: &[],

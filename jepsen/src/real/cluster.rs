@@ -17,6 +17,7 @@ use super::{
     pending_ops::{PendingOps, count_outcomes},
     secure::{Rotations, Secure},
     shim::Preload,
+    webhook::Webhook,
 };
 use crate::workload::{Adapters, BOUNDED_CACHE};
 use anyhow::{Context, Result, bail};
@@ -66,6 +67,8 @@ pub struct Features {
     pub is_secure: bool,
     /// The HTTP and Redis listeners.
     pub has_adapters: bool,
+    /// A webhook sink, and its receiver.
+    pub has_webhook: bool,
     /// Whether faults can set the free space that nodes see.
     pub has_fake_free_space: bool,
     /// Zero keeps every shard awake, so that each has a leader to target.
@@ -86,6 +89,7 @@ pub struct Cluster {
     pub secure: Option<Secure>,
     /// While true, the workloads' clients start no operation.
     pub is_idle: watch::Sender<bool>,
+    webhook: Option<Arc<Webhook>>,
     kvd: PathBuf,
     directory: RunDirectory,
 }
@@ -130,6 +134,10 @@ impl Cluster {
             node.join_via(seeds.clone());
         }
         let secure = features.is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
+        let mut webhook = None;
+        if features.has_webhook {
+            webhook = Some(Arc::new(Webhook::start(network.harness_address()).await?));
+        }
         for node in &mut nodes {
             if features.has_fake_free_space {
                 node.fake_free_space(false)?;
@@ -147,12 +155,15 @@ impl Cluster {
                 config.push_str(&secure.config);
             }
             config.push_str(if node.member_state() == MemberState::Waiting { &join_config } else { &initial_config });
+            if let Some(webhook) = &webhook {
+                config.push_str(&webhook.config());
+            }
             node.configure(&config)?;
         }
         let observer = Observer::start(nodes.iter().map(Node::admin_client).collect());
         let is_idle = watch::Sender::new(false);
-        let mut cluster =
-            Cluster { nodes, network, observer, pending_ops: PendingOps::default(), secure, is_idle, kvd, directory };
+        let pending_ops = PendingOps::default();
+        let mut cluster = Cluster { nodes, network, observer, pending_ops, secure, is_idle, webhook, kvd, directory };
         for number in 1..=initial_members {
             cluster.launch(number)?;
         }
@@ -203,6 +214,7 @@ impl Cluster {
             security: self.secure.as_ref().map(|secure| (secure.adapter_tls.clone(), secure.token.clone())),
             channels: there.map(Node::channel).collect(),
             kvctl: Some(Arc::new(Administrator::of(self)?.with_own_kvctl())),
+            webhook: self.webhook.clone(),
         })
     }
 

@@ -8,6 +8,7 @@
 //! - Admin client and pending operations: membership changes and their outcomes.
 //! - Administrator: a client and `kvctl` for events that are commands, such as a backup.
 //! - Secure: TLS, access control and encryption at rest, with rotating certificates and keys.
+//! - Webhook: an unreliable receiver for the nodes' sink.
 //! - Directory and orphans: the files of a run, and cleanup after a killed one.
 //!
 //! **Invariant.** Everything that was started is stopped, even after a killed run.
@@ -34,3 +35,4 @@ pub mod schedule;
 pub mod secure;
 pub mod shim;
 pub mod units;
+pub mod webhook;

@@ -10,7 +10,15 @@ use super::{
 };
 use anyhow::{Result, bail};
 use clap::ValueEnum;
-use std::{collections::BTreeMap, fmt, net::SocketAddr, path::Path, process::Command, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::Path,
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
 
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,6 +164,11 @@ pub trait Network: Send + Sync {
 
     /// A node's addresses. The node must be one that the network was created for.
     fn addresses(&self, node: u64) -> Addresses;
+
+    /// The address at which the nodes reach the harness. Not subject to faults.
+    fn harness_address(&self) -> IpAddr {
+        Ipv4Addr::LOCALHOST.into()
+    }
 
     /// A command that runs `program` in a node's network environment.
     fn command(&self, node: u64, program: &Path) -> Command;

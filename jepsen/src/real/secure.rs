@@ -14,7 +14,7 @@ use super::{
 use crate::workload::{
     BOUNDED_CACHE,
     expiry::{AP_EXPIRY, EXPIRY},
-    feed::{AP_FEED, FEED, INDEXED},
+    feed::{AP_FEED, CONSUMED, FEED, HOOKED, INDEXED},
     progress::{AP_PROGRESS, PROGRESS},
     snapshot::{SNAPSHOT_HASH, SNAPSHOT_RANGE},
     txn::{TXN_HASH, TXN_RANGE},
@@ -186,6 +186,8 @@ impl Secure {
             FEED,
             AP_FEED,
             INDEXED,
+            CONSUMED,
+            HOOKED,
             TXN_RANGE,
             TXN_HASH,
             SNAPSHOT_RANGE,

@@ -3,8 +3,8 @@
 //! - Driver: `command` starts runs through `replay`; `world` holds the state of one run.
 //! - Scenario: the cluster, the workloads and the fault schedule, derived from the seed.
 //! - Environment: machines, network, disks, clocks and random streams.
-//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache, transaction and snapshot workloads,
-//!   administrators.
+//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache, consumer, transaction and snapshot
+//!   workloads, administrators.
 //! - Invariants: checked at every step and after all faults are healed. A panic is also a violation.
 //! - Trace: a hash of every event.
 //!

@@ -60,6 +60,7 @@ impl fmt::Display for Report {
             (&feed::SPECS[..], "watches, caches and aggregates"),
             (&txn::SPECS, "transactions and locks"),
             (&snapshot::SPECS, "snapshots"),
+            (&feed::consumer::SPECS, "consumers"),
         ] {
             match feed::answered(specs, &self.histories) {
                 0 => {}

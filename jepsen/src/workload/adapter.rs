@@ -6,7 +6,7 @@
 use super::{Call, CallError, Caller, Workload, keys::KeyRing, value_of};
 use crate::{
     history::Value,
-    real::{administrator::Administrator, cluster::SPREAD},
+    real::{administrator::Administrator, cluster::SPREAD, webhook::Webhook},
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
@@ -36,6 +36,8 @@ pub struct Adapters {
     pub channels: Vec<Channel>,
     /// Runs the `kvctl` of this build.
     pub kvctl: Option<Arc<Administrator>>,
+    /// The receiver of the nodes' sink, if they have one.
+    pub webhook: Option<Arc<Webhook>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -144,7 +144,13 @@ impl Caller {
     /// A client on this caller's own node that may administer the cluster.
     #[must_use]
     pub fn administrator(&self) -> &Client {
-        self.administrator.as_ref().unwrap_or(&self.clients[self.number as usize % self.clients.len()])
+        self.administrator.as_ref().unwrap_or(self.client())
+    }
+
+    /// The client on this caller's own node.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.clients[self.number as usize % self.clients.len()]
     }
 
     /// A new client like an application's: it knows every node, and has the default options but for `timeout`.

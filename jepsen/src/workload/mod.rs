@@ -35,7 +35,7 @@ pub use redis::BOUNDED_CACHE;
 
 use adapter::{Protocol, ViaAdapter};
 use anyhow::Result;
-use feed::{Aggregates, Caches, ClusterStore, IndexLookups, Watches};
+use feed::{Aggregates, Caches, ClusterStore, Consumers, IndexLookups, Watches, Webhooks};
 use futures::future::BoxFuture;
 use kvorum_api::Mode;
 use txn::{Bank, Dependencies, LibraryLocks, Model, Mutexes};
@@ -216,6 +216,20 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["aggregate"],
         clients: 4,
         make: || Box::new(IndexLookups::default()),
+    },
+    WorkloadKind {
+        name: "consumer",
+        about: "writes, and workers that share two consumers: some are slow, crash or give their batch back",
+        checks: &["consumer"],
+        clients: 4,
+        make: || Box::new(Consumers::pulling()),
+    },
+    WorkloadKind {
+        name: "webhook",
+        about: "writes, whose events go to a webhook that is down, slow or rejects some, and to dead letters",
+        checks: &["consumer"],
+        clients: 2,
+        make: || Box::new(Webhooks::default()),
     },
     WorkloadKind {
         name: "list-append",

@@ -28,7 +28,13 @@ pub use host::Host;
 use host::Ip;
 pub use leftovers::{Cleanup, clean};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, net::SocketAddr, path::Path, process::Command, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    process::Command,
+    sync::Arc,
+};
 use subnets::{Plane, Subnets};
 use switch::Switch;
 use tokio::task::JoinSet;
@@ -180,6 +186,10 @@ impl Network for Namespaces {
             peer,
             watch: at(Plane::Monitoring, CLIENT_PORT),
         }
+    }
+
+    fn harness_address(&self) -> IpAddr {
+        self.subnets.address(Plane::Monitoring, End::Clients).into()
     }
 
     fn command(&self, node: u64, program: &Path) -> Command {

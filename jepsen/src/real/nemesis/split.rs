@@ -12,7 +12,7 @@ use crate::{
     },
     workload::{
         expiry::EXPIRY,
-        feed::{FEED, INDEXED},
+        feed::{CONSUMED, FEED, HOOKED, INDEXED},
         progress::PROGRESS,
         snapshot::{SNAPSHOT_HASH, SNAPSHOT_RANGE},
         txn::{TXN_HASH, TXN_RANGE, split_point},
@@ -31,8 +31,20 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Those that exist are split. The other keyspaces belong to events that count on their shards.
-const KEYSPACES: [&str; 10] =
-    [ORDERED, SPREAD, FEED, INDEXED, EXPIRY, PROGRESS, TXN_RANGE, TXN_HASH, SNAPSHOT_RANGE, SNAPSHOT_HASH];
+const KEYSPACES: [&str; 12] = [
+    ORDERED,
+    SPREAD,
+    FEED,
+    INDEXED,
+    CONSUMED,
+    HOOKED,
+    EXPIRY,
+    PROGRESS,
+    TXN_RANGE,
+    TXN_HASH,
+    SNAPSHOT_RANGE,
+    SNAPSHOT_HASH,
+];
 
 /// The splits of the target `several`.
 const SEVERAL: usize = 3;

@@ -14,6 +14,7 @@ use crate::sim::{
     scenario::{LETTERS, Scenario, high_load},
     trace::EventTrace,
 };
+use crate::workload::feed::CONSUMED;
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, Mode, NodeId, ReadLevel, SessionToken, Stamp, Version};
 use kvorum_consensus::metadata::ClusterMap;
@@ -229,7 +230,9 @@ impl Client {
             self.ctx.network.node(self.default_node)
         })?;
         let map = node.map();
-        let led = map.keyspaces.values().filter(|row| row.mode == Mode::Cp).map(|row| row.id);
+        let may_be_full = self.ctx.scenario.consumers.is_some_and(|consumers| consumers.refuses_writes());
+        let usable = map.keyspaces.values().filter(|row| !(may_be_full && row.name == CONSUMED));
+        let led = usable.filter(|row| row.mode == Mode::Cp).map(|row| row.id);
         let available: Vec<KeyspaceId> = led.filter(|keyspace| !self.ctx.is_dropping(*keyspace)).collect();
         if available.is_empty() {
             return None;

@@ -8,7 +8,7 @@ use crate::{
         env::{network::Boot, rng::SimRng},
         world::World,
     },
-    workload::txn::split_point,
+    workload::{feed::CONSUMED, txn::split_point},
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, PlacementRange, ShardId, Sharding};
@@ -30,6 +30,9 @@ const CANCELLED_PER_MILLE: u32 = 150;
 
 /// Share of splits in the initial keyspaces, which the workloads use. The others are dropped now and then.
 const INITIAL_PER_MILLE: u32 = 850;
+
+/// Share of splits that go to the keyspace of the consumers, if there is one.
+const CONSUMED_PER_MILLE: u32 = 400;
 
 /// A hash shard with fewer of the 65,536 hashes is not split, so that the final checks find a key for each.
 const HASHES_MIN: u64 = 2_048;
@@ -152,7 +155,10 @@ fn draw_request(map: &ClusterMap, rng: &mut SimRng, ctx: &WorkloadContext) -> Op
     if keyspaces.is_empty() {
         return None;
     }
-    let keyspace = *rng.pick(&keyspaces);
+    let keyspace = match map.keyspace(CONSUMED) {
+        Some(consumed) if rng.hits(CONSUMED_PER_MILLE) => consumed,
+        _ => *rng.pick(&keyspaces),
+    };
     let at = match keyspace.sharding {
         Sharding::Range => Bytes::from(split_point(rng.any())),
         Sharding::Hash => Bytes::copy_from_slice(&(rng.any() as u16).to_be_bytes()),

@@ -1,8 +1,9 @@
 //! Runs the watch, cache and aggregate workloads in a simulated world, and judges their histories.
 //!
 //! The shard watch, the cache, the mirror and the query coordinator are the product's. What connects them over gRPC is
-//! replaced here, and tested on real nodes. Transactions and snapshots are run and judged in the same way.
+//! replaced here, and tested on real nodes. Transactions, snapshots and consumers are run in the same way.
 
+pub(super) mod consumer;
 mod query;
 pub(super) mod store;
 mod watch;
@@ -37,6 +38,7 @@ pub struct Spec {
     pub name: &'static str,
     /// The mode of its keyspace.
     pub mode: Mode,
+    pub(super) keyspace: &'static str,
     pub(super) file: &'static str,
     pub(super) check: &'static str,
     pub(super) make: fn(SimStore) -> Arc<dyn Workload>,
@@ -59,6 +61,7 @@ pub(super) const fn spec(name: &'static str, mode: Mode, file: &'static str, che
     Spec {
         name,
         mode,
+        keyspace: if matches!(mode, Mode::Cp) { CP_KEYSPACE } else { ap::NAME },
         file,
         check,
         make: |store| Arc::new(Watches::new(store)),
@@ -100,8 +103,7 @@ pub struct Running {
 pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec<Running> {
     let start = |spec: &'static Spec| {
         let mut rng = SimRng::new(seed, spec.name);
-        let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { ap::NAME };
-        let workload = (spec.make)(SimStore::new(ctx, keyspace, rng.any())?);
+        let workload = (spec.make)(SimStore::new(ctx, spec.keyspace, rng.any())?);
         let recorder = Arc::new(Recorder::in_memory(ctx.began));
         let endpoints = Vec::new();
         let deadline = Duration::ZERO;

@@ -57,6 +57,10 @@ impl World {
         self.wait_until_resolved().await;
         let mut last = Client::new(self.scenario.clients + 1, self.seed, ctx.clone());
         ctx.ledger.lock().dropping.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
+        if self.scenario.consumers.is_some_and(|consumers| consumers.refuses_writes()) {
+            // A full backlog must be drained before its shard takes a write.
+            self.finish_feed().await;
+        }
         last.touch_every_shard(&map).await;
         self.finish_feed().await;
         self.finish_expiry().await;

@@ -4,6 +4,7 @@
 
 pub mod ap;
 pub(crate) mod ap_faults;
+pub mod consumers;
 pub mod crdt;
 pub mod fault_schedule;
 pub mod faults;
@@ -19,6 +20,7 @@ use super::{
 };
 use ap::ApScenario;
 use bytes::Bytes;
+use consumers::ConsumerScenario;
 use high_load::HighLoad;
 use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
@@ -60,6 +62,8 @@ pub struct Scenario {
     pub snapshot: Option<&'static feed::Spec>,
     /// Shard splits, if any.
     pub splits: Option<SplitScenario>,
+    /// Consumers of the changelog, if any.
+    pub consumers: Option<ConsumerScenario>,
     /// The node that boots with a wrong clock, if any.
     pub wrong_clock: Option<WrongClock>,
     /// High-load parameters, if any.
@@ -112,6 +116,11 @@ impl Scenario {
             orders.options.layout.split = Some(SplitMode::Manual);
         }
         let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);
+        let consumers = ConsumerScenario::new(seed);
+        let mut keyspaces = vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)];
+        keyspaces.extend(consumers.map(|consumers| consumers.keyspace(replicas[0])));
+        // Only trimming shows whether a consumer's changes are kept.
+        let changelog_sizes = [consumers.map(|_| 0), Some(0), Some(1 << 10)];
         Scenario {
             nodes,
             high_load,
@@ -121,15 +130,16 @@ impl Scenario {
             txn: TxnScenario::new(seed),
             snapshot: snapshot::draw(seed),
             splits,
+            consumers,
             wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes)
                 .filter(|_| !splits.is_some_and(|splits| splits.has_few_other_faults)),
             leaderless,
             membership,
             changelog_readers: changelog_rng.within(1..4),
-            changelog_bytes: *changelog_rng.pick(&[None, Some(0), Some(1 << 10)]),
+            changelog_bytes: *changelog_rng.pick(&changelog_sizes),
             log_bytes: *rng.pick(&[16 << 10, 64 << 10, 1 << 20]),
             hibernate_after: Duration::from_millis(*rng.pick(&[600, 1_000, 2_000, 4_000, 0])),
-            keyspaces: vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)],
+            keyspaces,
             think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),
             phase_ms: *rng.pick(&[2_000, 4_000, 8_000]),
             readers: *rng.pick(&[0, 0, 2, 3]),
@@ -161,7 +171,8 @@ fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32
 impl Scenario {
     /// The workloads that also run on real nodes.
     pub fn workloads(&self) -> impl Iterator<Item = &'static feed::Spec> {
-        self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied().chain(self.snapshot)
+        let drawn = self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied();
+        drawn.chain(self.snapshot).chain(self.consumers.map(|_| &feed::consumer::SPECS[0]))
     }
 
     /// Whether the AP keyspace needs a changelog.
@@ -187,6 +198,9 @@ impl Scenario {
         let mut limits = SizeLimits::default();
         if self.splits.is_some_and(|splits| splits.awaits_removal) {
             limits.change_age_max = Duration::from_secs(300);
+        }
+        if let Some(bytes_max) = self.consumers.and_then(|consumers| consumers.change_bytes_max()) {
+            limits.change_bytes_max = bytes_max;
         }
         let Some(MembershipScenario { balancer: rules, move_bytes_per_second, .. }) = self.membership else {
             return limits;
@@ -233,6 +247,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(splits) = &self.splits {
             write!(f, ", {splits}")?;
+        }
+        if let Some(consumers) = &self.consumers {
+            write!(f, ", {consumers}")?;
         }
         for workload in self.workloads() {
             write!(f, ", workload {}", workload.name)?;

@@ -32,6 +32,8 @@ const AGGREGATES_PER_PHASE: u64 = 100;
 pub struct ClusterStore {
     mode: Mode,
     name: &'static str,
+    /// What its changelog keeps.
+    changes: &'static str,
     aggregates: AtomicU64,
 }
 
@@ -46,7 +48,13 @@ impl ClusterStore {
     /// The keyspace of this mode.
     #[must_use]
     pub fn new(mode: Mode) -> Self {
-        ClusterStore { mode, name: if mode == Mode::Cp { FEED } else { AP_FEED }, aggregates: AtomicU64::new(0) }
+        let name = if mode == Mode::Cp { FEED } else { AP_FEED };
+        ClusterStore { mode, name, changes: "keys", aggregates: AtomicU64::new(0) }
+    }
+
+    /// A CP keyspace of its own, whose changelog keeps new and old values.
+    pub(super) fn with_old_values(name: &'static str) -> Self {
+        ClusterStore { name, changes: "new_and_old", ..ClusterStore::new(Mode::Cp) }
     }
 
     fn level(&self, in_ap: ReadLevel) -> ReadLevel {
@@ -69,7 +77,7 @@ impl Store for ClusterStore {
         if !admin.keyspace_options().await?.contains_key(self.name) {
             let mode = self.mode.to_string();
             let shard_by = "hash".to_owned();
-            let changes = "keys".to_owned();
+            let changes = self.changes.to_owned();
             let spec = KeyspaceSpec { mode, shard_by, shards: SHARDS, changes, ..KeyspaceSpec::default() };
             admin.create_keyspace_with(self.name, spec, KeyspaceOptions::default().columnar(true)).await?;
         }

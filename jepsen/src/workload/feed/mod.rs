@@ -1,16 +1,20 @@
-//! Workloads of the features that follow the change feed: watches, caches and aggregates.
+//! Workloads of the features that follow the change feed: watches, caches, aggregates and consumers.
 //!
 //! They run against a [`Store`], so that real nodes and the simulator produce the same histories for the same checks.
 
 mod aggregate;
 mod cache;
 mod cluster;
+mod consumer;
+mod consumer_cluster;
 mod index;
 mod watch;
 
 pub use aggregate::{AGGREGATES, Aggregates, FILTER, GROUP_BY};
 pub use cache::Caches;
 pub use cluster::{AP_FEED, ClusterStore, FEED};
+pub use consumer::{CONSUMED, ConsumerPlan, ConsumerStore, Consumers, Reply, Usage};
+pub use consumer_cluster::{HOOKED, Webhooks};
 pub use index::{INDEXED, IndexLookups};
 pub use watch::Watches;
 

@@ -1,0 +1,109 @@
+//! Scenario parameters for consumers: their keyspace, who reads it, and how much backlog a shard may hold.
+//!
+//! **Invariant.** Only seeds from [`FIRST_CONSUMER_SEED`] on have consumers, so the runs of all others are unaffected.
+
+use crate::{
+    sim::env::rng::SimRng,
+    workload::feed::{CONSUMED, ConsumerPlan, Usage},
+};
+use kvorum_api::{
+    Sharding,
+    consumer::{BacklogPolicy, ConsumerSpec},
+};
+use kvorum_consensus::metadata::{KeyspaceSpec, SplitMode};
+use kvorum_storage::command::ChangeImages;
+use std::fmt;
+
+/// Every seed from this one on runs consumers.
+pub const FIRST_CONSUMER_SEED: u64 = 30_000;
+
+/// A limit that some tens of changes fill.
+const SMALL_BACKLOG_BYTES: u64 = 2 << 10;
+
+/// The consumers of a scenario.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConsumerScenario {
+    sharding: Sharding,
+    /// Whether one consumer is read only in the end. Its backlog hides trimming from the others.
+    has_neglected: bool,
+    /// The policy at a small byte limit; `None` if no backlog reaches the limit.
+    on_full: Option<BacklogPolicy>,
+}
+
+impl ConsumerScenario {
+    /// `None` if the seed has no consumers.
+    #[must_use]
+    pub fn new(seed: u64) -> Option<Self> {
+        if seed < FIRST_CONSUMER_SEED {
+            return None;
+        }
+        let mut rng = SimRng::new(seed, "consumers");
+        let on_full = match seed % 5 {
+            1 => Some(BacklogPolicy::Lose),
+            2 => Some(BacklogPolicy::Refuse),
+            _ => None,
+        };
+        let sharding = *rng.pick(&[Sharding::Range, Sharding::Hash]);
+        Some(ConsumerScenario { sharding, has_neglected: rng.hits(600), on_full })
+    }
+
+    /// The keyspace that the consumers read. It begins with one shard, and is split more often than the others.
+    #[must_use]
+    pub fn keyspace(&self, replicas: Option<u32>) -> (String, KeyspaceSpec) {
+        let mut spec = KeyspaceSpec {
+            sharding: Some(self.sharding),
+            shards: (self.sharding == Sharding::Hash).then_some(1),
+            images: Some(ChangeImages::NewAndOld),
+            replicas,
+            ..KeyspaceSpec::default()
+        };
+        spec.options.layout.split = Some(SplitMode::Manual);
+        (CONSUMED.to_owned(), spec)
+    }
+
+    /// The nodes' limit for a shard's changelog, if it is not the default.
+    #[must_use]
+    pub fn change_bytes_max(&self) -> Option<u64> {
+        self.on_full.map(|_| SMALL_BACKLOG_BYTES)
+    }
+
+    /// Whether the keyspace may refuse writes until the end, so that other clients must avoid it.
+    #[must_use]
+    pub fn refuses_writes(&self) -> bool {
+        self.on_full == Some(BacklogPolicy::Refuse)
+    }
+
+    #[must_use]
+    pub fn plan(&self) -> ConsumerPlan {
+        let mut plan = ConsumerPlan::pulling();
+        plan.can_fill = self.on_full.is_some();
+        if self.has_neglected {
+            plan.consumers.push((ConsumerSpec::new("neglected", CONSUMED), Usage::Neglected));
+        }
+        for (spec, _) in &mut plan.consumers {
+            spec.on_full = self.on_full;
+        }
+        plan
+    }
+}
+
+impl fmt::Display for ConsumerScenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.has_neglected { "3 consumers, one neglected" } else { "2 consumers" })?;
+        match self.on_full {
+            Some(policy) => write!(f, ", policy {policy} at {SMALL_BACKLOG_BYTES} bytes"),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_dedicated_seeds_have_consumers() {
+        assert!((0..FIRST_CONSUMER_SEED).all(|seed| ConsumerScenario::new(seed).is_none()));
+        assert!((FIRST_CONSUMER_SEED..FIRST_CONSUMER_SEED + 50).all(|seed| ConsumerScenario::new(seed).is_some()));
+    }
+}
