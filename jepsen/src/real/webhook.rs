@@ -6,7 +6,7 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvorum_api::{
-    ShardId, Version,
+    Actor, NodeId, ShardId, Stamp, StartCount, Version,
     consumer::{Event, Image},
 };
 use parking_lot::Mutex;
@@ -167,8 +167,15 @@ fn parse_event(json: &Value) -> Option<Event> {
     event.seq = json["seq"].as_u64();
     event.key = bytes("key")?;
     event.kind = json["kind"].as_str()?.parse().ok()?;
-    event.version = json["version"].as_str()?.parse().ok()?;
+    event.version = parse_version(json["version"].as_str()?)?;
     event.new = bytes("value").map(|value| Image::new(value, event.version));
     event.old = bytes("previous").map(|value| Image::new(value, Version::default()));
     if json["id"] == event.id() { Some(event) } else { None }
+}
+
+fn parse_version(text: &str) -> Option<Version> {
+    let mut numbers = text.split('-');
+    let mut next = || numbers.next()?.parse::<u64>().ok();
+    let stamp = Stamp(next()?);
+    Some(Version { stamp, actor: Actor { node: NodeId(next()?), start: StartCount(next()?) } })
 }

@@ -136,7 +136,8 @@ impl<S: ConsumerStore> Consumers<S> {
 
     async fn start(&self, caller: &mut Caller, spec: &ConsumerSpec, from: Start) {
         self.runs.lock().remove(&spec.name);
-        let may_be_lost = self.plan.can_fill && spec.on_full != Some(BacklogPolicy::Refuse);
+        // Replicas have trimmed differently before the start, so a new leader may lack what the last one began with.
+        let may_be_lost = from == Start::Begin || (self.plan.can_fill && spec.on_full != Some(BacklogPolicy::Refuse));
         let prefix = Value::Text(String::from_utf8_lossy(&spec.prefix).into_owned());
         let value =
             map([("from", from.as_str().into()), ("prefix", prefix), ("may_be_lost", Value::Bool(may_be_lost))]);
