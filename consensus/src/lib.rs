@@ -7,14 +7,15 @@
 //! - `metadata`: the cluster map and the service that changes it.
 //! - `recovery`: unsafe recovery after the loss of a majority.
 //! - `txn`: transactions across CP shards, leases and snapshots.
+//! - `consumer`: delivery of the changelog to durable consumers.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `ordered_watch`: that feed in version order, for watches of whole transactions.
 //! - `load`: request sampling, for hot keys and automatic splits.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! Imports point one way: `node`, then `recovery`, `txn` and `replicas`, then `cp`, `ap`, `metadata` and `hard_state`,
-//! then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
+//! Imports point one way: `node`, then `consumer`, `recovery`, `txn` and `replicas`, then `cp`, `ap`, `metadata` and
+//! `hard_state`, then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
 //!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
@@ -24,6 +25,7 @@ pub mod backup;
 pub mod batching;
 pub mod clock;
 pub mod config;
+pub mod consumer;
 pub mod context;
 pub mod cp;
 mod disk_reserve;

@@ -78,6 +78,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::TermCheck
         | MessageKind::Server
         | MessageKind::Load
+        | MessageKind::Consumer
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

@@ -70,6 +70,8 @@ pub enum MessageKind {
     DigestRead = 29,
     /// Node to node: asks for request samples or a split point. From feature version 5 on.
     Load = 30,
+    /// Node to node: a consumer's call to the leader of a shard. From feature version 5 on.
+    Consumer = 31,
 }
 
 impl MessageKind {
@@ -107,6 +109,7 @@ impl MessageKind {
             28 => MessageKind::UncleanRestart,
             29 => MessageKind::DigestRead,
             30 => MessageKind::Load,
+            31 => MessageKind::Consumer,
             _ => return None,
         })
     }

@@ -60,6 +60,9 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         MessageKind::Transaction => node.transactions.handle(request.envelope.payload.clone()).await.map_err(refused),
         MessageKind::Server => node.server_calls.handle(request.envelope.payload.clone()).map_err(refused),
         MessageKind::Load => Box::pin(node.load.handle(request.envelope.payload.clone())).await.map_err(refused),
+        MessageKind::Consumer => {
+            Box::pin(node.consumers.handle(request.envelope.payload.clone())).await.map_err(refused)
+        }
         MessageKind::Recover => Participant::new(&node.reconciler).handle(&request).await.map_err(refused),
     };
     match result {

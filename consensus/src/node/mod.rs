@@ -34,6 +34,7 @@ use crate::{
         hlc::{BOUND_AHEAD_MS, Hlc},
         jump_guard::GuardedClock,
     },
+    consumer::Consumers,
     context::NodeContext,
     cp::service::log_ahead_reason,
     env::{Clock, Env},
@@ -116,6 +117,7 @@ pub struct Node {
     metadata: Arc<MetadataService>,
     reconciler: Reconciler,
     transactions: Transactions,
+    consumers: Consumers,
     server_calls: ServerCalls,
     load: LoadService,
     handshakes: HandshakeTracker,
@@ -191,6 +193,7 @@ impl Node {
             eligibility: EligibilityMonitor::new(Arc::clone(&context)),
             reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
             transactions: Transactions::new(&context, &replicas, &metadata),
+            consumers: Consumers::new(&replicas, &metadata),
             server_calls: ServerCalls::new(&context, &metadata),
             load: LoadService::new(&context, &replicas, &metadata),
             context,
@@ -276,6 +279,11 @@ impl Node {
     /// The transaction and lease service.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The service of durable consumers.
+    pub fn consumers(&self) -> &Consumers {
+        &self.consumers
     }
 
     /// The snapshot service.

@@ -24,6 +24,7 @@
 //!   load         1 s      frees old request samples; on the metadata leader: splits shards, places leaders by load
 //!   sizes        1 s      counts the rows of growing shards in keyspaces that split automatically
 //!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
+//!   consumers    1 s      leaders open and close consumers' rows, mark them lost, release the children of splits
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
@@ -118,6 +119,7 @@ pub(super) fn start_all(node: &Arc<Node>) {
         split_work,
         |node| async move { run_splits(&node.replicas, &node.metadata).await },
     );
+    start_woken(node, "consumers", 1_000, node.consumers.work(), |node| async move { node.consumers.maintain().await });
 }
 
 fn start<F: Future<Output = StepResult> + Send + 'static>(

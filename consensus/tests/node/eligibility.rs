@@ -161,6 +161,7 @@ async fn every_worker_is_listed() {
             "load",
             "sizes",
             "splits",
+            "consumers",
         ]
     );
     assert!(workers.iter().all(|worker| worker.runs > 0), "{workers:?}");

@@ -7,13 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 const CONSENSUS: [&[&str]; 4] = [
     &["backup", "ordered_watch"],
     &["node"],
-    &["recovery", "replicas", "txn"],
+    &["consumer", "recovery", "replicas", "txn"],
     &["ap", "cp", "hard_state", "metadata"],
 ];
 
 /// The imports allowed within a layer of `consensus`, as (importer, imported).
-const WITHIN_LAYER: [(&str, &str); 5] =
-    [("recovery", "replicas"), ("txn", "replicas"), ("ap", "metadata"), ("hard_state", "metadata"), ("metadata", "cp")];
+const WITHIN_LAYER: [(&str, &str); 6] = [
+    ("consumer", "replicas"),
+    ("recovery", "replicas"),
+    ("txn", "replicas"),
+    ("ap", "metadata"),
+    ("hard_state", "metadata"),
+    ("metadata", "cp"),
+];
 
 /// What the root of `consensus` re-exports from `node`.
 const NODE_EXPORTS: [&str; 2] = ["Node", "NodeConfig"];

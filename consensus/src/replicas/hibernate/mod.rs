@@ -162,6 +162,7 @@ impl CpReplica {
             | MessageKind::TermCheck
             | MessageKind::Server
             | MessageKind::Load
+            | MessageKind::Consumer
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

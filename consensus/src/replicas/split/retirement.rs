@@ -2,7 +2,7 @@
 //! logs, and has retired shards removed from the map.
 //!
 //! **Invariant.** A retired shard keeps its log until a majority of each child has its state. It stays in the map
-//! while it has a commit record, and while its changelog or a transaction that named it may be in use.
+//! while it has a commit record or a consumer, and while its changelog or a transaction that named it may be in use.
 
 use crate::{
     cp::{
@@ -67,7 +67,7 @@ fn seal_report(map: &ClusterMap, replica: &CpReplica, sealed: &Sealed) -> Option
     Some(MetadataCommand::Split(SplitCommand::Restore(LostSplit { shard, at: sealed.plan.key.clone(), children })))
 }
 
-/// Whether nothing needs a sealed shard any more. It gains no commit records, so any replica can tell.
+/// Whether nothing needs a sealed shard any more. It gains no commit records or consumers, so any replica can tell.
 fn has_expired(map: &ClusterMap, replica: &CpReplica) -> bool {
     let shard = replica.shard_id();
     let context = &replica.context;
@@ -79,6 +79,7 @@ fn has_expired(map: &ClusterMap, replica: &CpReplica) -> bool {
         && map.retired_ancestors(shard).is_empty()
         && map.operator_of(shard).is_none()
         && replica.shard.pending_transactions().is_empty()
+        && !replica.shard.has_consumers()
 }
 
 async fn maintain_retired(map: &ClusterMap, replica: &Arc<CpReplica>) -> Result<(), WriteError> {

@@ -1,0 +1,140 @@
+//! What a leader keeps in memory about one consumer in one shard: its position, and the lease of its batch.
+//!
+//! **Invariant.** A batch starts at the position, and only the batch that was handed out last can move it. An older one
+//! must not: the newer batch may have taken keys back to values that the changes in between have overwritten.
+
+use kvorum_storage::{consumer::ConsumerPosition, planted};
+use std::time::Duration;
+use tokio::{sync::watch, time::Instant};
+
+/// The batch that was handed out last.
+struct Lease {
+    id: u64,
+    end: ConsumerPosition,
+    until: Instant,
+}
+
+/// Valid for one run of the consumer and one term of the leader.
+pub(super) struct Cursor {
+    pub(super) run: u64,
+    pub(super) term: u64,
+    /// What is acknowledged. The shard's row follows it.
+    position: ConsumerPosition,
+    lease: Option<Lease>,
+    /// So that a repeated acknowledgement gets the same answer.
+    acknowledged_lease: Option<u64>,
+    /// Whether an event with the consumer's prefix is known to come first after the position.
+    pub(super) is_at_event: bool,
+    /// Whether a task is about to log the position.
+    pub(super) is_logging: bool,
+    /// Changes when a lease ends early or gets another end.
+    lease_changes: watch::Sender<()>,
+}
+
+impl Cursor {
+    pub(super) fn new(run: u64, term: u64, position: ConsumerPosition) -> Self {
+        Cursor {
+            run,
+            term,
+            position,
+            lease: None,
+            acknowledged_lease: None,
+            is_at_event: false,
+            is_logging: false,
+            lease_changes: watch::Sender::new(()),
+        }
+    }
+
+    pub(super) fn position(&self) -> &ConsumerPosition {
+        &self.position
+    }
+
+    /// When the lease ends, unless there is none or it has ended.
+    pub(super) fn leased_until(&self, now: Instant) -> Option<Instant> {
+        let lease = self.lease.as_ref()?;
+        (lease.until > now).then_some(lease.until)
+    }
+
+    pub(super) fn watch_lease(&self) -> watch::Receiver<()> {
+        self.lease_changes.subscribe()
+    }
+
+    /// Whether the row at `logged` is behind.
+    pub(super) fn is_ahead_of(&self, logged: &ConsumerPosition) -> bool {
+        let mut advanced = logged.clone();
+        advanced.advance(&self.position);
+        advanced != *logged
+    }
+
+    /// Moves to `end`. Everything before it must be acknowledged, or of no interest to the consumer.
+    pub(super) fn advance(&mut self, end: &ConsumerPosition) {
+        self.position.advance(end);
+        self.is_at_event = false;
+    }
+
+    /// Records that the batch from the position to `end` is handed out.
+    pub(super) fn grant(&mut self, id: u64, end: ConsumerPosition, until: Instant) {
+        if planted!("ack-before-delivery") {
+            self.advance(&end);
+        }
+        self.lease = Some(Lease { id, end, until });
+    }
+
+    /// Acknowledges a batch, also after its lease has ended. Returns false if another was handed out since.
+    pub(super) fn acknowledge(&mut self, id: u64) -> bool {
+        if let Some(lease) = self.lease.take_if(|lease| lease.id == id) {
+            self.advance(&lease.end);
+            self.acknowledged_lease = Some(id);
+            self.lease_changes.send_replace(());
+        }
+        self.acknowledged_lease == Some(id)
+    }
+
+    /// Makes a lease end after `duration`. Returns false if its batch was acknowledged or replaced.
+    pub(super) fn hold(&mut self, id: u64, duration: Duration, now: Instant) -> bool {
+        let Some(lease) = self.lease.as_mut().filter(|lease| lease.id == id) else { return false };
+        lease.until = now + duration;
+        self.lease_changes.send_replace(());
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn at(next_seq: u64) -> ConsumerPosition {
+        ConsumerPosition { next_seq, scan: None }
+    }
+
+    #[test]
+    fn only_the_newest_batch_moves_the_position() {
+        let now = Instant::now();
+        let mut cursor = Cursor::new(1, 1, at(10));
+        cursor.grant(1, at(30), now);
+        cursor.grant(2, at(20), now + SECOND);
+        assert!(!cursor.acknowledge(1));
+        assert!(!cursor.hold(1, Duration::ZERO, now));
+        assert_eq!(cursor.position(), &at(10));
+        assert_eq!(cursor.leased_until(now), Some(now + SECOND));
+        assert!(cursor.acknowledge(2));
+        assert!(cursor.acknowledge(2), "a retry gets the same answer");
+        assert_eq!(cursor.position(), &at(20));
+        assert!(cursor.is_ahead_of(&at(10)));
+        assert!(!cursor.is_ahead_of(&at(20)));
+    }
+
+    #[test]
+    fn ended_lease_frees_the_shard_and_can_still_be_acknowledged() {
+        let now = Instant::now();
+        let mut cursor = Cursor::new(1, 1, at(10));
+        cursor.grant(1, at(20), now + SECOND);
+        assert_eq!(cursor.leased_until(now + SECOND), None);
+        assert!(cursor.hold(1, Duration::ZERO, now));
+        assert_eq!(cursor.leased_until(now), None);
+        assert!(cursor.acknowledge(1));
+        assert_eq!(cursor.position(), &at(20));
+    }
+}

@@ -1,0 +1,55 @@
+//! Turns the changes and rows of a batch into a consumer's events.
+
+use super::wire::LeasedBatch;
+use crate::metadata::KeyspaceRow;
+use kvorum_api::{
+    ShardId,
+    consumer::{Batch, BatchToken, CollectionSummary, ConsumerId, Event, EventKind, Image, Position},
+};
+use kvorum_storage::{Entry, changelog::ChangeKind};
+use std::sync::Arc;
+
+/// The batch as its consumer gets it.
+pub(super) fn to_batch(consumer: ConsumerId, keyspace: &KeyspaceRow, shard: ShardId, leased: LeasedBatch) -> Batch {
+    let mut blank = Event::default();
+    blank.run = leased.run;
+    blank.shard = shard;
+    blank.keyspace = Arc::from(keyspace.name.as_str());
+    let mut events = Vec::with_capacity(leased.changes.len() + leased.rows.len());
+    for change in leased.changes {
+        let mut event = blank.clone();
+        event.seq = Some(change.seq);
+        event.key = keyspace.sharding.key(&change.key);
+        event.kind = match change.kind {
+            ChangeKind::Insert => EventKind::Insert,
+            ChangeKind::Modify => EventKind::Modify,
+            ChangeKind::Remove | ChangeKind::RemoveAbsent => EventKind::Remove,
+            ChangeKind::Expire => EventKind::Expire,
+        };
+        event.version = change.version;
+        event.time_ms = change.time_ms;
+        event.new = change.new.and_then(to_image);
+        event.old = change.old.and_then(to_image);
+        event.principal = String::from_utf8_lossy(&change.principal).into_owned();
+        event.transaction = change.transaction.map(|id| id.to_string()).unwrap_or_default();
+        events.push(event);
+    }
+    for row in leased.rows {
+        let mut event = blank.clone();
+        event.key = keyspace.sharding.key(&row.key);
+        event.version = row.entry.version;
+        event.time_ms = row.entry.version.stamp.ms();
+        event.new = to_image(row.entry);
+        events.push(event);
+    }
+    // The scan's position stays with the leader: it may be a key outside the prefix.
+    let end = Position { next_seq: leased.next_seq, scan_after: None };
+    Batch::new(BatchToken::new(consumer, leased.run, shard, leased.lease, end), events)
+}
+
+fn to_image(entry: Entry) -> Option<Image> {
+    let mut image = Image::new(entry.value?, entry.version);
+    image.expires_ms = entry.expires_ms;
+    image.collection = entry.collection.as_deref().map(CollectionSummary::from);
+    Some(image)
+}
