@@ -9,7 +9,8 @@
 //!
 //! A batch counts when its operation ends, which is before it is acknowledged. A crashed worker has processed nothing.
 //!
-//! **Invariant.** Once a consumer is drained, a receiver that drops repeated ids holds the keyspace's values.
+//! **Invariant.** Once a consumer is drained, a receiver that applies every batch as it is handed out holds
+//! the keyspace's values.
 
 use super::{
     coverage::Coverage,
@@ -47,6 +48,11 @@ impl<'a> Event<'a> {
             old: number(old)?,
         })
     }
+
+    /// Whether it was certainly handed out after `other` was processed. A sink's request may have been on its way.
+    fn is_fetched_after(&self, other: &Event<'_>) -> bool {
+        self.batch.name == "fetch" && other.batch.precedes(self.batch)
+    }
 }
 
 /// What has been processed in one run of one consumer.
@@ -54,8 +60,10 @@ impl<'a> Event<'a> {
 struct Run<'a> {
     /// `None` if the reply was lost. Nothing is then known about where the run began.
     start: Option<&'a Operation>,
-    /// The event with the highest version of each key.
+    /// The last delivery of the highest version of each key.
     newest: BTreeMap<&'a str, Event<'a>>,
+    /// The fetches that began after that delivery, and repeated an older version.
+    reverted: BTreeMap<&'a str, &'a Operation>,
     processed: BTreeSet<(&'a str, Rank)>,
     by_id: BTreeMap<&'a str, (&'a str, Rank)>,
 }
@@ -129,8 +137,11 @@ impl<'a> Run<'a> {
         let problem = self.problem_of(&event, before.as_ref(), writes);
         self.processed.insert((event.key, event.version.clone()));
         self.by_id.insert(event.id, (event.key, event.version.clone()));
-        if before.as_ref().is_none_or(|before| before.version < event.version) {
+        if before.as_ref().is_none_or(|before| before.version <= event.version) {
             self.newest.insert(event.key, event.clone());
+            self.reverted.remove(event.key);
+        } else if before.as_ref().is_some_and(|before| event.is_fetched_after(before)) {
+            self.reverted.insert(event.key, event.batch);
         }
         let Event { batch, id, key, version, .. } = event;
         let what = format!("{}: {} got event {id} of {key} at version {version}", problem?, batch.session_name());
@@ -152,8 +163,7 @@ impl<'a> Run<'a> {
         }
         if event.is_initial {
             // A slow worker may process an old page late, but no old page may be handed out.
-            let is_stale = |newer: &Event<'_>| newer.version > event.version && newer.batch.precedes(event.batch);
-            if event.batch.name == "fetch" && before.is_some_and(is_stale) {
+            if before.is_some_and(|newer| newer.version > event.version && event.is_fetched_after(newer)) {
                 return Some("older row after newer");
             }
             return None;
@@ -194,7 +204,12 @@ impl<'a> Run<'a> {
             let what = format!("missed: {} is drained without {missed}", status.session_name());
             Finding::new(missed.key.as_deref(), what, &[missed.id, status.id])
         };
-        missed.into_iter().map(finding).collect()
+        let mut findings: Vec<Finding> = missed.into_iter().map(finding).collect();
+        for (&key, fetch) in &self.reverted {
+            let what = format!("ends at an older value: {} got {key} again, but not its newest", status.session_name());
+            findings.push(Finding::new(Some(key), what, &[fetch.id, status.id]));
+        }
+        findings
     }
 
     /// Whether a read has seen a later state of a key than the events show.
@@ -253,9 +268,10 @@ mod tests {
     fn changes_may_repeat_but_come_first_in_the_order_of_their_key() {
         for (values, expected) in [
             (&[2, 3, 4][..], ""),
-            (&[3, 2, 4, 2, 3], ""),
+            (&[3, 2, 4, 2, 3, 4], ""),
+            (&[2, 3, 4, 2], "ends at an older value"),
             (&[2, 4], "missed"),
-            (&[3, 4, 2], "skipped an earlier change,older after newer"),
+            (&[3, 4, 2, 4], "skipped an earlier change,older after newer"),
             (&[1, 2, 3, 4], "from before the start"),
             (&[2, 3, 4, 5], "never written"),
         ] {
