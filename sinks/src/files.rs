@@ -119,3 +119,40 @@ fn file_name(delivery: Delivery<'_>, lines: &[u8]) -> String {
         _ => format!("{directory}/initial-{:.32x}.jsonl", Sha256::digest(lines)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Secret, SecretSource, Target};
+    use std::time::Duration;
+
+    /// Opens the sink and delivers nothing, so no request is made.
+    fn open(user: Option<&str>, secret: Option<&str>, endpoint: &str) -> Result<(), String> {
+        let config = SinkConfig {
+            target: Target::S3(S3Target {
+                url: "s3://bucket/prefix".into(),
+                region: "us-east-1".into(),
+                endpoint: Some(endpoint.into()),
+                metadata_endpoint: None,
+            }),
+            user: user.map(str::to_owned),
+            secret: secret.map(|secret| SecretSource::Inline(Secret(secret.into()))),
+            ca_file: None,
+            timeout: Duration::from_secs(1),
+            batch_events_max: 1,
+            batch_interval: Duration::ZERO,
+            backoff_max: Duration::from_secs(1),
+        };
+        crate::open(&config).map(drop).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn bucket_without_whole_credentials_is_refused() {
+        assert_eq!(open(Some("id"), Some("key"), "http://127.0.0.1:1"), Ok(()));
+        for (user, secret) in [(None, None), (Some("id"), None), (None, Some("key"))] {
+            assert!(open(user, secret, "http://127.0.0.1:1").unwrap_err().starts_with("S3 needs"));
+        }
+        let error = open(Some("id"), Some("key"), "http://me:hunter2@127.0.0.1:1").unwrap_err();
+        assert!(error.starts_with("endpoint") && !error.contains("hunter2"), "{error}");
+    }
+}

@@ -25,6 +25,7 @@ use crate::{
     },
     observability::otlp,
     os::open_files::OpenFiles,
+    services::sinks::Sinks,
 };
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
@@ -53,6 +54,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -> Result<(), Fatal> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Fatal::of)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
+    let sinks = Sinks::open(&config.sinks).map_err(Fatal::of)?;
     let directory = DataDirectory::open(&config.node.data).map_err(Fatal::of)?;
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
     let gossip_port = listen::bind_gossip(config.node.listen_peer).await.map_err(Fatal::of)?;
@@ -78,7 +80,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let tls = startup.tls.clone();
     let hangups = signal(SignalKind::hangup()).map_err(Fatal::of)?;
 
-    let host = Host { directory: &directory, disk, gossip_port, clock, recorder: recorder.clone() };
+    let host = Host { directory: &directory, disk, gossip_port, clock, recorder: recorder.clone(), sinks };
     let server = Server::build(config.clone(), startup, host).await?;
     let health = unready_health().await;
     let mut ports = ListenerGroup::default();

@@ -32,6 +32,7 @@ use crate::{
         hints, index,
         query::Queries,
         readiness::{Readiness, Reasons},
+        sinks::Sinks,
         watch::Watches,
     },
     tls::PeerTls,
@@ -79,6 +80,7 @@ pub struct Host<'a> {
     pub gossip_port: UdpSocket,
     pub clock: Clock,
     pub recorder: PrometheusHandle,
+    pub sinks: Sinks,
 }
 
 impl Server {
@@ -87,7 +89,7 @@ impl Server {
     /// # Errors
     /// A message that states what to correct.
     pub async fn build(config: Config, startup: StartupInfo, host: Host<'_>) -> Result<Server, Fatal> {
-        let Host { directory, disk, gossip_port, clock, recorder } = host;
+        let Host { directory, disk, gossip_port, clock, recorder, sinks } = host;
         let identity = &startup.identity;
         if let Some(why) = startup.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
@@ -132,6 +134,7 @@ impl Server {
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
+        tasks.spawn(sinks.run(frontend.clone()));
         let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors());
         let join_handler = JoinHandler::new(cluster_keys.clone(), identity.cluster, add_node_fn(frontend.node.clone()));

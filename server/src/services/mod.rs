@@ -21,6 +21,7 @@ pub(crate) mod row_cache;
 pub mod scan;
 pub mod scrape;
 pub mod session;
+pub mod sinks;
 pub mod snapshot;
 pub mod txn;
 pub mod watch;

@@ -56,6 +56,7 @@ mod rocks_raft;
 mod rocks_shard;
 mod rolling_upgrade;
 mod secure_cli;
+mod sinks;
 mod snapshot_cli;
 mod snapshot_library;
 mod snapshots;

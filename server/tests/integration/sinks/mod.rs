@@ -1,0 +1,258 @@
+//! The webhook and file sinks against real nodes, with receivers that are down, misbehave or reject.
+
+mod receiver;
+
+use crate::{
+    cluster::{Cluster, Kvd, WAIT_TIMEOUT, program::kvctl, small_config, wait_until},
+    txn_library::QUICK,
+};
+use kvorum_api::consumer::{ConsumerSpec, ConsumerState, Start};
+use kvorum_client::{Client, Options};
+use receiver::{Behaviour, POISON, Receiver, SECRET};
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
+
+/// Part of the webhook's address, which is a secret too.
+const URL_TOKEN: &str = "token-in-the-url";
+
+const IMPATIENT: &str = "timeout = \"500ms\"\nbackoff_max = \"50ms\"\nbatch_interval = \"0s\"\n";
+
+fn webhook(receiver: &Receiver) -> String {
+    let url = format!("http://{}/{URL_TOKEN}", receiver.address);
+    format!("[sinks.hook]\nkind = \"webhook\"\nurl = \"{url}\"\nsecret = \"{SECRET}\"\n{IMPATIENT}")
+}
+
+/// A cluster with the keyspace `orders`.
+struct Shop {
+    cluster: Cluster,
+    client: Client,
+}
+
+impl Shop {
+    async fn start(nodes: u64, shards: u32, sinks: &str) -> Shop {
+        let cluster = Cluster::start_with(nodes, |_| format!("{QUICK}\n{sinks}")).await;
+        let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
+        let shard_by = format!("hash:{shards}");
+        kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new", "--shard-by", &shard_by]).await.ok();
+        Shop { cluster, client }
+    }
+
+    async fn create(&self, name: &str, sink: &str, change: impl FnOnce(&mut ConsumerSpec)) {
+        let mut spec = ConsumerSpec::new(name, "orders");
+        spec.sink = Some(sink.to_owned());
+        change(&mut spec);
+        self.client.admin().create_consumer(spec).await.unwrap();
+    }
+
+    async fn put(&self, key: &str, value: &str) {
+        self.client.keyspace("orders").put(key.to_owned(), value.to_owned()).await.unwrap();
+    }
+
+    /// Waits for this state with a message that has `part`, and returns the message.
+    async fn until_state(&self, name: &str, state: ConsumerState, part: &str) -> String {
+        wait_until(&format!("{name} to be {state} with {part:?}"), || async {
+            let status = self.client.admin().describe_consumer(name).await.ok()?;
+            let message = status.message();
+            assert!(!message.contains(SECRET) && !message.contains(URL_TOKEN), "{message}");
+            assert!(!message.contains(char::is_control), "{message:?}");
+            (status.state() == state && message.contains(part)).then(|| message.to_owned())
+        })
+        .await
+    }
+
+    async fn until_drained(&self, name: &str) {
+        wait_until(&format!("{name} to drain"), || async {
+            let status = self.client.admin().describe_consumer(name).await.ok()?;
+            (status.state() == ConsumerState::Active && status.lag_changes() == 0).then_some(())
+        })
+        .await;
+    }
+}
+
+/// The keys of the events, without repeated deliveries.
+fn keys(events: &[Value]) -> Vec<&str> {
+    let mut seen = BTreeSet::new();
+    let first_deliveries = events.iter().filter(|event| seen.insert(event["id"].to_string()));
+    first_deliveries.map(|event| event["key"].as_str().unwrap()).collect()
+}
+
+/// The events of all finished files below a directory, in the order of their names.
+fn events_in(directory: &Path) -> Vec<Value> {
+    let paths: BTreeSet<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut events = Vec::new();
+    for path in paths {
+        if path.is_dir() {
+            events.extend(events_in(&path));
+        } else if path.extension().is_some_and(|extension| extension == "jsonl") {
+            for line in fs::read_to_string(path).unwrap().lines() {
+                events.push(serde_json::from_str(line).unwrap());
+            }
+        }
+    }
+    events
+}
+
+#[tokio::test]
+async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
+    let mut receiver = Receiver::new();
+    let mut shop = Shop::start(1, 1, &webhook(&receiver)).await;
+    outlast_a_misbehaving_receiver(&shop, &mut receiver).await;
+    isolate_rejected_events(&shop, &receiver).await;
+
+    let without_sink = shop.cluster.configuration(QUICK);
+    let node = shop.cluster.node(1);
+    assert_eq!(node.log_count(SECRET) + node.log_count(URL_TOKEN), 0);
+    node.kill();
+    node.configure(&without_sink);
+    node.start();
+    node.ready().await;
+    shop.until_state("mail", ConsumerState::Stopped, "has no [sinks.hook]").await;
+}
+
+async fn outlast_a_misbehaving_receiver(shop: &Shop, receiver: &mut Receiver) {
+    shop.create("mail", "hook", |spec| spec.prefix = "mail/".into()).await;
+    shop.put("mail/1", "\"'); DROP TABLE orders;\n").await;
+    shop.until_state("mail", ConsumerState::Retrying, "cannot be reached").await;
+    receiver.behave(Behaviour::Redirect);
+    receiver.start();
+    shop.until_state("mail", ConsumerState::Retrying, "redirects are not followed").await;
+    receiver.behave(Behaviour::Hang);
+    shop.until_state("mail", ConsumerState::Retrying, "sinks.hook.timeout").await;
+    receiver.behave(Behaviour::Endless(503));
+    shop.until_state("mail", ConsumerState::Retrying, "503").await;
+    shop.put("other", "not wanted").await;
+    shop.put("mail/2", "two").await;
+    receiver.behave(Behaviour::Endless(200));
+    shop.until_drained("mail").await;
+    let events = receiver.events("mail");
+    assert_eq!(keys(&events), ["mail/1", "mail/2"]);
+    assert_eq!(events[0]["value"], "\"'); DROP TABLE orders;\n");
+    assert!(receiver.requests().iter().all(|request| request.path.ends_with(URL_TOKEN)));
+}
+
+async fn isolate_rejected_events(shop: &Shop, receiver: &Receiver) {
+    receiver.behave(Behaviour::RejectPoison);
+    for (key, value) in [("job/1", "a"), ("job/2", "b"), ("job/3", POISON), ("job/4", "c"), ("job/5", "d")] {
+        shop.put(key, value).await;
+    }
+    // Both start with one batch that has all five.
+    let from_the_beginning = |spec: &mut ConsumerSpec| {
+        spec.prefix = "job/".into();
+        spec.start = Start::Begin;
+    };
+    shop.create("strict", "hook", from_the_beginning).await;
+    shop.create("lenient", "hook", |spec| {
+        from_the_beginning(spec);
+        spec.dead_letter = Some("default".to_owned());
+    })
+    .await;
+
+    shop.until_drained("lenient").await;
+    assert_eq!(keys(&receiver.events("lenient")), ["job/1", "job/2", "job/4", "job/5"]);
+    let before = receiver.events("lenient").into_iter().find(|event| event["key"] == "job/2").unwrap();
+    let key = format!("lenient/{}-{}-{}", before["run"], before["shard"], before["seq"].as_u64().unwrap() + 1);
+    let letter = kvctl(&shop.cluster, &["get", &key]).await.ok().json();
+    assert_eq!(letter["event"]["key"], "job/3");
+    assert_eq!(letter["event"]["value"], POISON);
+    assert!(letter["error"].as_str().unwrap().contains("422"), "{letter}");
+
+    let message = shop.until_state("strict", ConsumerState::Stopped, "no dead-letter keyspace").await;
+    assert!(message.contains("said"), "the receiver's answer is quoted: {message}");
+    assert_eq!(keys(&receiver.events("strict")), ["job/1", "job/2"]);
+    receiver.behave(Behaviour::AcceptAll);
+    shop.until_drained("strict").await;
+    assert_eq!(keys(&receiver.events("strict")), ["job/1", "job/2", "job/3", "job/4", "job/5"]);
+}
+
+#[tokio::test]
+async fn webhook_gets_every_change_after_an_outage_and_a_leader_kill() {
+    let mut receiver = Receiver::new();
+    let mut shop = Shop::start(3, 2, &webhook(&receiver)).await;
+    shop.create("mail", "hook", |_| {}).await;
+    for number in 0..40 {
+        if number == 20 {
+            shop.until_state("mail", ConsumerState::Retrying, "cannot be reached").await;
+            let status = shop.client.admin().describe_consumer("mail").await.unwrap();
+            let leader = status.shards.iter().find_map(|shard| shard.leader).unwrap();
+            shop.cluster.node(leader.0).kill();
+        }
+        shop.put(&format!("order/{}", number % 8), &number.to_string()).await;
+    }
+    receiver.start();
+    shop.until_drained("mail").await;
+
+    let mut seen = BTreeSet::new();
+    let mut values: BTreeMap<String, Vec<u32>> = BTreeMap::new();
+    for event in receiver.events("mail") {
+        if seen.insert(event["id"].to_string()) {
+            let key = event["key"].as_str().unwrap().to_owned();
+            values.entry(key).or_default().push(event["value"].as_str().unwrap().parse().unwrap());
+        }
+    }
+    for key in 0..8 {
+        assert_eq!(values[&format!("order/{key}")], (key..40).step_by(8).collect::<Vec<u32>>());
+    }
+}
+
+#[tokio::test]
+async fn files_hold_the_scan_and_the_changes_once_their_place_works() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("out");
+    let mut bucket = Receiver::new();
+    bucket.behave(Behaviour::Endless(500));
+    bucket.start();
+    let sinks = format!(
+        "[sinks.disk]\nkind = \"files\"\npath = \"{}\"\n{IMPATIENT}\
+         [sinks.bucket]\nkind = \"files\"\nurl = \"s3://lake/raw\"\nendpoint = \"http://{}\"\nuser = \"id\"\n\
+         secret = \"{SECRET}\"\n{IMPATIENT}",
+        directory.display(),
+        bucket.address
+    );
+    let shop = Shop::start(1, 1, &sinks).await;
+    shop.put("../before", "row").await;
+    shop.create("archive", "disk", |spec| spec.start = Start::Initial).await;
+    shop.create("lake", "bucket", |_| {}).await;
+    shop.until_state("archive", ConsumerState::Retrying, "create the directory").await;
+    fs::create_dir(&directory).unwrap();
+    shop.until_drained("archive").await;
+
+    shop.client.admin().pause_consumer("archive").await.unwrap();
+    shop.put("line\nbreak", "change").await;
+    shop.client.keyspace("orders").delete("../before").await.unwrap();
+    shop.client.admin().resume_consumer("archive").await.unwrap();
+    shop.until_drained("archive").await;
+    let events = events_in(&directory.join("archive"));
+    assert_eq!(keys(&events), ["line\nbreak", "../before", "../before"]);
+    assert!(events.iter().any(|event| event["kind"] == "remove" && event["value"].is_null()));
+    assert_eq!(events.last().unwrap()["initial"], true);
+
+    shop.until_state("lake", ConsumerState::Retrying, "500").await;
+    bucket.behave(Behaviour::AcceptAll);
+    shop.until_drained("lake").await;
+    let mut events = Vec::new();
+    for request in bucket.requests().iter().filter(|request| request.is_accepted) {
+        assert!(request.path.starts_with("/lake/raw/lake/") && request.path.ends_with(".jsonl"), "{request:?}");
+        assert!(request.headers["authorization"].contains("Credential=id/"), "{request:?}");
+        for line in request.body.lines() {
+            events.push(serde_json::from_str::<Value>(line).unwrap());
+        }
+    }
+    assert_eq!(keys(&events), ["line\nbreak", "../before"]);
+}
+
+#[tokio::test]
+async fn sink_that_cannot_be_used_stops_the_start_before_any_data_is_written() {
+    let root = tempfile::tempdir().unwrap();
+    let receiver = Receiver::new();
+    let mut node = Kvd::new(1, root.path());
+    node.configure(&format!("{}{}", small_config(), webhook(&receiver).replace(SECRET, "hunter2")));
+    node.start();
+    assert!(!node.exit().await.success());
+    assert!(node.exit_message().contains("sinks.hook cannot be used: the secret has fewer"), "{}", node.log_tail());
+    assert_eq!(node.log_count("hunter2"), 0);
+    assert!(!node.data().exists());
+}
