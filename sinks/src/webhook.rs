@@ -14,7 +14,7 @@ const ENCODED_SECRET_PREFIX: &str = "whsec_";
 
 const SECRET_BYTES_MIN: usize = 16;
 
-/// The status decides. The body is read only to quote it and to keep the connection, so both limits are small.
+/// The status decides. The body is read only to keep the connection, and is never shown: it may quote a value.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -53,11 +53,11 @@ impl WebhookSink {
             Err(error) => return Err(SinkError::caused("the webhook cannot be reached", &error.without_url())),
         };
         let status = response.status();
-        let answer = start_of_body(response).await;
+        skip_short_body(response).await;
         if status.is_success() {
             Ok(())
         } else if REJECTIONS.contains(&status) {
-            Err(SinkError::Rejected(format!("the webhook answered {status} {}", answer.trim()).trim_end().to_owned()))
+            Err(SinkError::Rejected(format!("the webhook answered {status}")))
         } else if status.is_redirection() {
             let fix = "redirects are not followed, so set url to the final address";
             Err(SinkError::Failed(format!("the webhook answered {status}: {fix}")))
@@ -108,15 +108,13 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     format!("v1,{}", BASE64.encode(mac.finalize().into_bytes()))
 }
 
-async fn start_of_body(mut response: Response) -> String {
+async fn skip_short_body(mut response: Response) {
     let deadline = Instant::now() + ANSWER_WAIT_MAX;
-    let mut start = Vec::new();
-    while start.len() < ANSWER_BYTES_MAX {
+    let mut bytes = 0;
+    while bytes < ANSWER_BYTES_MAX {
         let Ok(Ok(Some(chunk))) = timeout_at(deadline, response.chunk()).await else { break };
-        start.extend_from_slice(&chunk);
+        bytes += chunk.len();
     }
-    start.truncate(ANSWER_BYTES_MAX);
-    String::from_utf8_lossy(&start).into_owned()
 }
 
 #[cfg(test)]

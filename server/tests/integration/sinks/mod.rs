@@ -161,7 +161,7 @@ async fn isolate_rejected_events(shop: &Shop, receiver: &Receiver) {
     assert!(letter["error"].as_str().unwrap().contains("422"), "{letter}");
 
     let message = shop.until_state("strict", ConsumerState::Stopped, "no dead-letter keyspace").await;
-    assert!(message.contains("said"), "the receiver's answer is quoted: {message}");
+    assert!(message.contains("422") && !message.contains("job/") && !message.contains("said"), "{message}");
     assert_eq!(keys(&receiver.events("strict")), ["job/1", "job/2"]);
     receiver.behave(Behaviour::AcceptAll);
     shop.until_drained("strict").await;
