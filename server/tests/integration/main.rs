@@ -47,6 +47,7 @@ mod query_in_process;
 mod query_selection;
 mod query_snapshots;
 mod readiness;
+mod real_sinks;
 mod recovery;
 mod replicas;
 mod resp;
