@@ -15,9 +15,6 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// The SQLSTATE classes of a bad value, a constraint and a size limit, and a trigger's `RAISE EXCEPTION`.
-const REJECTIONS: [&str; 4] = ["22", "23", "54", "P0001"];
-
 pub struct Connection {
     client: Client,
     statements: Statements,
@@ -99,8 +96,7 @@ impl Connection {
         ];
         match self.client.query_typed(&self.statements.upsert, &parameters).await {
             Ok(current) => Ok(!current.is_empty()),
-            Err(error) if is_rejection(&error) => Err(SinkError::Rejected(failure(error).to_string())),
-            Err(error) => Err(failure(error)),
+            Err(error) => Err(rejection(&error).unwrap_or_else(|| failure(error))),
         }
     }
 
@@ -140,8 +136,25 @@ impl Connection {
     }
 }
 
-fn is_rejection(error: &Error) -> bool {
-    error.code().is_some_and(|code| REJECTIONS.iter().any(|class| code.code().starts_with(class)))
+/// The error of a bad value, a constraint, a size limit or a trigger. Those who see it may not read the keyspace, so it
+/// leaves out what could quote a value.
+fn rejection(error: &Error) -> Option<SinkError> {
+    let error = error.as_db_error()?;
+    let code = error.code().code();
+    let reason = match code.get(..2)? {
+        "22" => without_quotation(error.message()),
+        "23" | "54" => error.message().to_owned(),
+        "P0" => "a function raised an exception, which the server's log shows".to_owned(),
+        _ => return None,
+    };
+    Some(SinkError::Rejected(format!("PostgreSQL: {reason} (SQLSTATE {code})")))
+}
+
+fn without_quotation(message: &str) -> String {
+    match (message.find('"'), message.rfind('"')) {
+        (Some(first), Some(last)) => format!("{}\"...{}", &message[..first], &message[last..]),
+        _ => message.to_owned(),
+    }
 }
 
 /// Without the server's DETAIL, which repeats the row.

@@ -120,6 +120,8 @@ async fn bad_events_are_rejected_and_a_bad_table_or_login_is_a_failure() {
         let outcome = deliver(&*sink, 1, &[good[0].clone(), bad]).await;
         assert!(matches!(outcome, Err(SinkError::Rejected(_))), "{outcome:?}");
     }
+    let quoting = deliver(&*sink, 1, &[event("b", 2, Some("{\"total\": \"private\"}"))]).await;
+    assert!(matches!(&quoting, Err(SinkError::Rejected(message)) if !message.contains("private")), "{quoting:?}");
     assert_eq!(sql.count("t").await, 0);
     deliver(&*sink, 1, &good).await.unwrap();
 
