@@ -57,7 +57,7 @@ async fn require_feature(call: &AdminCall, deadline: Deadline) -> Result<(), Adm
 fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError> {
     let sinks = &call.context.config.sinks;
     if let Some(sink) = sinks.get(name) {
-        return Ok(sink.kind());
+        return Ok(sink.target.kind());
     }
     let names: Vec<&str> = sinks.keys().map(String::as_str).collect();
     let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };

@@ -41,10 +41,18 @@ pub async fn next_batch(call: &AdminCall, request: &proto::FetchBatchRequest) ->
     let _pass = admit(call, &consumer, Intent::Data(need_to_read(&consumer)))?;
     let fetched = tokio::select! {
         biased;
-        fetched = Box::pin(consumers.fetch(consumer.row.id, options)) => fetched?,
+        fetched = Box::pin(consumers.fetch(consumer.row.id, options)) => fetched,
         () = frontend.wait_for_drain() => return Err(Refused::Draining.into()),
     };
-    let Some(batch) = fetched else { return Ok(None) };
+    let batch = match fetched {
+        Ok(Some(batch)) => batch,
+        Ok(None) => return Ok(None),
+        // It was dropped during the wait, and that error has only its id.
+        Err(ConsumerError::NotFound { .. }) => {
+            return Err(ConsumerError::NotFound { name: request.name.clone() }.into());
+        }
+        Err(error) => return Err(error.into()),
+    };
     let verdict = call.caller.authorizer().and_then(|authorizer| authorizer.require(need_to_read(&consumer)));
     if let Err(denial) = verdict {
         // If this fails, the other workers wait until the lease ends.
