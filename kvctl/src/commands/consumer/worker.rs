@@ -161,12 +161,12 @@ impl Worker {
 
 /// The next batch; `None` if the cluster had none for all of `idle`.
 async fn fetch(consumer: &Consumer, idle: Option<Duration>) -> Result<Option<Batch>, ClientError> {
-    let mut pauses = backoff::Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
         match consumer.fetch(idle.unwrap_or(Duration::MAX)).await {
             Err(error) if is_transient(&error) => {
                 print_stderr(&format!("warning: cannot fetch, still trying: {error}"));
-                sleep(pauses.next_delay()).await;
+                // It stays short, because the other shards may have events while one is down.
+                sleep(PAUSE_MIN).await;
             }
             fetched => return fetched,
         }
