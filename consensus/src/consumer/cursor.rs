@@ -25,8 +25,8 @@ pub(super) struct Cursor {
     acknowledged_lease: Option<u64>,
     /// Whether an event with the consumer's prefix is known to come first after the position.
     pub(super) is_at_event: bool,
-    /// Whether a task is about to log the position.
-    pub(super) is_logging: bool,
+    /// When a task was started that has yet to log the position.
+    pub(super) logging_since: Option<Instant>,
     /// Changes when a lease ends early or gets another end.
     lease_changes: watch::Sender<()>,
 }
@@ -40,7 +40,7 @@ impl Cursor {
             lease: None,
             acknowledged_lease: None,
             is_at_event: false,
-            is_logging: false,
+            logging_since: None,
             lease_changes: watch::Sender::new(()),
         }
     }

@@ -10,10 +10,11 @@ use super::{
 use crate::{
     context::NodeContext,
     cp::Group,
+    feed::check_majority,
     metadata::{ClusterMap, ConsumerRow, MetadataService},
     replicas::{
         CpReplica, ReplicaRegistry, RequiredRole,
-        hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
+        hibernate::policy::{Waker, wakes_for_expiry},
     },
     replicator::RequestContext,
 };
@@ -101,14 +102,11 @@ impl Leader {
         };
         // An applied row is committed, so any replica can tell.
         let is_open = replica.shard().consumers().get(&id.0).is_some_and(|row| row.run >= consumer.run);
-        if !is_open && replica.shard().sealed().is_none() {
+        if !is_open && children_of(&map, replica).is_none() {
             log(replica, open_command(&map, consumer), deadline).await?;
         }
-        match replica.shard().sealed() {
-            Some(sealed) => {
-                let [low, high] = sealed.children();
-                Err(ShardError::Split(low, high))
-            }
+        match children_of(&map, replica) {
+            Some([low, high]) => Err(ShardError::Split(low, high)),
             None => Ok(()),
         }
     }
@@ -126,7 +124,7 @@ impl Leader {
                 let now = Instant::now();
                 let leased = |cursor: &mut Cursor| cursor.leased_until(now).map(|end| (end, cursor.watch_lease()));
                 lease = self.with_cursor(replica, id, consumer.run, leased).flatten();
-                if lease.is_none() && self.has_work(replica, consumer) {
+                if lease.is_none() && self.has_work(replica, &map, consumer) {
                     return Ok(true);
                 }
             }
@@ -149,7 +147,7 @@ impl Leader {
         }
     }
 
-    fn has_work(&self, replica: &CpReplica, consumer: &ConsumerRow) -> bool {
+    fn has_work(&self, replica: &CpReplica, map: &ClusterMap, consumer: &ConsumerRow) -> bool {
         if replica.is_hibernated() && !replica.is_hibernated_and_current() {
             return true;
         }
@@ -159,7 +157,7 @@ impl Leader {
                 row.lost.is_some()
                     || !is_waiting(row) && replica.shard().has_backlog(&self.position(replica, consumer.id, row))
             }
-            Some(_) | None => replica.shard().sealed().is_none(),
+            Some(_) | None => children_of(map, replica).is_none(),
         }
     }
 
@@ -326,10 +324,17 @@ impl Leader {
 
     /// Logs the cursor's position after [`ACK_DELAY`], if the row is behind it and no task is about to.
     pub(super) fn log_position_soon(self: &Arc<Self>, replica: &Arc<CpReplica>, id: ConsumerId, run: u64) {
-        let Some(row) = row_of(replica, id, run).filter(|row| row.lost.is_none()) else { return };
+        let Some(mut row) = row_of(replica, id, run).filter(|row| row.lost.is_none()) else { return };
+        // The children continue the scan, so a sealed shard logs only the seq.
+        if replica.shard().sealed().is_some() {
+            row.position.scan = None;
+        }
         let is_due = self.with_cursor(replica, id, run, |cursor| {
-            let is_due = !cursor.is_logging && cursor.is_ahead_of(&row.position);
-            cursor.is_logging |= is_due;
+            let is_logging = cursor.logging_since.is_some_and(|since| since.elapsed() < ACK_TIMEOUT);
+            let is_due = !is_logging && cursor.is_ahead_of(&row.position);
+            if is_due {
+                cursor.logging_since = Some(Instant::now());
+            }
             is_due
         });
         if is_due != Some(true) {
@@ -354,7 +359,7 @@ impl Leader {
         // First the wake: it may start a new term, in which the cursor's position must not be logged.
         let active = replica.acquire_group(RequiredRole::Leader, ACK_TIMEOUT).await;
         let position = self.with_cursor(replica, id, run, |cursor| {
-            cursor.is_logging = false;
+            cursor.logging_since = None;
             cursor.position().clone()
         });
         let active = active.map_err(|error| replica.write_error(error, ACK_TIMEOUT))?;
@@ -374,6 +379,14 @@ pub(super) fn delivering(map: &ClusterMap, id: ConsumerId) -> Option<&ConsumerRo
 /// The shard's row of this run.
 pub(super) fn row_of(replica: &CpReplica, id: ConsumerId, run: u64) -> Option<ShardRow> {
     replica.shard().consumers().get(&id.0).filter(|row| row.run == run).cloned()
+}
+
+/// The shard's children, if it has split. After an unsafe recovery the map may know them before the shard is sealed.
+pub(super) fn children_of(map: &ClusterMap, replica: &CpReplica) -> Option<[ShardId; 2]> {
+    match replica.shard().sealed() {
+        Some(sealed) => Some(sealed.children()),
+        None => map.splits.get(&replica.shard_id()).map(|split| split.children),
+    }
 }
 
 fn is_waiting(row: &ShardRow) -> bool {
@@ -398,23 +411,17 @@ pub(super) fn is_in_charge(replica: &CpReplica) -> bool {
     }
 }
 
-/// Fails unless the replica leads, or would on a wake. It confirms nothing.
+/// Fails unless the replica leads, or would on a wake, and its node reaches a majority. It confirms nothing.
 pub(super) fn check_serves(replica: &CpReplica) -> Result<(), ShardError> {
     if let Some(why) = replica.stop_reason() {
         return Err(ShardError::Unavailable(why));
     }
+    check_majority(&replica.context, &replica.assignment().config)?;
     match replica.group() {
         Some(group) if group.core.is_leading() => Ok(()),
         Some(group) => Err(ShardError::NotLeader(group.core.known_leader().1.and_then(|it| replica.node_of(it)))),
         None => match replica.waker() {
-            // As for other requests: the last leader may be redirecting here.
-            Waker::Elsewhere(node) if !replica.record_redirect_and_check_overdue() => {
-                Err(ShardError::NotLeader(Some(node)))
-            }
-            Waker::Elsewhere(_) => {
-                replica.spawn_wake(WakeMode::Campaign);
-                Err(ShardError::NotLeader(None))
-            }
+            Waker::Elsewhere(node) => Err(ShardError::NotLeader(Some(node))),
             Waker::Here(_) => Ok(()),
         },
     }

@@ -34,7 +34,7 @@ use kvorum_api::{
     consumer::{Batch, BatchToken, ConsumerError, ConsumerId, FetchOptions, ShardStatus},
 };
 use kvorum_storage::StorageError;
-use leader::{Leader, delivering, is_in_charge, row_of};
+use leader::{Leader, children_of, delivering, is_in_charge, row_of};
 use parking_lot::Mutex;
 use polls::{POLL_WAIT, Polls};
 use router::Router;
@@ -312,7 +312,7 @@ impl Consumers {
         for replica in self.router.leader.replicas.all() {
             for consumer in consumers.iter().filter(|it| it.keyspace == replica.shard().spec().keyspace) {
                 let has_row = row_of(&replica, consumer.id, consumer.run).is_some();
-                if (has_row || replica.shard().sealed().is_none()) && is_in_charge(&replica) {
+                if (has_row || children_of(map, &replica).is_none()) && is_in_charge(&replica) {
                     shards.push((consumer.id, replica.shard_id()));
                 }
             }

@@ -72,6 +72,10 @@ impl Polls {
             }
             let call = Call::Wait { wait_ms: POLL_WAIT.as_millis() as u64 };
             let response = caller.call(polls.consumer, shard, call, Instant::now() + POLL_WAIT + POLL_MARGIN).await;
+            // Hibernated replicas may each take another for the leader.
+            if matches!(response, Err(ShardError::NotLeader(_))) {
+                let _ = caller.call(polls.consumer, shard, Call::Wake, Instant::now() + POLL_WAIT).await;
+            }
             let mut state = polls.state.lock();
             if matches!(response, Ok(Answer::Flag(true)) | Err(ShardError::Lost)) {
                 state.ready.push_back(shard);

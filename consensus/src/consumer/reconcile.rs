@@ -4,7 +4,7 @@
 //! they are lost. It releases them only after its last acknowledgement is logged.
 
 use super::{
-    leader::{Leader, delivering, is_in_charge, log, open_command},
+    leader::{Leader, children_of, delivering, is_in_charge, log, open_command},
     router::Router,
     wire::{Call, ShardError},
 };
@@ -40,7 +40,17 @@ pub(super) async fn run_round(router: &Router) -> StepResult {
     let mut running = FuturesUnordered::new();
     let mut failures = Vec::new();
     for replica in leader.replicas.all() {
-        if map.consumers.is_empty() && !replica.shard().has_consumers() || !is_in_charge(&replica) {
+        if map.consumers.is_empty() && !replica.shard().has_consumers() {
+            continue;
+        }
+        if has_sink_backlog(&map, &replica) {
+            replica.hibernation.touch();
+            // After a restart, no replica may regard itself as the one to wake the group.
+            if replica.is_hibernated() && !replica.is_hibernated_and_current() {
+                replica.wake_group();
+            }
+        }
+        if !is_in_charge(&replica) {
             continue;
         }
         let steps = plan(leader, &map, &replica);
@@ -60,14 +70,24 @@ pub(super) async fn run_round(router: &Router) -> StepResult {
     join_failures(failures)
 }
 
-/// What a shard has to do. Also keeps it awake for its sinks, and repeats acknowledgements that were not logged.
+/// Whether the shard has events that a sink can deliver now.
+fn has_sink_backlog(map: &ClusterMap, replica: &CpReplica) -> bool {
+    let shard = replica.shard();
+    shard.consumers().iter().any(|(id, row)| {
+        let has_sink = delivering(map, ConsumerId(*id)).is_some_and(|consumer| consumer.sink.is_some());
+        has_sink && row.lost.is_none() && shard.has_backlog(&row.position)
+    })
+}
+
+/// What a shard has to do. Also repeats acknowledgements that were not logged.
 fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec<Step> {
     let shard = replica.shard();
     let is_sealed = shard.sealed().is_some();
+    let has_split = children_of(map, replica).is_some();
     let table = shard.consumers();
     let mut steps: Vec<Step> = shard.consumers_to_lose().into_iter().map(Step::Log).collect();
     for consumer in map.consumers_of(shard.spec().keyspace) {
-        if !is_sealed && table.get(&consumer.id.0).is_none_or(|row| row.run < consumer.run) {
+        if !has_split && table.get(&consumer.id.0).is_none_or(|row| row.run < consumer.run) {
             steps.push(Step::Log(open_command(map, consumer)));
         }
     }
@@ -76,7 +96,7 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
         let command = |action| ConsumerCommand { id: id.0, run: row.run, action };
         if map.has_ended_run(id, row.run) {
             // Otherwise the new run replaces the row.
-            if is_sealed || !map.consumers.contains_key(&id) {
+            if has_split || !map.consumers.contains_key(&id) {
                 steps.push(Step::Log(command(ConsumerAction::Close)));
             }
         } else if row.lost.is_some() {
@@ -84,13 +104,13 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
                 steps.push(Step::HandOver(command(ConsumerAction::MarkLost(LossCause::ParentLost))));
             }
         } else if shard.is_drained(row) {
-            steps.push(Step::HandOver(command(ConsumerAction::Release)));
+            // Rows of the scan may still be with a worker.
+            let lease = leader.with_cursor(replica, id, row.run, |cursor| cursor.leased_until(Instant::now()));
+            if lease.flatten().is_none() {
+                steps.push(Step::HandOver(command(ConsumerAction::Release)));
+            }
         } else if !row.waits_for_parent {
             leader.log_position_soon(replica, id, row.run);
-            let has_sink = delivering(map, id).is_some_and(|consumer| consumer.sink.is_some());
-            if has_sink && shard.has_backlog(&row.position) {
-                replica.hibernation.touch();
-            }
             if may_skip(leader, map, replica, id, row) {
                 steps.push(Step::Skip(id));
             }

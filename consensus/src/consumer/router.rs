@@ -1,7 +1,7 @@
 //! Delivers a consumer's call to the leader of a shard, on this node or over the peer connections.
 
 use super::{
-    leader::{Leader, check_serves, confirm_leadership, log},
+    leader::{Leader, check_serves, children_of, confirm_leadership, log},
     status::{SinkReports, shard_status},
     wire::{self, Answer, Call, Request, Response, ShardError},
 };
@@ -160,6 +160,7 @@ impl Router {
                 let hold = Duration::from_millis(hold_ms.min(CONSUMER_LEASE_MS_MAX));
                 leader.settle(&replica, id, lease, Some(hold)).map(Answer::Flag)
             }
+            Call::Wake => confirm_leadership(&replica, deadline).await.map(|_| Answer::Flag(true)),
             Call::Status => self.status(&replica, id, deadline).await,
             Call::Log { run, action } => {
                 log(&replica, ConsumerCommand { id: id.0, run, action }, deadline).await?;
@@ -180,7 +181,7 @@ impl Router {
             Some(consumer) => shard_status(&self.leader, &self.sinks, replica, consumer).await,
             None => return Err(ShardError::Unavailable("the consumer was dropped".to_owned())),
         };
-        let children = replica.shard().sealed().map(|sealed| sealed.children().to_vec());
+        let children = children_of(&map, replica).map(Vec::from);
         Ok(Answer::Status(status, children.unwrap_or_default()))
     }
 

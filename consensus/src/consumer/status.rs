@@ -1,6 +1,6 @@
 //! A consumer's state and lag in one shard, with what its sink's worker has reported.
 
-use super::leader::{Key, Leader, is_in_charge, row_of};
+use super::leader::{Key, Leader, children_of, is_in_charge, row_of};
 use crate::{metadata::ConsumerRow, replicas::CpReplica};
 use kvorum_api::{
     ShardId,
@@ -72,7 +72,7 @@ pub(super) async fn shard_status(
     let shard = replica.shard().clone();
     let Some(row) = row_of(replica, consumer.id, consumer.run) else {
         let why = "the shard has not started the consumer's run yet".to_owned();
-        return shard.sealed().is_none().then(|| unavailable(replica.shard_id(), why));
+        return children_of(&leader.metadata.map(), replica).is_none().then(|| unavailable(replica.shard_id(), why));
     };
     let position = leader.position(replica, consumer.id, &row);
     let sink = sinks.get((consumer.id, replica.shard_id()), row.run);

@@ -3,7 +3,7 @@
 //! ```text
 //!   request  │ 1 │ shard │ consumer │ map revision │ timeout ms │ call │
 //!   call     1 open   2 wait: ms   3 take: events, lease ms   4 ack: lease   5 hold: lease, ms   6 status
-//!            7 log: run, action
+//!            7 log: run, action   8 wake
 //!   answer   │ 1 │ 0 │ 1 flag   2 batch?   3 status?, children │            │ 1 │ 1 │ error │
 //! ```
 
@@ -65,6 +65,8 @@ pub(super) enum Call {
         run: u64,
         action: ConsumerAction,
     },
+    /// Wakes the group, and answers once it has a leader.
+    Wake,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,6 +137,7 @@ tagged!(Call {
     5 => Hold { lease, hold_ms },
     6 => Status {},
     7 => Log { run, action },
+    8 => Wake {},
 });
 tagged!(Answer {
     1 => Flag { 0: flag },
@@ -217,6 +220,7 @@ mod tests {
             (Call::Ack { lease: 6 }, [vec![4], numbers(&[6])].concat()),
             (Call::Hold { lease: 6, hold_ms: 7 }, [vec![5], numbers(&[6, 7])].concat()),
             (Call::Status, vec![6]),
+            (Call::Wake, vec![8]),
             (Call::Log { run: 6, action: ConsumerAction::Release }, [vec![7], numbers(&[6]), vec![4]].concat()),
         ];
         for (call, tail) in calls {

@@ -3,6 +3,7 @@
 mod ap_membership;
 mod changes;
 mod commands;
+mod consumers;
 mod dropping;
 mod moves;
 mod nodes;

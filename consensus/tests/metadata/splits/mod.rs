@@ -27,7 +27,7 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-const NAME: &str = "orders";
+pub const NAME: &str = "orders";
 
 /// Keys and their values.
 type Rows = BTreeMap<String, String>;
@@ -48,7 +48,7 @@ pub async fn cluster_with_rows(nodes: u64) -> (TestCluster, ShardId) {
 }
 
 /// Creates the keyspace, which may split, and gives each letter the value `old`.
-async fn create_with_rows(cluster: &TestCluster, mut spec: KeyspaceSpec) -> ShardId {
+pub async fn create_with_rows(cluster: &TestCluster, mut spec: KeyspaceSpec) -> ShardId {
     spec.options.layout.split = Some(SplitMode::Manual);
     let command = MetadataCommand::CreateKeyspace { name: NAME.to_owned(), spec };
     let made = run_command(&cluster.nodes[&1], command).await.expect("a new name");
@@ -59,12 +59,12 @@ async fn create_with_rows(cluster: &TestCluster, mut spec: KeyspaceSpec) -> Shar
     shard
 }
 
-fn newest_map(cluster: &TestCluster) -> Arc<ClusterMap> {
+pub fn newest_map(cluster: &TestCluster) -> Arc<ClusterMap> {
     cluster.nodes.values().map(|node| node.map()).max_by_key(|map| map.revision).expect("a node runs")
 }
 
 /// A node that has the newest map.
-fn current_node(cluster: &TestCluster) -> &Arc<Node> {
+pub fn current_node(cluster: &TestCluster) -> &Arc<Node> {
     cluster.nodes.values().max_by_key(|node| node.map().revision).expect("a node runs")
 }
 
@@ -98,7 +98,7 @@ pub async fn split(cluster: &TestCluster, shard: ShardId, key: &str) -> [ShardId
     children
 }
 
-async fn move_replica(cluster: &TestCluster, shard: ShardId, from: u64, to: u64) {
+pub async fn move_replica(cluster: &TestCluster, shard: ShardId, from: u64, to: u64) {
     let spec = OperatorSpec::Move { from: NodeId(from), to: NodeId(to) };
     let command = MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: "a test".to_owned() };
     let planned = run_command(current_node(cluster), command).await.expect("it can move");
