@@ -122,7 +122,8 @@ impl Router {
                     self.metadata.note_sealed(shard, [*low, *high]);
                     true
                 }
-                Ok(_) | Err(ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped) => true,
+                Ok(_) => true,
+                Err(error) => error.is_final(),
             };
             let pause = PAUSE_MAX.min(PAUSE_STEP * tries);
             if is_final || Instant::now() + pause >= deadline {

@@ -101,6 +101,8 @@ pub(super) enum ShardError {
     Dropped,
     /// It was split into these two. The try that got this answer had no effect.
     Split(ShardId, ShardId),
+    /// A consumer refuses writes. Only a cluster at feature version 5 has consumers.
+    BacklogFull,
 }
 
 type Response = Result<Answer, ShardError>;
@@ -129,6 +131,7 @@ tagged!(ShardError {
     5 => RequestIdExpired { 0: why },
     6 => Dropped {},
     7 => Split { 0: low, 1: high },
+    8 => BacklogFull {},
 });
 
 impl From<WriteError> for ShardError {
@@ -137,6 +140,7 @@ impl From<WriteError> for ShardError {
             WriteError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
             WriteError::DiskFull { why } => ShardError::DiskFull(why),
             WriteError::RequestIdExpired { why } => ShardError::RequestIdExpired(why),
+            WriteError::Refused(refused) if refused.is_backlog_full() => ShardError::BacklogFull,
             error if error.effect() == Effect::None => ShardError::Unavailable(error.to_string()),
             error => ShardError::Unknown(error.to_string()),
         }
@@ -147,9 +151,11 @@ impl ShardError {
     /// Whether the shard would give the same answer again.
     pub(super) fn is_final(&self) -> bool {
         match self {
-            ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped | ShardError::Split(..) => {
-                true
-            }
+            ShardError::DiskFull(_)
+            | ShardError::BacklogFull
+            | ShardError::RequestIdExpired(_)
+            | ShardError::Dropped
+            | ShardError::Split(..) => true,
             ShardError::NotLeader(_) | ShardError::Unavailable(_) | ShardError::Unknown(_) => false,
         }
     }
@@ -164,6 +170,7 @@ impl ShardError {
                 return TxnError::Unavailable { why, effect: Effect::None };
             }
             ShardError::DiskFull(why) => return WriteError::DiskFull { why }.into(),
+            ShardError::BacklogFull => return Refused::backlog_full(shard).into(),
             ShardError::RequestIdExpired(why) => return WriteError::RequestIdExpired { why }.into(),
             ShardError::Dropped => {
                 let problem = format!("the keyspace of shard {shard} was dropped during the transaction");
@@ -224,5 +231,8 @@ mod tests {
         assert_eq!(decode_answer(encode_answer(error.clone())).unwrap(), error);
         let split = Err(ShardError::Split(ShardId(4), ShardId(5)));
         assert_eq!(encode_answer(split), [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5][..]);
+        let full = ShardError::from(WriteError::from(Refused::backlog_full(ShardId(4))));
+        assert!(full.is_final());
+        assert_eq!(encode_answer(Err(full)), [1, 1, 8][..]);
     }
 }
