@@ -83,8 +83,6 @@ pub enum LossCause {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerRow {
     pub run: u64,
-    /// The revision of the map that the run was opened from. An older map says nothing about this row.
-    pub map_revision: u64,
     pub when_full: FullPolicy,
     /// What is acknowledged. The scan of a sealed shard stays where it was at the seal: its children continue it.
     pub position: ConsumerPosition,
@@ -108,7 +106,7 @@ pub struct ConsumerCommand {
 pub enum ConsumerAction {
     /// Creates the row, or replaces that of a lower run. The outcome is `KeepsOnlyKeys` if the shard's changes have no
     /// values. A sealed shard only removes the row of a lower run, and answers `OutOfRange`.
-    Open { start: StartAt, when_full: FullPolicy, map_revision: u64 },
+    Open { start: StartAt, when_full: FullPolicy },
     /// Advances the position. Ignored if the row is lost or waits, or if the shard has not reached the position.
     Ack(ConsumerPosition),
     /// The first cause stays.

@@ -103,7 +103,7 @@ impl Leader {
         // An applied row is committed, so any replica can tell.
         let is_open = replica.shard().consumers().get(&id.0).is_some_and(|row| row.run >= consumer.run);
         if !is_open && children_of(&map, replica).is_none() {
-            log(replica, open_command(&map, consumer), deadline).await?;
+            log(replica, open_command(consumer), deadline).await?;
         }
         match children_of(&map, replica) {
             Some([low, high]) => Err(ShardError::Split(low, high)),
@@ -441,14 +441,14 @@ pub(super) async fn confirm_leadership(replica: &CpReplica, deadline: Instant) -
 }
 
 /// The command that opens the consumer's run in a shard.
-pub(super) fn open_command(map: &ClusterMap, consumer: &ConsumerRow) -> ConsumerCommand {
+pub(super) fn open_command(consumer: &ConsumerRow) -> ConsumerCommand {
     let start = match consumer.start {
         Start::Begin => StartAt::Begin,
         Start::Initial => StartAt::Initial,
         _ => StartAt::Now,
     };
     let when_full = if consumer.when_full == BacklogPolicy::Refuse { FullPolicy::Refuse } else { FullPolicy::Lose };
-    let action = ConsumerAction::Open { start, when_full, map_revision: map.revision };
+    let action = ConsumerAction::Open { start, when_full };
     ConsumerCommand { id: consumer.id.0, run: consumer.run, action }
 }
 

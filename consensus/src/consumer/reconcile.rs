@@ -88,7 +88,7 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
     let mut steps: Vec<Step> = shard.consumers_to_lose().into_iter().map(Step::Log).collect();
     for consumer in map.consumers_of(shard.spec().keyspace) {
         if !has_split && table.get(&consumer.id.0).is_none_or(|row| row.run < consumer.run) {
-            steps.push(Step::Log(open_command(map, consumer)));
+            steps.push(Step::Log(open_command(consumer)));
         }
     }
     for (id, row) in table.iter() {

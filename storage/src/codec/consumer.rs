@@ -1,9 +1,9 @@
 //! Binary encoding of the consumer table and its commands.
 //!
 //! ```text
-//!   table      │ 1 │ count │ (id │ run │ map revision │ policy │ position │ waits │ cause?) … │
+//!   table      │ 1 │ count │ (id │ run │ policy │ position │ waits │ cause?) … │
 //!   command    id │ run │ action                       position   next seq │ scan key?
-//!   action     1 open │ start │ policy │ map revision    2 ack │ position    3 mark lost │ cause
+//!   action     1 open │ start │ policy    2 ack │ position    3 mark lost │ cause
 //!              4 release    5 close
 //! ```
 
@@ -20,14 +20,14 @@ use bytes::Bytes;
 const FORMAT: u8 = 1;
 
 record!(ConsumerPosition { next_seq, scan });
-record!(ConsumerRow { run, map_revision, when_full, position, waits_for_parent, lost });
+record!(ConsumerRow { run, when_full, position, waits_for_parent, lost });
 record!(ConsumerCommand { id, run, action });
 
 tagged!(StartAt { 1 => Now {}, 2 => Begin {}, 3 => Initial {} });
 tagged!(FullPolicy { 1 => Lose {}, 2 => Refuse {} });
 tagged!(LossCause { 1 => BacklogFull {}, 2 => ChangesMissing {}, 3 => ParentLost {} });
 tagged!(ConsumerAction {
-    1 => Open { start, when_full, map_revision },
+    1 => Open { start, when_full },
     2 => Ack { 0: position },
     3 => MarkLost { 0: cause },
     4 => Release {},
@@ -58,7 +58,6 @@ mod tests {
     fn table() -> ConsumerTable {
         let row = ConsumerRow {
             run: 2,
-            map_revision: 3,
             when_full: FullPolicy::Refuse,
             position: position(),
             waits_for_parent: true,
@@ -69,18 +68,18 @@ mod tests {
 
     #[test]
     fn table_golden_bytes() {
-        let bytes = golden("1 u32:1  u64:1 u64:2 u64:3 2  u64:4 1 text:k  1  1 3");
+        let bytes = golden("1 u32:1  u64:1 u64:2 2  u64:4 1 text:k  1  1 3");
         assert_eq!(encode_table(&table()), bytes);
         assert_eq!(decode_table(bytes).unwrap(), table());
     }
 
     #[test]
     fn command_golden_bytes() {
-        let open = |start, when_full| ConsumerAction::Open { start, when_full, map_revision: 3 };
+        let open = |start, when_full| ConsumerAction::Open { start, when_full };
         let actions = [
-            (open(StartAt::Now, FullPolicy::Lose), "1 1 1 u64:3"),
-            (open(StartAt::Begin, FullPolicy::Refuse), "1 2 2 u64:3"),
-            (open(StartAt::Initial, FullPolicy::Lose), "1 3 1 u64:3"),
+            (open(StartAt::Now, FullPolicy::Lose), "1 1 1"),
+            (open(StartAt::Begin, FullPolicy::Refuse), "1 2 2"),
+            (open(StartAt::Initial, FullPolicy::Lose), "1 3 1"),
             (ConsumerAction::Ack(position()), "2 u64:4 1 text:k"),
             (ConsumerAction::MarkLost(LossCause::BacklogFull), "3 1"),
             (ConsumerAction::MarkLost(LossCause::ChangesMissing), "3 2"),

@@ -44,7 +44,7 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
     let run = command.run;
     let is_newer = slot.as_ref().is_none_or(|row| row.run < run);
     match (&command.action, slot.as_mut().filter(|row| row.run == run)) {
-        (ConsumerAction::Open { start, when_full, map_revision }, _) if is_newer => {
+        (ConsumerAction::Open { start, when_full }, _) if is_newer => {
             if let Some(sealed) = &state.sealed {
                 *slot = None;
                 return Outcome::OutOfRange { epoch: sealed.epoch() };
@@ -54,7 +54,6 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
             }
             *slot = Some(ConsumerRow {
                 run,
-                map_revision: *map_revision,
                 when_full: *when_full,
                 position: first_position(*start, state),
                 waits_for_parent: false,

@@ -41,7 +41,7 @@ pub(crate) fn command(id: u64, run: u64, action: ConsumerAction) -> Command {
 }
 
 pub(crate) fn open(start: StartAt, when_full: FullPolicy) -> ConsumerAction {
-    ConsumerAction::Open { start, when_full, map_revision: 9 }
+    ConsumerAction::Open { start, when_full }
 }
 
 /// A read of all keys.
