@@ -63,6 +63,10 @@ async fn full_backlogs_are_reported(cluster: &Cluster, curl: &Curl) {
     })
     .await;
     assert_eq!(refused.fails(429, "BACKLOG_FULL")["retry"], "later");
+    let put = |keyspace: &str| json!({ "op": "put", "keyspace": keyspace, "key": "both", "value": "v" });
+    let transaction = json!({ "operations": [put("default"), put("strict")] });
+    curl.json("POST", "/v1/transactions", transaction).fails(429, "BACKLOG_FULL");
+    curl.get(&format!("{KEYS}/both")).is(404);
     let lost = call(curl, "mailer/fetch", json!({})).fails(410, "CONSUMER_LOST");
     assert!(lost["detail"].as_str().unwrap().contains("kvctl consumer reset mailer"), "{lost}");
 
