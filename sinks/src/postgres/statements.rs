@@ -77,7 +77,8 @@ impl Statements {
                  SELECT FROM {runs} WHERE table_name = $1 AND keyspace = $2 AND consumer = $3 AND run = $4 FOR SHARE
              ), written AS (
                  INSERT INTO {table} AS stored (key, value, kv_run, kv_version, kv_deleted)
-                 SELECT {key}, {value}, $4, version, value IS NULL FROM unnest($5, $6, $7) AS given (key, value, version)
+                 SELECT {key}, {value}, $4, version, value IS NULL
+                 FROM unnest($5, $6, $7) AS given (key, value, version)
                  WHERE EXISTS (SELECT FROM current_run)
                  ON CONFLICT (key) DO UPDATE SET value = excluded.value, kv_run = excluded.kv_run,
                      kv_version = excluded.kv_version, kv_deleted = excluded.kv_deleted

@@ -48,18 +48,34 @@ impl Database {
 
     /// `None` = there is no row, or its value is NULL.
     pub(super) async fn read(&self, key: &[u8]) -> Result<Option<Bytes>, BackendError> {
-        let parameters: [Parameter<'_>; 1] = [(&key, Type::BYTEA)];
-        value_of(&self.pool.query(&self.statements.select, &parameters, PostgresError::without_effect).await?)
+        self.query_row(&self.statements.select, key, None, PostgresError::without_effect).await
     }
 
     /// Stores a value, or without one deletes the row. Returns what a read of that write gives.
     pub(super) async fn write(&self, key: &[u8], value: Option<&[u8]>) -> Result<Option<Bytes>, BackendError> {
-        let parameters: [Parameter<'_>; 2] = [(&key, Type::BYTEA), (&value, Type::BYTEA)];
-        let rows = match value {
-            Some(_) => self.pool.query(&self.statements.upsert, &parameters, PostgresError::of_write).await?,
-            None => self.pool.query(&self.statements.delete, &parameters[..1], PostgresError::of_write).await?,
-        };
-        value_of(&rows)
+        let statement = if value.is_some() { &self.statements.upsert } else { &self.statements.delete };
+        self.query_row(statement, key, value, PostgresError::of_write).await
+    }
+
+    /// The key has passed [`Statements::check`].
+    async fn query_row(
+        &self,
+        statement: &str,
+        key: &[u8],
+        value: Option<&[u8]>,
+        classify: fn(PostgresError) -> BackendError,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let text = String::from_utf8_lossy(key);
+        let mut parameters: Vec<Parameter<'_>> = Vec::new();
+        if self.statements.has_binary_key() {
+            parameters.push((&key, Type::BYTEA));
+        } else {
+            parameters.push((&text, Type::TEXT));
+        }
+        if let Some(value) = &value {
+            parameters.push((value, Type::BYTEA));
+        }
+        value_of(&self.pool.query(statement, &parameters, classify).await?)
     }
 }
 

@@ -55,7 +55,7 @@ impl PostgresOptions {
         PostgresOptions { ca: Some(pem.into()), ..self }
     }
 
-    /// Sets how long the shared tier keeps a value, and so how long it can miss a write that bypassed it. Default 5 min.
+    /// Sets how long the shared tier keeps a value, and so can miss a write that bypassed it. Default 5 min.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         PostgresOptions { ttl, ..self }

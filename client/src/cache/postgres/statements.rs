@@ -23,7 +23,8 @@ pub(super) struct Column {
     pub(super) is_unique: bool,
 }
 
-/// Each takes the key as `$1` and the value as `$2`, and returns the value, all as `bytea`.
+/// Each takes the key as `$1` and the value as `$2`, and returns the value. All are `bytea`, except a key whose column
+/// is not: that is `text`, because the result of `convert_from` has a collation that rules out the column's index.
 pub(super) struct Statements {
     pub(super) select: String,
     pub(super) upsert: String,
@@ -48,8 +49,11 @@ impl Statements {
         if !key_column.is_unique {
             return Err(PostgresError::NotUnique(key));
         }
-        let given_key = from_bytes("$1", &key_column.sql_type);
-        let given_value = from_bytes("$2", &value_column.sql_type);
+        let given_key = format!("$1::{}", key_column.sql_type);
+        let given_value = match value_column.sql_type.as_str() {
+            "bytea" => "$2".to_owned(),
+            sql_type => format!("convert_from($2, 'UTF8')::{sql_type}"),
+        };
         let bytes = match value_column.sql_type.as_str() {
             "bytea" => value.clone(),
             _ => format!("convert_to({value}::text, 'UTF8')"),
@@ -71,6 +75,10 @@ impl Statements {
             key_type: key_column.sql_type.clone(),
             value_type: value_column.sql_type.clone(),
         })
+    }
+
+    pub(super) fn has_binary_key(&self) -> bool {
+        self.key_type == "bytea"
     }
 
     pub(super) fn check(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), PostgresError> {
@@ -108,10 +116,6 @@ fn find<'a>(
         return Err(PostgresError::ColumnType { column: quote(name), found: column.sql_type.clone(), allowed });
     }
     Ok(column)
-}
-
-fn from_bytes(parameter: &str, sql_type: &str) -> String {
-    if sql_type == "bytea" { parameter.to_owned() } else { format!("convert_from({parameter}, 'UTF8')::{sql_type}") }
 }
 
 fn quote(name: &str) -> String {
@@ -152,7 +156,7 @@ mod tests {
     #[test]
     fn names_are_quoted() {
         let select = statements("shop.a\"; DROP TABLE b", "bytea").unwrap().select;
-        assert_eq!(select, r#"SELECT "value" FROM "shop"."a""; DROP TABLE b" WHERE "key" = $1"#);
+        assert_eq!(select, r#"SELECT "value" FROM "shop"."a""; DROP TABLE b" WHERE "key" = $1::bytea"#);
     }
 
     #[test]

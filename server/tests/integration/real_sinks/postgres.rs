@@ -25,7 +25,7 @@ pub const PASSWORD: &str = "password-of-this-test";
 pub const SINK_COLUMNS: &str = "kv_run bigint, kv_version bytea, kv_deleted boolean";
 
 /// PostgreSQL does not run as root, so root starts it as this user.
-const NOBODY: u32 = 65_534;
+const UNPRIVILEGED_ID: u32 = 65_534;
 
 pub struct Postgres {
     process: Option<Process>,
@@ -58,8 +58,8 @@ impl Postgres {
             // The other user may not be able to read the target directory.
             output_of(Command::new("cp").arg("-a").arg(&root).arg(home.join("programs")));
             root = home.join("programs");
-            chown(&home, Some(NOBODY), Some(NOBODY)).unwrap();
-            chown(home.join("key.pem"), Some(NOBODY), Some(NOBODY)).unwrap();
+            chown(&home, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID)).unwrap();
+            chown(home.join("key.pem"), Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID)).unwrap();
         }
         let mut server = Postgres { process: None, port: Ports::free().client, root, directory };
         let options = "-D data -U postgres -E UTF8 --no-locale --no-sync -A scram-sha-256 --pwfile password";
@@ -74,7 +74,7 @@ impl Postgres {
         let mut command = unpacked(&self.root, &versions.join(version).join("bin").join(name));
         command.current_dir(self.directory.path());
         if geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         }
         command
     }

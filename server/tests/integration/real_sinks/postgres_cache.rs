@@ -210,7 +210,7 @@ async fn columns_keep_their_types_and_bad_input_is_refused() {
         (fixture.options("users").columns("name", "profile"), "cannot be the key"),
         (fixture.options("copy"), "is written by a sink"),
         (fixture.options("products").ttl(Duration::ZERO), "option ttl"),
-        (PostgresOptions::new(fixture.postgres.url_of("nobody", "disable"), "products"), "password authentication"),
+        (PostgresOptions::new(fixture.postgres.url_of("stranger", "disable"), "products"), "password authentication"),
         (PostgresOptions::new(fixture.postgres.url_of("postgres", "require"), "products"), "give the server's CA"),
         (PostgresOptions::new(fixture.postgres.url_of("postgres", "verify-full"), "products"), "URL"),
     ] {
@@ -232,6 +232,22 @@ async fn columns_keep_their_types_and_bad_input_is_refused() {
         assert!(error.to_string().contains(problem) && error.effect() == Effect::None, "{error}");
     }
     assert_eq!(users.get("7").await.unwrap().value.unwrap(), "{\"a\": 2, \"b\": 1}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn reads_and_writes_use_the_index_of_the_key() {
+    let fixture = Fixture::start().await;
+    fixture.sql.run("INSERT INTO products SELECT n, n FROM generate_series(1, 20000) n; ANALYZE products").await;
+    let backend = fixture.products().await;
+    assert_eq!(load(&backend, "1").await.unwrap(), "1");
+    store(&backend, "2", "two").await;
+    backend.delete(Bytes::from("3")).await.unwrap();
+    // A session reports its statistics when it ends.
+    drop(backend);
+    let reported = "pg_stat_user_tables WHERE n_tup_del = 1";
+    wait_until("the statistics", || async { (fixture.sql.count(reported).await == 1).then_some(()) }).await;
+    assert_eq!(fixture.sql.count("pg_stat_user_tables WHERE seq_tup_read > 0").await, 0);
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ fn open(url: String, table: &str) -> Box<dyn Sink> {
         ca_file: None,
         timeout: Duration::from_secs(30),
         batch_events_max: 1_000,
-        batch_bytes_max: 1 << 20,
+        batch_interval: Duration::ZERO,
         backoff_max: Duration::from_secs(1),
     };
     kvorum_sinks::open(&config).unwrap()
@@ -130,7 +130,7 @@ async fn bad_events_are_rejected_and_a_bad_table_or_login_is_a_failure() {
     assert_eq!(sql.count(r"raw WHERE key = '\xff00' AND value = '\x00'").await, 1);
 
     assert_failed(
-        deliver(&*open(postgres.url_of("nobody", "disable"), "t"), 1, &good).await,
+        deliver(&*open(postgres.url_of("stranger", "disable"), "t"), 1, &good).await,
         "password authentication",
     );
     assert_failed(deliver(&*open(postgres.url_of("postgres", "require"), "t"), 1, &good).await, "set ca_file");
