@@ -136,11 +136,10 @@ impl Sink for KafkaSink {
 }
 
 fn classify(error: Error) -> SinkError {
+    use ProtocolError::{InvalidRecord, MessageTooLarge, RecordListTooLarge};
     match error {
         Error::ServerError {
-            protocol_error:
-                cause @ (ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge | ProtocolError::InvalidRecord),
-            ..
+            protocol_error: cause @ (MessageTooLarge | RecordListTooLarge | InvalidRecord), ..
         } => SinkError::Rejected(format!("Kafka answered {cause}")),
         other => SinkError::caused("Kafka failed", &other),
     }
