@@ -18,7 +18,7 @@ pub struct PlanFlags {
     /// The cluster file, YAML or JSON, in the form that `kvctl dump` writes; - is stdin
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
-    /// Also remove what the file's sections do not list: keyspaces, consumers, roles, grants, users, their roles and quotas
+    /// Also remove what the file's sections omit: keyspaces, consumers, roles, grants, users, their roles and quotas
     #[arg(long)]
     pub prune: bool,
 }

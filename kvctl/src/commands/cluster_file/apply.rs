@@ -77,7 +77,9 @@ impl Progress<'_> {
             };
             let text = change.text();
             let code = exit::code_of_client(&error);
-            if retries == 0 || code == exit::UNAVAILABLE {
+            // Such a consumer exists, so a new plan would hide that it may still miss writes.
+            let is_unstarted = error.failure().is_some_and(|failure| failure.reason == "CONSUMER_NOT_STARTED");
+            if retries == 0 || code == exit::UNAVAILABLE || is_unstarted {
                 return Err(stopped(error, &text));
             }
             retries -= 1;
