@@ -120,10 +120,11 @@ pub fn check_load(shards: &Result<Vec<HotShard>, String>) -> Vec<Finding> {
 
 /// The findings about consumers. They name no prefix, which is part of a key.
 #[must_use]
-pub fn check_consumers(consumers: &Result<Vec<ConsumerStatus>, String>) -> Vec<Finding> {
+pub fn check_consumers(consumers: &Result<Vec<ConsumerStatus>, String>, sample: &ClusterSample) -> Vec<Finding> {
     let mut found = Findings::default();
     for consumer in found.known("consumer", consumers).into_iter().flatten() {
         found.consumer(consumer);
+        found.missing_sink(consumer, sample);
     }
     found.0
 }
@@ -321,6 +322,23 @@ impl Findings {
             let changes = plural(consumer.lag_changes() as usize, "change");
             let message = format!("{subject} is {changes} and {} behind", text::duration(consumer.lag_ms()));
             self.warn("consumer_lag", message, catch_up);
+        }
+    }
+
+    /// A node that leads none of the consumer's shards shows no problem until it does.
+    fn missing_sink(&mut self, consumer: &ConsumerStatus, sample: &ClusterSample) {
+        let Some(sink) = &consumer.spec.sink else { return };
+        let key = format!("sinks.{sink}");
+        let lacking = sample.nodes.iter().filter(|node| !node.settings.is_empty() && !node.settings.contains_key(&key));
+        let nodes: Vec<u64> = lacking.map(node_id).collect();
+        if !nodes.is_empty() {
+            let name = &consumer.spec.name;
+            let message = format!("the sink of consumer {name} is not configured on {}", named("node", &nodes));
+            self.warn(
+                "consumer",
+                message,
+                format!("add [{key}] there, and restart: a leader without it delivers nothing"),
+            );
         }
     }
 
@@ -613,6 +631,23 @@ mod tests {
 
     fn set_metric(facts: &mut Facts, line: &str) {
         facts.sample.nodes[0].metrics = format!("# TYPE other gauge\nother 1\n{line}\n");
+    }
+
+    #[test]
+    fn consumer_is_reported_for_its_lag_and_for_a_node_without_its_sink() {
+        use kvorum_api::consumer::ShardStatus;
+        let mut facts = healthy();
+        let mut consumer = ConsumerStatus::default();
+        consumer.shards.push(ShardStatus::default());
+        assert_eq!(check_consumers(&Ok(vec![consumer.clone()]), &facts.sample), []);
+
+        consumer.spec.sink = Some("hook".to_owned());
+        consumer.shards[0].lag_ms = CONSUMER_LAG_MS_MAX + 1;
+        set(&mut facts, "sinks.hook", "(set)");
+        let findings = check_consumers(&Ok(vec![consumer]), &facts.sample);
+        let [lag, sink] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(lag.check, "consumer_lag");
+        assert!(sink.message.ends_with(&named("node", &[2, 3])), "{sink:?}");
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     if let Some(shards) = &hot_shards {
         findings.extend(checks::check_load(shards));
     }
-    findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string())));
+    findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string()), &facts.sample));
     for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });

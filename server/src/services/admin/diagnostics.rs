@@ -35,7 +35,7 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     };
     let mut findings = doctor::check(&input, Thresholds::DEFAULT);
     findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));
-    findings.extend(doctor::check_consumers(&consumers.map_err(|error| error.to_string())));
+    findings.extend(doctor::check_consumers(&consumers.map_err(|error| error.to_string()), &input.sample));
     findings.sort_by_key(|finding| finding.severity != doctor::ERROR);
     Ok(proto::CheckReply { findings })
 }
