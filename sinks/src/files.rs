@@ -14,17 +14,24 @@ use object_store::{
     prefix::PrefixStore,
 };
 use sha2::{Digest as _, Sha256};
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
+use tokio::{runtime::Handle, sync::Semaphore, task::spawn_blocking};
+
+/// A write to a file system that hangs keeps its threads after the caller has given up.
+const DIRECTORY_WRITES_MAX: usize = 16;
 
 pub enum FileSink {
     /// Opened for each batch, so that a volume may be mounted after the node has started.
-    Directory(PathBuf),
+    Directory {
+        path: PathBuf,
+        writes: Arc<Semaphore>,
+    },
     Bucket(Box<dyn ObjectStore>),
 }
 
 impl FileSink {
     pub fn in_directory(path: &std::path::Path) -> Self {
-        FileSink::Directory(path.to_owned())
+        FileSink::Directory { path: path.to_owned(), writes: Arc::new(Semaphore::new(DIRECTORY_WRITES_MAX)) }
     }
 
     pub fn in_bucket(config: &SinkConfig, target: &S3Target) -> Result<Self, SinkError> {
@@ -64,11 +71,18 @@ impl FileSink {
             lines.push(b'\n');
         }
         let name = Path::from(file_name(delivery, &lines));
-        let written = match self {
-            FileSink::Bucket(store) => store.put(&name, lines.into()).await,
-            FileSink::Directory(path) => open_directory(path.clone()).await?.put(&name, lines.into()).await,
+        let (path, writes) = match self {
+            FileSink::Bucket(store) => return put(store.as_ref(), &name, lines).await,
+            FileSink::Directory { path, writes } => (path.clone(), writes.clone()),
         };
-        written.map(drop).map_err(|error| SinkError::caused("the file was not written", &error))
+        let Ok(permit) = writes.try_acquire_owned() else {
+            return Err(SinkError::Failed(format!("earlier writes to {} hang: check its file system", path.display())));
+        };
+        let writing = spawn_blocking(move || {
+            let _permit = permit;
+            Handle::current().block_on(put(&open_directory(&path)?, &name, lines))
+        });
+        writing.await.map_err(|error| SinkError::caused("the file was not written", &error))?
     }
 }
 
@@ -79,12 +93,18 @@ impl Sink for FileSink {
 }
 
 /// The directory is not created: it may be the place of a volume that is not mounted.
-async fn open_directory(path: PathBuf) -> Result<LocalFileSystem, SinkError> {
-    let opening = tokio::task::spawn_blocking(move || match LocalFileSystem::new_with_prefix(&path) {
+fn open_directory(path: &std::path::Path) -> Result<LocalFileSystem, SinkError> {
+    match LocalFileSystem::new_with_prefix(path) {
         Ok(directory) => Ok(directory.with_fsync(true)),
         Err(error) => Err(SinkError::caused(&format!("create the directory {}", path.display()), &error)),
-    });
-    opening.await.map_err(|error| SinkError::caused("the directory was not opened", &error))?
+    }
+}
+
+async fn put(store: &dyn ObjectStore, name: &Path, lines: Vec<u8>) -> Result<(), SinkError> {
+    match store.put(name, lines.into()).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(SinkError::caused("the file was not written", &error)),
+    }
 }
 
 fn is_name_character(character: char) -> bool {

@@ -18,6 +18,9 @@ use tokio::{
 /// The limit of an acknowledgement, and of other calls on the local shard.
 const SHARD_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A fetch confirms the leadership, which is trusted for this long.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_millis(10);
+
 /// The pause after a fetch that failed, as that of a lost consumer does.
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -70,7 +73,7 @@ impl Drop for Assignment {
 /// Delivers until the assignment ends. Without an outlet, it only reports why there is none.
 pub async fn run(mut assignment: Assignment, outlet: Result<Arc<Outlet>, String>) {
     match outlet {
-        Ok(outlet) => Worker { assignment, outlet }.run().await,
+        Ok(outlet) => Worker { assignment, outlet, fetched: Instant::now() }.run().await,
         Err(why) => {
             while assignment.is_current() {
                 assignment.report(true, format!("node {}: {why}", assignment.frontend.id));
@@ -83,6 +86,8 @@ pub async fn run(mut assignment: Assignment, outlet: Result<Arc<Outlet>, String>
 struct Worker {
     assignment: Assignment,
     outlet: Arc<Outlet>,
+    /// When the current batch arrived.
+    fetched: Instant,
 }
 
 /// How the attempts at some events of a batch ended.
@@ -114,7 +119,8 @@ impl Worker {
                     continue;
                 }
             };
-            let next_fetch = Instant::now() + self.interval_after(&batch);
+            self.fetched = Instant::now();
+            let next_fetch = self.fetched + self.interval_after(&batch);
             // A token that is stale by now has no effect, and its events are fetched again.
             if self.deliver(&batch).await {
                 _ = node.consumers().ack(&batch.token, SHARD_CALL_TIMEOUT).await;
@@ -184,8 +190,13 @@ impl Worker {
     async fn attempt(&self, token: &BatchToken, events: &[Event]) -> Option<Result<(), SinkError>> {
         let frontend = &self.assignment.frontend;
         let turn = self.outlet.turn().await;
-        let is_held = frontend.node.consumers().extend(token, self.lease(), SHARD_CALL_TIMEOUT).await;
-        if !matches!(is_held, Ok(true)) || !self.assignment.is_current() {
+        if self.fetched.elapsed() > CONFIRMATION_AGE_MAX {
+            let is_held = frontend.node.consumers().extend(token, self.lease(), SHARD_CALL_TIMEOUT).await;
+            if !matches!(is_held, Ok(true)) {
+                return None;
+            }
+        }
+        if !self.assignment.is_current() {
             return None;
         }
         let delivery = Delivery { source: &self.assignment.source, events, now_ms: frontend.access.now_ms() };
