@@ -207,7 +207,7 @@ impl Leader {
         }
     }
 
-    /// Moves a consumer that nobody fetches from past the changes outside its prefix.
+    /// Moves a consumer past the changes outside its prefix, without a fetch.
     pub(super) async fn skip_unwanted(
         self: &Arc<Self>,
         replica: &Arc<CpReplica>,

@@ -157,6 +157,10 @@ impl Router {
             }
             Call::Ack { lease } => leader.settle(&replica, id, lease, None).map(Answer::Flag),
             Call::Hold { lease, hold_ms } => {
+                // The worker goes on with its batch, so a deposed leader must not answer.
+                if hold_ms > 0 {
+                    confirm_leadership(&replica, deadline).await?;
+                }
                 let hold = Duration::from_millis(hold_ms.min(CONSUMER_LEASE_MS_MAX));
                 leader.settle(&replica, id, lease, Some(hold)).map(Answer::Flag)
             }

@@ -4,18 +4,19 @@ use super::{
     commands::run_command,
     splits::{NAME, create_with_rows, current_node, move_replica, newest_map, split, write},
 };
-use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, wait_until};
+use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, put, wait_until};
 use kvorum_api::{
-    ShardId,
+    ShardId, WriteError,
     consumer::{
-        Batch, ConsumerError, ConsumerId, ConsumerSpec, ConsumerState, Event, FetchOptions, ShardStatus, SinkKind,
-        Start,
+        BacklogPolicy, Batch, ConsumerError, ConsumerId, ConsumerSpec, ConsumerState, Event, FetchOptions, ShardStatus,
+        SinkKind, Start,
     },
 };
 use kvorum_consensus::{
     Node,
     consumer::SinkProblem,
     metadata::{ConsumerChange, ConsumerRequest, KeyspaceSpec, MetadataCommand},
+    txn::{Action, Request, TxnError},
 };
 use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeMap, time::Duration};
@@ -241,6 +242,28 @@ async fn full_backlog_loses_only_the_consumer_that_wants_it() {
     let rows = drain(&cluster, all).await;
     assert_eq!(rows.len(), 26);
     assert!(rows.iter().all(Event::is_initial));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_backlog_refuses_writes_until_it_is_acknowledged() {
+    let (cluster, shard) = start_cluster(|cluster| cluster.limits.change_bytes_max = 16 << 10).await;
+    let id = create(&cluster, "worker", |spec| spec.on_full = Some(BacklogPolicy::Refuse)).await;
+    write(&cluster, "a", &"x".repeat(20_000)).await;
+    sleep(2 * SECOND).await;
+    let leader = cluster.wait_for_leader(shard).await;
+    let is_full = |error: &WriteError| matches!(error, WriteError::Refused(refused) if refused.is_backlog_full());
+    let refused = cluster.put(leader, shard, "b", "1").await.unwrap_err();
+    assert!(is_full(&refused), "{refused}");
+    let keyspace = newest_map(&cluster).shards[&shard].keyspace;
+    let actions = vec![(keyspace, Action::Write(put("b", "2", None).operations.remove(0), None))];
+    let request = Request { actions, ..Request::default() };
+    let refused = follower(&cluster, shard).await.transactions().transact(request, TIMEOUT).await.unwrap_err();
+    assert!(matches!(&refused, TxnError::Write(error) if is_full(error)), "{refused}");
+    assert_eq!(status(&cluster, id).await[0].state, ConsumerState::Full);
+
+    assert_eq!(drain(&cluster, id).await.len(), 1);
+    cluster.put(leader, shard, "b", "3").await.unwrap();
+    assert_eq!(texts(&drain(&cluster, id).await), ["b=3"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! The published consumer table of a CP shard, and what the leader asks of it.
 //!
-//! **Invariant.** The table is published after its batch is written and before the batch's position, so whoever wakes
-//! at a position sees its table.
+//! **Invariant.** The table is published after its batch is written and before the batch's position, so a task that
+//! wakes at a position sees its table.
 
 mod limit;
 #[cfg(test)]
