@@ -6,7 +6,7 @@
 //!   /readyz    200 ready │ 503 with one reason per line; takes `mode=ap` and `replicated=true`
 //! ```
 
-use crate::services::{ServerContext, consumers, scrape};
+use crate::services::{ServerContext, admin::consumers, scrape};
 use axum::{
     Router,
     extract::State,

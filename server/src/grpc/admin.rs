@@ -9,10 +9,10 @@ use crate::{
     services::{
         ServerContext,
         admin::{
-            AdminCall, bounds, cluster, diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor,
-            recovery, repair, snapshots, splits, upgrade,
+            AdminCall, bounds, cluster, consumers, diagnostics, drops, gossip, history, hot, indexes, keyspaces,
+            monitor, recovery, repair, snapshots, splits, upgrade,
         },
-        auth, backup, consumers,
+        auth, backup,
         snapshot::point_read,
     },
 };
@@ -150,13 +150,13 @@ serve! {
 
 serve! {
     proto::consumers_server::Consumers {
-        create(ConsumerSpec) -> ConsumerStatus = consumers::admin::create;
-        reset(ResetConsumerRequest) -> ConsumerStatus = consumers::admin::reset;
-        pause(ConsumerName) -> ConsumerStatus = consumers::admin::pause;
-        resume(ConsumerName) -> ConsumerStatus = consumers::admin::resume;
-        delete(ConsumerName) -> DeleteConsumerReply = consumers::admin::delete;
-        describe(ConsumerName) -> ConsumerStatus = consumers::admin::describe;
-        list(ListConsumersRequest) -> ListConsumersReply = consumers::admin::list;
+        create(ConsumerSpec) -> ConsumerStatus = consumers::manage::create;
+        reset(ResetConsumerRequest) -> ConsumerStatus = consumers::manage::reset;
+        pause(ConsumerName) -> ConsumerStatus = consumers::manage::pause;
+        resume(ConsumerName) -> ConsumerStatus = consumers::manage::resume;
+        delete(ConsumerName) -> DeleteConsumerReply = consumers::manage::delete;
+        describe(ConsumerName) -> ConsumerStatus = consumers::manage::describe;
+        list(ListConsumersRequest) -> ListConsumersReply = consumers::manage::list;
         fetch(FetchBatchRequest) -> FetchBatchReply = consumers::worker::fetch;
         ack(AckBatchRequest) -> AckBatchReply = consumers::worker::ack;
         nack(AckBatchRequest) -> AckBatchReply = consumers::worker::nack;

@@ -7,7 +7,7 @@ use super::{
     problem::Problem,
     request::Request,
 };
-use crate::services::consumers::worker;
+use crate::services::admin::consumers::worker;
 use hyper::HeaderMap;
 use kvorum_api::proto;
 use serde_json::{Value, json};

@@ -6,7 +6,6 @@ pub mod auth;
 pub mod backup;
 pub mod bounds;
 pub mod collections;
-pub mod consumers;
 mod context;
 mod describe;
 pub mod events;

@@ -2,11 +2,11 @@
 //!
 //! **Invariant.** No call needs a majority, and no reply holds a key, value, secret or user name.
 
-use super::{AdminCall, hot, monitor, upgrade};
+use super::{AdminCall, consumers, hot, monitor, upgrade};
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
-    services::{consumers, describe, events},
+    services::{describe, events},
 };
 use kvorum_api::{AdminError, proto};
 use kvorum_client::doctor::{self, Facts, Thresholds};
@@ -19,7 +19,8 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     let sampling = Box::pin(monitor::cluster_sample(&call.context, true));
     let measuring = Box::pin(hot::list(call, proto::ListHotRequest::default()));
     let all = proto::ListConsumersRequest::default();
-    let (sample, load, consumers) = tokio::join!(sampling, measuring, Box::pin(consumers::admin::statuses(call, &all)));
+    let (sample, load, consumers) =
+        tokio::join!(sampling, measuring, Box::pin(consumers::manage::statuses(call, &all)));
     let table = frontend.router.table();
     let mut backup_ages = BTreeMap::new();
     for backup in backups(&table, frontend.access.now_ms()).keyspaces {

@@ -14,6 +14,7 @@
 
 pub mod bounds;
 pub mod cluster;
+pub mod consumers;
 pub mod diagnostics;
 pub mod drops;
 pub mod gossip;

@@ -3,12 +3,12 @@
 //! **Invariant.** A call that names a consumer is judged by that consumer's keyspace and prefix, at every call. The
 //! names of consumers are not secret, but a denial names no keyspace that its caller may not list.
 
-pub mod admin;
+pub mod manage;
 pub mod metrics;
 pub mod worker;
 
-use super::{admin::AdminCall, snapshot::moment::refresh_map};
-use crate::{error::Error, frontend::Cost, text::quoted};
+use super::AdminCall;
+use crate::{error::Error, frontend::Cost, services::snapshot::moment::refresh_map, text::quoted};
 use kvorum_api::{
     consumer::{ConsumerError, name_problem},
     limits::CONSUMER_NAME_BYTES_MAX,
