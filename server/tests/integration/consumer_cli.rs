@@ -102,6 +102,8 @@ async fn only_a_command_that_succeeds_acknowledges(cluster: &Cluster, client: &C
     assert_eq!(delivered[0], seen[0]);
     assert_eq!(delivered[1]["key"], HOSTILE_KEY);
     assert_eq!((&delivered[1]["value"], &delivered[1]["previous"]), (&json!("two"), &json!("one")));
+    orders.put(HOSTILE_KEY, "three").await.unwrap();
+    assert!(run_script(cluster, &["--count", "1"], "true").await.ok().err.contains("unread"));
     assert_eq!(consumer(cluster, "run jobs --until-idle 100ms").await.ok().out, "");
 }
 

@@ -94,11 +94,12 @@ impl Worker {
         // The lease began before the batch arrived, and the command gets a twentieth of it to end.
         let deadline = Instant::now() + self.args.lease * 9 / 10;
         let (reader, mut writer) = io::pipe()?;
+        let mut rest = reader.try_clone()?;
         let environment = [("KVORUM_CONSUMER", self.args.name.clone())];
         let child = Child::spawn(&self.args.command, &environment, Some(reader), self.args.lease / 20);
         let mut child = child.context("cannot start the command's supervisor")?;
         let input = json_lines(batch);
-        // A command need not read its input. The write then fails when the command has ended.
+        // If the command leaves its input unread, this ends once `rest` is drained or dropped.
         spawn_blocking(move || writer.write_all(input.as_bytes()));
         child.run_until(deadline);
         let mut interrupted = None;
@@ -113,12 +114,20 @@ impl Worker {
             }
         };
         // A command that handles a signal may exit with 0 before its work is done.
-        Ok(match interrupted {
-            Some(code) => Outcome::Interrupted(code),
-            None if code == 0 => Outcome::Done,
-            None if Instant::now() >= deadline => Outcome::TimedOut,
-            None => Outcome::Failed(code),
-        })
+        if let Some(code) = interrupted {
+            return Ok(Outcome::Interrupted(code));
+        }
+        if code != 0 {
+            return Ok(if Instant::now() >= deadline { Outcome::TimedOut } else { Outcome::Failed(code) });
+        }
+        let unread = spawn_blocking(move || io::copy(&mut rest, &mut io::sink())).await??;
+        if unread > 0 {
+            print_stderr(&format!(
+                "warning: the command left {unread} bytes of events unread, and they are acknowledged too: read stdin \
+                 to its end, or pass --batch 1"
+            ));
+        }
+        Ok(Outcome::Done)
     }
 
     async fn acknowledge(&self, batch: &Batch) -> anyhow::Result<()> {
