@@ -44,7 +44,7 @@ function consumerPage(consumer) {
   const settings = facts([
     ["State", stateBadge(consumer)],
     ["Keyspace", link("keyspaces", spec.keyspace, spec.keyspace)],
-    ["Prefix", spec.prefix && code(shown(spec.prefix))],
+    ["Prefix", spec.prefix ? code(shown(spec.prefix)) : "none, or one that you may not read"],
     ["Delivers to", receiver(consumer)],
     ["Dead letters", spec.dead_letter && link("keys", spec.dead_letter, spec.dead_letter)],
     ["A full backlog", spec.on_full === "refuse" ? "refuses writes" : "makes the consumer lost"],

@@ -14,6 +14,10 @@ use kvorum_api::{
     consumer::{Batch, BatchToken, ConsumerError, FetchOptions},
     proto,
 };
+use std::time::Duration;
+
+/// Left of a call's timeout after the wait, to find a silent shard and name it.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 fn need_to_read(consumer: &Definition) -> Need<'_> {
     Need::read(&consumer.keyspace, &consumer.row.prefix)
@@ -33,7 +37,7 @@ fn admit(call: &AdminCall, consumer: &Definition, intent: Intent<'_>) -> Result<
 pub async fn next_batch(call: &AdminCall, request: &proto::FetchBatchRequest) -> Result<Option<Batch>, Error> {
     let mut options = FetchOptions::try_from(request)?;
     if let Some(timeout) = call.timeout {
-        options.wait = options.wait.min(timeout - timeout / 10);
+        options.wait = options.wait.min(timeout - ANSWER_TIME.min(timeout / 2));
     }
     let frontend = call.frontend();
     let consumers = frontend.node.consumers();
