@@ -2,13 +2,14 @@
 
 use super::{
     Rows,
-    statements::{COLUMNS, Column, Statements, quote_table},
+    statements::{COLUMNS, Column, Statements, check, quote_table},
 };
 use crate::{SinkError, Source};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_postgres::{
     Client, Config, Error,
+    error::SqlState,
     types::{ToSql, Type},
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -42,19 +43,7 @@ impl Connection {
         );
         client.batch_execute(&settings).await.map_err(failure)?;
 
-        let quoted = quote_table(table);
-        let mut columns = Vec::new();
-        for row in client.query_typed(COLUMNS, &[(&quoted, Type::TEXT)]).await.map_err(failure)? {
-            columns.push(Column {
-                name: row.get(0),
-                sql_type: row.get(1),
-                is_required: row.get(2),
-                is_not_null: row.get(3),
-                is_unique: row.get(4),
-                schema: row.get(5),
-            });
-        }
-        let statements = Statements::new(table, &columns)?;
+        let statements = Statements::new(table, &columns_of(&client, &quote_table(table)).await?)?;
         // Even with IF NOT EXISTS, creating needs a right that the user may lack.
         let exists = "SELECT true WHERE to_regclass($1) IS NOT NULL";
         if client.query_typed(exists, &[(&statements.runs, Type::TEXT)]).await.map_err(failure)?.is_empty() {
@@ -85,35 +74,40 @@ impl Connection {
     /// Returns `false`, and writes nothing, unless the run is the table's current one.
     async fn try_upsert(&self, source: &Source, rows: &Rows<'_>) -> Result<bool, SinkError> {
         let run = source.run.cast_signed();
-        let parameters: [Parameter<'_>; 7] = [
+        let parameters: [Parameter<'_>; 6] = [
             (&self.statements.name, Type::TEXT),
-            (&source.keyspace, Type::TEXT),
             (&source.consumer, Type::TEXT),
             (&run, Type::INT8),
             (&rows.keys, Type::BYTEA_ARRAY),
             (&rows.values, Type::BYTEA_ARRAY),
             (&rows.versions, Type::BYTEA_ARRAY),
         ];
-        match self.client.query_typed(&self.statements.upsert, &parameters).await {
-            Ok(current) => Ok(!current.is_empty()),
-            Err(error) => Err(rejection(&error).unwrap_or_else(|| failure(error))),
+        let error = match self.client.query_typed(&self.statements.upsert, &parameters).await {
+            Ok(current) => return Ok(!current.is_empty()),
+            Err(error) => error,
+        };
+        // The table may have been altered so that it takes no event at all.
+        if error.code() == Some(&SqlState::NOT_NULL_VIOLATION) {
+            let table = &self.statements.table;
+            check(table, &columns_of(&self.client, table).await?).map_err(SinkError::Failed)?;
         }
+        Err(rejection(&error).unwrap_or_else(|| failure(error)))
     }
 
-    /// Makes the run the table's current one.
-    async fn claim(&self, source: &Source) -> Result<(), SinkError> {
-        let Statements { name, runs, claim, .. } = &self.statements;
+    /// Makes the run the table's current one. Returns the key after which its sweep goes on, unless that has ended.
+    async fn claim(&self, source: &Source) -> Result<Option<String>, SinkError> {
+        let Statements { name, runs, insert_run, raise_run, select_run, .. } = &self.statements;
         let run = source.run.cast_signed();
-        let parameters: [Parameter<'_>; 4] =
-            [(name, Type::TEXT), (&source.keyspace, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8)];
-        let row = self.client.query_typed_one(claim, &parameters).await.map_err(failure)?;
-        let keyspace: String = row.try_get(0).map_err(failure)?;
-        let consumer: String = row.try_get(1).map_err(failure)?;
-        let current: i64 = row.try_get(2).map_err(failure)?;
-        if keyspace != source.keyspace || consumer != source.consumer {
+        let parameters: [Parameter<'_>; 3] = [(name, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8)];
+        self.client.execute_typed(insert_run, &parameters).await.map_err(failure)?;
+        self.client.execute_typed(raise_run, &parameters).await.map_err(failure)?;
+        let row = self.client.query_typed_one(select_run, &parameters[..1]).await.map_err(failure)?;
+        let consumer: String = row.try_get(0).map_err(failure)?;
+        let current: i64 = row.try_get(1).map_err(failure)?;
+        if consumer != source.consumer {
             return Err(SinkError::Failed(format!(
-                "table {name} belongs to consumer {consumer} of keyspace {keyspace}: use another table, or drop that \
-                 consumer and delete the table's row from {runs}"
+                "table {name} belongs to consumer {consumer}: use another table, or drop that consumer and delete the \
+                 table's row from {runs}"
             )));
         }
         if current != run {
@@ -122,18 +116,42 @@ impl Connection {
                  now, run `kvctl consumer reset {consumer} --from initial`"
             )));
         }
-        Ok(())
+        row.try_get(2).map_err(failure)
     }
 
     /// Marks the rows deleted that the run's scan has not written.
     pub async fn delete_older_runs(&self, source: &Source) -> Result<(), SinkError> {
-        // The scan of an empty keyspace has sent no batch, so older runs could still write.
-        self.claim(source).await?;
+        let Statements { name, sweep, save_sweep, .. } = &self.statements;
         let run = source.run.cast_signed();
-        let parameters: [Parameter<'_>; 1] = [(&run, Type::INT8)];
-        while self.client.execute_typed(&self.statements.sweep, &parameters).await.map_err(failure)? > 0 {}
+        // The scan of an empty keyspace has sent no batch, so older runs could still write.
+        let mut position = self.claim(source).await?;
+        while let Some(after) = position {
+            let page: [Parameter<'_>; 2] = [(&run, Type::INT8), (&after, Type::TEXT)];
+            position = match self.client.query_typed_opt(sweep, &page).await.map_err(failure)? {
+                Some(last) => last.try_get(0).map_err(failure)?,
+                None => None,
+            };
+            let progress: [Parameter<'_>; 4] =
+                [(name, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8), (&position, Type::TEXT)];
+            self.client.execute_typed(save_sweep, &progress).await.map_err(failure)?;
+        }
         Ok(())
     }
+}
+
+async fn columns_of(client: &Client, quoted_table: &str) -> Result<Vec<Column>, SinkError> {
+    let mut columns = Vec::new();
+    for row in client.query_typed(COLUMNS, &[(&quoted_table, Type::TEXT)]).await.map_err(failure)? {
+        columns.push(Column {
+            name: row.get(0),
+            sql_type: row.get(1),
+            is_required: row.get(2),
+            is_not_null: row.get(3),
+            is_unique: row.get(4),
+            schema: row.get(5),
+        });
+    }
+    Ok(columns)
 }
 
 /// The error of a bad value, a constraint, a size limit or a trigger. Those who see it may not read the keyspace, so it
@@ -142,6 +160,7 @@ fn rejection(error: &Error) -> Option<SinkError> {
     let error = error.as_db_error()?;
     let code = error.code().code();
     let reason = match code.get(..2)? {
+        "22" if code == "22021" => "the key or the value is not UTF-8, or contains NUL".to_owned(),
         "22" => without_quotation(error.message()),
         "23" | "54" => error.message().to_owned(),
         "P0" => "a function raised an exception, which the server's log shows".to_owned(),

@@ -4,7 +4,7 @@
 
 use crate::SinkError;
 
-/// Rows that one statement marks deleted. Each commits, so a sweep that runs out of time has made progress.
+/// Rows that one statement of a sweep visits. Its position is stored, so one that runs out of time goes on from there.
 const SWEEP_ROWS_MAX: usize = 10_000;
 
 /// The columns of table `$1`, in the order of [`Column`], and the table's schema.
@@ -36,18 +36,26 @@ pub struct Column {
     pub schema: String,
 }
 
-/// `claim` and `upsert` take the table's name, the keyspace, the consumer and the run as `$1` to `$4`.
+/// Those that use `runs` take the table's name, the consumer and the run as `$1` to `$3`.
 pub struct Statements {
     /// The table's name without its schema: its key in `runs`.
     pub name: String,
+    /// The quoted name with its schema.
+    pub table: String,
     /// The table of current runs, in the same schema.
     pub runs: String,
     pub create_runs: String,
-    /// Raises the table's run if it is this consumer's, and returns the keyspace, consumer and run in force.
-    pub claim: String,
-    /// Writes the arrays of keys, values and versions `$5` to `$7`. Returns a row only if the run is the current one.
+    /// Gives the table to the consumer, if it has none.
+    pub insert_run: String,
+    /// Raises the table's run, if the table is this consumer's.
+    pub raise_run: String,
+    /// Returns the table's consumer and run, and the key after which the sweep goes on: NULL once it has ended.
+    pub select_run: String,
+    /// Stores `$4` as that key.
+    pub save_sweep: String,
+    /// Writes the arrays of keys, values and versions `$4` to `$6`. Returns a row only if the run is the current one.
     pub upsert: String,
-    /// Marks some rows of runs below `$1` deleted.
+    /// Of the next rows after key `$2`, marks those of runs below `$1` deleted. Returns the last key, if there is one.
     pub sweep: String,
 }
 
@@ -60,25 +68,20 @@ impl Statements {
         let runs = format!("{schema}.kvorum_runs");
         let key = from_bytes(columns, "key");
         let value = from_bytes(columns, "value");
+        // With the second index, a batch's lock on the row holds back a new run, but not the progress of a sweep.
         let create_runs = format!(
-            "CREATE TABLE IF NOT EXISTS {runs} \
-             (table_name text PRIMARY KEY, keyspace text NOT NULL, consumer text NOT NULL, run bigint NOT NULL)"
+            "CREATE TABLE IF NOT EXISTS {runs} (table_name text PRIMARY KEY, consumer text NOT NULL, \
+             run bigint NOT NULL, sweep_after text, UNIQUE (table_name, run))"
         );
-        let claim = format!(
-            "INSERT INTO {runs} AS stored (table_name, keyspace, consumer, run) VALUES ($1, $2, $3, $4)
-             ON CONFLICT (table_name) DO UPDATE SET run = CASE
-                 WHEN stored.keyspace = $2 AND stored.consumer = $3 THEN greatest(stored.run, $4) ELSE stored.run END
-             RETURNING keyspace, consumer, run"
-        );
-        // The shared lock makes a claim wait for the batches of the older run. `IS NOT TRUE` also replaces a row that
-        // was there before the sink, with NULL in these columns.
+        let own = "table_name = $1 AND consumer = $2";
+        // `IS NOT TRUE` also replaces a row that was there before the sink, with NULL in these columns.
         let upsert = format!(
             "WITH current_run AS (
-                 SELECT FROM {runs} WHERE table_name = $1 AND keyspace = $2 AND consumer = $3 AND run = $4 FOR SHARE
+                 SELECT FROM {runs} WHERE {own} AND run = $3 FOR KEY SHARE
              ), written AS (
                  INSERT INTO {table} AS stored (key, value, kv_run, kv_version, kv_deleted)
-                 SELECT {key}, {value}, $4, version, value IS NULL
-                 FROM unnest($5, $6, $7) AS given (key, value, version)
+                 SELECT {key}, {value}, $3, version, value IS NULL
+                 FROM unnest($4, $5, $6) AS given (key, value, version)
                  WHERE EXISTS (SELECT FROM current_run)
                  ON CONFLICT (key) DO UPDATE SET value = excluded.value, kv_run = excluded.kv_run,
                      kv_version = excluded.kv_version, kv_deleted = excluded.kv_deleted
@@ -86,16 +89,32 @@ impl Statements {
                      >= (excluded.kv_run, excluded.kv_version, excluded.kv_deleted)) IS NOT TRUE
              ) SELECT true FROM current_run"
         );
+        let key_type = type_of(columns, "key");
         let sweep = format!(
-            "UPDATE {table} SET value = NULL, kv_deleted = true WHERE key = ANY (ARRAY (
-                 SELECT key FROM {table} WHERE kv_run < $1 AND NOT kv_deleted LIMIT {SWEEP_ROWS_MAX} FOR UPDATE))"
+            "WITH page AS (
+                 SELECT key FROM {table} WHERE key > $2::{key_type} ORDER BY key LIMIT {SWEEP_ROWS_MAX}
+             ), marked AS (
+                 UPDATE {table} SET value = NULL, kv_deleted = true
+                 WHERE key = ANY (ARRAY (SELECT key FROM page)) AND kv_run < $1 AND NOT kv_deleted
+             ) SELECT key::text FROM page ORDER BY page.key DESC LIMIT 1"
         );
-        Ok(Statements { name: name.to_owned(), runs, create_runs, claim, upsert, sweep })
+        Ok(Statements {
+            name: name.to_owned(),
+            insert_run: format!("INSERT INTO {runs} VALUES ($1, $2, $3, '') ON CONFLICT DO NOTHING"),
+            raise_run: format!("UPDATE {runs} SET run = $3, sweep_after = '' WHERE {own} AND run < $3"),
+            select_run: format!("SELECT consumer, run, sweep_after FROM {runs} WHERE table_name = $1"),
+            save_sweep: format!("UPDATE {runs} SET sweep_after = $4 WHERE {own} AND run = $3"),
+            table,
+            runs,
+            create_runs,
+            upsert,
+            sweep,
+        })
     }
 }
 
 /// Finds what would make the table refuse every event, which must not send them all to the dead letters.
-fn check(table: &str, columns: &[Column]) -> Result<(), String> {
+pub fn check(table: &str, columns: &[Column]) -> Result<(), String> {
     if columns.is_empty() {
         return Err(format!(
             "table {table} does not exist: run CREATE TABLE {table} (key text PRIMARY KEY, value jsonb, kv_run bigint, \
@@ -125,11 +144,15 @@ fn check(table: &str, columns: &[Column]) -> Result<(), String> {
     Ok(())
 }
 
+fn type_of<'a>(columns: &'a [Column], name: &str) -> &'a str {
+    columns.iter().find(|column| column.name == name).map_or("", |column| &column.sql_type)
+}
+
 /// Converts the given bytes of a checked column to its type.
 fn from_bytes(columns: &[Column], name: &str) -> String {
-    match columns.iter().find(|column| column.name == name) {
-        Some(column) if column.sql_type != "bytea" => format!("convert_from({name}, 'UTF8')::{}", column.sql_type),
-        _ => name.to_owned(),
+    match type_of(columns, name) {
+        "bytea" => name.to_owned(),
+        sql_type => format!("convert_from({name}, 'UTF8')::{sql_type}"),
     }
 }
 

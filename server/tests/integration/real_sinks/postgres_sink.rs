@@ -124,6 +124,8 @@ async fn bad_events_are_rejected_and_a_bad_table_or_login_is_a_failure() {
     assert!(matches!(&quoting, Err(SinkError::Rejected(message)) if !message.contains("private")), "{quoting:?}");
     assert_eq!(sql.count("t").await, 0);
     deliver(&*sink, 1, &good).await.unwrap();
+    sql.run("ALTER TABLE t ADD owner text NOT NULL DEFAULT ''; ALTER TABLE t ALTER owner DROP DEFAULT").await;
+    assert_failed(deliver(&*sink, 1, &good).await, "does not write column \"owner\"");
 
     sql.run(&format!("CREATE TABLE raw (key bytea PRIMARY KEY, value bytea, {SINK_COLUMNS})")).await;
     deliver(&*open(postgres.url(), "raw"), 1, &[event(b"\xff\0", 1, Some("\0"))]).await.unwrap();
@@ -139,6 +141,10 @@ async fn bad_events_are_rejected_and_a_bad_table_or_login_is_a_failure() {
     assert_failed(deliver(&*limited, 1, &good).await, "permission denied");
     sql.run("GRANT SELECT, INSERT, UPDATE ON raw, kvorum_runs TO writer").await;
     deliver(&*limited, 2, &good).await.unwrap();
+    limited.finish_scan(&source(2)).await.unwrap();
+    assert_eq!(sql.count("raw WHERE kv_deleted").await, 1);
+    // A sweep that has ended does not read the table again.
+    sql.run("REVOKE ALL ON raw FROM writer").await;
     limited.finish_scan(&source(2)).await.unwrap();
 }
 
