@@ -76,7 +76,8 @@ async fn orders_written_during_a_leader_kill_reach_every_receiver_after_a_minute
     let client = connect(&cluster).await;
     run(&cluster, "keyspace create orders --changes new --shard-by hash:4").await;
     for sink in SINKS {
-        run(&cluster, &format!("consumer create to-{sink} -k orders --sink {sink}")).await;
+        let start = if sink == "orders" { "initial" } else { "now" };
+        run(&cluster, &format!("consumer create to-{sink} -k orders --from {start} --sink {sink}")).await;
     }
 
     // The outage breaks connections that are in use.

@@ -220,7 +220,7 @@ async fn full_backlog_refuses_writes_until_the_database_is_back() {
     node.ready().await;
     let client = connect(&cluster).await;
     run(&cluster, "keyspace create orders --changes new").await;
-    run(&cluster, "consumer create copy -k orders --sink orders").await;
+    run(&cluster, "consumer create copy -k orders --from initial --sink orders").await;
     postgres.crash();
 
     let orders = client.keyspace("orders");

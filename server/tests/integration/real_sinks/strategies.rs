@@ -118,7 +118,7 @@ async fn rates_of_the_strategies() {
     let client = connect(&cluster).await;
     run(&cluster, "keyspace create cache --max-bytes 64MiB").await;
     run(&cluster, "keyspace create orders --changes new").await;
-    run(&cluster, "consumer create copy -k orders --sink orders").await;
+    run(&cluster, "consumer create copy -k orders --from initial --sink orders").await;
 
     println!("| operation | a second, {CLIENTS} clients | mean time, 1 client |\n|---|---|---|");
     let direct = measure_direct(&postgres).await;
