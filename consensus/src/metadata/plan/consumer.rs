@@ -68,6 +68,7 @@ impl PlanBuilder<'_> {
         if row.has_table() {
             check_table(self.map, keyspace, &row)?;
         }
+        check_start(&row)?;
         self.keyspace = Some(keyspace.id);
         self.put(Row::Consumer(row));
         Ok(())
@@ -78,14 +79,8 @@ impl PlanBuilder<'_> {
         if let Some(keyspace) = self.map.keyspaces.get(&row.keyspace) {
             check_keyspace(keyspace)?;
         }
-        if row.has_table() && start != Start::Initial {
-            let problem = format!(
-                "from {start}, the PostgreSQL table of consumer {:?} could miss changes for good: use --from initial",
-                row.name
-            );
-            return Err(invalid("from", problem));
-        }
         row.start_run(start, RunCause::Reset, now_ms);
+        check_start(&row)?;
         self.put(Row::Consumer(row));
         Ok(())
     }
@@ -196,6 +191,18 @@ fn check_dead_letter(map: &ClusterMap, source: &KeyspaceRow, name: &str) -> Resu
         }
     }
     Ok(())
+}
+
+/// Only a run with a scan makes a table equal to its keyspace.
+fn check_start(row: &ConsumerRow) -> Result<(), AdminError> {
+    if !row.has_table() || row.start == Start::Initial {
+        return Ok(());
+    }
+    let problem = format!(
+        "from {}, the PostgreSQL table of consumer {:?} could miss rows and changes for good: use --from initial",
+        row.start, row.name
+    );
+    Err(invalid("from", problem))
 }
 
 /// A table follows one run of one keyspace, and deletes what the keyspace removes.

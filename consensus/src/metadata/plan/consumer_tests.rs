@@ -127,7 +127,9 @@ fn table_excludes_eviction_a_second_writer_and_a_run_without_a_scan() {
     run(&mut map, &bound(None, Some(60_000)));
     assert_refused(&map, &create(with_sink("c", "k", SinkKind::Postgres)), "--default-ttl");
     run(&mut map, &bound(None, Some(0)));
-    let row = add(&mut map, with_sink("c", "k", SinkKind::Postgres));
+    let request = with_sink("c", "k", SinkKind::Postgres);
+    assert_refused(&map, &create(request.clone()), "--from initial");
+    let row = add(&mut map, ConsumerRequest { start: Start::Initial, ..request });
     assert_refused(&map, &bound(None, Some(60_000)), "PostgreSQL");
     assert_refused(&map, &bound(Some(1 << 30), None), "PostgreSQL");
     assert_refused(&map, &create(with_sink("d", "other", SinkKind::Postgres)), "a table follows one consumer");
