@@ -207,7 +207,11 @@ impl Worker {
         let Assignment { frontend, id, shard, source, dead_letter, .. } = &self.assignment;
         let rejected = format!("the sink rejects event {}: {why}", event.id());
         let Some(keyspace) = dead_letter else {
-            let message = format!("{rejected}. The consumer has no dead-letter keyspace: make the receiver accept it");
+            let message = format!(
+                "{rejected}. The consumer has no dead-letter keyspace: make the receiver accept the event, or correct \
+                 its key and run `kvctl consumer reset {} --from initial`",
+                source.consumer
+            );
             return Err(SinkProblem { is_stopped: true, message });
         };
         let letter = DeadLetter { consumer: &source.consumer, sink: &self.outlet.name, error: why, event };
