@@ -189,6 +189,10 @@ impl Leader {
                 if cursor.leased_until(now).is_some() || *cursor.position() != from {
                     return true;
                 }
+                // A seal during the read has passed the scan on to the children, which may be delivering already.
+                if !batch.rows.is_empty() && replica.shard().sealed().is_some() {
+                    return true;
+                }
                 if is_empty {
                     cursor.advance(&batch.end);
                 } else {
