@@ -124,7 +124,8 @@ impl Leader {
                 let now = Instant::now();
                 let leased = |cursor: &mut Cursor| cursor.leased_until(now).map(|end| (end, cursor.watch_lease()));
                 lease = self.with_cursor(replica, id, consumer.run, leased).flatten();
-                if lease.is_none() && self.has_work(replica, &map, consumer) {
+                let is_lost = || row_of(replica, id, consumer.run).is_some_and(|row| row.lost.is_some());
+                if lease.is_none() && self.has_work(replica, &map, consumer) || lease.is_some() && is_lost() {
                     return Ok(true);
                 }
             }
