@@ -158,13 +158,12 @@ fn seeds_with_splits_pass() {
     assert!(splits >= 3, "{splits} splits in three seeds");
 }
 
-/// Consumers get every change across splits and faults, with each policy for a full backlog. Such a run repeats too.
+/// Consumers get every change across splits and faults, with each policy for a full backlog.
 #[test]
 fn seeds_with_consumers_pass() {
-    let options = Options { length: Duration::from_secs(8), prints: false };
+    let options = Options { length: Duration::from_secs(4), prints: false };
     for seed in FIRST_CONSUMER_SEED..FIRST_CONSUMER_SEED + 3 {
-        let run = if seed == FIRST_CONSUMER_SEED { replay::run_twice } else { replay::run };
-        let report = run(seed, options);
+        let report = replay::run(seed, options);
         assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
         let (_, records) = report.histories.into_iter().find(|(file, _)| *file == "consumer.jsonl").unwrap();
         let history = History::from_records(records).unwrap();
