@@ -316,11 +316,18 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Of how many shards each node is the preferred leader.
+    /// Of how many shards each node is the preferred leader, once the open transfers have ended.
     fn leads(&self) -> BTreeMap<NodeId, usize> {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
+        let mut targets = BTreeMap::new();
+        for operator in self.map.operators.values().filter(|operator| operator.is_open()) {
+            if let Task::Lead(node) = operator.task {
+                targets.insert(operator.shard, node);
+            }
+        }
         for row in self.map.serving_shards().filter(|row| self.map.drop_of(row.shard).is_none()) {
-            *leads.entry(row.preferred_leader).or_default() += usize::from(!self.stats.busy.contains(&row.shard));
+            let leader = targets.get(&row.shard).copied().unwrap_or(row.preferred_leader);
+            *leads.entry(leader).or_default() += usize::from(!self.stats.busy.contains(&row.shard));
         }
         leads
     }
@@ -672,6 +679,21 @@ pub(super) mod tests {
         add_node(&mut map, 4, 0);
         let output = balance(&map, &ClusterStats::default(), BalanceConfig { moves_max: 3, ..ENABLED });
         assert_eq!(output.commands.len(), 3);
+    }
+
+    #[test]
+    fn slow_leader_transfers_are_not_planned_twice() {
+        let mut map = cluster(&[0, 0, 0], &[(6, 3)]);
+        for row in map.shards.values_mut() {
+            row.preferred_leader = NodeId(1);
+        }
+        let stats = ClusterStats::default();
+        let transfers = balance(&map, &stats, ENABLED).commands;
+        assert_eq!(transfers.len(), 4);
+        for command in &transfers {
+            apply_command(&mut map, command, &BTreeSet::new());
+        }
+        assert!(balance(&map, &stats, ENABLED).commands.is_empty());
     }
 
     const MIB: u64 = 1 << 20;
