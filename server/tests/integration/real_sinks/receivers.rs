@@ -128,7 +128,8 @@ impl KafkaMock {
         let mut command = KafkaMock::kcat();
         // The mock replaces this address with one of its own choice on 127.0.0.1.
         command.args(["-b", &format!("127.0.0.1:{}", Ports::free().client)]);
-        command.args(["-C", "-X", "test.mock.num.brokers=1", "-t", "orders", "-f", ""]);
+        // Without -E it exits after a pause, when its own fetch has timed out.
+        command.args(["-C", "-E", "-X", "test.mock.num.brokers=1", "-t", "orders", "-f", ""]);
         let process = Process::start(command, directory.path().join("kcat.log"), "Reached end", Signal::KILL).await;
         let log = process.log();
         let port: String = log.rsplit("127.0.0.1:").next().unwrap().chars().take_while(char::is_ascii_digit).collect();
