@@ -343,7 +343,7 @@ pub const FIELDS: &[Field] = &[
         "maximum events in one batch"),
     field("sinks", "batch_interval", Kind::Duration, None,
         "least time between two batches of a shard that has no backlog, at most 10m; default 10ms, for files 1s"),
-    field("log", "filter", Kind::Text, Some("info,openraft=error"),
+    field("log", "filter", Kind::Text, Some("info,openraft=error,rskafka=error"),
         "log levels by module, e.g. `info,kvorum_consensus=debug`"),
     field("log", "format", Kind::Word(&["auto", "text", "json"]), Some("auto"),
         "`auto`: text on a terminal, JSON otherwise"),
