@@ -3,7 +3,7 @@
 use std::error::Error;
 use thiserror::Error;
 
-/// A failed attempt. The message is shown to whoever may monitor the cluster, so it holds no secret, key or value.
+/// A failed attempt. The message is shown to users who may monitor the cluster, so it holds no secret, key or value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SinkError {
     /// The receiver is down or wrongly set up. No event is at fault, so the same batch is tried again.

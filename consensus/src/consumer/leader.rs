@@ -353,7 +353,7 @@ impl Leader {
                 sleep(ACK_DELAY).await;
             }
             if let Err(error) = leader.log_position(&replica, id, run).await {
-                tracing::debug!(shard = %replica.shard_id(), consumer = id.0, %error, "could not log an acknowledgement");
+                tracing::debug!(shard = %replica.shard_id(), consumer = id.0, %error, "cannot log an acknowledgement");
             } else if replica.shard().sealed().is_some() {
                 leader.work.notify_one();
             }

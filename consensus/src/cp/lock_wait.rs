@@ -141,7 +141,7 @@ impl LockQueue {
 }
 
 impl Place<'_> {
-    /// Takes `claim`, or returns the next thing to wait for. Both happen under the queue's lock: otherwise a reservation
+    /// Takes `claim`, or returns the next thing to wait for. Both happen under one lock: otherwise a reservation
     /// and a proposal could pass at once, and then wait for each other in the next shard.
     fn try_claim(&self, shard: &CpShard, reservation: Option<TxnId>, claim: Claim) -> Option<Release> {
         let mut waiters = self.queue.waiters.lock();

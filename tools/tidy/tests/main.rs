@@ -158,7 +158,9 @@ fn retired_words_are_not_used() {
 #[test]
 fn documents_name_only_existing_keys_and_metrics() {
     let sources = sources();
-    let metrics = documents::exported_metrics(&sources);
+    let mut metrics = documents::exported_metrics(&sources);
+    // The columns of the PostgreSQL sink have the prefix of metrics.
+    metrics.extend(["kv_run", "kv_version", "kv_deleted"]);
     let keys = documents::configuration_keys(documents::page(&sources, "docs/reference/configuration.md"));
     let pages = sources.iter().filter(|source| source.path.ends_with(".md") && source.path != "docs/glossary.md");
     assert_tidy(&pages.flat_map(|page| documents::check_names(page, &keys, &metrics)).collect::<Vec<_>>());

@@ -335,7 +335,7 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the settings that the catalog lacks: protection, indexes, consumers, placement, bounds, history. The client
+    /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, history. The client
     /// repeats each call until its timeout. A released server has none of these settings.
     async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
