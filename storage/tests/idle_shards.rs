@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 const SHARDS: u64 = 10_000;
 
-/// The memory limit of an open, configured, idle shard with its empty lock and index tables, without its rows.
-const SHARD_BYTES_MAX: u64 = 2_100;
+/// The memory limit of an open, configured, idle shard with its empty lock, index and consumer tables, without rows.
+const SHARD_BYTES_MAX: u64 = 2_300;
 
 /// The journal's memory limit for a group with a vote, a commit position and one entry.
 const GROUP_BYTES_MAX: u64 = 2_500;
