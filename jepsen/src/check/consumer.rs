@@ -7,6 +7,8 @@
 //!   read → value                                         from the store, with no staleness
 //! ```
 //!
+//! A put without a version is a transaction's. If it is skipped, the next old value or the final read shows that.
+//!
 //! A batch counts when its operation ends, which is before it is acknowledged. A crashed worker has processed nothing.
 //!
 //! **Invariant.** Once a consumer is drained, a receiver that applies every batch as it is handed out holds
@@ -171,7 +173,9 @@ impl<'a> Run<'a> {
         if self.processed.contains(&(event.key, event.version.clone())) {
             return None;
         }
-        if self.begins_at("now") && self.start.is_some_and(|start| source.is_acked_before(start.invoked_ns)) {
+        // A transaction is acknowledged before its changes are logged, so they may follow a later start.
+        let precedes = |start: &Operation| source.version().is_some() && source.is_acked_before(start.invoked_ns);
+        if self.begins_at("now") && self.start.is_some_and(precedes) {
             return Some("from before the start");
         }
         if before.is_some_and(|before| before.version > event.version) {
@@ -289,6 +293,16 @@ mod tests {
         events.push(r#"["e6",7,"x","modify",[6],6,5]"#.to_owned());
         let later = "11-12 c3 write:x 5 ?\n13-14 c1 write:x 6 ok version=6";
         assert_eq!(findings("now", later, &events, "drained"), "does not follow from the previous event");
+    }
+
+    #[test]
+    fn transaction_may_follow_the_start_but_must_not_be_skipped() {
+        let early = r#"["t",7,"z","insert",[9],9,null]"#.to_owned();
+        let mut events = vec![early, event(2), event(3), event(4)];
+        assert_eq!(findings("now", "0-1 c3 write:z 9 ok", &events, "drained"), "");
+        events.push(r#"["e6",7,"x","modify",[6],6,5]"#.to_owned());
+        let skipped = "0-1 c3 write:z 9 ok\n11-12 c3 write:x 5 ok\n13-14 c1 write:x 6 ok version=6";
+        assert_eq!(findings("now", skipped, &events, "drained"), "does not follow from the previous event");
     }
 
     #[test]

@@ -323,6 +323,7 @@ impl World {
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
             Fault::Resign(node) => self.resign(node),
+            Fault::LeadConsumed(node) => self.lead_consumed(node),
             Fault::Split(draw) => self.request_split(draw, ctx),
             Fault::ChangeMetadata => ctx.change_metadata.notify_one(),
             Fault::CrashMetadataLeader => {

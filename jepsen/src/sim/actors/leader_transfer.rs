@@ -2,7 +2,10 @@
 //!
 //! Roles are self-reported, so several replicas may claim to lead one shard.
 
-use crate::sim::{env::network::Boot, world::World};
+use crate::{
+    sim::{env::network::Boot, world::World},
+    workload::feed::CONSUMED,
+};
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
     replicas::CpReplica,
@@ -26,6 +29,19 @@ impl World {
         for status in node.status().replicas.into_iter().filter(|status| status.role == Role::Leader) {
             if let Some(replica) = node.replica(status.shard) {
                 self.spawn_transfer(replica, boot.clone(), None);
+            }
+        }
+    }
+
+    /// Transfers the leadership of every shard of the consumers' keyspace, sealed ones included, to a node.
+    pub(crate) fn lead_consumed(&mut self, to: NodeId) {
+        let Some(map) = self.observer.newest_map().cloned() else { return };
+        let Some(keyspace) = map.keyspace(CONSUMED) else { return };
+        for row in map.shards.values().filter(|row| row.keyspace == keyspace.id) {
+            let Some(leader) = self.leader_of(row.shard) else { continue };
+            let Some((node, boot)) = self.network.node(leader) else { continue };
+            if let Some(replica) = node.replica(row.shard) {
+                self.spawn_transfer(replica, boot, Some(to));
             }
         }
     }

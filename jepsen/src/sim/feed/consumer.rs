@@ -11,13 +11,15 @@ use crate::workload::{
     feed::{CONSUMED, ConsumerStore, Consumers, Reply},
 };
 use kvorum_api::{
-    Mode,
+    Effect, Mode,
     consumer::{Batch, BatchToken, ConsumerSpec, ConsumerStatus, FetchOptions},
 };
 use kvorum_consensus::{
     Node,
     metadata::{ConsumerChange, ConsumerRequest, ConsumerRow, MetadataCommand},
+    txn::{Action, Request},
 };
+use kvorum_storage::{Condition, Operation};
 use std::{sync::Arc, time::Duration};
 
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -51,7 +53,8 @@ where
     let store = store.clone();
     Box::pin(async move {
         let (id, node, boot) = store.any_node(&mut store.rng())?;
-        store.call(id, &boot, request(node)).await.unwrap_or_else(|| Err(failed("no answer")))
+        let reply = store.call(id, &boot, request(node)).await;
+        reply.unwrap_or_else(|| Err(CallError { effect: Effect::Unknown, ..failed("no answer") }))
     })
 }
 
@@ -77,6 +80,36 @@ async fn start(node: Arc<Node>, spec: ConsumerSpec) -> Result<u64, CallError> {
 impl ConsumerStore for SimStore {
     fn start(&self, _: &Caller, spec: ConsumerSpec) -> Reply<u64> {
         on_any_node(self, move |node| start(node, spec))
+    }
+
+    fn set_paused(&self, _: &Caller, name: &str, is_paused: bool) -> Reply<()> {
+        let name = name.to_owned();
+        on_any_node(self, move |node| async move {
+            let change = ConsumerChange::SetPaused { id: row_of(&node, &name)?.id, is_paused };
+            node.change_metadata(MetadataCommand::Consumer(change), CALL_TIMEOUT).await.map_err(failed)?;
+            Ok(())
+        })
+    }
+
+    fn put_together(&self, _: &Caller, keys: [String; 2], value: i64) -> Reply<()> {
+        let mut request = Request::default();
+        for key in keys {
+            let put = Operation::Put {
+                key: key.into(),
+                value: value.to_string().into(),
+                ttl_ms: None,
+                condition: Condition::Always,
+                return_previous: false,
+            };
+            request.actions.push((self.keyspace.id, Action::Write(put, None)));
+        }
+        on_any_node(self, move |node| async move {
+            match node.transactions().transact(request, CALL_TIMEOUT).await {
+                Ok(reply) if reply.results.is_ok() => Ok(()),
+                Ok(_) => Err(failed("it was not committed")),
+                Err(error) => Err(CallError { effect: error.effect(), ..failed(error) }),
+            }
+        })
     }
 
     fn fetch(&self, _: &Caller, name: &str, options: FetchOptions) -> Reply<Option<Batch>> {

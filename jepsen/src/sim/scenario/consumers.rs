@@ -1,24 +1,28 @@
-//! Scenario parameters for consumers: their keyspace, who reads it, and how much backlog a shard may hold.
+//! Scenario parameters for consumers: their keyspace, who reads it, its backlog limit, and the faults aimed at it.
 //!
 //! **Invariant.** Only seeds from [`FIRST_CONSUMER_SEED`] on have consumers, so the runs of all others are unaffected.
 
+use super::faults::Fault;
 use crate::{
     sim::env::rng::SimRng,
     workload::feed::{CONSUMED, ConsumerPlan, Usage},
 };
 use kvorum_api::{
-    Sharding,
+    NodeId, Sharding,
     consumer::{BacklogPolicy, ConsumerSpec},
 };
 use kvorum_consensus::metadata::{KeyspaceSpec, SplitMode};
 use kvorum_storage::command::ChangeImages;
-use std::fmt;
+use std::{fmt, time::Duration};
 
 /// Every seed from this one on runs consumers.
 pub const FIRST_CONSUMER_SEED: u64 = 30_000;
 
 /// A limit that some tens of changes fill.
 const SMALL_BACKLOG_BYTES: u64 = 2 << 10;
+
+/// So little log is retained that a node that is down for some seconds needs snapshots.
+const SMALL_LOG_BYTES: u64 = 2 << 10;
 
 /// The consumers of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +48,32 @@ impl ConsumerScenario {
             _ => None,
         };
         let sharding = *rng.pick(&[Sharding::Range, Sharding::Hash]);
-        Some(ConsumerScenario { sharding, has_neglected: rng.hits(600), on_full })
+        Some(ConsumerScenario { sharding, has_neglected: seed % 4 != 2, on_full })
+    }
+
+    /// The size of the retained log, if the scenario needs a small one.
+    #[must_use]
+    pub fn log_bytes(&self) -> Option<u64> {
+        self.has_neglected.then_some(SMALL_LOG_BYTES)
+    }
+
+    /// While the neglected consumer's backlog grows, a node is down until it needs snapshots. From then on it is made
+    /// the leader, so that the backlog is delivered from what the snapshots have carried.
+    #[must_use]
+    pub fn steps(&self, seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
+        if !self.has_neglected {
+            return Vec::new();
+        }
+        let mut rng = SimRng::new(seed, "consumer steps");
+        let node = *rng.pick(nodes);
+        let down_at = rng.millis(2_000..5_000);
+        let mut at = down_at + rng.millis(3_000..5_000);
+        let mut steps = vec![(down_at, Fault::Crash(node)), (at, Fault::Restart(node))];
+        while at < length {
+            at += rng.millis(1_000..3_000);
+            steps.push((at, Fault::LeadConsumed(node)));
+        }
+        steps
     }
 
     /// The keyspace that the consumers read. It begins with one shard, and is split more often than the others.

@@ -7,6 +7,7 @@
 //! fault, so the cluster must recover.
 
 use super::{
+    consumers::ConsumerScenario,
     faults::{CutId, Fault, Links, around, between},
     membership::MembershipScenario,
     splits::SplitScenario,
@@ -138,6 +139,9 @@ pub fn schedule_faults(
     }
     if let Some(splits) = splits {
         builder.steps.extend(splits.steps(seed, nodes, length));
+    }
+    if let Some(consumers) = ConsumerScenario::new(seed) {
+        builder.steps.extend(consumers.steps(seed, nodes, length));
     }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }

@@ -57,6 +57,8 @@ pub enum Fault {
     TransferLeader(u64, NodeId),
     /// The node begins to transfer every leadership that it has.
     Resign(NodeId),
+    /// Transfers the leadership of every shard of the consumers' keyspace to this node.
+    LeadConsumed(NodeId),
     /// Triggers a metadata change now.
     ChangeMetadata,
     /// The metadata leader loses power.
@@ -97,6 +99,7 @@ impl Fault {
             | Fault::Pause(node, _)
             | Fault::SlowDisk(node, _)
             | Fault::Resign(node)
+            | Fault::LeadConsumed(node)
             | Fault::TakeImage(node)
             | Fault::LoseData(node, _) => Some(*node),
             Fault::Cut(..)
@@ -153,6 +156,7 @@ impl fmt::Display for Fault {
             Fault::SlowDisk(node, sync_ms) => write!(f, "a sync on node {node} takes {sync_ms} ms"),
             Fault::TransferLeader(draw, node) => write!(f, "an operator moves leader {draw} to node {node}"),
             Fault::Resign(node) => write!(f, "an operator moves all leaders away from node {node}"),
+            Fault::LeadConsumed(node) => write!(f, "an operator moves the consumers' leaders to node {node}"),
             Fault::ChangeMetadata => write!(f, "the metadata is changed"),
             Fault::CrashMetadataLeader => write!(f, "who leads the metadata loses power"),
             Fault::RestartAll => write!(f, "every node that is down starts again"),

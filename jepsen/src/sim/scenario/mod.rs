@@ -121,6 +121,7 @@ impl Scenario {
         keyspaces.extend(consumers.map(|consumers| consumers.keyspace(replicas[0])));
         // Only trimming shows whether a consumer's changes are kept.
         let changelog_sizes = [consumers.map(|_| 0), Some(0), Some(1 << 10)];
+        let log_bytes = *rng.pick(&[16 << 10, 64 << 10, 1 << 20]);
         Scenario {
             nodes,
             high_load,
@@ -137,7 +138,7 @@ impl Scenario {
             membership,
             changelog_readers: changelog_rng.within(1..4),
             changelog_bytes: *changelog_rng.pick(&changelog_sizes),
-            log_bytes: *rng.pick(&[16 << 10, 64 << 10, 1 << 20]),
+            log_bytes: consumers.and_then(|consumers| consumers.log_bytes()).unwrap_or(log_bytes),
             hibernate_after: Duration::from_millis(*rng.pick(&[600, 1_000, 2_000, 4_000, 0])),
             keyspaces,
             think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),

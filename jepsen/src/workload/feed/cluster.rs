@@ -31,7 +31,7 @@ const AGGREGATES_PER_PHASE: u64 = 100;
 /// A columnar keyspace that the feed workloads of one mode share.
 pub struct ClusterStore {
     mode: Mode,
-    name: &'static str,
+    pub(super) name: &'static str,
     /// What its changelog keeps.
     changes: &'static str,
     aggregates: AtomicU64,

@@ -1,6 +1,7 @@
 //! Writes and deletes keys, while workers that are prompt, slow or crash share the keyspace's consumers.
 //!
-//! The first client also creates and resets the consumers. In the end each is drained, from a scan if it was lost.
+//! The first client also creates, pauses and resets the consumers. In the end each is drained, from a scan if it was
+//! lost.
 
 use super::{Store, map, read_finally, retry_finally, version_value, write};
 use crate::{
@@ -36,6 +37,11 @@ pub type Reply<T> = BoxFuture<'static, Result<T, CallError>>;
 pub trait ConsumerStore: Store {
     /// Creates the consumer, or resets it if it exists. Returns the run, once every shard has it.
     fn start(&self, caller: &Caller, spec: ConsumerSpec) -> Reply<u64>;
+
+    fn set_paused(&self, caller: &Caller, name: &str, is_paused: bool) -> Reply<()>;
+
+    /// Puts the value under both keys in one transaction.
+    fn put_together(&self, caller: &Caller, keys: [String; 2], value: i64) -> Reply<()>;
 
     fn fetch(&self, caller: &Caller, name: &str, options: FetchOptions) -> Reply<Option<Batch>>;
 
@@ -187,6 +193,30 @@ impl<S: ConsumerStore> Consumers<S> {
         }
     }
 
+    /// Pauses a consumer now and then, and resumes it more often, so that it is paused for about a fifth of the time.
+    async fn pause_at_random(&self, caller: &mut Caller) {
+        let is_paused = match caller.rng.random_range(0..30) {
+            0 => true,
+            1..=4 => false,
+            _ => return,
+        };
+        let Some((spec, _)) = self.plan.consumers.choose(&mut caller.rng) else { return };
+        // Whatever comes of it, the drain resumes the consumer.
+        drop(self.store.set_paused(caller, &spec.name, is_paused).await);
+    }
+
+    /// Puts a key in a transaction. Its other key is not checked, and often lies in another shard.
+    async fn write_in_transaction(&self, caller: &mut Caller, key: &str) {
+        let value = caller.unique();
+        let partner = format!("{}-partner", KEY_STEMS[caller.rng.random_range(0..KEY_STEMS.len())]);
+        let committing = self.store.put_together(caller, [key.to_owned(), partner], value);
+        let made = async {
+            committing.await?;
+            Ok((Value::Nil, None))
+        };
+        caller.record_with(Call::write("write", key, Value::Int(value)), made).await;
+    }
+
     /// Fetches one batch, and returns whether there was one.
     async fn work(&self, caller: &mut Caller, spec: &ConsumerSpec, conduct: Conduct) -> bool {
         let mut options = FetchOptions::default();
@@ -243,6 +273,8 @@ impl<S: ConsumerStore> Consumers<S> {
         let began = Instant::now();
         let mut was_drained = false;
         loop {
+            // In each round, because a pause of unknown outcome may take effect late.
+            drop(self.store.set_paused(caller, &spec.name, false).await);
             if usage == Usage::Webhook {
                 record_received(caller, spec).await;
             } else {
@@ -283,10 +315,15 @@ impl<S: ConsumerStore> Workload for Consumers<S> {
         Box::pin(async move {
             if caller.number == 0 {
                 self.manage(caller).await;
+                self.pause_at_random(caller).await;
             }
             if caller.rng.random() {
                 let key = format!("{}{KEY_SUFFIX}", KEY_STEMS[caller.rng.random_range(0..KEY_STEMS.len())]);
-                write(&self.store, caller, &key, |value| value.to_string()).await;
+                if caller.rng.random_ratio(1, 8) {
+                    self.write_in_transaction(caller, &key).await;
+                } else {
+                    write(&self.store, caller, &key, |value| value.to_string()).await;
+                }
             } else {
                 self.work_at_random(caller).await;
             }

@@ -43,6 +43,31 @@ impl ConsumerStore for ClusterStore {
         })
     }
 
+    fn set_paused(&self, caller: &Caller, name: &str, is_paused: bool) -> Reply<()> {
+        let admin = caller.admin();
+        let name = name.to_owned();
+        Box::pin(async move {
+            if is_paused {
+                admin.pause_consumer(&name).await?;
+            } else {
+                admin.resume_consumer(&name).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn put_together(&self, caller: &Caller, keys: [String; 2], value: i64) -> Reply<()> {
+        let mut transaction = caller.client().transaction();
+        for key in keys {
+            transaction = transaction.put(self.name, key, value.to_string());
+        }
+        let committing = transaction.into_future();
+        Box::pin(async move {
+            committing.await?;
+            Ok(())
+        })
+    }
+
     fn fetch(&self, caller: &Caller, name: &str, options: FetchOptions) -> Reply<Option<Batch>> {
         let consumer = caller.client().consumer(name).with_batch_size(options.events_max).with_lease(options.lease);
         Box::pin(async move { Ok(consumer.fetch(options.wait).await?) })
