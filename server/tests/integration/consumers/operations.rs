@@ -138,8 +138,10 @@ async fn restored_consumer_is_paused_and_starts_with_a_scan(cluster: &Cluster, c
 
     // The consumer of the dropped keyspace still has the name.
     run(cluster, "keyspace drop saved --yes").await.ok();
-    let blocked = run(cluster, &format!("backup restore {place} -k saved")).await.ok();
-    for part in ["kvctl consumer drop saved", "--from initial --on-full='refuse' --prefix='in/'"] {
+    let blocked = run(cluster, &format!("backup restore {place} -k saved")).await;
+    assert!(blocked.code == 1 && blocked.out.starts_with("restored saved"), "{blocked:?}");
+    let flags = "--paused --from initial --on-full='refuse' --prefix='in/'";
+    for part in ["error: the data is restored", "kvctl consumer drop saved", flags] {
         assert!(blocked.err.contains(part), "{blocked:?}");
     }
 

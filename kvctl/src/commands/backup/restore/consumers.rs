@@ -16,8 +16,9 @@ use kvorum_client::{
     consumer::{ConsumerSpec, Start},
 };
 
-/// Safe to repeat. A consumer that cannot be created is named in a warning.
-pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, keyspace: &str) {
+/// Safe to repeat. Returns a line for each consumer that cannot be created, with the cause and the fix.
+pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, keyspace: &str) -> Vec<String> {
+    let mut failures = Vec::new();
     for consumer in &backup.consumers {
         let name = escaped(consumer.name.as_bytes());
         if backup.name != keyspace {
@@ -29,14 +30,23 @@ pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, ke
                 "warning: the consumer {name} is paused, and its backlog grows: `kvctl consumer resume {name}` \
                  delivers every row of {keyspace} again, and then its changes"
             )),
-            Err(error) => print_stderr(&format!(
-                "warning: keyspace {keyspace} had the consumer {name}, and may not now: {}. Create it with `kvctl \
-                 consumer create {name} -k {keyspace} --from initial {}`",
+            Err(error) => failures.push(format!(
+                "  {name}: {}. Then run `kvctl consumer create {name} -k {keyspace} --paused --from initial {}`",
                 escaped(format!("{error:#}").as_bytes()),
                 flags(consumer)
             )),
         }
     }
+    failures
+}
+
+/// The error of a restore that lacks only these consumers.
+pub fn error_of(failures: &[String]) -> anyhow::Error {
+    anyhow::anyhow!(
+        "the data is restored, but not every consumer. Do not repeat the restore: remove each cause, and create the \
+         consumer\n{}",
+        failures.join("\n")
+    )
 }
 
 async fn create(admin: &Admin, consumer: &ConsumerBackup, keyspace: &str) -> anyhow::Result<()> {

@@ -61,6 +61,13 @@ struct Restore<'a> {
     is_finalized: bool,
 }
 
+/// The outcome of the steps after the rows.
+struct Published {
+    access: access::AccessReport,
+    /// A line for each consumer that could not be created.
+    consumer_failures: Vec<String>,
+}
+
 pub async fn restore(
     cluster: &Cluster,
     destination: &Destination,
@@ -156,11 +163,14 @@ impl<'a> Restore<'a> {
             }
             return Err(unfinished(error));
         }
-        let restored = Box::pin(self.publish()).await.map_err(unfinished)?;
+        let published = Box::pin(self.publish()).await.map_err(unfinished)?;
         // Without the checkpoint the same command is a conflict, so the result is printed first.
-        let reported = self.report(inventory, &restored);
+        let reported = self.report(inventory, &published.access);
         if let Err(error) = self.checkpoint.remove().await {
             print_stderr(&format!("warning: the checkpoint stays until the same command is run again: {error:#}"));
+        }
+        if !published.consumer_failures.is_empty() {
+            return Err(consumers::error_of(&published.consumer_failures));
         }
         reported
     }
@@ -262,7 +272,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Users come first, so that a client that finds the data can use it.
-    async fn publish(&self) -> anyhow::Result<access::AccessReport> {
+    async fn publish(&self) -> anyhow::Result<Published> {
         let manifest = self.choice.chain[0];
         let mut restored = access::AccessReport::default();
         if self.request.only.is_none() && self.request.args.name.is_none() && !manifest.access.is_empty() {
@@ -274,6 +284,7 @@ impl<'a> Restore<'a> {
         }
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
+        let mut consumer_failures = Vec::new();
         for (backup, name) in &self.choice.keyspaces {
             let keep = Duration::from_millis(backup.history_keep_ms);
             let options = HistoryOptions::default().keep(keep).bytes_max(backup.history_bytes_max);
@@ -284,7 +295,7 @@ impl<'a> Restore<'a> {
             }
             self.set_bound(backup, name).await;
             self.create_indexes(backup, name).await;
-            consumers::restore(&admin, self.output, backup, name).await;
+            consumer_failures.extend(consumers::restore(&admin, self.output, backup, name).await);
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
                 continue;
@@ -293,7 +304,7 @@ impl<'a> Restore<'a> {
                 print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
-        Ok(restored)
+        Ok(Published { access: restored, consumer_failures })
     }
 
     /// After the rows, so that none of them is evicted while its pages are loaded.
