@@ -115,7 +115,11 @@ impl<'a> Comparison<'a> {
             client = current.client;
             tokens = current.tokens;
         }
-        let state = State { tokens, ..state::read(&client, caller).await? };
+        let mut state = State { tokens, ..state::read(&client, caller).await? };
+        let mut listed = self.file.consumers.iter().flatten();
+        if listed.any(|(name, entry)| entry.spec.sink.is_some() && !state.consumers.contains_key(name)) {
+            state.sinks = Box::pin(state::sinks(&client)).await;
+        }
         let mut plan = Plan::of(Input { file: &self.file, state: &state, is_pruning: self.is_pruning });
         // A policy can forbid what the grants allow.
         for change in plan.changes.iter().filter(|change| state.caller.enabled && change.is_of_keyspace()) {

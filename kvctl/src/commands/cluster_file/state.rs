@@ -30,6 +30,8 @@ pub struct State {
     pub keyspaces: BTreeMap<String, Keyspace>,
     /// Without their shards.
     pub consumers: BTreeMap<String, ConsumerStatus>,
+    /// The sinks that at least one node has. `None` unless they were read with [`sinks`].
+    pub sinks: Option<BTreeSet<String>>,
     /// The names of the keyspaces that can be undropped.
     pub dropped: BTreeSet<String>,
     /// `None` if the caller may not read it.
@@ -175,6 +177,17 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
     }
     state.caller = caller;
     Ok(state)
+}
+
+/// The names of the sinks that at least one node has; `None` if no node reports its settings. Creating a consumer
+/// checks its sink in any case.
+pub async fn sinks(client: &Client) -> Option<BTreeSet<String>> {
+    let sample = client.admin().sample(true).await.ok()?;
+    if sample.nodes.iter().all(|node| node.settings.is_empty()) {
+        return None;
+    }
+    let keys = sample.nodes.iter().flat_map(|node| node.settings.keys());
+    Some(keys.filter_map(|key| key.strip_prefix("sinks.")).map(str::to_owned).collect())
 }
 
 async fn read_access(client: &Client) -> Result<Access, ClientError> {

@@ -3,7 +3,9 @@
 mod receiver;
 
 use crate::{
+    backup::destination,
     cluster::{Cluster, Kvd, WAIT_TIMEOUT, program::kvctl, small_config, wait_until},
+    splits::run,
     txn_library::QUICK,
 };
 use kvorum_api::consumer::{ConsumerSpec, ConsumerState, Start};
@@ -111,6 +113,43 @@ async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
     node.start();
     node.ready().await;
     shop.until_state("mail", ConsumerState::Stopped, "has no [sinks.hook]").await;
+}
+
+#[tokio::test]
+async fn webhook_follows_an_undrop_and_gets_a_higher_run_after_a_restore() {
+    let mut receiver = Receiver::new();
+    receiver.start();
+    let shop = Shop::start(1, 1, &webhook(&receiver)).await;
+    let cluster = &shop.cluster;
+    let file = cluster.root().join("cluster.yaml");
+    let apply = format!("apply -f {}", file.display());
+    let text = "keyspaces: {extra: {}}\nconsumers:\n  mail: {keyspace: orders, sink: hook}\n";
+    fs::write(&file, text.replace("hook", "hock")).unwrap();
+    run(cluster, &apply).await.refused(&["line 3", "unknown sink hock"]);
+    fs::write(&file, text).unwrap();
+    let applied = run(cluster, &apply).await.ok();
+    assert!(applied.out.contains("2 changes applied"), "{applied:?}");
+
+    let place = destination(cluster);
+    shop.put("a", "saved").await;
+    run(cluster, &format!("backup create {place} -k orders")).await.ok();
+    run(cluster, "keyspace drop orders --yes").await.ok();
+    run(cluster, "keyspace undrop orders --as kept").await.ok();
+    shop.client.keyspace("kept").put("a", "later").await.unwrap();
+    let event_with = async |member: &str, value: Value| {
+        let find = || async { receiver.events("mail").into_iter().find(|event| event[member] == value) };
+        wait_until(&format!("an event with {member} {value}"), find).await
+    };
+    let later = event_with("value", Value::from("later")).await;
+    assert_eq!(later["keyspace"], "kept");
+
+    run(cluster, "keyspace drop kept --now --yes").await.ok();
+    run(cluster, &format!("backup restore {place} -k orders")).await.ok();
+    shop.until_state("mail", ConsumerState::Paused, "").await;
+    run(cluster, "consumer resume mail").await.ok();
+    let scanned = event_with("initial", Value::from(true)).await;
+    assert!(scanned["keyspace"] == "orders" && scanned["value"] == "saved", "{scanned}");
+    assert!(scanned["run"].as_u64().unwrap() > later["run"].as_u64().unwrap(), "{scanned} after {later}");
 }
 
 async fn outlast_a_misbehaving_receiver(shop: &Shop, receiver: &mut Receiver) {

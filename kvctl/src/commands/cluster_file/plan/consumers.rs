@@ -85,6 +85,12 @@ fn create(input: Input<'_>, entry: &ConsumerEntry, plan: &mut Plan) {
     {
         refuse(entry, "dead-letter", &unknown(keyspace), plan);
     }
+    if let Some(sink) = &spec.sink
+        && input.state.sinks.as_ref().is_some_and(|sinks| !sinks.contains(sink))
+    {
+        let fix = format!("correct the name, or add [sinks.{sink}] to every node's configuration and restart them");
+        refuse(entry, "sink", &format!("unknown sink {sink}: {fix}"), plan);
+    }
     plan.changes.push(Change::new(&spec.name, Action::CreateConsumer(Box::new(spec.clone()))));
 }
 
