@@ -3,7 +3,7 @@
 //! **Invariant.** A message counts as delivered only if the broker confirmed it and routed it to a queue. A connection
 //! serves one delivery at a time, and is used again only after a success.
 
-use crate::{AmqpTarget, Delivery, Sink, SinkConfig, SinkError, json, tls};
+use crate::{AmqpTarget, Delivery, Sink, SinkConfig, SinkError, error::UNTRUSTED, json, tls};
 use amqprs::{
     Ack, BasicProperties, Cancel, CloseChannel, Nack, Return,
     callbacks::{ChannelCallback, DefaultConnectionCallback},
@@ -17,8 +17,8 @@ use kvorum_api::consumer::Event;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
-use std::{collections::BTreeSet, sync::Arc};
-use tokio::sync::watch;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{sync::watch, time::sleep};
 use tokio_rustls::TlsConnector;
 
 /// The protocol's limit on names and routing keys. The library panics beyond it.
@@ -26,6 +26,9 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// How RabbitMQ closes a channel after a message that is too large.
 const PRECONDITION_FAILED: u16 = 406;
+
+/// How long the end of a batch may stay in the TLS buffer.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct AmqpSink {
     arguments: OpenConnectionArguments,
@@ -88,9 +91,7 @@ impl AmqpSink {
         let idle = self.idle.lock().pop();
         let mut publisher = match idle.filter(|it| it.connection.is_open() && it.channel.is_open()) {
             Some(publisher) => publisher,
-            None => Box::pin(self.connect()).await.map_err(|error| {
-                SinkError::caused("cannot connect to the broker; check url, user and password", &error)
-            })?,
+            None => Box::pin(self.connect()).await.map_err(|error| connect_failure(&error))?,
         };
         for (event, routing_key) in delivery.events.iter().zip(routing_keys) {
             let mut arguments = BasicPublishArguments::new(&self.exchange, routing_key);
@@ -128,14 +129,35 @@ impl Publisher {
         let is_confirmed = tokio::select! {
             is_confirmed = outcome => is_confirmed,
             _ = self.connection.listen_network_io_failure() => false,
+            // It ends only when the connection does.
+            () = self.keep_flushing() => false,
         };
         if is_confirmed { Ok(()) } else { Err(self.failure()) }
+    }
+
+    /// The library never flushes, so what TLS has buffered for a full socket is sent only by the next write. Selecting
+    /// confirms again is a write without an effect.
+    async fn keep_flushing(&self) {
+        loop {
+            sleep(FLUSH_INTERVAL).await;
+            if self.channel.confirm_select(ConfirmSelectArguments::new(true)).await.is_err() {
+                return;
+            }
+        }
     }
 
     fn failure(&self) -> SinkError {
         let reported = self.confirms.borrow().failure.clone();
         reported.unwrap_or_else(|| SinkError::failed("the connection to the broker was lost"))
     }
+}
+
+/// The broker answers a wrong password only by closing the connection.
+fn connect_failure(error: &Error) -> SinkError {
+    if error.to_string().contains(UNTRUSTED) {
+        return SinkError::caused("cannot connect to the broker", error);
+    }
+    SinkError::caused("cannot connect to the broker; check url, user and password", error)
 }
 
 fn connection_arguments(config: &SinkConfig, url: &str) -> Result<OpenConnectionArguments, SinkError> {

@@ -14,12 +14,15 @@ pub enum SinkError {
     Rejected(String),
 }
 
+/// What rustls says of a certificate that it cannot verify. Some libraries pass on only the text.
+pub const UNTRUSTED: &str = "invalid peer certificate";
+
 impl SinkError {
     pub fn failed(message: impl Into<String>) -> Self {
         SinkError::Failed(message.into())
     }
 
-    /// A failure with its chain of causes, each named once.
+    /// A failure with its chain of causes, each named once, and with the fix if that is a certificate.
     pub fn caused(what: &str, error: &dyn Error) -> Self {
         let mut message = format!("{what}: {error}");
         let mut source = error.source();
@@ -29,6 +32,9 @@ impl SinkError {
                 message = format!("{message}: {text}");
             }
             source = cause.source();
+        }
+        if message.contains(UNTRUSTED) {
+            message.push_str(": set ca_file to its CA, and use a host name that it has");
         }
         SinkError::Failed(message)
     }

@@ -4,7 +4,7 @@ use super::{
     Rows,
     statements::{COLUMNS, Column, Statements, check, quote_table},
 };
-use crate::{SinkError, Source};
+use crate::{SinkError, Source, error::UNTRUSTED};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_postgres::{
@@ -186,8 +186,8 @@ fn failure(error: Error) -> SinkError {
 
 fn connect_failure(error: Error) -> SinkError {
     let message = failure(error).to_string();
-    if message.contains("invalid peer certificate") {
-        return SinkError::Failed(format!("{message}: set ca_file, or add sslmode=disable to the url"));
+    if message.contains(UNTRUSTED) {
+        return SinkError::Failed(format!("{message}, or add sslmode=disable to the url"));
     }
     SinkError::Failed(message)
 }
