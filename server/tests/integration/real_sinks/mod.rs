@@ -1,8 +1,10 @@
 //! Sinks and caches against PostgreSQL, RabbitMQ, MinIO and librdkafka's mock of Kafka. `./dev sinks` runs them.
 
+mod broker_tls;
 mod outage;
 mod postgres;
 mod postgres_cache;
+mod postgres_recovery;
 mod postgres_sink;
 mod receivers;
 mod strategies;

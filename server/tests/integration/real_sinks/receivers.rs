@@ -2,7 +2,11 @@
 //!
 //! **Invariant.** Every listener is on 127.0.0.1, and no process outlives its test.
 
-use crate::cluster::{Ports, http, prerequisite, wait_until};
+use crate::cluster::{
+    Ports,
+    certificates::{TestCa, write_identity},
+    http, prerequisite, wait_until,
+};
 use amqprs::{
     channel::{BasicGetArguments, Channel, QueueBindArguments, QueueDeclareArguments},
     connection::{Connection, OpenConnectionArguments},
@@ -22,7 +26,7 @@ use std::{
 use tempfile::TempDir;
 use tokio::{net::TcpListener, task::JoinSet};
 
-const SECRET: &str = "the-secret-of-this-test";
+pub const SECRET: &str = "the-secret-of-this-test";
 
 /// A child that gets `last_signal` when it is dropped.
 pub struct Process {
@@ -114,7 +118,7 @@ impl Webhook {
 /// librdkafka's mock broker, inside a `kcat` that consumes the topic `orders` and so creates it.
 pub struct KafkaMock {
     process: Process,
-    address: String,
+    pub address: String,
     _directory: TempDir,
 }
 
@@ -155,7 +159,8 @@ impl KafkaMock {
     }
 }
 
-/// A broker with the durable queue `orders`, which gets every message of the exchange `amq.fanout`.
+/// A broker with the durable queue `orders`, which gets every message of the exchange `amq.fanout`. Its user is
+/// `kvorum`, and it listens with and without TLS.
 pub struct RabbitMq {
     process: Option<Process>,
     ports: Ports,
@@ -165,8 +170,20 @@ pub struct RabbitMq {
 impl RabbitMq {
     pub async fn create() -> RabbitMq {
         let mut broker = RabbitMq { process: None, ports: Ports::free(), directory: tempfile::tempdir().unwrap() };
-        let listener = format!("listeners.tcp.1 = 127.0.0.1:{}\n", broker.ports.client);
-        fs::write(broker.directory.path().join("rabbitmq.conf"), listener).unwrap();
+        let home = broker.directory.path();
+        let ca = TestCa::new();
+        write_identity(home, "broker", &ca.issue("broker", &["127.0.0.1"]));
+        fs::write(broker.ca_file(), ca.pem()).unwrap();
+        let settings = format!(
+            "listeners.tcp.1 = 127.0.0.1:{}\nlisteners.ssl.1 = 127.0.0.1:{}\n\
+             ssl_options.cacertfile = {at}/ca.pem\nssl_options.certfile = {at}/broker.pem\n\
+             ssl_options.keyfile = {at}/broker.key\nssl_options.verify = verify_none\n\
+             ssl_options.fail_if_no_peer_cert = false\ndefault_user = kvorum\ndefault_pass = {SECRET}\n",
+            broker.ports.client,
+            broker.ports.http,
+            at = home.display()
+        );
+        fs::write(home.join("rabbitmq.conf"), settings).unwrap();
         broker.start().await;
         let (_connection, channel) = broker.connect().await;
         channel.queue_declare(QueueDeclareArguments::durable_client_named("orders")).await.unwrap();
@@ -174,8 +191,16 @@ impl RabbitMq {
         broker
     }
 
+    pub fn ca_file(&self) -> PathBuf {
+        self.directory.path().join("ca.pem")
+    }
+
+    pub fn tls_url(&self) -> String {
+        format!("amqps://127.0.0.1:{}", self.ports.http)
+    }
+
     pub fn section(&self) -> String {
-        let url = format!("amqp://guest:guest@127.0.0.1:{}", self.ports.client);
+        let url = format!("amqp://kvorum:{SECRET}@127.0.0.1:{}", self.ports.client);
         format!("[sinks.rabbitmq]\nkind = \"amqp\"\nurl = \"{url}\"\nexchange = \"amq.fanout\"\n")
     }
 
@@ -202,8 +227,16 @@ impl RabbitMq {
         self.process = None;
     }
 
+    pub fn pause(&self) {
+        self.process.as_ref().unwrap().signal(Signal::STOP);
+    }
+
+    pub fn resume(&self) {
+        self.process.as_ref().unwrap().signal(Signal::CONT);
+    }
+
     async fn connect(&self) -> (Connection, Channel) {
-        let arguments = OpenConnectionArguments::new("127.0.0.1", self.ports.client, "guest", "guest");
+        let arguments = OpenConnectionArguments::new("127.0.0.1", self.ports.client, "kvorum", SECRET);
         let connection = Box::pin(Connection::open(&arguments)).await.unwrap();
         let channel = connection.open_channel(None).await.unwrap();
         (connection, channel)

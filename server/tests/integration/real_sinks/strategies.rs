@@ -118,10 +118,16 @@ async fn rates_of_the_strategies() {
     let client = connect(&cluster).await;
     run(&cluster, "keyspace create cache --max-bytes 64MiB").await;
     run(&cluster, "keyspace create orders --changes new").await;
+    run(&cluster, "keyspace create plain").await;
     run(&cluster, "consumer create copy -k orders --from initial --sink orders").await;
 
     println!("| operation | a second, {CLIENTS} clients | mean time, 1 client |\n|---|---|---|");
     let direct = measure_direct(&postgres).await;
+    let plain = client.keyspace("plain");
+    measure("write: a keyspace without a sink", async |_, call: usize| {
+        plain.put((call % KEYS).to_string(), value_of(call)).await.unwrap();
+    })
+    .await;
     let orders = client.keyspace("orders");
     let behind = measure("write: write-behind in the cluster", async |_, call: usize| {
         orders.put((call % KEYS).to_string(), value_of(call)).await.unwrap();
