@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 /// The first feature version with consumers.
 pub const FEATURE_VERSION_MIN: u32 = 5;
 
-/// As [`ConsumerPosition::next_seq`]: the oldest change that the reading replica has. No change has this seq.
+/// As [`ConsumerPosition::next_seq`]: a run from `Begin` whose first change is not logged yet. No change has this seq.
 pub const OLDEST_SEQ: u64 = 0;
 
 /// The rows of a shard, by consumer id.
@@ -53,7 +53,7 @@ impl ConsumerPosition {
 pub enum StartAt {
     /// With the first change after the `Open`.
     Now,
-    /// With the oldest change that is still kept.
+    /// With the oldest change that the leader still keeps, which it logs as `SetStart`.
     Begin,
     /// As `Now`, and with a scan of the rows.
     Initial,
@@ -107,6 +107,8 @@ pub enum ConsumerAction {
     /// Creates the row, or replaces that of a lower run. The outcome is `KeepsOnlyKeys` if the shard's changes have no
     /// values. A sealed shard only removes the row of a lower run, and answers `OutOfRange`.
     Open { start: StartAt, when_full: FullPolicy },
+    /// Replaces [`OLDEST_SEQ`] by this seq. The first one stays, so a later leader cannot start elsewhere.
+    SetStart(u64),
     /// Advances the position. Ignored if the row is lost or waits, or if the shard has not reached the position.
     Ack(ConsumerPosition),
     /// The first cause stays.

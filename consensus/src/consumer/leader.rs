@@ -29,7 +29,7 @@ use kvorum_storage::{
     changelog::ChangesError,
     consumer::{
         ConsumerAction, ConsumerBatch, ConsumerCommand, ConsumerPosition, ConsumerRead, ConsumerRow as ShardRow,
-        FullPolicy, LossCause, StartAt,
+        FullPolicy, LossCause, OLDEST_SEQ, StartAt,
     },
     planted,
     txn::{TxnCommand, TxnOutcome},
@@ -94,7 +94,7 @@ impl Leader {
         });
     }
 
-    /// Gives the shard a row for the consumer's run, unless it has one.
+    /// Gives the shard a row for the consumer's run, and the row its first change, unless they have them.
     pub(super) async fn open(&self, replica: &CpReplica, id: ConsumerId, deadline: Instant) -> Result<(), ShardError> {
         let map = self.metadata.map();
         let Some(consumer) = map.consumers.get(&id) else {
@@ -104,6 +104,9 @@ impl Leader {
         let is_open = replica.shard().consumers().get(&id.0).is_some_and(|row| row.run >= consumer.run);
         if !is_open && children_of(&map, replica).is_none() {
             log(replica, open_command(consumer), deadline).await?;
+        }
+        if let Some(command) = start_command(replica, id, consumer.run) {
+            log(replica, command, deadline).await?;
         }
         match children_of(&map, replica) {
             Some([low, high]) => Err(ShardError::Split(low, high)),
@@ -254,7 +257,7 @@ impl Leader {
         if row.lost.is_some() {
             return Err(ShardError::Lost);
         }
-        if is_waiting(&row) {
+        if is_waiting(&row) || row.position.next_seq == OLDEST_SEQ {
             return Ok(None);
         }
         let mut cursors = self.cursors.lock();
@@ -455,6 +458,17 @@ pub(super) fn open_command(consumer: &ConsumerRow) -> ConsumerCommand {
     let when_full = if consumer.when_full == BacklogPolicy::Refuse { FullPolicy::Refuse } else { FullPolicy::Lose };
     let action = ConsumerAction::Open { start, when_full };
     ConsumerCommand { id: consumer.id.0, run: consumer.run, action }
+}
+
+/// The command that starts a run from `begin` at this replica's oldest change, if its row has no start yet. Such a row
+/// stops trimming, so the change is still there when the command is applied.
+pub(super) fn start_command(replica: &CpReplica, id: ConsumerId, run: u64) -> Option<ConsumerCommand> {
+    let row = row_of(replica, id, run)?;
+    if row.position.next_seq != OLDEST_SEQ {
+        return None;
+    }
+    let action = ConsumerAction::SetStart(replica.shard().state().change_oldest_seq);
+    Some(ConsumerCommand { id: id.0, run, action })
 }
 
 /// Logs a command, after waking the group if necessary.

@@ -4,7 +4,7 @@
 //! they are lost. It releases them only after its last acknowledgement is logged.
 
 use super::{
-    leader::{Leader, children_of, delivering, is_in_charge, log, open_command},
+    leader::{Leader, children_of, delivering, is_in_charge, log, open_command, start_command},
     router::Router,
     wire::{Call, ShardError},
 };
@@ -103,6 +103,8 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
             if is_sealed {
                 steps.push(Step::HandOver(command(ConsumerAction::MarkLost(LossCause::ParentLost))));
             }
+        } else if let Some(start) = start_command(replica, id, row.run) {
+            steps.push(Step::Log(start));
         } else if shard.is_drained(row) {
             // Rows of the scan may still be with a worker.
             let lease = leader.with_cursor(replica, id, row.run, |cursor| cursor.leased_until(Instant::now()));

@@ -319,3 +319,33 @@ async fn retired_parent_stays_until_its_consumer_has_finished() {
     assert_eq!(texts(&drain(&cluster, id).await), ["a=1", "a=2"]);
     wait_until("the parent is removed", || !newest_map(&cluster).shards.contains_key(&parent)).await;
 }
+
+/// Waits until the consumer is marked lost without a fetch, and checks that a fetch reports it.
+async fn expect_lost(cluster: &TestCluster, shard: ShardId, id: ConsumerId) {
+    let is_lost = |node: &u64| cluster.replica(*node, shard).shard().consumers()[&id.0].lost.is_some();
+    wait_until("the consumer is lost", || cluster.nodes.keys().any(is_lost)).await;
+    let lost = current_node(cluster).consumers().fetch(id, options(1, TIMEOUT)).await;
+    assert!(matches!(lost, Err(ConsumerError::Lost { .. })), "{lost:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_does_not_move_the_start_of_a_run_from_begin() {
+    let (mut cluster, shard) = start_cluster(|_| {}).await;
+    wait_until("every replica has the rows", || cluster.is_converged(shard)).await;
+    let first = cluster.wait_for_leader(shard).await;
+    for node in (1..=3).filter(|node| *node != first) {
+        assert_eq!(cluster.replica(node, shard).shard().trim_changelog(0, 0).unwrap().changes, 26);
+    }
+    let id = create(&cluster, "worker", |spec| spec.start = Start::Begin).await;
+    cluster.crash(first).await;
+    write(&cluster, "a", "1").await;
+    expect_lost(&cluster, shard, id).await;
+
+    change(&cluster, ConsumerChange::Reset { id, start: Start::Begin }).await;
+    current_node(&cluster).consumers().wait_until_open(id, TIMEOUT).await.unwrap();
+    let second = cluster.wait_for_leader(shard).await;
+    cluster.start(first).await;
+    cluster.crash(second).await;
+    write(&cluster, "a", "2").await;
+    assert_eq!(texts(&drain(&cluster, id).await), ["a=1", "a=2"]);
+}

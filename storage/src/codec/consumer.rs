@@ -4,7 +4,7 @@
 //!   table      │ 1 │ count │ (id │ run │ policy │ position │ waits │ cause?) … │
 //!   command    id │ run │ action                       position   next seq │ scan key?
 //!   action     1 open │ start │ policy    2 ack │ position    3 mark lost │ cause
-//!              4 release    5 close
+//!              4 release    5 close    6 set start │ seq
 //! ```
 
 use super::field::{self, DecodeResult};
@@ -32,6 +32,7 @@ tagged!(ConsumerAction {
     3 => MarkLost { 0: cause },
     4 => Release {},
     5 => Close {},
+    6 => SetStart { 0: seq },
 });
 
 pub(crate) fn encode_table(table: &ConsumerTable) -> Bytes {
@@ -85,6 +86,7 @@ mod tests {
             (ConsumerAction::MarkLost(LossCause::ChangesMissing), "3 2"),
             (ConsumerAction::Release, "4"),
             (ConsumerAction::Close, "5"),
+            (ConsumerAction::SetStart(4), "6 u64:4"),
         ];
         for (action, words) in actions {
             let command = TxnCommand::Consumer(ConsumerCommand { id: 1, run: 2, action });

@@ -61,6 +61,11 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
             });
         }
         (ConsumerAction::Open { .. }, _) | (_, None) => {}
+        (ConsumerAction::SetStart(seq), Some(row)) => {
+            if row.position.next_seq == OLDEST_SEQ {
+                row.position.next_seq = *seq;
+            }
+        }
         (ConsumerAction::Ack(position), Some(row)) => acknowledge(row, position, state),
         (ConsumerAction::MarkLost(cause), Some(row)) => row.lost = row.lost.or(Some(*cause)),
         (ConsumerAction::Release, Some(row)) => row.waits_for_parent = false,

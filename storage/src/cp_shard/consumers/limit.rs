@@ -1,10 +1,10 @@
-//! Finds the consumers whose backlog is over the changelog's byte limit.
+//! Finds the consumers whose backlog is over the changelog's byte limit, or no longer in the changelog.
 //!
 //! **Invariant.** The result is local to a replica, so `apply` never uses it. The leader acts on it by logging
 //! `MarkLost`, or by not logging a write.
 
 use crate::{
-    consumer::{ConsumerAction, ConsumerCommand, ConsumerRow, FullPolicy, LossCause},
+    consumer::{ConsumerAction, ConsumerCommand, ConsumerRow, FullPolicy, LossCause, OLDEST_SEQ},
     cp_shard::CpShard,
     engine::{ColumnFamily, Direction},
     error::StorageError,
@@ -73,15 +73,23 @@ impl CpShard {
         Ok(seq)
     }
 
-    /// The `MarkLost` commands for the consumers that are over the measured limit and do not refuse writes. No I/O.
+    /// The `MarkLost` commands for the consumers that are over the measured limit and do not refuse writes, and for
+    /// those whose next change this replica lacks. No I/O.
     #[must_use]
     pub fn consumers_to_lose(&self) -> Vec<ConsumerCommand> {
+        // Before the table is read: trimming may follow an acknowledgement that an older table lacks.
+        let oldest_seq = self.state.read().change_oldest_seq;
         let mut commands = Vec::new();
         for (id, row) in self.consumers.table.read().iter() {
-            if row.when_full == FullPolicy::Lose && self.consumers.limit.is_exceeded_by(row) {
-                let action = ConsumerAction::MarkLost(LossCause::BacklogFull);
-                commands.push(ConsumerCommand { id: *id, run: row.run, action });
-            }
+            let next_seq = row.position.next_seq;
+            let cause = if row.when_full == FullPolicy::Lose && self.consumers.limit.is_exceeded_by(row) {
+                LossCause::BacklogFull
+            } else if row.lost.is_none() && next_seq != OLDEST_SEQ && next_seq < oldest_seq {
+                LossCause::ChangesMissing
+            } else {
+                continue;
+            };
+            commands.push(ConsumerCommand { id: *id, run: row.run, action: ConsumerAction::MarkLost(cause) });
         }
         commands
     }

@@ -258,11 +258,15 @@ fn replica_without_the_changes_reports_it(fixture: &mut dyn Fixture) {
     for shard in [&replica.shard, &joined] {
         act_ok(shard, 1, open(StartAt::Begin, FullPolicy::Lose));
     }
-    assert_eq!(next_batch(&joined, 1, 1).end, at(4));
-    assert_eq!(next_batch(&replica.shard, 1, 1).end, at(2));
+    assert!(joined.consumers_to_lose().is_empty());
     for shard in [&replica.shard, &joined] {
-        act_ok(shard, 1, ConsumerAction::Ack(at(2)));
+        act_ok(shard, 1, ConsumerAction::SetStart(1));
+        act_ok(shard, 1, ConsumerAction::SetStart(4));
     }
+    assert_eq!(changed_keys(&next_batch(&replica.shard, 1, 10)), ["a", "b", "c"]);
+    assert!(replica.shard.consumers_to_lose().is_empty());
+    let action = ConsumerAction::MarkLost(LossCause::ChangesMissing);
+    assert_eq!(joined.consumers_to_lose(), [ConsumerCommand { id: 1, run: RUN, action }]);
     assert_eq!(joined.applied_hash(), replica.shard.applied_hash());
     assert_eq!(joined.read_for_consumer(&read_from(at(2), 1)), Err(ChangesError::Truncated { oldest: 4 }));
 }
