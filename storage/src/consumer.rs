@@ -8,7 +8,8 @@
 //! `docs/internals/storage-consumers.md` has the rules.
 //!
 //! **Invariant.** The table is replicated state, and no command reads the changelog, which differs between replicas.
-//! Every replica keeps the changes from the lowest position of the rows that are not lost.
+//! Every replica keeps the changes from the lowest position of the rows that are not lost. Only a full disk
+//! drops some, and only of rows with the policy `Lose`.
 
 use crate::{
     changelog::Change,
@@ -73,7 +74,7 @@ pub enum FullPolicy {
 pub enum LossCause {
     #[error("its backlog grew beyond storage.change_bytes_max")]
     BacklogFull,
-    #[error("the shard's leader does not have the changes that it needs")]
+    #[error("the shard's leader does not have the changes that it needs: they were trimmed, or its disk was full")]
     ChangesMissing,
     #[error("it was lost in the shard that this one was split from")]
     ParentLost,

@@ -4,7 +4,7 @@
 
 use super::{group::Group, state::GroupState, types::Metrics};
 use kvorum_api::NodeId;
-use kvorum_storage::{StorageError, consumer::FullPolicy};
+use kvorum_storage::StorageError;
 use openraft::async_runtime::{Instant as _, watch::WatchReceiver};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -168,8 +168,8 @@ pub(super) async fn check_health(group: &Group) {
 }
 
 /// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round. Then measures the
-/// consumers' backlogs. The smaller limit of a full disk applies unless a consumer refuses writes, which would then
-/// include the deletes that free the disk.
+/// consumers' backlogs. The smaller limit of a full disk does not apply to that: a consumer that refuses writes would
+/// then refuse the deletes that free the disk.
 pub(super) async fn trim_changelog(core: &GroupState) -> Result<(), StorageError> {
     let budget = core.context.size_limits;
     let age_ms_max = budget.change_age_max.as_millis() as u64;
@@ -181,8 +181,7 @@ pub(super) async fn trim_changelog(core: &GroupState) -> Result<(), StorageError
         let step = move || {
             let has_more = shard.trim_changelog(age_ms_max, bytes_max)?.more && !is_last;
             if !has_more {
-                let refuses = shard.consumers().values().any(|row| row.when_full == FullPolicy::Refuse);
-                shard.measure_backlogs(if refuses { budget.change_bytes_max } else { bytes_max })?;
+                shard.measure_backlogs(budget.change_bytes_max)?;
             }
             Ok(has_more)
         };

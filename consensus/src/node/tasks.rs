@@ -166,6 +166,7 @@ async fn run_retention(node: Arc<Node>) -> StepResult {
     let active = node.replicas.active();
     join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
     let mut failures = node.replicas.sweep_history().await;
+    failures.extend(node.replicas.trim_backlogs().await);
     for replica in node.replicas.ap_replicas() {
         failures.extend(replica.run_retention().await.err().map(|error| error.to_string()));
     }

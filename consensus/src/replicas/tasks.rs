@@ -4,7 +4,7 @@
 //!   100 ms   liveness   campaign for lost leaders; wake groups for returned followers
 //!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
 //!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
-//!   1 s      retention  sweep undo rows below the floor, also in hibernated groups
+//!   1 s      retention  sweep undo rows below the floor; trim backlogs on a full disk; both also in hibernated groups
 //!   2 s      moving     transfer one leader to its preferred node
 //! ```
 //!
@@ -174,6 +174,27 @@ impl ReplicaRegistry {
                 Ok(true) if Instant::now() < until => waiting.push_back(replica),
                 Ok(_) | Err(StorageError::Installing) => {}
                 Err(error) => failures.push(format!("sweeping the history of shard {}: {error}", replica.shard_id())),
+            }
+        }
+        failures
+    }
+
+    /// On a full disk, trims the backlogs of consumers that may be lost. It wakes no shard, and does not go through the
+    /// log, which a full follower refuses. Returns the failures.
+    pub(crate) async fn trim_backlogs(&self) -> Vec<String> {
+        let mut failures = Vec::new();
+        if self.context.health.causes().disk_full.is_none() {
+            return failures;
+        }
+        let bytes_max = self.context.health.changelog_bytes_max(self.context.size_limits.change_bytes_max);
+        let until = Instant::now() + SWEEP_TIME_LIMIT;
+        let mut waiting: VecDeque<_> = self.all().into_iter().filter(|it| it.shard.has_consumers()).collect();
+        while let Some(replica) = waiting.pop_front() {
+            let shard = replica.shard.clone();
+            match self.context.env.blocking.maintenance().run(move || shard.trim_backlogs(bytes_max)).await {
+                Ok(trimmed) if trimmed.more && Instant::now() < until => waiting.push_back(replica),
+                Ok(_) | Err(StorageError::Installing) => {}
+                Err(error) => failures.push(format!("trimming the backlogs of shard {}: {error}", replica.shard_id())),
             }
         }
         failures

@@ -349,3 +349,34 @@ async fn failover_does_not_move_the_start_of_a_run_from_begin() {
     write(&cluster, "a", "2").await;
     assert_eq!(texts(&drain(&cluster, id).await), ["a=1", "a=2"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_drops_a_backlog_and_loses_its_consumer_only_on_the_leader() {
+    let (cluster, shard) = start_cluster(|cluster| cluster.timing.hibernate_after = 2 * SECOND).await;
+    let behind = create(&cluster, "behind", |_| {}).await;
+    let refusing = create(&cluster, "refusing", |spec| {
+        spec.on_full = Some(BacklogPolicy::Refuse);
+        spec.prefix = "z".into();
+    })
+    .await;
+    for _ in 0..17 {
+        write(&cluster, "a", &"x".repeat(1_000_000)).await;
+    }
+    write(&cluster, "z", "1").await;
+    let leader = cluster.wait_hibernated(shard).await;
+    let fits = |node: u64| cluster.replica(node, shard).shard().state().change_bytes <= 16 << 20;
+    let fill = |node: u64| cluster.nodes[&node].set_disk_full(Some("a test fills it".to_owned()));
+    for follower in (1..=3).filter(|node| *node != leader) {
+        assert!(!fits(follower));
+        fill(follower);
+        wait_until("the follower has trimmed the backlog", || fits(follower)).await;
+    }
+    let kept = &status(&cluster, behind).await[0];
+    assert_eq!((kept.state, kept.lag_changes), (ConsumerState::Active, 18));
+    assert!(!fits(leader));
+
+    fill(leader);
+    expect_lost(&cluster, shard, behind).await;
+    assert!(fits(leader));
+    assert_eq!(texts(&drain(&cluster, refusing).await), ["z=1"]);
+}

@@ -1,11 +1,12 @@
 //! Changelog retention: trims a CP shard's changelog by age and size.
 //!
-//! Trimming is local to each replica. It stops at the lowest position that a consumer has acknowledged.
+//! Trimming is local to each replica. It stops at the lowest position that a consumer has acknowledged. On a full
+//! disk it stops only at the consumers that refuse writes.
 
 use super::CpShard;
 use crate::{
     changelog::page::PageReader,
-    consumer::first_needed_seq,
+    consumer::FullPolicy,
     engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys, planted,
@@ -20,6 +21,13 @@ const TRIMMED_MAX: u64 = 4_096;
 pub(super) struct OldestPage {
     seq: u64,
     time_ms: u64,
+}
+
+/// Whose unacknowledged changes stay.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeepFor {
+    AllConsumers,
+    RefusingConsumers,
 }
 
 /// The result of one trimming call.
@@ -40,11 +48,24 @@ impl CpShard {
     /// # Errors
     /// An engine error, or `Installing`.
     pub fn trim_changelog(&self, age_ms_max: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
+        self.trim_pages(age_ms_max, bytes_max, KeepFor::AllConsumers)
+    }
+
+    /// For a full disk: trims to `bytes_max`, also past the consumers with the policy `Lose`. Such a consumer is lost
+    /// only if this replica leads while it still needs those changes. Bounded per call. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn trim_backlogs(&self, bytes_max: u64) -> Result<TrimResult, StorageError> {
+        self.trim_pages(u64::MAX, bytes_max, KeepFor::RefusingConsumers)
+    }
+
+    fn trim_pages(&self, age_ms_max: u64, bytes_max: u64, keep_for: KeepFor) -> Result<TrimResult, StorageError> {
         let mut oldest = self.trim_lock.lock();
         // Delete page by page: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
         let installs = self.installs.load(Ordering::SeqCst);
-        let kept_seq = self.first_kept_seq();
+        let kept_seq = self.first_kept_seq(keep_for);
         // No writer lock is needed for the scan: concurrent appends come after the removed pages.
         let (state, trimmed) = self.unless_installing(|| {
             let state = self.state();
@@ -94,7 +115,7 @@ impl CpShard {
         if self.installs.load(Ordering::SeqCst) != installs {
             return Err(StorageError::Installing);
         }
-        if self.first_kept_seq() < oldest_seq {
+        if self.first_kept_seq(keep_for) < oldest_seq {
             // A consumer was opened during the scan.
             return Ok(TrimResult { more: true, ..TrimResult::default() });
         }
@@ -107,10 +128,16 @@ impl CpShard {
     }
 
     /// The first seq that a consumer needs.
-    fn first_kept_seq(&self) -> u64 {
+    fn first_kept_seq(&self, keep_for: KeepFor) -> u64 {
         if planted!("trim-ignores-consumers") {
             return u64::MAX;
         }
-        first_needed_seq(&self.consumers()).unwrap_or(u64::MAX)
+        let mut kept_seq = u64::MAX;
+        for row in self.consumers().values() {
+            if row.lost.is_none() && (keep_for == KeepFor::AllConsumers || row.when_full == FullPolicy::Refuse) {
+                kept_seq = kept_seq.min(row.position.next_seq);
+            }
+        }
+        kept_seq
     }
 }

@@ -27,6 +27,7 @@ pub(super) const CASES: &[Case] = &[
     ("consumer_always_gets_values", consumer_always_gets_values),
     ("trimming_stops_at_the_lowest_position", trimming_stops_at_the_lowest_position),
     ("full_backlog_loses_or_refuses", full_backlog_loses_or_refuses),
+    ("full_disk_trims_only_backlogs_that_may_be_lost", full_disk_trims_only_backlogs_that_may_be_lost),
     ("snapshot_carries_the_backlog", snapshot_carries_the_backlog),
     ("replica_without_the_changes_reports_it", replica_without_the_changes_reports_it),
     ("children_inherit_and_wait", children_inherit_and_wait),
@@ -223,6 +224,22 @@ fn full_backlog_loses_or_refuses(fixture: &mut dyn Fixture) {
         Command::Expire { up_to_ms: 0 },
     ];
     assert!(!accepted.iter().any(is_refused_when_full));
+}
+
+fn full_disk_trims_only_backlogs_that_may_be_lost(fixture: &mut dyn Fixture) {
+    let replica = TestReplica::new(fixture);
+    let shard = &replica.shard;
+    act_ok(shard, 1, open(StartAt::Now, FullPolicy::Refuse));
+    act_ok(shard, 2, open(StartAt::Now, FullPolicy::Lose));
+    put_each(shard, &["a", "b", "c"]);
+    act_ok(shard, 1, ConsumerAction::Ack(at(3)));
+    assert_eq!(shard.trim_backlogs(shard.state().change_bytes).unwrap().changes, 0);
+    assert_eq!(shard.trim_backlogs(0).unwrap().changes, 2);
+    assert_eq!(changed_keys(&next_batch(shard, 1, 10)), ["c"]);
+    let action = ConsumerAction::MarkLost(LossCause::ChangesMissing);
+    assert_eq!(shard.consumers_to_lose(), [ConsumerCommand { id: 2, run: RUN, action }]);
+    act_ok(shard, 2, ConsumerAction::Ack(at(3)));
+    assert!(shard.consumers_to_lose().is_empty(), "another replica has delivered them");
 }
 
 fn snapshot_carries_the_backlog(fixture: &mut dyn Fixture) {
