@@ -441,3 +441,34 @@ pub(crate) async fn wait_for_intents(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::Version;
+    use kvorum_storage::{cp_shard::suite::SPEC, engine::mem::MemEngine};
+
+    fn footprint(hold: Hold) -> Footprint {
+        let mut footprint = Footprint::of_get(Bytes::from_static(b"key"));
+        footprint.hold = hold;
+        footprint
+    }
+
+    /// The second request is older, so the order of the queue does not stop it. Only the claim of the first does.
+    #[tokio::test(start_paused = true)]
+    async fn reservation_and_proposal_never_both_pass() {
+        let shard = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
+        let id = TxnId(Version::default());
+        let claim = |hold| if hold == Hold::Reservation { Claim::Reservation(id) } else { Claim::Proposal };
+        for (first, second) in [(Hold::Locks, Hold::Reservation), (Hold::Reservation, Hold::Locks)] {
+            let queue = LockQueue::default();
+            let younger = queue.join(footprint(first), Stamp(2));
+            assert!(younger.try_claim(&shard, None, claim(first)).is_none());
+            let older = queue.join(footprint(second), Stamp(1));
+            assert!(older.try_claim(&shard, None, claim(second)).is_some());
+            drop(younger);
+            queue.reservations.release(id);
+            assert!(older.try_claim(&shard, None, claim(second)).is_none());
+        }
+    }
+}

@@ -18,7 +18,10 @@ use kvorum_consensus::{
     metadata::{ConsumerChange, ConsumerRequest, KeyspaceSpec, MetadataCommand},
     txn::{Action, Request, TxnError},
 };
-use kvorum_storage::command::ChangeImages;
+use kvorum_storage::{
+    command::ChangeImages,
+    cp_shard::suite::{apply_next, seal},
+};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -322,7 +325,10 @@ async fn retired_parent_stays_until_its_consumer_has_finished() {
 
 /// Waits until the consumer is marked lost without a fetch, and checks that a fetch reports it.
 async fn expect_lost(cluster: &TestCluster, shard: ShardId, id: ConsumerId) {
-    let is_lost = |node: &u64| cluster.replica(*node, shard).shard().consumers()[&id.0].lost.is_some();
+    let is_lost = |node: &u64| {
+        let table = cluster.replica(*node, shard).shard().consumers();
+        table.get(&id.0).is_some_and(|row| row.lost.is_some())
+    };
     wait_until("the consumer is lost", || cluster.nodes.keys().any(is_lost)).await;
     let lost = current_node(cluster).consumers().fetch(id, options(1, TIMEOUT)).await;
     assert!(matches!(lost, Err(ConsumerError::Lost { .. })), "{lost:?}");
@@ -379,4 +385,44 @@ async fn full_disk_drops_a_backlog_and_loses_its_consumer_only_on_the_leader() {
     expect_lost(&cluster, shard, behind).await;
     assert!(fits(leader));
     assert_eq!(texts(&drain(&cluster, refusing).await), ["z=1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scan_page_that_was_read_across_a_seal_is_not_handed_out() {
+    let (cluster, shard) = start_cluster(|_| {}).await;
+    let id = create(&cluster, "worker", |spec| spec.start = Start::Initial).await;
+    let leader = cluster.wait_for_leader(shard).await;
+    let worker = cluster.nodes[&leader].consumers();
+    let page = worker.fetch_local(id, shard, options(3, Duration::ZERO)).await.unwrap().unwrap();
+    assert!(worker.nack(&page.token, TIMEOUT).await.unwrap());
+
+    // A simulated node reads without yielding, so the seal bypasses the log to come right after the read's view.
+    let store = cluster.replica(leader, shard).shard().clone();
+    cluster.engines[&leader].after_read(move || {
+        apply_next(&store, store.state().logged_time_ms, vec![seal("m", 1_000)]);
+    });
+    let fetched = worker.fetch_local(id, shard, options(3, Duration::ZERO)).await;
+    assert!(cluster.replica(leader, shard).shard().sealed().is_some());
+    assert_eq!(fetched, Ok(None), "the children deliver these rows, and may have newer ones");
+}
+
+#[tokio::test(start_paused = true)]
+async fn deposed_leader_does_not_extend_a_lease() {
+    let (cluster, shard) = start_cluster(|_| {}).await;
+    let id = create(&cluster, "worker", |_| {}).await;
+    write(&cluster, "a", "1").await;
+    let leader = cluster.wait_for_leader(shard).await;
+    let deposed = &cluster.nodes[&leader];
+    let batch = fetch(deposed, id, 1, SECOND).await.unwrap();
+    cluster.network.isolate(leader);
+    // It still regards itself as the leader.
+    let extended = deposed.consumers().extend(&batch.token, WAIT_TIMEOUT, SECOND).await;
+    assert!(matches!(extended, Err(ConsumerError::Read(_))), "{extended:?}");
+
+    wait_until("another leader", || cluster.leader(shard).is_some_and(|node| node != leader)).await;
+    let successor = &cluster.nodes[&cluster.wait_for_leader(shard).await];
+    let repeated = fetch(successor, id, 1, TIMEOUT).await.unwrap();
+    assert_eq!(repeated.events, batch.events);
+    cluster.network.heal();
+    assert_eq!(deposed.consumers().extend(&batch.token, WAIT_TIMEOUT, TIMEOUT).await, Ok(false));
 }

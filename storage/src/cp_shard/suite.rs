@@ -37,6 +37,7 @@ pub use failpoint::FaultyEngine;
 pub use fixture::{
     BEGIN_MS, SPEC, TestReplica, apply_next, contents_of, delete, increment, put, put_if, put_ttl, settings,
 };
+pub use splits::seal;
 
 use crate::engine::Engine;
 use std::sync::Arc;

@@ -42,7 +42,7 @@ impl FaultyEngine {
     }
 
     /// Runs `hook` once, after the next read has found its row and before it returns.
-    pub(crate) fn after_read(&self, hook: impl FnOnce() + Send + 'static) {
+    pub fn after_read(&self, hook: impl FnOnce() + Send + 'static) {
         *self.after_read.lock() = Some(Box::new(hook));
     }
 

@@ -59,7 +59,9 @@ pub(crate) fn plan(key: &str, first: u64) -> SplitPlan {
     SplitPlan { operator: OperatorId(first), key: bytes(key), children: [child(first), child(first + 1)] }
 }
 
-pub(crate) fn seal(key: &str, first: u64) -> Command {
+/// The command that splits a shard at `key` into the shards `first` and `first` + 1.
+#[must_use]
+pub fn seal(key: &str, first: u64) -> Command {
     Command::Txn(Arc::new(TxnCommand::Seal(plan(key, first))))
 }
 
