@@ -177,6 +177,21 @@ impl Consumer {
         Ok(reply.accepted)
     }
 
+    /// Makes a batch's lease end one [lease](Consumer::with_lease) from now. Safe to repeat.
+    ///
+    /// Returns `false` if the token is stale: stop working on the batch then, because another worker may have it.
+    ///
+    /// # Errors
+    /// As [`Consumer::ack`].
+    pub async fn extend(&self, token: &BatchToken) -> Result<bool, ClientError> {
+        self.options.validate()?;
+        let lease_ms = Some(self.options.lease.as_millis() as u64);
+        let request = proto::ExtendBatchRequest { name: self.name.to_string(), token: token.to_string(), lease_ms };
+        let send = async |channel, budget| stub(channel).extend(with_timeout(request.clone(), budget)).await;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
+        Ok(reply.accepted)
+    }
+
     fn request(&self, token: &BatchToken) -> proto::AckBatchRequest {
         proto::AckBatchRequest { name: self.name.to_string(), token: token.to_string() }
     }

@@ -60,9 +60,17 @@ class Consumer(Resource[_native.Consumer]):
         """Gives a batch back, so that its events are handed out again at once."""
         return self._native.nack(_token(batch))
 
+    def _extend(self, batch: Batch | str) -> Op[bool]:
+        """Makes a batch's lease end one `lease` from now. False if it is stale: another worker may have the events."""
+        return self._native.extend(_token(batch), self._lease)
+
     def _describe(self) -> Op[ConsumerInfo]:
         """Its settings, state and lag."""
         return self._native.describe()
+
+    def _alter(self, *, dead_letter: str) -> Op[ConsumerInfo]:
+        """Sets or changes the keyspace for events that its sink rejects. It keeps its position."""
+        return self._native.alter(dead_letter)
 
     def _pause(self) -> Op[ConsumerInfo]:
         """Stops the delivery to all workers. The changes are kept."""

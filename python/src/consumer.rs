@@ -60,6 +60,12 @@ impl Consumer {
         Ok(Op::new(async move { Ok(info(admin.describe_consumer(&name).await?)) }))
     }
 
+    fn alter(&self, dead_letter: String) -> PyResult<Op> {
+        let admin = self.admin.get()?.clone();
+        let name = self.name.clone();
+        Ok(Op::new(async move { Ok(info(admin.set_consumer_dead_letter(&name, &dead_letter).await?)) }))
+    }
+
     fn pause(&self) -> PyResult<Op> {
         let admin = self.admin.get()?.clone();
         let name = self.name.clone();
@@ -100,6 +106,12 @@ impl Consumer {
         let worker = self.worker.get()?.clone();
         let token: BatchToken = parse("batch", token)?;
         Ok(Op::new(async move { Ok(worker.nack(&token).await?) }))
+    }
+
+    fn extend(&self, token: &str, lease: Seconds) -> PyResult<Op> {
+        let worker = self.worker.get()?.clone().with_lease(lease.0);
+        let token: BatchToken = parse("batch", token)?;
+        Ok(Op::new(async move { Ok(worker.extend(&token).await?) }))
     }
 }
 

@@ -19,9 +19,11 @@ def test_batch_comes_again_until_it_is_acknowledged(client: kvorum.Client, store
     first = next(mailer)
     (row,) = first.events
     assert row.is_initial and row.entry is not None and row.entry.value == b"old"
+    assert mailer.extend(first)
     assert mailer.nack(first)
     again = next(mailer)
     assert again.events == first.events
+    assert not mailer.extend(first)
     assert mailer.ack(again.token)
 
     version = store.put("mail/1", b"\xff")
@@ -38,6 +40,8 @@ def test_batch_comes_again_until_it_is_acknowledged(client: kvorum.Client, store
     assert changed.previous is not None and changed.previous.value == b"old"
     assert removed.entry is None and removed.id != changed.id
 
+    with pytest.raises(kvorum.InvalidRequest, match="only a sink"):
+        mailer.alter(dead_letter="default")
     assert mailer.pause().is_paused
     store.put("mail/2", "kept")
     assert mailer.fetch(0.05) is None
@@ -59,6 +63,7 @@ def test_asyncio_iterates_over_batches(endpoints: list[str], store: kvorum.Keysp
             await client.keyspace(store.name).put("async-job/1", "go")
             batch = await waiting
             assert [event.key for event in batch.events] == [b"async-job/1"]
+            assert await jobs.extend(batch)
             assert await jobs.ack(batch)
             await jobs.drop()
         with pytest.raises(RuntimeError, match="closed"):

@@ -1,4 +1,4 @@
-//! Creates, inspects, pauses, resets and drops durable consumers, through [`Admin`].
+//! Creates, inspects, alters, pauses, resets and drops durable consumers, through [`Admin`].
 
 use super::keyspace_options::needs_upgrade;
 use crate::{
@@ -67,6 +67,18 @@ impl Admin {
             Ok(status) => Ok(ConsumerStatus::try_from(status)?),
             Err(failure) => Err(needs_upgrade(failure).without_effect().into()),
         }
+    }
+
+    /// Sets or changes the keyspace for the events that a consumer's sink rejects. The consumer keeps its position, and
+    /// a shard that has stopped at such an event goes on. Safe to repeat.
+    ///
+    /// # Errors
+    /// As [`Admin::pause_consumer`], also if the consumer has no sink, or `keyspace` would be refused at creation.
+    pub async fn set_consumer_dead_letter(&self, name: &str, keyspace: &str) -> Result<ConsumerStatus, ClientError> {
+        let request = proto::AlterConsumerRequest { name: name.to_owned(), dead_letter: keyspace.to_owned() };
+        let send = async |channel, budget| stub(channel).alter(with_timeout(request.clone(), budget)).await;
+        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(ConsumerStatus::try_from(status)?)
     }
 
     /// Stops the delivery. The changes are kept, so the backlog grows. Safe to repeat.

@@ -20,6 +20,13 @@ pub enum Consumer {
     List,
     /// Show a consumer's settings, and its state and lag in each shard
     Describe { name: String },
+    /// Set or change the dead-letter keyspace of a consumer with a sink; its position is kept
+    Alter {
+        name: String,
+        /// Store events that the sink rejects in this keyspace
+        #[arg(long, value_name = "KEYSPACE", value_parser = NonEmptyStringValueParser::new())]
+        dead_letter: String,
+    },
     /// Stop the delivery; the changes are kept
     Pause { name: String },
     /// Continue the delivery
@@ -82,7 +89,7 @@ pub struct RunConsumer {
         value_parser = clap::value_parser!(u64).range(1..=CONSUMER_BATCH_EVENTS_MAX as u64)
     )]
     pub batch: u64,
-    /// How long a batch may take; the command is then ended, and the batch handed out again
+    /// How long a batch stays with a worker that has died; it is extended while the command runs
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = lease)]
     pub lease: Duration,
     /// Exit after so many events

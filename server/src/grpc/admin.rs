@@ -152,6 +152,7 @@ serve! {
     proto::consumers_server::Consumers {
         create(ConsumerSpec) -> ConsumerStatus = consumers::manage::create;
         reset(ResetConsumerRequest) -> ConsumerStatus = consumers::manage::reset;
+        alter(AlterConsumerRequest) -> ConsumerStatus = consumers::manage::alter;
         pause(ConsumerName) -> ConsumerStatus = consumers::manage::pause;
         resume(ConsumerName) -> ConsumerStatus = consumers::manage::resume;
         delete(ConsumerName) -> DeleteConsumerReply = consumers::manage::delete;
@@ -160,6 +161,7 @@ serve! {
         fetch(FetchBatchRequest) -> FetchBatchReply = consumers::worker::fetch;
         ack(AckBatchRequest) -> AckBatchReply = consumers::worker::ack;
         nack(AckBatchRequest) -> AckBatchReply = consumers::worker::nack;
+        extend(ExtendBatchRequest) -> AckBatchReply = consumers::worker::extend;
     }
 }
 

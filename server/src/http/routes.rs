@@ -224,6 +224,8 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/consumers/{consumer}", "Consumers/Describe", "name", "A consumer's state and lag in each shard"),
     admin("POST", "/v1/consumers/{consumer}/ack", "Consumers/Ack", "name", "Acknowledge a batch"),
     admin("POST", "/v1/consumers/{consumer}/nack", "Consumers/Nack", "name", "Give a batch back"),
+    admin("POST", "/v1/consumers/{consumer}/extend", "Consumers/Extend", "name", "Extend the lease of a batch"),
+    admin("POST", "/v1/consumers/{consumer}/alter", "Consumers/Alter", "name", "Set the dead-letter keyspace"),
     admin("POST", "/v1/consumers/{consumer}/pause", "Consumers/Pause", "name", "Stop delivering, and keep the changes"),
     admin("POST", "/v1/consumers/{consumer}/resume", "Consumers/Resume", "name", "Deliver again"),
     admin("POST", "/v1/consumers/{consumer}/reset", "Consumers/Reset", "name", "Start a new run of a consumer"),

@@ -76,7 +76,7 @@ pub struct ConsumerRequest {
     pub is_paused: bool,
 }
 
-/// A change of the map that concerns a consumer. `SetPaused` and `Drop` are idempotent.
+/// A change of the map that concerns a consumer. `SetPaused`, `SetDeadLetter` and `Drop` are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsumerChange {
     Create(ConsumerRequest),
@@ -92,6 +92,11 @@ pub enum ConsumerChange {
     Drop {
         id: ConsumerId,
     },
+    SetDeadLetter {
+        id: ConsumerId,
+        /// The name of the keyspace for events that the sink rejects.
+        keyspace: String,
+    },
 }
 
 record!(ConsumerRow {
@@ -105,6 +110,7 @@ tagged!(ConsumerChange {
     2 => SetPaused { id, is_paused },
     3 => Reset { id, start as Meta },
     4 => Drop { id },
+    5 => SetDeadLetter { id, keyspace },
 });
 
 /// Stores enums as their numbers.

@@ -25,6 +25,7 @@ impl PlanBuilder<'_> {
                 }
             }
             ConsumerChange::Reset { id, start } => self.reset_consumer(*id, *start, now_ms)?,
+            ConsumerChange::SetDeadLetter { id, keyspace } => self.set_dead_letter(*id, keyspace)?,
             ConsumerChange::Drop { id } => {
                 if self.map.consumers.contains_key(id) {
                     self.edits.push(RowEdit::Remove(RowKey::Consumer(*id)));
@@ -71,6 +72,29 @@ impl PlanBuilder<'_> {
         check_start(&row)?;
         self.keyspace = Some(keyspace.id);
         self.put(Row::Consumer(row));
+        Ok(())
+    }
+
+    fn set_dead_letter(&mut self, id: ConsumerId, target: &str) -> Result<(), AdminError> {
+        let row = self.existing_consumer(id)?;
+        let Some(sink) = &row.sink else {
+            let problem = format!(
+                "only a sink rejects events, and consumer {:?} has none: let its workers set events aside",
+                row.name
+            );
+            return Err(invalid("dead_letter", problem));
+        };
+        if let Some(keyspace) = self.map.keyspaces.get(&row.keyspace) {
+            let mut spec = ConsumerSpec::new(&row.name, &keyspace.name);
+            spec.sink = Some(sink.name.clone());
+            spec.dead_letter = Some(target.to_owned());
+            spec.validate()?;
+            check_keyspace(keyspace)?;
+            check_dead_letter(self.map, keyspace, target)?;
+        }
+        if row.dead_letter.as_deref() != Some(target) {
+            self.put(Row::Consumer(ConsumerRow { dead_letter: Some(target.to_owned()), ..row }));
+        }
         Ok(())
     }
 

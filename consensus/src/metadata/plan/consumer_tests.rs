@@ -122,6 +122,26 @@ fn dead_letters_need_a_keyspace_and_form_no_cycle() {
 }
 
 #[test]
+fn later_dead_letter_is_checked_as_at_creation_and_keeps_the_run() {
+    let set = |id, keyspace: &str| {
+        MetadataCommand::Consumer(ConsumerChange::SetDeadLetter { id, keyspace: keyspace.to_owned() })
+    };
+    let mut map = new_map();
+    let plain = add(&mut map, request("plain", "k"));
+    let row = add(&mut map, with_sink("c", "k", SinkKind::Webhook));
+    add(&mut map, with_dead_letter("other", "k"));
+    assert_refused(&map, &set(plain.id, "other"), "has none");
+    assert_refused(&map, &set(row.id, "k"), "delivered again");
+    assert_refused(&map, &set(row.id, "other"), "without end");
+    assert_refused(&map, &set(row.id, "third"), "no keyspace \"third\"");
+    for name in ["third", "fourth"] {
+        add_keyspace(&mut map, name, with_values());
+        run(&mut map, &set(row.id, name));
+        assert_eq!(map.consumers[&row.id], ConsumerRow { dead_letter: Some(name.to_owned()), ..row.clone() });
+    }
+}
+
+#[test]
 fn table_excludes_eviction_a_second_writer_and_a_run_without_a_scan() {
     let mut map = new_map();
     run(&mut map, &bound(None, Some(60_000)));
@@ -232,6 +252,7 @@ fn row_and_commands_golden_bytes() {
         (ConsumerChange::SetPaused { id, is_paused: true }, "2 u64:7 1".to_owned()),
         (ConsumerChange::Reset { id, start: Start::Begin }, "3 u64:7 2".to_owned()),
         (ConsumerChange::Drop { id }, "4 u64:7".to_owned()),
+        (ConsumerChange::SetDeadLetter { id, keyspace: "k".to_owned() }, "5 u64:7 text:k".to_owned()),
     ] {
         let message = MetadataRequest::DryRun(MetadataCommand::Consumer(change));
         assert_eq!(message.encode(), golden(&format!("2 2 29 {words}")));

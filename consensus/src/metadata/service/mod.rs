@@ -520,7 +520,10 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
         MetadataCommand::Split(command) => !matches!(command, SplitCommand::Begin(_)),
         MetadataCommand::Consumer(change) => {
-            matches!(change, ConsumerChange::SetPaused { .. } | ConsumerChange::Drop { .. })
+            matches!(
+                change,
+                ConsumerChange::SetPaused { .. } | ConsumerChange::SetDeadLetter { .. } | ConsumerChange::Drop { .. }
+            )
         }
         MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }

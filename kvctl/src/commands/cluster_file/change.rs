@@ -37,6 +37,8 @@ pub enum Action {
     CreateIndex(Definition),
     DropIndex(Definition),
     CreateConsumer(Box<ConsumerSpec>),
+    /// Gives a consumer this dead-letter keyspace.
+    SetDeadLetter(String),
     /// `false` resumes it.
     PauseConsumer(bool),
     DropConsumer,
@@ -104,6 +106,7 @@ impl Change {
             Action::CreateConsumer(spec) => {
                 format!("+ create consumer {name}: {}", values_text(&consumers::values(spec)))
             }
+            Action::SetDeadLetter(keyspace) => format!("~ alter consumer {name}: dead-letter {keyspace}"),
             Action::PauseConsumer(true) => format!("~ pause consumer {name}"),
             Action::PauseConsumer(false) => format!("~ resume consumer {name}"),
             Action::DropConsumer => format!("- drop consumer {name}"),
@@ -142,6 +145,7 @@ impl Change {
             Action::CreateConsumer(spec) => {
                 ("create_consumer", json!({ "settings": Value::from_iter(consumers::values(spec)) }))
             }
+            Action::SetDeadLetter(keyspace) => ("alter_consumer", json!({ "settings": { "dead-letter": keyspace } })),
             Action::PauseConsumer(true) => ("pause_consumer", json!({})),
             Action::PauseConsumer(false) => ("resume_consumer", json!({})),
             Action::DropConsumer => ("drop_consumer", json!({})),
@@ -224,6 +228,7 @@ impl Change {
             }
             Action::DropIndex(index) => return admin.drop_index(name, &index.field).await,
             Action::CreateConsumer(spec) => return admin.create_consumer(ConsumerSpec::clone(spec)).await.map(drop),
+            Action::SetDeadLetter(keyspace) => return admin.set_consumer_dead_letter(name, keyspace).await.map(drop),
             Action::PauseConsumer(true) => return admin.pause_consumer(name).await.map(drop),
             Action::PauseConsumer(false) => return admin.resume_consumer(name).await.map(drop),
             Action::DropConsumer => return admin.drop_consumer(name).await,

@@ -44,6 +44,10 @@ pub async fn run(
             let status = admin.describe_consumer(&name).await?;
             report(output, &status, &print::status_text(&status))?;
         }
+        Consumer::Alter { name, dead_letter } => {
+            let status = admin.set_consumer_dead_letter(&name, &dead_letter).await?;
+            report(output, &status, &format!("altered consumer {name}: rejected events go to {dead_letter}"))?;
+        }
         Consumer::Pause { name } => {
             let status = admin.pause_consumer(&name).await?;
             report(output, &status, &format!("paused consumer {name}: its changes are kept"))?;

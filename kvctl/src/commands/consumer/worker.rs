@@ -1,7 +1,7 @@
 //! `kvctl consumer run`: hands each batch to a command or to stdout, and acknowledges it.
 //!
-//! **Invariant.** A batch is acknowledged only if its command exited with 0 unprompted, or stdout took all of it. A
-//! command ends before the lease of its batch, even if this process is suspended or killed.
+//! **Invariant.** A batch is acknowledged only if its command exited with 0 unprompted, or stdout took all of it. The
+//! lease is extended while a command runs. The command ends before it, even if this process is suspended or killed.
 
 use crate::{
     args::RunConsumer,
@@ -16,7 +16,7 @@ use anyhow::Context as _;
 use kvorum_api::backoff;
 use kvorum_client::{
     Client, ClientError, ShardId,
-    consumer::{Batch, Consumer, is_transient},
+    consumer::{Batch, BatchToken, Consumer, is_transient},
 };
 use serde_json::json;
 use std::{
@@ -34,6 +34,9 @@ use tokio::{
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
+/// A new leader knows no lease, so this is how long a command may overlap with the next one after a failover.
+const EXTENSION_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
 /// A shell's codes for a command that is not executable or not found. Trying again does not help.
 const CANNOT_RUN: [u8; 2] = [126, 127];
 
@@ -50,7 +53,7 @@ enum Outcome {
     Done,
     /// With the command's exit code.
     Failed(u8),
-    TimedOut,
+    LeaseLost,
     /// With the exit code for the signal.
     Interrupted(u8),
 }
@@ -91,8 +94,7 @@ impl Worker {
     }
 
     async fn run_command(&mut self, batch: &Batch) -> anyhow::Result<Outcome> {
-        // The lease began before the batch arrived, and the command gets a twentieth of it to end.
-        let deadline = Instant::now() + self.args.lease * 9 / 10;
+        let mut deadline = command_deadline(self.args.lease);
         let (reader, mut writer) = io::pipe()?;
         let mut rest = reader.try_clone()?;
         let environment = [("KVORUM_CONSUMER", self.args.name.clone())];
@@ -102,6 +104,7 @@ impl Worker {
         // If the command leaves its input unread, this ends once `rest` is drained or dropped.
         spawn_blocking(move || writer.write_all(input.as_bytes()));
         child.run_until(deadline);
+        let mut extension = Box::pin(extend(&self.consumer, &batch.token, self.args.lease));
         let mut interrupted = None;
         let code = loop {
             tokio::select! {
@@ -111,6 +114,14 @@ impl Worker {
                     child.forward(signal);
                 }
                 code = child.wait() => break code,
+                until = &mut extension => {
+                    // After the deadline, the supervisor is ending the command already.
+                    if Instant::now() < deadline {
+                        deadline = until;
+                        child.run_until(deadline);
+                    }
+                    extension.set(extend(&self.consumer, &batch.token, self.args.lease));
+                }
             }
         };
         // A command that handles a signal may exit with 0 before its work is done.
@@ -118,7 +129,7 @@ impl Worker {
             return Ok(Outcome::Interrupted(code));
         }
         if code != 0 {
-            return Ok(if Instant::now() >= deadline { Outcome::TimedOut } else { Outcome::Failed(code) });
+            return Ok(if Instant::now() >= deadline { Outcome::LeaseLost } else { Outcome::Failed(code) });
         }
         let unread = spawn_blocking(move || io::copy(&mut rest, &mut io::sink())).await??;
         if unread > 0 {
@@ -147,7 +158,7 @@ impl Worker {
         let problem = match outcome {
             Outcome::Done => return None,
             Outcome::Interrupted(code) => return Some(code),
-            Outcome::TimedOut => format!("did not finish within --lease {:?}", self.args.lease),
+            Outcome::LeaseLost => format!("was ended (its --lease of {:?} could not be extended)", self.args.lease),
             Outcome::Failed(own) => {
                 code = own;
                 format!("exited with {own}")
@@ -164,6 +175,25 @@ impl Worker {
         tokio::select! {
             signal = self.signals.next() => Some(signals::exit_code(signal.as_raw())),
             () = sleep(pause) => None,
+        }
+    }
+}
+
+/// Until when a command may run under a lease that begins about now. It then gets a twentieth of the lease to end.
+fn command_deadline(lease: Duration) -> Instant {
+    Instant::now() + lease * 9 / 10
+}
+
+/// Extends the lease after a pause. Returns the command's new deadline, which is now if the batch is lost.
+async fn extend(consumer: &Consumer, token: &BatchToken, lease: Duration) -> Instant {
+    sleep(EXTENSION_INTERVAL_MAX.min(lease / 4)).await;
+    loop {
+        let deadline = command_deadline(lease);
+        match consumer.extend(token).await {
+            Ok(true) => return deadline,
+            Err(error) if is_transient(&error) => sleep(PAUSE_MIN).await,
+            // The next fetch reports an error that lasts.
+            Ok(false) | Err(_) => return Instant::now(),
         }
     }
 }

@@ -154,7 +154,6 @@ impl Supervisor {
             id: row.id,
             shard,
             source: Source { consumer: row.name.clone(), keyspace, prefix: row.prefix.clone(), run: row.run },
-            dead_letter: row.dead_letter.clone(),
             problem: None,
         }
     }

@@ -31,7 +31,6 @@ pub struct Assignment {
     pub id: ConsumerId,
     pub shard: ShardId,
     pub source: Source,
-    pub dead_letter: Option<String>,
     /// The message that was reported last.
     pub problem: Option<String>,
 }
@@ -204,12 +203,14 @@ impl Worker {
     }
 
     async fn store_dead_letter(&self, event: &Event, why: &str) -> Result<(), SinkProblem> {
-        let Assignment { frontend, id, shard, source, dead_letter, .. } = &self.assignment;
+        let Assignment { frontend, id, shard, source, .. } = &self.assignment;
+        // Read at each attempt, so that a shard that has stopped goes on once the consumer is altered.
+        let dead_letter = frontend.node.map().consumers.get(id).and_then(|row| row.dead_letter.clone());
         let rejected = format!("the sink rejects event {}: {why}", event.id());
-        let Some(keyspace) = dead_letter else {
+        let Some(keyspace) = &dead_letter else {
             let message = format!(
-                "{rejected}. The consumer has no dead-letter keyspace: make the receiver accept the event, or correct \
-                 its key and run `kvctl consumer reset {} --from initial`",
+                "{rejected}. The consumer has no dead-letter keyspace: make the receiver accept the event, or run \
+                 `kvctl consumer alter {} --dead-letter KEYSPACE`",
                 source.consumer
             );
             return Err(SinkProblem { is_stopped: true, message });

@@ -58,6 +58,7 @@ const READS: &[&str] = &[
     "Consumers/Fetch",
     "Consumers/Ack",
     "Consumers/Nack",
+    "Consumers/Extend",
     "SnapshotReads/GetAt",
     "SnapshotReads/ScanAt",
     "SnapshotReads/TransactAt",
@@ -287,7 +288,7 @@ fn request(method: &str) -> Vec<u8> {
         }
         "Consumers/Create" => [field(1, "another"), field(2, SHOP)].concat(),
         "Consumers/List" => Vec::new(),
-        "Consumers/Ack" | "Consumers/Nack" => {
+        "Consumers/Ack" | "Consumers/Nack" | "Consumers/Extend" => {
             [field(1, CONSUMER), field(2, BatchToken::default().to_string())].concat()
         }
         _ if method.starts_with("Consumers/") => field(1, CONSUMER),

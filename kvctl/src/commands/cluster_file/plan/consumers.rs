@@ -1,4 +1,4 @@
-//! Plans which consumers are created, paused, resumed and dropped.
+//! Plans which consumers are created, altered, paused, resumed and dropped.
 //!
 //! **Invariant.** A listed consumer keeps its position: a setting that would need a new one is refused.
 
@@ -21,7 +21,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The keys that a consumer has for good. `from` is not compared, because it only says where a new consumer starts.
-const FIXED: [&str; 5] = ["keyspace", "prefix", "sink", "dead-letter", "on-full"];
+const FIXED: [&str; 4] = ["keyspace", "prefix", "sink", "on-full"];
 
 pub fn plan(input: Input<'_>, plan: &mut Plan) {
     let Input { file, state, .. } = input;
@@ -47,7 +47,7 @@ pub fn plan(input: Input<'_>, plan: &mut Plan) {
             continue;
         }
         if let Some(current) = state.consumers.get(name) {
-            compare(entry, current, plan);
+            compare(input, entry, current, plan);
             continue;
         }
         create(input, entry, plan);
@@ -94,7 +94,7 @@ fn create(input: Input<'_>, entry: &ConsumerEntry, plan: &mut Plan) {
     plan.changes.push(Change::new(&spec.name, Action::CreateConsumer(Box::new(spec.clone()))));
 }
 
-fn compare(entry: &ConsumerEntry, current: &ConsumerStatus, plan: &mut Plan) {
+fn compare(input: Input<'_>, entry: &ConsumerEntry, current: &ConsumerStatus, plan: &mut Plan) {
     let name = &entry.spec.name;
     if current.is_keyspace_dropped {
         let problem = format!("its keyspace was dropped: undrop that, or run `kvctl consumer drop {name}`");
@@ -107,6 +107,14 @@ fn compare(entry: &ConsumerEntry, current: &ConsumerStatus, plan: &mut Plan) {
             let fix = "add a consumer with another name, and remove this one once it has caught up";
             refuse(entry, key, &format!("{key} is {from} and cannot become {}: {fix}", flow(&wanted)), plan);
         }
+    }
+    if let Some(keyspace) = &entry.spec.dead_letter
+        && entry.spec.dead_letter != current.spec.dead_letter
+    {
+        if !exists(input, keyspace) {
+            refuse(entry, "dead-letter", &unknown(keyspace), plan);
+        }
+        plan.changes.push(Change::new(name, Action::SetDeadLetter(keyspace.clone())));
     }
     if entry.given.contains_key("paused") && entry.spec.start_paused != current.is_paused {
         plan.changes.push(Change::new(name, Action::PauseConsumer(entry.spec.start_paused)));

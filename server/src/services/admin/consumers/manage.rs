@@ -81,6 +81,16 @@ pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Re
     started(call, &request.name, deadline).await
 }
 
+pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
+    let deadline = call.deadline();
+    let consumer = Definition::find_fresh(call, &request.name).await?;
+    // As at creation: the nodes write dead letters as themselves, to any keyspace.
+    let scope = if consumer.row.sink.is_none() { consumer.keyspace.as_str() } else { "" };
+    call.authorize(&request, scope).await?;
+    change(call, ConsumerChange::SetDeadLetter { id: consumer.row.id, keyspace: request.dead_letter }).await?;
+    changed(call, &request.name, deadline).await
+}
+
 pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
     set_paused(call, request, true).await
 }
@@ -98,7 +108,12 @@ async fn set_paused(
     let consumer = Definition::find_fresh(call, &request.name).await?;
     call.authorize(&request, &consumer.keyspace).await?;
     change(call, ConsumerChange::SetPaused { id: consumer.row.id, is_paused }).await?;
-    let consumer = Definition::find_local(call, &request.name).map_err(Error::with_unknown_effect)?;
+    changed(call, &request.name, deadline).await
+}
+
+/// The status after a change that the map has already.
+async fn changed(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
+    let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
     Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
 }
 

@@ -1,4 +1,4 @@
-//! The calls of a consumer's workers: fetch a batch, and acknowledge it or give it back.
+//! The calls of a consumer's workers: fetch a batch, extend its lease, and acknowledge it or give it back.
 //!
 //! **Invariant.** A batch leaves the node only if its caller may still read it after the wait.
 
@@ -74,26 +74,32 @@ pub async fn fetch(call: &AdminCall, request: proto::FetchBatchRequest) -> Resul
 enum Verdict {
     Ack,
     Nack,
+    Extend(Duration),
 }
 
 pub async fn ack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<proto::AckBatchReply, Error> {
-    end_lease(call, request, Verdict::Ack).await
+    settle(call, &request.name, &request.token, Verdict::Ack).await
 }
 
 pub async fn nack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<proto::AckBatchReply, Error> {
-    end_lease(call, request, Verdict::Nack).await
+    settle(call, &request.name, &request.token, Verdict::Nack).await
 }
 
-async fn end_lease(
-    call: &AdminCall,
-    request: proto::AckBatchRequest,
-    verdict: Verdict,
-) -> Result<proto::AckBatchReply, Error> {
+pub async fn extend(call: &AdminCall, request: proto::ExtendBatchRequest) -> Result<proto::AckBatchReply, Error> {
+    let mut options = FetchOptions::default();
+    if let Some(lease_ms) = request.lease_ms {
+        options.lease = Duration::from_millis(lease_ms);
+    }
+    options.validate()?;
+    settle(call, &request.name, &request.token, Verdict::Extend(options.lease)).await
+}
+
+async fn settle(call: &AdminCall, name: &str, token: &str, verdict: Verdict) -> Result<proto::AckBatchReply, Error> {
     let deadline = call.deadline();
     let node = &call.frontend().node;
-    let consumer = Definition::find(call, &request.name).await?;
+    let consumer = Definition::find(call, name).await?;
     let _pass = admit(call, &consumer, Intent::Grant(need_to_read(&consumer)))?;
-    let token: BatchToken = request.token.parse()?;
+    let token: BatchToken = token.parse()?;
     if token.consumer != consumer.row.id {
         if node.map().consumers.contains_key(&token.consumer) {
             return Err(malformed("token", "is of another consumer: send it with that consumer's name").into());
@@ -104,6 +110,7 @@ async fn end_lease(
     let accepted = match verdict {
         Verdict::Ack => Box::pin(node.consumers().ack(&token, deadline.time_left())).await?,
         Verdict::Nack => Box::pin(node.consumers().nack(&token, deadline.time_left())).await?,
+        Verdict::Extend(lease) => Box::pin(node.consumers().extend(&token, lease, deadline.time_left())).await?,
     };
     Ok(proto::AckBatchReply { accepted })
 }
