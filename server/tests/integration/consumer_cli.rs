@@ -1,11 +1,14 @@
 //! `kvctl consumer`, consumers in the cluster file, and the library's workers, against real nodes.
 
 use crate::cluster::{
-    Cluster,
-    program::{Run, kvctl, kvctl_json, program},
+    Cluster, WAIT_TIMEOUT,
+    program::{self, Run, program},
     wait_until,
 };
-use kvorum_client::{Client, Options, consumer::ConsumerSpec};
+use kvorum_client::{
+    Client, Options,
+    consumer::{ConsumerSpec, is_transient},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::{
@@ -26,17 +29,27 @@ consumers:
 /// A key that a shell or a terminal would act on.
 const HOSTILE_KEY: &str = "job/$(exit 1)'\u{1b}[2J";
 
+/// On one node, because a change of leader would repeat batches that were acknowledged.
 #[tokio::test]
 async fn consumers_are_managed_and_worked_on() {
-    let mut cluster = Cluster::start(3).await;
-    let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
-    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    let cluster = Cluster::start(1).await;
+    let client = connect(&cluster).await;
     file_creates_pauses_and_prunes(&cluster).await;
     mistakes_are_refused(&cluster).await;
     only_a_command_that_succeeds_acknowledges(&cluster, &client).await;
     interrupted_command_does_not_acknowledge(&cluster, &client).await;
     reset_and_drop(&cluster).await;
-    Box::pin(workers_share_a_consumer_across_a_kill(&mut cluster, &client)).await;
+    command_keeps_its_lease_and_ends_without_it(&cluster, &client).await;
+}
+
+async fn connect(cluster: &Cluster) -> Client {
+    let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
+    Client::connect(cluster.endpoints(), options).await.expect("the cluster is up")
+}
+
+/// Runs kvctl with a timeout that a busy machine does not reach.
+async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> Run {
+    program::kvctl(cluster, &[&["--timeout", "60s"], arguments].concat()).await
 }
 
 async fn consumer(cluster: &Cluster, line: &str) -> Run {
@@ -87,15 +100,17 @@ async fn only_a_command_that_succeeds_acknowledges(cluster: &Cluster, client: &C
     let orders = client.keyspace("orders");
     orders.put(HOSTILE_KEY, "one").await.unwrap();
     orders.put(HOSTILE_KEY, "two").await.unwrap();
-    let listed = kvctl_json(cluster, &["consumer", "list", "-k", "orders"]).await;
-    assert_eq!(listed["consumers"][0]["lag_changes"], 2, "{listed}");
+    // A status leaves out a shard that is slow to answer.
+    wait_until("a lag of 2", || async {
+        let listed = consumer(cluster, "list -k orders -o json").await.ok().json();
+        (listed["consumers"][0]["lag_changes"] == 2).then_some(())
+    })
+    .await;
 
     let failed = run_script(cluster, &["--attempts", "2", "--batch", "1"], "/bin/cat; exit 42").await;
     let seen = events(&failed);
     assert!(failed.code == 42 && seen.len() == 2 && seen[0] == seen[1], "{failed:?}");
     assert_eq!(consumer(cluster, "run jobs -- /no/such/program").await.code, 127);
-    let slow = run_script(cluster, &["--attempts", "1", "--lease", "200ms"], "exec /bin/sleep 600").await;
-    assert!(slow.code == 1 && slow.err.contains("--lease"), "{slow:?}");
 
     let done = run_script(cluster, &["--count", "2"], "test $KVORUM_CONSUMER = jobs && /bin/cat").await.ok();
     let delivered = events(&done);
@@ -109,9 +124,10 @@ async fn only_a_command_that_succeeds_acknowledges(cluster: &Cluster, client: &C
 
 async fn interrupted_command_does_not_acknowledge(cluster: &Cluster, client: &Client) {
     client.keyspace("orders").put("job/2", "x").await.unwrap();
-    let script = "trap 'exit 0' TERM; echo started; /bin/sleep 600 & wait";
+    let script = "trap 'exit 0' TERM; /bin/sleep 600 & echo started; wait";
     let mut command = Command::new(program());
-    command.env_clear().args(["consumer", "run", "jobs", "-e", &cluster.endpoints()[0], "--", "/bin/sh", "-c", script]);
+    command.env_clear().args(["consumer", "run", "jobs", "--timeout", "60s", "-e", &cluster.endpoints()[0]]);
+    command.args(["--", "/bin/sh", "-c", script]);
     let mut worker = command.stdout(Stdio::piped()).spawn().unwrap();
     let started = BufReader::new(worker.stdout.take().unwrap()).lines().next();
     kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
@@ -122,7 +138,7 @@ async fn interrupted_command_does_not_acknowledge(cluster: &Cluster, client: &Cl
 
 async fn reset_and_drop(cluster: &Cluster) {
     let paused = consumer(cluster, "pause jobs -o json").await.ok().json();
-    assert_eq!(paused["state"], "paused");
+    assert_eq!(paused["paused"], true);
     consumer(cluster, "resume jobs").await.ok();
     consumer(cluster, "reset jobs --from now").await.refused(&["--yes"]);
     let reset = consumer(cluster, "reset jobs --from initial -o json").await.ok().json();
@@ -135,10 +151,34 @@ async fn reset_and_drop(cluster: &Cluster) {
     consumer(cluster, "drop jobs --yes").await.ok();
 }
 
+async fn command_keeps_its_lease_and_ends_without_it(cluster: &Cluster, client: &Client) {
+    consumer(cluster, "create jobs -k orders").await.ok();
+    let orders = client.keyspace("orders");
+    let flags = ["--lease", "600ms", "--attempts", "1", "--count", "1"];
+    let inner = format!("'{}' --timeout 60s consumer", program().display());
+    // The command is a second worker, which waits for longer than the lease and gets nothing. A busy machine can make
+    // an extension late, so one round that passes is enough: without extensions none does.
+    let rival = format!("exec {inner} run jobs --until-idle 900ms");
+    wait_until("a command that outlasts its first lease alone", || async {
+        orders.put("slow", "x").await.unwrap();
+        let run = run_script(cluster, &flags, &rival).await;
+        (run.code == 0 && run.out.is_empty()).then_some(())
+    })
+    .await;
+
+    orders.put("slow", "y").await.unwrap();
+    let ended = run_script(cluster, &flags, &format!("{inner} reset jobs --from now --yes && /bin/sleep 60")).await;
+    assert!(ended.code == 1 && ended.err.contains("could not be extended"), "{ended:?}");
+}
+
 /// Every write arrives, and each key's first deliveries are in order.
-async fn workers_share_a_consumer_across_a_kill(cluster: &mut Cluster, client: &Client) {
+#[tokio::test]
+async fn workers_share_a_consumer_across_a_kill() {
     const KEYS: usize = 8;
     const ROUNDS: u64 = 6;
+    let mut cluster = Cluster::start(3).await;
+    let client = connect(&cluster).await;
+    kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new", "--shard-by", "hash:2"]).await.ok();
     let status = client.admin().create_consumer(ConsumerSpec::new("shared", "orders")).await.unwrap();
     let leader = status.shards.iter().find_map(|shard| shard.leader).map_or(1, |node| node.0);
     let latest = parking_lot::Mutex::new(BTreeMap::<Vec<u8>, u64>::new());
@@ -153,7 +193,9 @@ async fn workers_share_a_consumer_across_a_kill(cluster: &mut Cluster, client: &
                 assert!(round <= *known + 1, "{:?} skips from round {known} to {round}", event.key);
                 *known = round.max(*known);
             }
-            shared.ack(&batch.token).await.unwrap();
+            if let Err(error) = shared.ack(&batch.token).await {
+                assert!(is_transient(&error), "{error}");
+            }
         }
     };
     let write = async {

@@ -5,14 +5,22 @@ use crate::cluster::calls::refusal;
 
 #[tokio::test]
 async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
-    let secured = Secured::start(1, "").await;
+    let directory = tempfile::tempdir().unwrap();
+    let sink = format!("[sinks.hook]\nkind = \"files\"\npath = \"{}\"\n", directory.path().display());
+    let secured = Secured::start(1, &sink).await;
     secured.create_consumer().await;
     let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
     let spec = proto::ConsumerSpec { name: "own".to_owned(), keyspace: SHOP.to_owned(), ..Default::default() };
     let with_sink = proto::ConsumerSpec { sink: "hook".to_owned(), ..spec.clone() };
-    let denial = refusal(secured.call::<()>(&owner, "Consumers/Create", with_sink).await);
+    let denial = refusal(secured.call::<()>(&owner, "Consumers/Create", with_sink.clone()).await);
     assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
     secured.call::<()>(&owner, "Consumers/Create", spec).await.unwrap();
+    let copy = proto::ConsumerSpec { name: "copy".to_owned(), ..with_sink };
+    secured.call::<()>(&secured.root(), "Consumers/Create", copy).await.unwrap();
+    let alter = proto::AlterConsumerRequest { name: "copy".to_owned(), dead_letter: "default".to_owned() };
+    let denial = refusal(secured.call::<()>(&owner, "Consumers/Alter", alter.clone()).await);
+    assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
+    secured.call::<()>(&secured.root(), "Consumers/Alter", alter).await.unwrap();
 
     let grants = vec![grant(Action::Read, SHOP, "app/")];
     let worker = Who::token(&secured.user("worker", grants.clone()).await);

@@ -31,6 +31,10 @@ fn acking(name: &str, token: &str) -> proto::AckBatchRequest {
     proto::AckBatchRequest { name: name.to_owned(), token: token.to_owned() }
 }
 
+fn extending(token: &str, lease_ms: u64) -> proto::ExtendBatchRequest {
+    proto::ExtendBatchRequest { name: "mailer".to_owned(), token: token.to_owned(), lease_ms: Some(lease_ms) }
+}
+
 async fn create(node: &Kvd, spec: proto::ConsumerSpec) -> proto::ConsumerStatus {
     let mut request = tonic::Request::new(spec);
     request.set_timeout(WAIT_TIMEOUT);
@@ -81,6 +85,13 @@ async fn batch_is_leased_until_it_is_acknowledged(cluster: &Cluster, client: &Cl
     assert!(stub(third).nack(acking("mailer", &batch.token)).await.unwrap().into_inner().accepted);
     let again = next_batch(first, "mailer").await;
     assert_eq!(ids(&again), ids(&batch));
+    for node in &cluster.nodes {
+        assert!(!stub(node).extend(extending(&batch.token, 60_000)).await.unwrap().into_inner().accepted);
+        assert!(stub(node).extend(extending(&again.token, 3_600_000)).await.unwrap().into_inner().accepted);
+    }
+    // The newest end holds, so the batch comes again long before that hour.
+    assert!(stub(third).extend(extending(&again.token, 1)).await.unwrap().into_inner().accepted);
+    let again = next_batch(first, "mailer").await;
     assert!(stub(second).ack(acking("mailer", &again.token)).await.unwrap().into_inner().accepted);
     assert_eq!(stub(first).fetch(fetching("mailer")).await.unwrap().into_inner().batch, None);
 
@@ -118,6 +129,9 @@ async fn bad_input_names_its_field_and_changes_nothing(node: &Kvd) {
     ];
     for (field, request) in fetches {
         assert_eq!(refusal(stub(node).fetch(request).await).metadata["field"], field);
+    }
+    for lease_ms in [0, u64::MAX] {
+        assert_eq!(refusal(stub(node).extend(extending("", lease_ms)).await).metadata["field"], "lease_ms");
     }
     assert_eq!(refusal(stub(node).ack(acking("mailer", "00ff")).await).metadata["field"], "token");
     assert_eq!(refusal(stub(node).fetch(fetching("nobody")).await).reason, "NOT_FOUND");

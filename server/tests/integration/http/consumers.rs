@@ -42,6 +42,10 @@ fn worker_fetches_and_acknowledges(curl: &Curl) {
     let batch = call(curl, "mailer/fetch", json!({ "wait": "20s" })).json();
     let event = &batch["events"][0];
     assert_eq!(json!([event["key"], event["value"], event["initial"]]), json!(["a\"b", "<i>", true]));
+    let extension = json!({ "token": batch["token"], "lease_ms": 60_000 });
+    assert_eq!(call(curl, "mailer/extend", extension).json(), json!({ "accepted": true }));
+    let refused = call(curl, "mailer/alter", json!({ "dead_letter": "strict" })).fails(400, "INVALID");
+    assert!(refused["detail"].as_str().unwrap().contains("only a sink"), "{refused}");
     assert_eq!(call(curl, "mailer/ack", json!({ "token": batch["token"] })).json(), json!({ "accepted": true }));
     assert_eq!(call(curl, "mailer/pause", json!({})).json()["state"], "paused");
     curl.send("DELETE", &format!("{KEYS}/a%22b")).is(204);

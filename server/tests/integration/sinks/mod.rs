@@ -104,6 +104,7 @@ async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
     let mut shop = Shop::start(1, 1, &webhook(&receiver)).await;
     outlast_a_misbehaving_receiver(&shop, &mut receiver).await;
     isolate_rejected_events(&shop, &receiver).await;
+    stopped_sink_goes_on_with_a_dead_letter_keyspace(&shop, &receiver).await;
 
     let without_sink = shop.cluster.configuration(QUICK);
     let node = shop.cluster.node(1);
@@ -205,6 +206,34 @@ async fn isolate_rejected_events(shop: &Shop, receiver: &Receiver) {
     receiver.behave(Behaviour::AcceptAll);
     shop.until_drained("strict").await;
     assert_eq!(keys(&receiver.events("strict")), ["job/1", "job/2", "job/3", "job/4", "job/5"]);
+}
+
+async fn stopped_sink_goes_on_with_a_dead_letter_keyspace(shop: &Shop, receiver: &Receiver) {
+    let cluster = &shop.cluster;
+    receiver.behave(Behaviour::RejectPoison);
+    shop.create("late", "hook", |spec| spec.prefix = "late/".into()).await;
+    for (key, value) in [("late/1", "a"), ("late/2", POISON), ("late/3", "b")] {
+        shop.put(key, value).await;
+    }
+    shop.until_state("late", ConsumerState::Stopped, "kvctl consumer alter late --dead-letter").await;
+    kvctl(cluster, &["consumer", "alter", "late", "--dead-letter", "nowhere"]).await.refused(&["nowhere"]);
+    kvctl(cluster, &["consumer", "alter", "late", "--dead-letter", "default"]).await.ok();
+    shop.until_drained("late").await;
+    assert_eq!(keys(&receiver.events("late")), ["late/1", "late/3"]);
+    let letters = kvctl(cluster, &["scan", "--prefix", "late/"]).await.ok().out;
+    assert!(letters.contains("late/2"), "{letters}");
+
+    let path = cluster.root().join("cluster.yaml");
+    let file = "keyspaces: {rejected: {}}\nconsumers: {late: {keyspace: orders, sink: hook, dead-letter: rejected}}\n";
+    fs::write(&path, file).unwrap();
+    let apply = ["apply", "-f", path.to_str().unwrap()];
+    let applied = kvctl(cluster, &apply).await.ok().out;
+    assert!(applied.contains("~ alter consumer late: dead-letter rejected"), "{applied}");
+    assert_eq!(kvctl(cluster, &apply).await.ok().out, "no changes\n");
+    shop.put("late/4", POISON).await;
+    shop.until_drained("late").await;
+    let letters = kvctl(cluster, &["-k", "rejected", "scan"]).await.ok().out;
+    assert!(letters.contains("late/4") && !letters.contains("late/2"), "{letters}");
 }
 
 #[tokio::test]
