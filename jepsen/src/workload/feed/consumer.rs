@@ -118,6 +118,12 @@ fn event_value(event: &Event) -> Value {
     ])
 }
 
+/// The events of the keys whose writes are in the history.
+fn own_events(events: &[Event]) -> Vec<Value> {
+    let own = events.iter().filter(|event| event.key.ends_with(KEY_SUFFIX.as_bytes()));
+    own.map(event_value).collect()
+}
+
 fn call(operation: &'static str, spec: &ConsumerSpec) -> Call {
     Call { operation, session: Some(spec.name.clone()), ..Call::default() }
 }
@@ -233,8 +239,7 @@ impl<S: ConsumerStore> Consumers<S> {
                     sleep(slow).await;
                 }
                 if !matches!(conduct, Conduct::Crash | Conduct::GiveBack) {
-                    let own = batch.events.iter().filter(|event| event.key.ends_with(KEY_SUFFIX.as_bytes()));
-                    processed.extend(own.map(event_value));
+                    processed = own_events(&batch.events);
                 }
                 token = Some(batch.token);
             }
@@ -302,7 +307,7 @@ impl<S: ConsumerStore> Consumers<S> {
 /// Adds what the webhook has processed since the last call to the history.
 async fn record_received(caller: &mut Caller, spec: &ConsumerSpec) {
     let events = caller.adapters().webhook.as_ref().map(|webhook| webhook.take_processed()).unwrap_or_default();
-    let made = async { Ok((Value::List(events.iter().map(event_value).collect()), None)) };
+    let made = async { Ok((Value::List(own_events(&events)), None)) };
     caller.record_with(call("receive", spec), made).await;
 }
 
