@@ -276,18 +276,40 @@ impl<'a> BalanceState<'a> {
 
     /// Moves replicas from the most loaded nodes to nodes that hold at least two fewer.
     fn spread_replicas(&mut self) {
+        let mut lightest = self.lightest_per_zone();
         for (shard, replicas) in shards(self.map) {
             let mut holders: Vec<NodeId> = replicas.iter().map(|row| row.node).collect();
+            // `best_target` visits every node, which is too slow to do for every replica in every run.
+            holders.retain(|from| lightest.iter().any(|to| self.evens_out(shard, *from, *to)));
             holders.retain(|node| self.may_balance(shard, *node));
             holders.sort_by_key(|node| (std::cmp::Reverse(self.loads[node]), *node));
             let moves = holders.into_iter().filter_map(|from| {
                 let to = self.best_target(shard, from).ok()?;
-                (self.loads[&to] + 2 <= self.loads[&from] && self.keeps_zones(shard, from, to)).then_some((from, to))
+                self.evens_out(shard, from, to).then_some((from, to))
             });
             let Some((from, to)) = moves.into_iter().next() else { continue };
             let cause = format!("node {from} holds {} replicas and node {to} {}", self.loads[&from], self.loads[&to]);
             self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause);
+            lightest = self.lightest_per_zone();
         }
+    }
+
+    /// Whether the move is allowed and makes the replica counts more even. Only the load and the zone of `to` matter,
+    /// so if this is false for the lightest node of a zone, it is false for the whole zone.
+    fn evens_out(&self, shard: ShardId, from: NodeId, to: NodeId) -> bool {
+        self.loads[&to] + 2 <= self.loads[&from] && self.keeps_zones(shard, from, to) && self.map.may_hold(shard, to)
+    }
+
+    /// In each zone, the least loaded of the nodes that can receive another replica now.
+    fn lightest_per_zone(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = self.map.nodes.keys().copied().filter(|node| self.can_receive(*node)).collect();
+        nodes.sort_by_key(|node| (self.zone(*node), self.loads[node]));
+        nodes.dedup_by_key(|node| self.zone(*node));
+        nodes
+    }
+
+    fn can_receive(&self, node: NodeId) -> bool {
+        self.incoming.get(&node).copied().unwrap_or(0) < self.config.moves_max
     }
 
     /// Moves leadership to nodes that are the preferred leader of at least two fewer shards. One fewer is enough to
@@ -392,8 +414,7 @@ impl<'a> BalanceState<'a> {
         if free.is_empty() {
             return Err(if region.is_some() { NoTarget::NoNodeInRegion } else { NoTarget::NoNode });
         }
-        let ready =
-            free.iter().copied().filter(|node| self.incoming.get(node).copied().unwrap_or(0) < self.config.moves_max);
+        let ready = free.iter().copied().filter(|node| self.can_receive(*node));
         let best = ready.min_by_key(|node| {
             let crowding = self.target_zone_count(replicas, from, *node);
             (crowding, self.misses_leader_zone(shard, from, *node), self.loads[node], *node)
