@@ -8,6 +8,7 @@ mod dropping;
 mod moves;
 mod nodes;
 mod recovery;
+mod scale;
 mod snapshots;
 mod splits;
 mod sync;

@@ -74,6 +74,8 @@ pub struct TestNetwork {
     arrived: Mutex<BTreeMap<u8, u64>>,
     /// Messages on the control lane, which carries heartbeats, coalesced or not.
     pub on_control_lane: Mutex<u64>,
+    /// Request bytes that all nodes have tried to send.
+    pub request_bytes: Mutex<usize>,
     /// Response bytes received by each node.
     pub response_bytes: Mutex<BTreeMap<NodeId, usize>>,
     /// The peer addresses last set by each node.
@@ -206,6 +208,7 @@ impl Transport for Port {
         let from = self.from;
         let is_alive = Arc::clone(&self.is_alive);
         *network.sent.lock().entry((from, to)).or_default() += 1;
+        *network.request_bytes.lock() += envelope.len();
         *network.on_control_lane.lock() += u64::from(lane == Lane::Control);
         Box::pin(async move {
             let unreachable = || TransportError::Unreachable { node: to, why: "connection refused".to_owned() };
