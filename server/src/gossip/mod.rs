@@ -26,6 +26,7 @@ pub use view::{Condition, GossipPeer, GossipView, Rank, Summary};
 use crate::cluster_key::ClusterKeys;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ProtocolVersion,
+    transport::Transport,
 };
 use kvorum_api::{ClusterId, NodeId, StartCount};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -131,9 +132,9 @@ impl Gossip {
 }
 
 /// Drives chitchat and restarts it when it exits.
-struct Supervisor {
+struct Supervisor<T> {
     config: GossipConfig,
-    transport: EncryptedTransport,
+    transport: T,
     nodes: PeerAddressesFn,
     summary: SummaryFn,
     state: GossipState,
@@ -148,7 +149,7 @@ impl Drop for ChitchatGuard {
     }
 }
 
-impl Supervisor {
+impl<T: Transport> Supervisor<T> {
     async fn run(self) {
         for restart in 0.. {
             match chitchat::spawn_chitchat(self.settings(restart), Vec::new(), &self.transport).await {
@@ -302,5 +303,7 @@ pub async fn resolve(address: &str, local: SocketAddr) -> Option<SocketAddr> {
     }
 }
 
+#[cfg(test)]
+mod scale_tests;
 #[cfg(test)]
 mod tests;
