@@ -121,6 +121,18 @@ test_splits() {
     --ignored --nocapture --test-threads 1 splits:: three_regions
 }
 
+# [NODES SHARDS]: without them, each test has the size at which the capacity guide measured it.
+test_scale() {
+  if [[ $# -eq 2 ]]; then
+    (($1 >= 6 && $1 <= 256)) || die "NODES is $1: give 6 to 256"
+    (($2 >= $1 && $2 <= 20000)) || die "SHARDS is $2: give $1 to 20000"
+    export KVORUM_TEST_NODES=$1 KVORUM_TEST_SHARDS=$2
+  fi
+  prepare
+  cargo test --locked --no-fail-fast "${TEST_BUILD[@]}" --lib --test cluster -- \
+    --ignored --nocapture --test-threads 1 metadata::scale:: gossip::scale_tests::
+}
+
 test_queries() {
   prepare
   # It fails without Valkey too, which these tests do not need.
