@@ -202,6 +202,7 @@ class Client(Resource[_native.Client]):
         keep_together: Data | None = None,
         regions: Mapping[str, Sequence[str]] | Mapping[bytes, Sequence[str]] | None = None,
         leader_zone: str | None = None,
+        leaders: Literal["together", "spread", "auto"] | None = None,
     ) -> Op[None]:
         """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
 
@@ -210,13 +211,14 @@ class Client(Resource[_native.Client]):
 
         With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
         `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
+        `leaders="together"` keeps the leaders on one node, which saves CPU; its failure interrupts every shard.
         """
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
         spec = {"mode": mode, "shard_by": "hash" if shards else "", "shards": shards or 0, "replicas": replicas or 0}
         more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
-        zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone}
+        zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
         return self._native.create_keyspace(name, {**spec, **more, **splits, **zones})
 
     def _drop_keyspace(self, name: str) -> Op[None]:

@@ -12,7 +12,7 @@ use crate::{
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
-    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, PlacementOptions, Region, SplitMode},
+    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode},
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
@@ -48,6 +48,7 @@ struct Spec {
     keep_together: Option<Data>,
     regions: Vec<(Data, Vec<String>)>,
     leader_zone: Option<String>,
+    leaders: Option<String>,
 }
 
 impl Spec {
@@ -55,6 +56,10 @@ impl Spec {
         let mut placement = PlacementOptions::default();
         if let Some(word) = &self.split {
             placement.split = Some(SplitMode::parse(word).ok_or_else(|| invalid("split is auto, manual or off"))?);
+        }
+        if let Some(word) = &self.leaders {
+            let mode = LeaderMode::parse(word).ok_or_else(|| invalid("leaders is together, spread or auto"))?;
+            placement = placement.leaders(mode);
         }
         placement.split_bytes = self.split_size;
         placement.leader_zone.clone_from(&self.leader_zone);

@@ -51,7 +51,7 @@ pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
-pub use placement::{MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
+pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
 pub use splits::{Split, SplitOptions};
 
 /// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.

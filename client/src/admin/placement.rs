@@ -52,6 +52,43 @@ impl fmt::Display for SplitMode {
     }
 }
 
+/// Where the leaders of a keyspace's shards go.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LeaderMode {
+    /// Evenly over the nodes.
+    #[default]
+    Spread,
+    /// On as few nodes as possible. A request needs less CPU, but one node's failure interrupts all its shards.
+    Together,
+    /// Together until that node's CPU is the limit, and then spread by load.
+    Auto,
+}
+
+impl LeaderMode {
+    /// The word used on the wire and on the command line.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            LeaderMode::Spread => "spread",
+            LeaderMode::Together => "together",
+            LeaderMode::Auto => "auto",
+        }
+    }
+
+    /// The reverse of [`LeaderMode::as_str`].
+    #[must_use]
+    pub fn parse(word: &str) -> Option<Self> {
+        [LeaderMode::Spread, LeaderMode::Together, LeaderMode::Auto].into_iter().find(|mode| mode.as_str() == word)
+    }
+}
+
+impl fmt::Display for LeaderMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
 /// The zones that hold the replicas of the keys with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -87,6 +124,8 @@ pub struct PlacementOptions {
     pub regions: Option<Vec<Region>>,
     /// As [`Placement::leader_zone`].
     pub leader_zone: Option<String>,
+    /// As [`Placement::leaders`].
+    pub leaders: Option<LeaderMode>,
 }
 
 impl PlacementOptions {
@@ -120,6 +159,12 @@ impl PlacementOptions {
         PlacementOptions { leader_zone: Some(zone.into()), ..self }
     }
 
+    /// Sets whether leaders are spread or kept together.
+    #[must_use]
+    pub fn leaders(self, leaders: LeaderMode) -> Self {
+        PlacementOptions { leaders: Some(leaders), ..self }
+    }
+
     fn into_request(self, change: proto::ChangeKeyspaceRequest) -> proto::PlaceKeyspaceRequest {
         let proto::ChangeKeyspaceRequest { name, spec, options } = change;
         proto::PlaceKeyspaceRequest { name, spec, options, placement: Some(self.into()) }
@@ -137,6 +182,7 @@ impl From<PlacementOptions> for proto::PlacementOptions {
             regions: regions.map(|region| proto::Region { prefix: region.prefix, zones: region.zones }).collect(),
             clear_regions,
             leader_zone: options.leader_zone,
+            leaders: options.leaders.map(|mode| mode.to_string()),
         }
     }
 }
@@ -150,6 +196,7 @@ impl From<proto::PlacementOptions> for PlacementOptions {
             keep_together: options.keep_together,
             regions: has_regions.then(|| options.regions.into_iter().map(Region::read).collect()),
             leader_zone: options.leader_zone,
+            leaders: options.leaders.as_deref().and_then(LeaderMode::parse),
         }
     }
 }
@@ -168,6 +215,12 @@ pub struct Placement {
     pub regions: Vec<Region>,
     /// The zone that leaders prefer; empty is any.
     pub leader_zone: String,
+    /// Whether leaders are spread or kept together.
+    pub leaders: LeaderMode,
+    /// Whether [`LeaderMode::Auto`] has spread them at present.
+    pub is_spread_by_load: bool,
+    /// The shards whose leader [`Admin::transfer_leader`] chose. Balancing leaves it until [`Admin::unpin_leader`].
+    pub pinned_shards: Vec<ShardId>,
     /// The replicas outside their region's zones.
     pub misplaced: Vec<MisplacedReplica>,
     /// The shards that serve no key: the children of a running split (`pending`), and split shards (`retired`).
@@ -184,6 +237,9 @@ impl Placement {
             keep_together: placement.keep_together,
             regions: placement.regions.into_iter().map(Region::read).collect(),
             leader_zone: placement.leader_zone,
+            leaders: LeaderMode::parse(&placement.leaders).unwrap_or_default(),
+            is_spread_by_load: placement.spread_by_load,
+            pinned_shards: placement.pinned_shards.into_iter().map(ShardId).collect(),
             misplaced: placement.misplaced.into_iter().map(MisplacedReplica::read).collect(),
             inactive_shards: placement.inactive_shards,
             splits: placement.splits,
@@ -199,6 +255,7 @@ impl Placement {
             keep_together: (!self.keep_together.is_empty()).then(|| self.keep_together.clone()),
             regions: (!self.regions.is_empty()).then(|| self.regions.clone()),
             leader_zone: (!self.leader_zone.is_empty()).then(|| self.leader_zone.clone()),
+            leaders: (self.leaders != LeaderMode::Spread).then_some(self.leaders),
         }
     }
 }
@@ -281,6 +338,17 @@ impl Admin {
             SplitsClient::new(channel).alter_placed(with_timeout(request.clone(), budget)).await
         };
         Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+    }
+
+    /// Lets the balancer move a leader that [`Admin::transfer_leader`] has pinned. Returns whether it was pinned.
+    ///
+    /// # Errors
+    /// The shard is unknown or was split, or the cluster's upgrade is not finalized.
+    pub async fn unpin_leader(&self, shard: ShardId) -> Result<bool, ClientError> {
+        let request = proto::UnpinLeaderRequest { shard: shard.0 };
+        let send = async |channel, budget| SplitsClient::new(channel).unpin_leader(with_timeout(request, budget)).await;
+        let reply = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        Ok(reply.was_pinned)
     }
 
     /// The placement of one keyspace; `None` if the responding node is too old to know any.

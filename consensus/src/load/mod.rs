@@ -194,7 +194,7 @@ impl LoadSampler {
             let requests = rate(sketch.leader_requests, self.window);
             leaders.push(LeaderLoad { shard: *shard, requests, keys: sketch.reservoir.clone() });
         }
-        WindowLoad { other_requests: rate(other_samples, self.window), leaders }
+        WindowLoad { other_requests: rate(other_samples, self.window), leaders, cpu_percent: 0 }
     }
 }
 
@@ -274,7 +274,7 @@ mod tests {
         advance(WINDOW).await;
         let window = sampler.last_window(|_| true);
         assert_eq!((window.leaders[0].requests, window.other_requests), (640, 320));
-        assert_eq!(sampler.last_window(|_| false), WindowLoad { other_requests: 960, leaders: Vec::new() });
+        assert_eq!(sampler.last_window(|_| false), WindowLoad { other_requests: 960, ..WindowLoad::default() });
         assert_eq!(sampler.recent(0, |_| true), [ShardLoad { shard: SHARD, reads: 960, writes: 0, keys: Vec::new() }]);
         advance(WINDOW).await;
         assert_eq!(sampler.recent(1, |_| true), []);

@@ -42,8 +42,10 @@ pub(crate) struct LeaderLoad {
 pub(crate) struct WindowLoad {
     /// Those that are not in `leaders`.
     pub(crate) other_requests: u64,
-    /// Of keyspaces that split automatically.
+    /// Of keyspaces whose shards are split or placed by load.
     pub(crate) leaders: Vec<LeaderLoad>,
+    /// How much of the CPUs that it may use the node has used since its last report; 0 if unknown.
+    pub(crate) cpu_percent: u32,
 }
 
 /// A shard whose live rows have reached its keyspace's split size.
@@ -80,7 +82,7 @@ pub(crate) enum LoadResponse {
 record!(KeyLoad { key, reads, writes });
 record!(ShardLoad { shard, reads, writes, keys });
 record!(LeaderLoad { shard, requests, keys });
-record!(WindowLoad { other_requests, leaders });
+record!(WindowLoad { other_requests, leaders, cpu_percent });
 record!(OversizedShard { shard, bytes, point });
 tagged!(LoadRequest { 0 => Recent { keyspace, limit }, 1 => Window {}, 2 => SplitPoint { 0: shard } });
 tagged!(LoadResponse { 0 => Recent { 0: shards }, 1 => Window { load, oversized }, 2 => SplitPoint { 0: point } });
@@ -134,10 +136,11 @@ mod tests {
         let recent = LoadResponse::Recent(vec![ShardLoad { shard, reads: 5, writes: 6, keys }]);
         let leaders = vec![LeaderLoad { shard, requests: 2, keys: vec!["k".into()] }];
         let oversized = vec![OversizedShard { shard, bytes: 9, point: "m".into() }];
-        let window = LoadResponse::Window { load: WindowLoad { other_requests: 1, leaders }, oversized };
+        let window =
+            LoadResponse::Window { load: WindowLoad { other_requests: 1, leaders, cpu_percent: 8 }, oversized };
         [
             (recent, golden("1 0 u32:1 u64:7 u64:5 u64:6 u32:1 text:k u64:3 u64:4")),
-            (window, golden("1 1 u64:1 u32:1 u64:7 u64:2 u32:1 text:k u32:1 u64:7 u64:9 text:m")),
+            (window, golden("1 1 u64:1 u32:1 u64:7 u64:2 u32:1 text:k u32:8 u32:1 u64:7 u64:9 text:m")),
             (LoadResponse::SplitPoint(Some("m".into())), golden("1 2 1 text:m")),
         ]
     }

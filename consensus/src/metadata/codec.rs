@@ -14,13 +14,14 @@
 //!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …,
 //!            │                                   and format 9 (any mode) the layout
 //!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
-//!            │ leader zone
+//!            │ leader zone │ leader mode │ spread by load
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
 //!   shard    │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ initial │ preferred leader (8)
 //!            │ stage │ replicas                             format 1: without replicas, which equal initial
 //!            │                                format 3 adds │ flags │ parent (8)? │ flags │ children (16)?
+//!            │                                format 4 is format 3 with a pinned leader
 //!   split    │ 1 │ keyspace (4) │ flags │ start │ end? │ incarnation (4) │ flags │ parent (8)? │ children (16)
 //!            │ sealed ms (8) │ next replica (8)
 //!   metadata │ 2 │ replicas                                 format 1: initial
@@ -118,6 +119,7 @@ record!(ShardRow as Format1 {
     shard: ShardId::default(),
     replicas: Vec::new(),
     parent: None,
+    is_leader_pinned: false,
     children: None,
 });
 record!(SplitRow as Format1 {
@@ -228,6 +230,7 @@ impl Row {
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Recovery(row) if row.torn.is_some() => 2,
+            Row::Shard(row) if row.is_leader_pinned => 4,
             Row::Shard(row) if row.parent.is_some() || row.children.is_some() => 3,
             Row::Split(_) | Row::Consumer(_) => 1,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
@@ -254,7 +257,7 @@ impl Row {
             }
             RowKey::Keyspace(id) => Row::Keyspace(keyspace(reader, format, id)?),
             RowKey::Shard(shard) => {
-                let mut row = ShardRow { shard, ..Field::get(reader)? };
+                let mut row = ShardRow { shard, is_leader_pinned: format >= 4, ..Field::get(reader)? };
                 row.replicas =
                     if format == 1 { ReplicaRow::members(&row.initial_members) } else { Field::get(reader)? };
                 if format >= 3 {
@@ -677,6 +680,7 @@ pub(super) mod tests {
                     initial_members,
                     replicas,
                     preferred_leader: NodeId(leader),
+                    is_leader_pinned: epoch & 4 == 4,
                     stage: if is_ready { ShardStage::Ready } else { ShardStage::Creating },
                     parent: (epoch & 1 == 1).then_some(ShardId(leader)),
                     children: (epoch & 2 == 2).then_some([ShardId(epoch), ShardId(leader)]),
@@ -1000,7 +1004,7 @@ pub(super) mod tests {
 
     #[test]
     fn split_and_layout_golden_bytes() {
-        use crate::metadata::{Region, SplitMode, SplitNotice};
+        use crate::metadata::{LeaderMode, Region, SplitMode, SplitNotice};
         let check = |row: Row, expected: Bytes| {
             assert_eq!(row.encode(), expected, "{row:?}");
             assert_eq!(Row::decode(row.key(), expected), Ok(row));
@@ -1013,6 +1017,8 @@ pub(super) mod tests {
             let row = ShardRow { children: Some(children), ..row };
             check(Row::Shard(row), golden(&format!("{head} {number} u32:0 1 u64:1 1 u64:8 u64:9")));
         }
+        let pinned = ShardRow { is_leader_pinned: true, replicas: Vec::new(), ..shard.clone() };
+        check(Row::Shard(pinned), golden(&format!("4{} 2 u32:0 0 0", &head[1..])));
         let operator = OperatorRow { task: Task::Split { children }, origin: Origin::Split, ..operator_3() };
         let operator = OperatorRow { state: OperatorState::Running, ..operator };
         check(Row::Operator(operator), golden("1 u64:7 3 u64:8 u64:9 5 text:why 1 u64:1 u64:2"));
@@ -1039,8 +1045,10 @@ pub(super) mod tests {
             keep_together: "/".into(),
             regions: vec![Region { prefix: "eu/".into(), zones: vec!["a".to_owned()] }],
             leader_zone: "b".to_owned(),
+            leaders: LeaderMode::Auto,
+            is_spread_by_load: true,
         };
-        let tail = golden("2 u64:3 1 u64:4 text:/ u32:1 text:eu/ u32:1 text:a text:b");
+        let tail = golden("2 u64:3 1 u64:4 text:/ u32:1 text:eu/ u32:1 text:a text:b 2 1");
         check(Row::Keyspace(keyspace), [&[9][..], &format_8[1..], &tail[..]].concat().into());
     }
 
@@ -1127,6 +1135,7 @@ pub(super) mod tests {
                 ReplicaRow { state: ReplicaState::Joining, ..ReplicaRow::member(joining) },
             ],
             preferred_leader: NodeId(6),
+            is_leader_pinned: false,
             stage: ShardStage::Ready,
             parent: None,
             children: None,

@@ -23,6 +23,7 @@ pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::layout::{
     LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitMode, SplitNotice,
 };
+pub use model::leaders::{LeaderCommand, LeaderMode};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
 pub use model::split::{LostSplit, SplitCommand, SplitRequest, SplitRow};
@@ -159,6 +160,8 @@ pub enum MetadataCommand {
     },
     /// Takes one step of a split.
     Split(SplitCommand),
+    /// Unpins a leader, or spreads or gathers those of a keyspace.
+    Leaders(LeaderCommand),
     /// Creates, pauses, resumes, resets or drops a consumer.
     Consumer(ConsumerChange),
     /// Rolls an operator back.

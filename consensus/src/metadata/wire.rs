@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 47] = [
+const FIELDS: [&str; 48] = [
     "name",
     "mode",
     "shard_by",
@@ -85,6 +85,7 @@ const FIELDS: [&str; 47] = [
     "prefix",
     "sink",
     "dead_letter",
+    "leaders",
 ];
 
 /// A request to a metadata replica.
@@ -221,6 +222,7 @@ tagged!(MetadataCommand {
     27 => ShareBound { keyspace, changed_ms, shares },
     28 => Split { 0: command },
     29 => Consumer { 0: change },
+    30 => Leaders { 0: command },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -761,7 +763,15 @@ mod tests {
         let spec =
             KeyspaceSpec { options: OptionsSpec { layout, ..OptionsSpec::default() }, ..KeyspaceSpec::default() };
         let alter = MetadataCommand::AlterKeyspace { name: "k".into(), spec };
-        assert_command_bytes(alter, "17 16 0 0 0 1 1 0 0 0 1 text:a 2 text:k 0 0 0 u32:0 0 0 0 0 0");
+        assert_command_bytes(alter, "17 16 0 0 0 1 1 0 0 0 1 text:a 0 2 text:k 0 0 0 u32:0 0 0 0 0 0");
+    }
+
+    #[test]
+    fn leader_command_golden_bytes() {
+        use crate::metadata::LeaderCommand;
+        assert_command_bytes(MetadataCommand::Leaders(LeaderCommand::Unpin(ShardId(7))), "30 1 u64:7");
+        let spread = LeaderCommand::SetSpread { keyspace: KeyspaceId(2), is_spread: true };
+        assert_command_bytes(MetadataCommand::Leaders(spread), "30 2 u32:2 1");
     }
 
     #[test]

@@ -165,6 +165,7 @@ mod tests {
             replicas: ReplicaRow::members(&initial_members),
             initial_members,
             preferred_leader: NodeId(1),
+            is_leader_pinned: false,
             stage: ShardStage::Ready,
             parent: None,
             children: None,

@@ -89,6 +89,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
             replicas: ReplicaRow::members(&initial_members),
             initial_members,
             preferred_leader: NodeId(1 + shard % 3),
+            is_leader_pinned: false,
             stage: ShardStage::Creating,
             parent: None,
             children: None,

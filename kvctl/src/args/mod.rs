@@ -302,7 +302,8 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Operator(_)
         | Command::Recover(_)
         | Command::Repair(_)
-        | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::Split(_) | Shard::TransferLeader(_))
+        | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::Split(_))
+        | Command::Shard(Shard::TransferLeader(_) | Shard::UnpinLeader { .. })
         | Command::Workers(_) => &["level", "request_id", "keyspace", "session", "transport"],
         Command::Aggregate(Aggregate { from: Some(_), .. }) | Command::Correlate(Correlate { from: Some(_), .. }) => {
             UNUSED_BY_FILES
@@ -513,6 +514,7 @@ mod tests {
             "kvctl shard split 5 --dry-run",
             "kvctl shard transfer-leader 5 --to 2",
             "kvctl shard transfer-leader orders/5 --no-wait",
+            "kvctl shard unpin-leader orders/5",
             "kvctl shard move orders/5 --from 2 --to 4 --wait",
             "kvctl shard move 5 --from 2 --to 4 --wait=5m",
             "kvctl shard move 5 --from 2 --to 4 --dry-run",

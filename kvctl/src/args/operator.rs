@@ -260,8 +260,13 @@ pub enum Shard {
     },
     /// Move a replica of a shard from one node to another
     Move(MoveReplica),
-    /// Transfer a shard's leadership to another replica
+    /// Transfer a shard's leadership to another replica, and pin it there
     TransferLeader(Transfer),
+    /// Let the balancer move a leader that `transfer-leader` has pinned
+    UnpinLeader {
+        #[arg(value_name = "SHARD", value_parser = shard_name)]
+        shard: ShardName,
+    },
     /// Split a cp shard into two on the same nodes, and wait for them
     Split(SplitShard),
 }

@@ -53,6 +53,7 @@ pub async fn run(
         }
         Shard::Move(args) => move_replica(&admin, output, args).await,
         Shard::TransferLeader(transfer) => transfer_leader(&admin, output, transfer).await,
+        Shard::UnpinLeader { shard } => unpin_leader(&admin, output, &shard).await,
         Shard::Split(args) => {
             let admin = admin.with_timeout(globals.timeout.unwrap_or(TIMEOUT_LONG));
             Box::pin(super::split::run(&admin, output, args)).await
@@ -109,9 +110,12 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
     let statuses = ShardStatuses::of(&reports);
     let request = ListOperatorsRequest { shard: Some(id), ..ListOperatorsRequest::default() };
     let operators = admin.operators(request).await?;
+    let placement = admin.placement(&keyspace.name).await?.unwrap_or_default();
+    let is_pinned = placement.pinned_shards.contains(&ShardId(id));
     if output.format == OutputFormat::Json {
         let mut described = shards_json(keyspace, &statuses).pop().unwrap_or_default();
         described["operators"] = json!(operators.iter().map(operator_json).collect::<Vec<_>>());
+        described["leader_pinned"] = json!(is_pinned);
         output.json(&described)?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -120,10 +124,11 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
         0 => "no leader (ap)".to_owned(),
         preferred => format!("led by {}, should be led by {preferred}", or_dash(statuses.leader(id).or(shard.leader))),
     };
+    let pin = if is_pinned { " (pinned until `kvctl shard unpin-leader`)" } else { "" };
     let bytes = statuses.bytes(id).map(|bytes| format!("about {}", parse::bytes(bytes)));
     let bytes = bytes.unwrap_or_else(|| "of unknown size".to_owned());
     output.line(&format!(
-        "shard {id} of {}: {range}, {bytes}, {}, epoch {}, {led}\n",
+        "shard {id} of {}: {range}, {bytes}, {}, epoch {}, {led}{pin}\n",
         keyspace.name, shard.state, shard.epoch
     ))?;
     output.line(&replicas(shard, &statuses))?;
@@ -218,6 +223,19 @@ async fn transfer_leader(admin: &Admin, output: &Output, transfer: Transfer) -> 
     match output.format {
         OutputFormat::Json => output.json(&json!({ "shard": shard.0, "leader": leader, "operator": ended.id }))?,
         OutputFormat::Table | OutputFormat::Raw => output.line(&format!("shard {shard} is led by node {leader}"))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn unpin_leader(admin: &Admin, output: &Output, name: &ShardName) -> anyhow::Result<ExitCode> {
+    let shard = resolve_shard(admin, name).await?;
+    let was_pinned = admin.unpin_leader(shard).await?;
+    if output.format == OutputFormat::Json {
+        output.json(&json!({ "shard": shard.0, "was_pinned": was_pinned }))?;
+    } else if was_pinned {
+        output.line(&format!("the balancer may move the leader of shard {shard} again"))?;
+    } else {
+        output.line(&format!("the leader of shard {shard} is not pinned"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

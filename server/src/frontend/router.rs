@@ -365,6 +365,7 @@ pub(crate) mod tests {
                 epoch: 2,
                 incarnation: 0,
                 preferred_leader: initial_members[0].1,
+                is_leader_pinned: false,
                 replicas: ReplicaRow::members(&initial_members),
                 initial_members,
                 stage: ShardStage::Ready,

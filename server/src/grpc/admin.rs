@@ -136,6 +136,7 @@ serve! {
         split_shard(SplitShardRequest) -> SplitShardReply = splits::split;
         create_placed(PlaceKeyspaceRequest) -> KeyspaceDescription = splits::create;
         alter_placed(PlaceKeyspaceRequest) -> KeyspaceDescription = splits::alter;
+        unpin_leader(UnpinLeaderRequest) -> UnpinLeaderReply = splits::unpin_leader;
         list_placements(ListPlacementsRequest) -> ListPlacementsReply = splits::list;
     }
 }

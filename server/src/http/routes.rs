@@ -247,6 +247,7 @@ pub static ROUTES: &[Route] = &[
     admin("PATCH", "/v1/nodes/{node}", "Admin/ChangeNode", "node", "Drain, recommission or remove a node"),
     admin("POST", "/v1/shards/{shard}/move", "Admin/MoveReplica", "shard", "Move a replica"),
     admin("POST", "/v1/shards/{shard}/transfer-leader", "Admin/TransferLeader", "shard", "Transfer leadership"),
+    admin("POST", "/v1/shards/{shard}/unpin-leader", "Splits/UnpinLeader", "shard", "Let the balancer move a leader"),
     admin("POST", "/v1/shards/{shard}/split", "Splits/SplitShard", "shard", "Start to split a shard"),
     admin("GET", "/v1/operators", "Admin/ListOperators", "", "List splits, and replica and leader moves"),
     admin("DELETE", "/v1/operators/{operator}", "Admin/CancelOperator", "id", "Cancel a move or a split"),

@@ -1,6 +1,6 @@
 //! The CPU time and the memory of this process. Both are zero on a system without `/proc`.
 
-use std::{fs, time::Duration};
+use std::{fs, num::NonZero, time::Duration};
 
 /// The unit of the times in `/proc`, on every architecture that Linux runs on.
 const MS_PER_TICK: u64 = 10;
@@ -26,6 +26,12 @@ pub fn cpu_times() -> CpuTimes {
 pub fn cpu_time() -> Duration {
     let times = cpu_times();
     times.user + times.system
+}
+
+/// A clock that advances as fast as real time while the process keeps all the cores that it may use busy.
+pub fn cpu_time_per_core() -> impl Fn() -> Duration + Send + 'static {
+    let cores = std::thread::available_parallelism().map_or(1, NonZero::get) as u32;
+    move || cpu_time() / cores
 }
 
 pub fn resident_bytes() -> u64 {

@@ -98,6 +98,7 @@ const METHODS: &[(&str, Judge)] = &[
     ("Splits/AlterPlaced", Judge::Handler),
     ("Splits/ListPlacements", Judge::Handler),
     ("Splits/SplitShard", Judge::Cluster(Permission::Admin)),
+    ("Splits/UnpinLeader", Judge::Cluster(Permission::Admin)),
     ("Consumers/Fetch", Judge::Handler),
     ("Consumers/Ack", Judge::Handler),
     ("Consumers/Nack", Judge::Handler),

@@ -113,6 +113,7 @@ impl Server {
         let node = Node::start_with_indexing(env.clone(), node_config, indexing).await.map_err(Fatal::of)?;
         index::serve_progress(&node);
         bounds::serve_usage(&node);
+        node.load().measure_cpu_with(crate::os::process::cpu_time_per_core());
         let env = Env { clock: node.clock(), ..env };
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));

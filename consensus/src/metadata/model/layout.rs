@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Regions do not overlap. A shard belongs to a region only if its whole range lies inside it.
 
-use super::{ClusterMap, ShardRow};
+use super::{ClusterMap, ShardRow, leaders::LeaderMode};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, NodeId, PlacementRange, ShardId, placement::HASH_BYTES, prefix_end};
 use kvorum_storage::{record, tagged};
@@ -59,6 +59,9 @@ pub struct LayoutOptions {
     pub regions: Vec<Region>,
     /// The zone of the preferred leaders; empty = any.
     pub leader_zone: String,
+    pub leaders: LeaderMode,
+    /// Whether [`LeaderMode::Auto`] has spread the leaders; false in the other modes.
+    pub is_spread_by_load: bool,
 }
 
 /// Requested changes to [`LayoutOptions`]. `None` keeps a value, and an empty one or 0 removes it.
@@ -70,6 +73,7 @@ pub struct LayoutSpec {
     /// Replaces all regions.
     pub regions: Option<Vec<Region>>,
     pub leader_zone: Option<String>,
+    pub leaders: Option<LeaderMode>,
 }
 
 /// A replica outside the zones of its region.
@@ -85,8 +89,8 @@ pub struct MisplacedReplica {
 tagged!(SplitMode { 0 => Off {}, 1 => Manual {}, 2 => Auto {} });
 tagged!(SplitNotice { 0 => None {}, 1 => Given { 0: serial }, 2 => Known {} });
 record!(Region { prefix, zones });
-record!(LayoutOptions { split, split_bytes, notice, keep_together, regions, leader_zone });
-record!(LayoutSpec { split, split_bytes, keep_together, regions, leader_zone });
+record!(LayoutOptions { split, split_bytes, notice, keep_together, regions, leader_zone, leaders, is_spread_by_load });
+record!(LayoutSpec { split, split_bytes, keep_together, regions, leader_zone, leaders });
 
 impl SplitMode {
     /// The word used on the wire and on the command line.

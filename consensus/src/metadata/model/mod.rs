@@ -6,6 +6,7 @@
 pub mod consumer;
 pub mod drop_state;
 pub mod layout;
+pub mod leaders;
 pub mod operator;
 pub mod recovery;
 pub mod split;
@@ -299,8 +300,10 @@ pub struct ShardRow {
     pub initial_members: Vec<(ReplicaId, NodeId)>,
     /// Its replicas now.
     pub replicas: Vec<ReplicaRow>,
-    /// The node that should lead, to spread leaders evenly; [`NO_NODE`] in AP.
+    /// The node that should lead, as the balancer or an administrator chose; [`NO_NODE`] in AP.
     pub preferred_leader: NodeId,
+    /// Whether an administrator chose the preferred leader, so that balancing leaves it. Needs feature version 5.
+    pub is_leader_pinned: bool,
     /// Where it is in its life cycle.
     pub stage: ShardStage,
     /// The shard that it was split from.

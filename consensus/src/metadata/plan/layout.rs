@@ -4,12 +4,16 @@
 
 use super::{keyspace_spec::invalid, split::check_room};
 use crate::metadata::{
-    ClusterMap, ClusterVersion, KeyspaceRow, LayoutOptions, LayoutSpec, NodeState, Region, SplitMode, SplitNotice,
+    ClusterMap, ClusterVersion, KeyspaceRow, LayoutOptions, LayoutSpec, LeaderMode, NodeState, Region, SplitMode,
+    SplitNotice,
     options::require_version,
-    scheduler::placement::{Candidate, ShardPlacement, place_led_from},
+    scheduler::{
+        placement::{Candidate, ShardPlacement, place_led_from},
+        together::gather_new,
+    },
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Mode, PlacementRange, Sharding, limits::KEY_BYTES_MAX};
+use kvorum_api::{AdminError, Mode, NodeId, PlacementRange, Sharding, limits::KEY_BYTES_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The first feature version with splits and layout options.
@@ -31,6 +35,7 @@ pub(in crate::metadata) fn check_version(map: &ClusterMap, spec: &LayoutSpec) ->
         ("keep_together", spec.keep_together.is_some()),
         ("region", spec.regions.is_some()),
         ("leader_zone", spec.leader_zone.is_some()),
+        ("leaders", spec.leaders.is_some()),
     ];
     if let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) {
         require_version(map, FEATURE_VERSION_MIN, field)?;
@@ -48,6 +53,8 @@ pub(super) fn merged(map: &ClusterMap, before: &LayoutOptions, spec: &LayoutSpec
         keep_together: spec.keep_together.as_ref().unwrap_or(&before.keep_together).clone(),
         regions: spec.regions.as_ref().unwrap_or(&before.regions).clone(),
         leader_zone: spec.leader_zone.as_ref().unwrap_or(&before.leader_zone).clone(),
+        leaders: spec.leaders.unwrap_or(before.leaders),
+        is_spread_by_load: before.is_spread_by_load && spec.leaders.is_none_or(|mode| mode == LeaderMode::Auto),
     };
     if layout.split != SplitMode::Auto {
         if spec.split_bytes.is_some_and(|bytes| bytes > 0) {
@@ -184,6 +191,9 @@ fn check_kind(row: &KeyspaceRow) -> Result<(), AdminError> {
     if row.mode == Mode::Ap && !layout.leader_zone.is_empty() {
         return Err(invalid("leader_zone", "an ap keyspace has no leaders: leave it out, or use --mode cp"));
     }
+    if row.mode == Mode::Ap && layout.leaders != LeaderMode::Spread {
+        return Err(invalid("leaders", "an ap keyspace has no leaders: leave it out, or use --mode cp"));
+    }
     let needs_range = "hashing scatters the keys of a prefix over all shards: use a keyspace that is sharded by range";
     if row.sharding == Sharding::Hash && !layout.keep_together.is_empty() {
         return Err(invalid("keep_together", needs_range));
@@ -232,6 +242,7 @@ fn check_region_nodes(map: &ClusterMap, region: &Region, replicas: u32) -> Resul
 
 /// Places the shards of a new keyspace, in the order of `ranges`.
 pub(super) fn place_shards(
+    map: &ClusterMap,
     mut nodes: Vec<Candidate>,
     row: &KeyspaceRow,
     ranges: &[PlacementRange],
@@ -252,5 +263,11 @@ pub(super) fn place_shards(
             placed.insert(at, placement);
         }
     }
-    placed.into_values().collect()
+    let mut placed: Vec<ShardPlacement> = placed.into_values().collect();
+    if layout.keeps_leaders_together() {
+        let is_up = |node: NodeId| nodes.iter().any(|candidate| candidate.node == node && !candidate.is_lost);
+        let is_in_zone = |node: NodeId| !layout.leader_zone.is_empty() && map.zone_of(node) == layout.leader_zone;
+        gather_new(map, &mut placed, |leader, node| is_up(node) && (is_in_zone(node) || !is_in_zone(leader)));
+    }
+    placed
 }

@@ -21,6 +21,7 @@ pub mod keyspace_spec;
 pub(super) mod layout;
 #[cfg(test)]
 mod layout_tests;
+mod leaders;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
@@ -114,6 +115,7 @@ pub fn plan(
             builder.operate(request, now_ms, lost)?;
         }
         MetadataCommand::Split(command) => builder.change_splits(command, now_ms, lost)?,
+        MetadataCommand::Leaders(command) => builder.change_leaders(*command)?,
         MetadataCommand::Consumer(change) => builder.change_consumer(change, now_ms)?,
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
@@ -302,7 +304,7 @@ impl<'a> PlanBuilder<'a> {
         };
         keyspace_spec::check_interval(&row)?;
         layout::check_new(self.map, &row, &ranges)?;
-        let placed = layout::place_shards(candidates(self.map, lost), &row, &ranges);
+        let placed = layout::place_shards(self.map, candidates(self.map, lost), &row, &ranges);
         self.put(Row::Keyspace(row));
         for (range, placed) in ranges.into_iter().zip(placed) {
             let shard = ShardRow { keyspace: id, range, ..self.new_shard(&placed) };
@@ -353,6 +355,7 @@ impl<'a> PlanBuilder<'a> {
             replicas: ReplicaRow::members(&initial_members),
             initial_members,
             preferred_leader: placed.preferred_leader(),
+            is_leader_pinned: false,
             stage: ShardStage::Creating,
             parent: None,
             children: None,
@@ -513,7 +516,7 @@ pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candi
         for replica in &row.replicas {
             loads.entry(replica.node).or_default().0 += 1;
         }
-        if map.drop_of(row.shard).is_none() {
+        if map.drop_of(row.shard).is_none() && !map.keeps_leaders_together(row.keyspace) {
             loads.entry(row.preferred_leader).or_default().1 += 1;
         }
     }

@@ -6,7 +6,10 @@
 //! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
 //! its replacement) has reported it removed.
 
-use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node, split::already_split};
+use super::{
+    PlanBuilder, keyspace_spec::invalid, layout::FEATURE_VERSION_MIN, metadata_replicas, node::unknown_node,
+    split::already_split,
+};
 use crate::{
     metadata::{
         METADATA_SHARD, OperatorSpec,
@@ -69,7 +72,7 @@ impl PlanBuilder<'_> {
             replicas.retain(|row| row.state != ReplicaState::Leaving);
         }
         self.start_operator(shard, task, origin, cause, now_ms);
-        self.put_replicas(shard, replicas, None);
+        self.put_replicas(shard, replicas, None, false);
         self.prune_finished();
         Ok(())
     }
@@ -130,7 +133,9 @@ impl PlanBuilder<'_> {
             if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
         });
         self.put(Row::Operator(OperatorRow { state: result.state(), ended_ms: now_ms, ..row.clone() }));
-        self.put_replicas(row.shard, replicas, preferred_leader);
+        let is_users_choice = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
+        let is_pinned = is_users_choice && self.map.feature_version >= FEATURE_VERSION_MIN;
+        self.put_replicas(row.shard, replicas, preferred_leader, is_pinned);
     }
 
     /// Fails the open operators of a dropped keyspace.
@@ -143,7 +148,14 @@ impl PlanBuilder<'_> {
         }
     }
 
-    fn put_replicas(&mut self, shard: ShardId, replicas: Vec<ReplicaRow>, preferred_leader: Option<NodeId>) {
+    /// `is_pinned` applies to a new preferred leader. Without one, the shard keeps its leader and its pin.
+    fn put_replicas(
+        &mut self,
+        shard: ShardId,
+        replicas: Vec<ReplicaRow>,
+        preferred_leader: Option<NodeId>,
+        is_pinned: bool,
+    ) {
         if shard == METADATA_SHARD {
             if replicas != self.map.metadata {
                 self.put(Row::Metadata(replicas));
@@ -154,8 +166,9 @@ impl PlanBuilder<'_> {
         // In AP, a new replica set is a new epoch, because acknowledgements count only within one epoch.
         let is_new_epoch = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
         let epoch = row.epoch + u64::from(is_new_epoch);
+        let is_leader_pinned = if preferred_leader.is_some() { is_pinned } else { row.is_leader_pinned };
         let preferred_leader = preferred_leader.unwrap_or(row.preferred_leader);
-        let changed = ShardRow { replicas, epoch, preferred_leader, ..row.clone() };
+        let changed = ShardRow { replicas, epoch, preferred_leader, is_leader_pinned, ..row.clone() };
         if changed != *row {
             self.put(Row::Shard(changed));
         }

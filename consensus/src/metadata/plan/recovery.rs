@@ -211,7 +211,8 @@ fn assign_successor(
     };
     let incarnation = row.incarnation.saturating_add(step);
     let replicas = vec![ReplicaRow::member((successor, node))];
-    map.shards.insert(shard, ShardRow { incarnation, initial_members, replicas, preferred_leader: node, stage, ..row });
+    let row = ShardRow { preferred_leader: node, is_leader_pinned: false, ..row };
+    map.shards.insert(shard, ShardRow { incarnation, initial_members, replicas, stage, ..row });
     Ok(())
 }
 

@@ -99,6 +99,7 @@ impl PlanBuilder<'_> {
             incarnation: parent.incarnation.saturating_add(1),
             stage: ShardStage::Pending,
             parent: Some(parent.shard),
+            is_leader_pinned: parent.is_leader_pinned,
             ..self.new_shard(&ShardPlacement { nodes })
         }
     }
@@ -153,6 +154,7 @@ impl PlanBuilder<'_> {
                 incarnation: parent.incarnation.saturating_add(1),
                 initial_members: members.clone(),
                 preferred_leader: replicas.first().map_or(parent.preferred_leader, |row| row.node),
+                is_leader_pinned: false,
                 replicas,
                 stage: ShardStage::Pending,
                 parent: Some(parent.shard),

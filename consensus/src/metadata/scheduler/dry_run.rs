@@ -65,6 +65,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::DropKeyspace { .. }
         | MetadataCommand::Drop(_)
         | MetadataCommand::Split(_)
+        | MetadataCommand::Leaders(_)
         | MetadataCommand::Consumer(_)
         | MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }

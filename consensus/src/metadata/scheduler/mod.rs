@@ -5,6 +5,7 @@
 //! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in the least used zone.
 //! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
 //! - Splits at the boundaries of regions, and moves replicas into their regions and leaders into their zone.
+//! - Brings together the leaders of the keyspaces that ask for it.
 //! - Removes nodes that are marked for removal and hold nothing.
 //! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
 //!
@@ -18,6 +19,7 @@ mod by_layout;
 mod by_size;
 pub mod dry_run;
 pub mod placement;
+pub(super) mod together;
 
 use super::{
     METADATA_SHARD, MetadataCommand, OperatorSpec,
@@ -84,6 +86,7 @@ pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) ->
     balancer.split_at_regions();
     balancer.move_into_regions();
     balancer.move_into_leader_zones();
+    balancer.gather_leaders();
     balancer.remove_empty_nodes();
     if config.is_enabled && balancer.is_quiescent() {
         balancer.spread_zones();
@@ -322,7 +325,10 @@ impl<'a> BalanceState<'a> {
                 return;
             }
             let has_leader = self.map.mode_of(row.shard) == Mode::Cp;
-            if !self.may_balance(row.shard, row.preferred_leader) || !has_leader {
+            if !self.may_balance(row.shard, row.preferred_leader)
+                || !has_leader
+                || map.keeps_leaders_together(row.keyspace)
+            {
                 continue;
             }
             let from = row.preferred_leader;
@@ -338,7 +344,8 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Of how many shards each node is the preferred leader, once the open transfers have ended.
+    /// Of how many shards each node is the preferred leader, once the open transfers have ended. Leaders that are
+    /// placed by load or kept together do not count.
     fn leads(&self) -> BTreeMap<NodeId, usize> {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         let mut targets = BTreeMap::new();
@@ -349,7 +356,8 @@ impl<'a> BalanceState<'a> {
         }
         for row in self.map.serving_shards().filter(|row| self.map.drop_of(row.shard).is_none()) {
             let leader = targets.get(&row.shard).copied().unwrap_or(row.preferred_leader);
-            *leads.entry(leader).or_default() += usize::from(!self.stats.busy.contains(&row.shard));
+            let is_counted = !self.stats.busy.contains(&row.shard) && !self.map.keeps_leaders_together(row.keyspace);
+            *leads.entry(leader).or_default() += usize::from(is_counted);
         }
         leads
     }
@@ -371,7 +379,7 @@ impl<'a> BalanceState<'a> {
     /// Whether the shard's replica or leadership may leave `from` now to even out counts or sizes.
     fn may_balance(&self, shard: ShardId, from: NodeId) -> bool {
         let Some(row) = self.map.shards.get(&shard) else { return false };
-        let is_pinned = from == row.preferred_leader && self.stats.busy.contains(&shard);
+        let is_pinned = from == row.preferred_leader && (row.is_leader_pinned || self.stats.busy.contains(&shard));
         row.stage == ShardStage::Ready && !self.busy.contains(&shard) && !is_pinned
     }
 

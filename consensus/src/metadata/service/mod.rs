@@ -537,6 +537,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ConfigureBound { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::RecordBackup(_)
+        | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }

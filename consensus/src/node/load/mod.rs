@@ -1,8 +1,8 @@
 //! Collects the nodes' request samples and split points, and runs the policy of automatic splits on the metadata
 //! leader.
 //!
-//! **Invariant.** No message is sent before feature version 5, and none periodically unless a keyspace splits
-//! automatically.
+//! **Invariant.** No message is sent before feature version 5, and none periodically unless a keyspace has
+//! `--split auto` or `--leaders auto`.
 
 mod sizes;
 
@@ -14,9 +14,7 @@ use crate::{
     },
     metadata::{
         ClusterMap, MetadataError, MetadataService,
-        scheduler::auto_split::{
-            AutoSplitPolicy, Decisions, PolicyInput, SplitCause, auto_keyspace_of, splits_automatically,
-        },
+        scheduler::auto_split::{AutoSplitPolicy, Decisions, PolicyInput, SplitCause, is_shard_watched, is_watched},
     },
     net::peers::MessageKind,
     replicas::ReplicaRegistry,
@@ -60,6 +58,23 @@ pub enum LoadError {
     Storage(#[from] StorageError),
 }
 
+/// Turns the CPU time of the process into its use between two readings.
+struct CpuMeter {
+    time_per_core: Box<dyn Fn() -> Duration + Send>,
+    read_at: Instant,
+    used: Duration,
+}
+
+impl CpuMeter {
+    fn percent(&mut self) -> u32 {
+        let used = (self.time_per_core)();
+        let share = used.saturating_sub(self.used).div_duration_f64(self.read_at.elapsed());
+        self.read_at = Instant::now();
+        self.used = used;
+        (100.0 * share).min(100.0) as u32
+    }
+}
+
 /// One node's access to the load and the sizes of all shards.
 pub struct LoadService {
     context: Arc<NodeContext>,
@@ -70,6 +85,7 @@ pub struct LoadService {
     /// Kept only on the metadata leader.
     policy: Mutex<AutoSplitPolicy>,
     polled_at: Mutex<Option<Instant>>,
+    cpu: Mutex<Option<CpuMeter>>,
 }
 
 impl LoadService {
@@ -86,7 +102,15 @@ impl LoadService {
             sizes_checked_at: Mutex::default(),
             policy: Mutex::default(),
             polled_at: Mutex::default(),
+            cpu: Mutex::default(),
         }
+    }
+
+    /// Gives `--leaders auto` the CPU time of the process, divided by the cores that it may use. Without it the node
+    /// counts as idle.
+    pub fn measure_cpu_with(&self, time_per_core: impl Fn() -> Duration + Send + 'static) {
+        let used = time_per_core();
+        *self.cpu.lock() = Some(CpuMeter { time_per_core: Box::new(time_per_core), read_at: Instant::now(), used });
     }
 
     /// This node's settings.
@@ -163,7 +187,8 @@ impl LoadService {
                 Ok(LoadResponse::Recent(sampler.recent(limit as usize, is_wanted)))
             }
             LoadRequest::Window => {
-                let load = sampler.last_window(|shard| auto_keyspace_of(&map, shard).is_some());
+                let mut load = sampler.last_window(|shard| is_shard_watched(&map, shard));
+                load.cpu_percent = self.cpu.lock().as_mut().map_or(0, CpuMeter::percent);
                 Ok(LoadResponse::Window { load, oversized: self.sizes.oversized() })
             }
             LoadRequest::SplitPoint(shard) => {
@@ -212,7 +237,7 @@ impl LoadService {
         gauge!("kv_consensus_busiest_shard_requests_per_second").set(busiest as f64);
         let is_wanted = self.context.size_limits.balance.is_enabled
             && self.metadata.is_leader()
-            && self.metadata.map().keyspaces.values().any(splits_automatically);
+            && self.metadata.map().keyspaces.values().any(is_watched);
         if !is_wanted {
             *self.policy.lock() = AutoSplitPolicy::default();
             return Ok(());
@@ -263,6 +288,11 @@ impl LoadService {
             match self.metadata.command(command, COMMAND_TIMEOUT).await {
                 Ok(_) => counter!("kv_consensus_load_moves_total").increment(1),
                 Err(error) => errors.push(error),
+            }
+        }
+        for command in decisions.switches {
+            if let Err(error) = self.metadata.command(command, COMMAND_TIMEOUT).await {
+                errors.push(error);
             }
         }
         // After a refusal the map has changed in the meantime, and the next window decides again.

@@ -61,6 +61,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let KeyspaceDescription { id, map_revision, .. } = &keyspace;
     output.line(&format!("{} (id {id}), map revision {map_revision}\nspec: {spec}\n", keyspace.name))?;
     output.line(&shards_table([&keyspace], &statuses))?;
+    if let Some(line) = placement::pins_text(&placed) {
+        output.line(&format!("\n{line}"))?;
+    }
     if let Some(mirrors) = &mirrors {
         output.line(&format!("\n{}", super::mirrors::text(mirrors)))?;
     }

@@ -8,7 +8,7 @@ use clap::{
     Args,
     builder::{NonEmptyStringValueParser, OsStringValueParser, TypedValueParser as _},
 };
-use kvorum_client::admin::{Placement, PlacementOptions, Region, SplitMode};
+use kvorum_client::admin::{LeaderMode, Placement, PlacementOptions, Region, SplitMode};
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
@@ -34,6 +34,10 @@ pub struct PlacementFlags {
     /// Prefer leaders in this zone (cp) [default: off]
     #[arg(long, value_name = "ZONE|off", value_parser = NonEmptyStringValueParser::new())]
     leader_zone: Option<String>,
+    /// Where leaders go (cp): `together` on one node saves CPU, but that node's failure interrupts every shard; `auto`
+    /// spreads them only while its CPU is the limit [default: spread]
+    #[arg(long, value_name = "together|spread|auto", value_parser = leader_mode)]
+    leaders: Option<LeaderMode>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +51,7 @@ impl PlacementFlags {
         let mut options = PlacementOptions::default();
         options.split = self.split;
         options.split_bytes = self.split_size;
+        options.leaders = self.leaders;
         if let Some(delimiter) = &self.keep_together {
             let delimiter: &[u8] = if delimiter == OFF { &[] } else { delimiter.as_bytes() };
             options = options.keep_together(delimiter);
@@ -79,12 +84,17 @@ impl PlacementFlags {
         options.keep_together.take_if(|delimiter| delimiter.is_empty());
         options.regions.take_if(|regions| regions.is_empty());
         options.leader_zone.take_if(|zone| zone.is_empty());
+        options.leaders.take_if(|mode| *mode == LeaderMode::Spread);
         Ok(options)
     }
 }
 
 fn split_mode(text: &str) -> Result<SplitMode, &'static str> {
     SplitMode::parse(text).ok_or("use auto, manual or off")
+}
+
+fn leader_mode(text: &str) -> Result<LeaderMode, &'static str> {
+    LeaderMode::parse(text).ok_or("use together, spread or auto")
 }
 
 fn delimiter(text: OsString) -> Result<OsString, &'static str> {
@@ -133,7 +143,22 @@ pub fn text(placement: &Placement) -> String {
     if !placement.leader_zone.is_empty() {
         text += &format!(", leaders in {}", escaped(placement.leader_zone.as_bytes()));
     }
+    if placement.leaders != LeaderMode::Spread {
+        text += &format!(", leaders {}", placement.leaders);
+    }
+    if placement.leaders == LeaderMode::Auto {
+        text += if placement.is_spread_by_load { " (now spread by load)" } else { " (now together)" };
+    }
     text
+}
+
+/// The line about pinned leaders, if there are any.
+pub fn pins_text(placement: &Placement) -> Option<String> {
+    if placement.pinned_shards.is_empty() {
+        return None;
+    }
+    let shards: Vec<String> = placement.pinned_shards.iter().map(ToString::to_string).collect();
+    Some(format!("pinned leaders: shard {} (until `kvctl shard unpin-leader`)", shards.join(", ")))
 }
 
 /// One line for each replica that is out of place.
@@ -172,6 +197,9 @@ pub fn json(placement: &Placement) -> Value {
         "keep_together": if delimiter.is_empty() { Value::Null } else { bytes_json(delimiter) },
         "regions": regions,
         "leader_zone": non_empty(&placement.leader_zone),
+        "leaders": placement.leaders.as_str(),
+        "spread_by_load": placement.is_spread_by_load,
+        "pinned_shards": Vec::from_iter(placement.pinned_shards.iter().map(|shard| shard.0)),
         "splits": placement.splits,
         "misplaced": misplaced,
     })
@@ -201,9 +229,9 @@ mod tests {
 
     #[test]
     fn off_removes_a_setting_and_is_not_sent_for_a_new_keyspace() {
-        let off = flags("--split off --keep-together off --region off --leader-zone off").unwrap();
+        let off = flags("--split off --keep-together off --region off --leader-zone off --leaders spread").unwrap();
         let removal = PlacementOptions::default().split(SplitMode::Off).keep_together("").regions([]).leader_zone("");
-        assert_eq!(off.to_options(), Ok(removal));
+        assert_eq!(off.to_options(), Ok(removal.leaders(LeaderMode::Spread)));
         assert_eq!(off.to_create_options(), Ok(PlacementOptions::default()));
         assert!(flags("--region off --region eu/=a").unwrap().to_options().unwrap_err().contains("alone"));
     }
@@ -214,7 +242,7 @@ mod tests {
             let problem = flags(&format!("--region={region}")).unwrap_err().to_string();
             assert!(problem.contains("eu/=zone-a,zone-b"), "{region}: {problem}");
         }
-        for line in ["--split yes", "--split-size 0", "--keep-together=", "--leader-zone="] {
+        for line in ["--split yes", "--split-size 0", "--keep-together=", "--leader-zone=", "--leaders off"] {
             assert!(flags(line).is_err(), "{line}");
         }
     }

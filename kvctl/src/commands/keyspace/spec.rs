@@ -53,8 +53,8 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceS
     let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
-             --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region or \
-             --leader-zone";
+             --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region, \
+             --leader-zone or --leaders";
         return Err(format!("nothing to alter: pass {flag_names}. The mode and --shard-by cannot be changed"));
     }
     Ok(flags)

@@ -9,8 +9,8 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::metadata::{
-    ClusterMap, KeyspaceRow, KeyspaceSpec, LayoutSpec, MetadataCommand, Origin, Region, SplitMode, SplitRequest, Task,
-    check_split,
+    ClusterMap, KeyspaceRow, KeyspaceSpec, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, Origin, Region,
+    SplitMode, SplitRequest, Task, check_split, plan::plan,
 };
 use std::collections::BTreeSet;
 
@@ -78,6 +78,20 @@ async fn find_point(
     }
 }
 
+pub async fn unpin_leader(
+    call: &AdminCall,
+    request: proto::UnpinLeaderRequest,
+) -> Result<proto::UnpinLeaderReply, Error> {
+    call.authorize(&request, "").await?;
+    let frontend = call.frontend();
+    refresh_map(frontend, call.deadline().time_left()).await;
+    let command = MetadataCommand::Leaders(LeaderCommand::Unpin(ShardId(request.shard)));
+    // A metadata leader of an older build could not even decode the command.
+    let was_pinned = !plan(&frontend.node.map(), &command, 0, &BTreeSet::new())?.edits.is_empty();
+    call.change(command).await?;
+    Ok(proto::UnpinLeaderReply { was_pinned })
+}
+
 pub async fn create(
     call: &AdminCall,
     request: proto::PlaceKeyspaceRequest,
@@ -106,7 +120,7 @@ async fn change(
 /// Parses placement options. Whether they suit the keyspace and the cluster is checked by the metadata service.
 ///
 /// # Errors
-/// An unknown split mode, or regions that are both given and cleared.
+/// An unknown split or leader mode, or regions that are both given and cleared.
 pub fn layout_spec(options: proto::PlacementOptions) -> Result<LayoutSpec, AdminError> {
     if options.clear_regions && !options.regions.is_empty() {
         let problem = "is given together with regions, which replace the others anyway: keep one".to_owned();
@@ -120,6 +134,7 @@ pub fn layout_spec(options: proto::PlacementOptions) -> Result<LayoutSpec, Admin
         keep_together: options.keep_together,
         regions: if has_regions { Some(regions.collect()) } else { None },
         leader_zone: options.leader_zone,
+        leaders: options.leaders.as_deref().map(leader_mode).transpose()?,
     })
 }
 
@@ -127,6 +142,13 @@ fn split_mode(name: &str) -> Result<SplitMode, AdminError> {
     SplitMode::parse(name).ok_or_else(|| {
         let shown: String = name.chars().take(64).collect();
         AdminError::Invalid { field: "split", problem: format!("{shown:?} is unknown: use auto, manual or off") }
+    })
+}
+
+fn leader_mode(name: &str) -> Result<LeaderMode, AdminError> {
+    LeaderMode::parse(name).ok_or_else(|| {
+        let shown: String = name.chars().take(64).collect();
+        AdminError::Invalid { field: "leaders", problem: format!("{shown:?} is unknown: use together, spread or auto") }
     })
 }
 
@@ -166,6 +188,8 @@ fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
         split_bytes: layout.split_bytes_limit(),
         keep_together: layout.keep_together.clone(),
         leader_zone: layout.leader_zone.clone(),
+        leaders: layout.leaders.to_string(),
+        spread_by_load: layout.is_spread_by_load,
         ..Default::default()
     };
     for region in &layout.regions {
@@ -181,6 +205,8 @@ fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
     }
     let inactive = map.shards.values().filter(|shard| shard.keyspace == row.id && !shard.is_serving());
     placement.inactive_shards = inactive.map(describe::shard_row).collect();
+    let pinned = map.serving_shards().filter(|shard| shard.keyspace == row.id && shard.is_leader_pinned);
+    placement.pinned_shards = pinned.map(|shard| shard.shard.0).collect();
     placement.splits = map.splits.values().filter(|split| split.keyspace == row.id).count() as u64;
     placement
 }

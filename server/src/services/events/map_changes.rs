@@ -186,7 +186,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> [String; 14] {
+fn settings(row: &KeyspaceRow) -> [String; 15] {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
     let layout = &options.layout;
@@ -217,5 +217,6 @@ fn settings(row: &KeyspaceRow) -> [String; 14] {
             crc32fast::hash(regions.concat().as_bytes())
         ),
         format!("leader-zone {}", or_off(layout.leader_zone.clone())),
+        format!("leaders {}{}", layout.leaders, if layout.is_spread_by_load { " (spread by load)" } else { "" }),
     ]
 }

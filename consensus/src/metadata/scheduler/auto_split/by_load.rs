@@ -5,7 +5,7 @@
 //! not undone while the load stays the same. A split is made only where both halves had a share in every window.
 
 use super::{
-    AutoSplitPolicy, Decisions, LoadSplit, PolicyInput, SplitCause,
+    AutoSplitPolicy, Decisions, LoadSplit, PolicyInput, SplitCause, auto_keyspace_of,
     history::{WINDOWS, WeightedKey, next_leader, total},
 };
 use crate::{
@@ -76,7 +76,7 @@ impl<'a> LoadBalancer<'a> {
         for row in policy.placed.keys().filter_map(|shard| map.shards.get(shard)) {
             let leader = next_leader(map, row);
             let mut targets: Vec<NodeId> = input.loads.keys().copied().collect();
-            targets.retain(|node| *node != leader && may_take_over(map, row, *node));
+            targets.retain(|node| *node != leader && !row.is_leader_pinned && may_take_over(map, row, *node));
             let rate = policy.history.rate(row.keyspace, &row.range);
             shards.push(LoadedShard { row, rate, leader, targets, is_resting: is_resting(input, row) });
         }
@@ -178,7 +178,7 @@ impl<'a> LoadBalancer<'a> {
             if shard.is_resting || skipped.contains(&shard.leader) || !self.is_worth_splitting(shard) {
                 continue;
             }
-            let Some(keyspace) = self.input.map.keyspaces.get(&shard.row.keyspace) else { continue };
+            let Some(keyspace) = auto_keyspace_of(self.input.map, shard.row.shard) else { continue };
             let windows = self.policy.history.keys(keyspace.id, &shard.row.range);
             let Some(point) = load_median(&windows, keyspace) else { continue };
             let cause = format!("it serves {:.0} requests/s, and another node has spare capacity", shard.rate);

@@ -1,12 +1,15 @@
-//! The policy of `--split auto`: a pure function from the map and the nodes' reports to splits and leader moves.
+//! The policy of `--split auto` and `--leaders auto`: a pure function from the map and the nodes' reports to splits and
+//! leader moves.
 //!
 //! A shard splits by size once its live rows reach the keyspace's split size. The leaders of busy shards are placed by
-//! their load, and a busy shard splits if that lets an idler node take over a part (`by_load`).
+//! their load, and a busy shard splits if that lets an idler node take over a part (`by_load`). Neither
+//! applies while a keyspace's leaders are together; with `--leaders auto`, `cpu_limit` decides when they are.
 //!
 //! **Invariant.** It changes only keyspaces that asked for it, proposes no split that the planner would refuse, and
 //! keeps at most `splits_max` of its splits open. No guarantee depends on its inputs, which are estimates.
 
 mod by_load;
+mod cpu_limit;
 mod history;
 #[cfg(test)]
 mod tests;
@@ -22,6 +25,7 @@ use crate::{
 };
 use by_load::LoadBalancer;
 use bytes::Bytes;
+use cpu_limit::{CpuLimit, has_auto_leaders};
 use history::LoadHistory;
 use kvorum_api::{NodeId, ShardId, text};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +67,8 @@ pub(crate) enum SplitCause {
 pub(crate) struct Decisions {
     pub(crate) splits: Vec<(SplitCause, SplitRequest)>,
     pub(crate) moves: Vec<MetadataCommand>,
+    /// Changes between together and spread.
+    pub(crate) switches: Vec<MetadataCommand>,
 }
 
 struct LoadSplit {
@@ -77,6 +83,7 @@ pub(crate) struct AutoSplitPolicy {
     /// The shards whose leaders are placed by load, and when each was last busy.
     placed: BTreeMap<ShardId, u64>,
     load_splits: Vec<LoadSplit>,
+    cpu_limit: CpuLimit,
 }
 
 /// Whether a keyspace has asked for automatic splits, and is in use.
@@ -90,10 +97,21 @@ pub(crate) fn auto_keyspace_of(map: &ClusterMap, shard: ShardId) -> Option<&Keys
     map.keyspaces.get(&keyspace).filter(|keyspace| splits_automatically(keyspace))
 }
 
+/// Whether the policy needs the load of a keyspace.
+pub(crate) fn is_watched(keyspace: &KeyspaceRow) -> bool {
+    splits_automatically(keyspace) || has_auto_leaders(keyspace)
+}
+
+/// As [`is_watched`], for the keyspace of a serving or retired shard.
+pub(crate) fn is_shard_watched(map: &ClusterMap, shard: ShardId) -> bool {
+    let Some((keyspace, _)) = map.extent_of(shard) else { return false };
+    map.keyspaces.get(&keyspace).is_some_and(is_watched)
+}
+
 impl AutoSplitPolicy {
     /// Takes in one window, and decides what to change.
     pub(crate) fn step(&mut self, input: &PolicyInput<'_>) -> Decisions {
-        let mut decisions = Decisions::default();
+        let mut decisions = Decisions { switches: self.cpu_limit.step(input), ..Decisions::default() };
         split_by_size(input, &mut decisions);
         self.observe(input);
         // The requests of a node that did not answer are missing, or are served by other leaders than the map's.
@@ -119,7 +137,10 @@ impl AutoSplitPolicy {
     fn observe(&mut self, input: &PolicyInput<'_>) {
         self.history.push(input.map, input.loads);
         let mut placed = BTreeMap::new();
-        for row in input.map.serving_shards().filter(|row| auto_keyspace_of(input.map, row.shard).is_some()) {
+        for row in input.map.serving_shards() {
+            if !is_shard_watched(input.map, row.shard) || input.map.keeps_leaders_together(row.keyspace) {
+                continue;
+            }
             if self.history.rate(row.keyspace, &row.range) >= input.placed_rate_min() {
                 placed.insert(row.shard, input.now_ms);
             } else if let Some(busy_ms) = self.placed.get(&row.shard)

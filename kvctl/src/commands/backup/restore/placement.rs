@@ -137,6 +137,7 @@ fn left_out(wanted: &PlacementOptions, given: &PlacementOptions) -> String {
         ("--split", wanted.split != given.split),
         ("--keep-together", wanted.keep_together != given.keep_together),
         ("--leader-zone", wanted.leader_zone != given.leader_zone),
+        ("--leaders", wanted.leaders != given.leaders),
     ];
     let flags: Vec<&str> = flags.into_iter().filter(|(_, differs)| *differs).map(|(flag, _)| flag).collect();
     flags.join(", ")

@@ -45,7 +45,7 @@ impl Keyspace<'_> {
                 let shards = self.after["shards"].as_u64().unwrap_or(1) as usize;
                 return kvorum_api::bound::size_problem(self.wanted.bound.max_bytes.unwrap_or(0), shards);
             }
-            "split" | "split-size" | "keep-together" | "region" | "leader-zone" => {
+            "split" | "split-size" | "keep-together" | "region" | "leader-zone" | "leaders" => {
                 return self.placement_problem(setting);
             }
             "schema" if is_columnar => return self.schema_problem(),
@@ -85,6 +85,7 @@ impl Keyspace<'_> {
             "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => 5,
             "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => 5,
             "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => 5,
+            "leaders" if !self.is(setting, &["spread"]) => 5,
             "region" if self.wanted.placement.regions.is_some() => 5,
             _ => 0,
         }
@@ -115,11 +116,15 @@ impl Keyspace<'_> {
 
     fn placement_problem(&self, setting: &str) -> Option<String> {
         let wanted = &self.wanted.placement;
-        let is_off = self.is(setting, &[placement::OFF]) || (setting == "region" && wanted.regions.is_none());
+        let is_off = match setting {
+            "region" => wanted.regions.is_none(),
+            "leaders" => self.is(setting, &["spread"]),
+            _ => self.is(setting, &[placement::OFF]),
+        };
         let problem = match setting {
             _ if is_off => return None,
             "split" if self.is("mode", &["ap"]) => "ap shards do not split: leave it out, and give enough shards",
-            "leader-zone" if self.is("mode", &["ap"]) => "an ap keyspace has no leaders: leave it out",
+            "leader-zone" | "leaders" if self.is("mode", &["ap"]) => "an ap keyspace has no leaders: leave it out",
             "split-size" if !self.is("split", &["auto"]) => "it is for automatic splits: write split: auto",
             "split-size" if wanted.split_bytes.is_some_and(|bytes| bytes < SPLIT_SIZE_MIN) => {
                 return Some(format!("the minimum is {}", size_text(SPLIT_SIZE_MIN)));

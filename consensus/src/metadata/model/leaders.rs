@@ -1,0 +1,72 @@
+//! Where the leaders of a keyspace go: spread over the nodes, or together on as few as possible.
+//!
+//! **Invariant.** The mode only chooses among a shard's replicas. A pinned leader and the leader zone override it.
+
+use super::{ClusterMap, layout::LayoutOptions};
+use kvorum_api::{KeyspaceId, ShardId};
+use kvorum_storage::tagged;
+use std::fmt;
+
+/// How the preferred leaders of a keyspace are placed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LeaderMode {
+    /// Evenly over the nodes.
+    #[default]
+    Spread,
+    /// On as few nodes as possible.
+    Together,
+    /// Together, except while they need more CPU than one node has.
+    Auto,
+}
+
+/// A change of what decides a leader's place. It needs feature version 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderCommand {
+    /// Lets the balancer move the shard's leader again.
+    Unpin(ShardId),
+    /// Sets [`LayoutOptions::is_spread_by_load`], unless the keyspace has left [`LeaderMode::Auto`].
+    SetSpread { keyspace: KeyspaceId, is_spread: bool },
+}
+
+tagged!(LeaderMode { 0 => Spread {}, 1 => Together {}, 2 => Auto {} });
+tagged!(LeaderCommand { 1 => Unpin { 0: shard }, 2 => SetSpread { keyspace, is_spread } });
+
+impl LeaderMode {
+    /// The word used on the wire and on the command line.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            LeaderMode::Spread => "spread",
+            LeaderMode::Together => "together",
+            LeaderMode::Auto => "auto",
+        }
+    }
+
+    /// The reverse of [`LeaderMode::as_str`].
+    #[must_use]
+    pub fn parse(word: &str) -> Option<Self> {
+        [LeaderMode::Spread, LeaderMode::Together, LeaderMode::Auto].into_iter().find(|mode| mode.as_str() == word)
+    }
+}
+
+impl fmt::Display for LeaderMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl LayoutOptions {
+    /// Whether the keyspace's leaders belong together at present.
+    #[must_use]
+    pub fn keeps_leaders_together(&self) -> bool {
+        self.leaders != LeaderMode::Spread && !self.is_spread_by_load
+    }
+}
+
+impl ClusterMap {
+    /// As [`LayoutOptions::keeps_leaders_together`]; false for an unknown keyspace.
+    #[must_use]
+    pub fn keeps_leaders_together(&self, keyspace: KeyspaceId) -> bool {
+        self.keyspaces.get(&keyspace).is_some_and(|row| row.options.layout.keeps_leaders_together())
+    }
+}
