@@ -254,6 +254,33 @@ impl Engine for Buffer {
         self.shared.get(column, key, None)
     }
 
+    fn get_many(&self, column: ColumnFamily, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let mut values = vec![None; keys.len()];
+        let mut missed_keys = Vec::new();
+        let mut misses = Vec::new();
+        for (at, key) in keys.iter().copied().enumerate() {
+            match self.shared.get_buffered(column, key, None) {
+                Ok(value) => values[at] = value,
+                Err(generation) => {
+                    missed_keys.push(key);
+                    misses.push((at, generation));
+                }
+            }
+        }
+        let found = self.shared.engine.get_many(column, &missed_keys)?;
+        for ((at, generation), value) in misses.into_iter().zip(found) {
+            if value.is_some() {
+                self.shared.fill_cache(column, keys[at], value.as_ref(), generation, None);
+            }
+            values[at] = value;
+        }
+        Ok(values)
+    }
+
+    fn get_buffered(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
+        self.shared.get_buffered(column, key, None).ok()
+    }
+
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         self.shared.get_cached(column, key, None)
     }

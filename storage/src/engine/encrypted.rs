@@ -39,6 +39,11 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.decrypt(column, key, self.inner.get(column, key)?)
     }
 
+    fn get_many(&self, column: ColumnFamily, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let values = self.inner.get_many(column, keys)?;
+        keys.iter().zip(values).map(|(key, stored)| self.decrypt(column, key, stored)).collect()
+    }
+
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         match self.inner.get_cached(column, key)? {
             CachedRead::Known(stored) => self.decrypt(column, key, stored).map(CachedRead::Known),

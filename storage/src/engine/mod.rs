@@ -174,6 +174,16 @@ pub trait Engine: Send + Sync + 'static {
     /// The current value of a key.
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
+    /// [`Engine::get`] of each of `keys`, in their order. Fastest if they are sorted. Not a snapshot.
+    fn get_many(&self, column: ColumnFamily, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StorageError> {
+        keys.iter().map(|key| self.get(column, key)).collect()
+    }
+
+    /// What [`Engine::get`] would return, if a write buffer or row cache has the key.
+    fn get_buffered(&self, _column: ColumnFamily, _key: &[u8]) -> Option<Option<Bytes>> {
+        None
+    }
+
     /// The current value of a key, without disk I/O.
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError>;
 

@@ -188,6 +188,20 @@ impl Engine for RocksEngine {
         self.read(column, key, &self.read_all).map_err(|error| engine_error("read", &error))
     }
 
+    fn get_many(&self, column: ColumnFamily, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StorageError> {
+        if keys.len() < 2 {
+            return keys.iter().map(|key| self.get(column, key)).collect();
+        }
+        let db = self.database.db();
+        let handle = self.database.handle(column);
+        let mut values = Vec::with_capacity(keys.len());
+        for value in db.batched_multi_get_cf_opt(handle, keys.iter().copied(), keys.is_sorted(), &self.read_all) {
+            let value = value.map_err(|error| engine_error("read", &error))?;
+            values.push(value.map(|value| Bytes::copy_from_slice(&value)));
+        }
+        Ok(values)
+    }
+
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         match self.read(column, key, &self.read_cached) {
             Ok(value) => Ok(CachedRead::Known(value)),

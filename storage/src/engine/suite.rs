@@ -48,6 +48,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 
 pub const CASES: &[Case] = &[
     ("reads see earlier writes", reads_see_earlier_writes),
+    ("multi-get matches single gets", multi_get_matches_single_gets),
     ("column families are independent", column_families_are_independent),
     ("a batch applies in its order", a_batch_applies_in_its_order),
     ("an empty batch is harmless", an_empty_batch_is_harmless),
@@ -230,6 +231,23 @@ fn long_scans_lose_and_repeat_nothing(fixture: &mut dyn Fixture) {
     assert_eq!(keys(&view, KeyRange::all(), Direction::Forward), names.join(" "));
     let reversed: Vec<String> = names.iter().rev().cloned().collect();
     assert_eq!(keys(&view, KeyRange::all(), Direction::Reverse), reversed.join(" "));
+}
+
+fn multi_get_matches_single_gets(fixture: &mut dyn Fixture) {
+    let column = ColumnFamily::Data;
+    fixture.engine().write(&puts(column, &[("a", "1"), ("b", "2"), ("c", "3"), ("e", "")])).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.reopen();
+    let engine = fixture.engine();
+    let mut batch = puts(column, &[("b", "4")]);
+    batch.delete(column, "c");
+    engine.write(&batch).unwrap();
+    for names in ["edcbaa", "abcde", "a", ""] {
+        let keys: Vec<&[u8]> = names.as_bytes().chunks(1).collect();
+        let together = engine.get_many(column, &keys).unwrap();
+        let each: Vec<_> = keys.iter().map(|key| engine.get(column, key).unwrap()).collect();
+        assert_eq!(together, each, "{names}");
+    }
 }
 
 fn views_ignore_later_writes(fixture: &mut dyn Fixture) {

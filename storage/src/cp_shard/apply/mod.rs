@@ -17,6 +17,7 @@ mod history;
 pub(crate) mod log_entry;
 pub(super) mod overlay;
 pub(super) mod pages;
+mod read_ahead;
 mod rebuild;
 mod split;
 pub(super) mod steps;
@@ -47,6 +48,7 @@ use evaluate::{EvalContext, RowChange, WriteRules, evaluate};
 use kvorum_api::{Stamp, Version};
 use log_entry::{LogPayload, LoggedEntry};
 use overlay::BatchOverlay;
+use read_ahead::ReadAhead;
 use std::sync::Arc;
 use undo::UndoWriter;
 
@@ -67,11 +69,14 @@ pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
 pub(super) struct ApplyContext<'a> {
     spec: ShardSpec,
     overlay: BatchOverlay<'a>,
+    read_ahead: ReadAhead<'a>,
     dedup: &'a mut DedupTable,
     txns: &'a TxnTable,
     state: ShardState,
     /// The log index of the current entry.
     index: u64,
+    /// The index of the current command in its entry.
+    command_at: usize,
     /// The state before the batch, which a planted bug writes instead.
     before: Option<ShardState>,
     /// A lower bound of the next expiry; `None` if nothing expires.
@@ -110,10 +115,12 @@ impl<'a> ApplyContext<'a> {
         ApplyContext {
             spec,
             overlay,
+            read_ahead: ReadAhead::new(engine, spec.keyspace),
             dedup,
             txns,
             state,
             index: 0,
+            command_at: 0,
             before,
             expiry_min_ms,
             is_expiry_head_moved: false,
@@ -212,6 +219,7 @@ impl<'a> ApplyContext<'a> {
         }
         let mut outcomes = Vec::with_capacity(proposal.commands.len());
         for command in &proposal.commands {
+            self.command_at = outcomes.len();
             outcomes.push(self.command(proposal, command)?);
         }
         self.end_commands(proposal);
@@ -348,7 +356,11 @@ impl<'a> ApplyContext<'a> {
         let data_key = &mut self.data_key;
         let evaluated = evaluate(write, context, |key| {
             keys::write_data_key(data_key, keyspace, key);
-            overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
+            let row = match overlay.get_buffered(ColumnFamily::Data, data_key) {
+                Some(row) => row,
+                None => self.read_ahead.get(key, &proposal.commands[self.command_at..], self.state.range())?,
+            };
+            row.map(Entry::decode).transpose()
         })?;
         let mut evicted = None;
         if self.state.usage.is_some() {

@@ -55,6 +55,14 @@ impl<'a> BatchOverlay<'a> {
         }
     }
 
+    /// What [`BatchOverlay::get`] would return, if the batch, the write buffer or the row cache has the key.
+    pub(crate) fn get_buffered(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
+        match self.batch.get(column, key) {
+            Some(pending) => Some(pending.cloned()),
+            None => self.engine.get_buffered(column, key),
+        }
+    }
+
     /// Whether the batch so far edits a key.
     pub(crate) fn is_pending(&self, column: ColumnFamily, key: &[u8]) -> bool {
         self.batch.get(column, key).is_some()

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     CpShard,
-    command::{Command, WriteCommand},
+    command::{Command, Operation, WriteCommand},
     cp_shard::suite::{self as shards, FaultyEngine},
     engine::{
         Batch,
@@ -239,6 +239,35 @@ fn entries_that_need_a_view_are_not_applied_inline() {
     assert!(!world.shard.can_apply_inline(&first), "needs a scan for the next expiry");
     let opened = CpShard::open(world.engine.clone(), shards::SPEC).unwrap();
     assert!(!opened.can_apply_inline(&later), "needs a scan for idle clients");
+}
+
+fn write_command(operations: Vec<Operation>) -> Command {
+    Command::Write(WriteCommand { request: None, principal: None, operations })
+}
+
+/// More keys than one multi-get holds, of which some exist, and each is written twice in the entry.
+#[test]
+fn rows_that_are_read_ahead_do_not_hide_earlier_writes_of_the_entry() {
+    let engine = MemEngine::fresh();
+    let increments = |step: usize| {
+        let keys = (0..100).rev().step_by(step).map(|number| format!("{number:02}"));
+        keys.map(|key| shards::increment(&key, step as i64)).collect::<Vec<_>>()
+    };
+    let before = vec![Command::Configure(shards::settings()), write_command(increments(3))];
+    let singles = increments(1).into_iter().flat_map(|operation| [operation.clone(), operation]);
+    let mut commands: Vec<_> = singles.map(|operation| write_command(vec![operation])).collect();
+    commands.insert(50, write_command(increments(2)));
+
+    let shard = CpShard::open(engine.clone(), shards::SPEC).unwrap();
+    shards::apply_next(&shard, shards::BEGIN_MS, before);
+    let cold = Arc::new(Buffer::inline(engine, BufferOptions { memtable_bytes: 1 << 20, row_bytes: 0 }));
+    let shard = CpShard::open(cold, shards::SPEC).unwrap();
+    shards::apply_next(&shard, shards::BEGIN_MS, commands);
+    for number in 0..100 {
+        let expected = 2 + if (99 - number) % 3 == 0 { 3 } else { 0 } + if (99 - number) % 2 == 0 { 2 } else { 0 };
+        let entry = shard.get(format!("{number:02}").as_bytes()).unwrap().entry.unwrap();
+        assert_eq!(entry.value, Some(expected.to_string().into()), "{number}");
+    }
 }
 
 /// Batches of edits, each a key and its new value (`None` deletes).
