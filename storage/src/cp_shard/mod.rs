@@ -233,7 +233,7 @@ impl CpShard {
     #[must_use]
     pub fn can_apply_inline(&self, entries: &[LoggedEntry]) -> bool {
         let Some(dedup) = self.writer.try_lock() else { return false };
-        if !self.engine.can_write_inline() {
+        if !self.engine.can_write_inline() || plain_operations(entries) > INLINE_OPERATIONS_MAX {
             return false;
         }
         // Evicting clients or finding the next expiry scans an index. That needs a view, which may block.
@@ -569,6 +569,20 @@ impl CpShard {
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);
     }
+}
+
+/// How many operations the writes of `entries` have, without those of transactions.
+fn plain_operations(entries: &[LoggedEntry]) -> usize {
+    let mut operations = 0;
+    for entry in entries {
+        let LogPayload::Commands(proposal) = &entry.payload else { continue };
+        for command in &proposal.commands {
+            if let Command::Write(write) = command {
+                operations += write.operations.len();
+            }
+        }
+    }
+    operations
 }
 
 /// The logged time and position at which a read happens.

@@ -199,7 +199,10 @@ impl Shared {
     fn get(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, StorageError> {
         self.get_buffered(column, key, reader).or_else(|generation| {
             let value = self.engine.get(column, key)?;
-            self.fill_cache(column, key, value.as_ref(), generation, reader);
+            // A write that finds no row is about to create it.
+            if value.is_some() || reader.is_some() {
+                self.fill_cache(column, key, value.as_ref(), generation, reader);
+            }
             Ok(value)
         })
     }
@@ -211,7 +214,8 @@ impl Shared {
         }
     }
 
-    /// Looks in the engine's memory for a key that missed the buffer in `generation`.
+    /// Looks in the engine's memory for a key that missed the buffer in `generation`. An absence is cached for a write
+    /// too, which looks here before it is applied and needs the answer again then.
     fn get_cached_from_engine(
         &self,
         column: ColumnFamily,
@@ -229,9 +233,6 @@ impl Shared {
     /// Caches a value read from the engine, unless a memtable was dropped since `generation`: it may have held a newer
     /// value.
     fn fill_cache(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, generation: u64, reader: Reader<'_>) {
-        if value.is_none() && reader.is_none() {
-            return;
-        }
         count(reader, ReadSource::Engine);
         let memtables = self.memtables.read();
         if memtables.generation == generation {

@@ -136,13 +136,13 @@ impl RowCache {
         if column == ColumnFamily::Data { self.cache.as_ref()?.get(key) } else { None }
     }
 
-    /// Caches what the engine returned for a key. Only a read (`reader`) caches an absence: a write that looked for
-    /// the key is about to create it. The caller ensures that no layer was dropped since it checked the layers.
+    /// Caches what the engine returned for a key. The caller ensures that no layer was dropped since it checked the
+    /// layers.
     pub(super) fn fill(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, reader: Option<&KeyspaceCache>) {
         let (Some(cache), ColumnFamily::Data) = (&self.cache, column) else { return };
         let is_wanted = match reader {
             Some(keyspace) => keyspace.policy() != RowCachePolicy::Off,
-            None => value.is_some() && is_write_through(&self.keyspaces.read(), key),
+            None => is_write_through(&self.keyspaces.read(), key),
         };
         if is_wanted && value.is_none_or(|value| value.len() <= ROW_BYTES_MAX) {
             cache.insert(Bytes::copy_from_slice(key), value.cloned());

@@ -185,6 +185,20 @@ fn repeated_read_is_served_from_the_row_cache() {
 }
 
 #[test]
+fn absence_that_a_write_has_probed_is_cached_until_the_row_is_written() {
+    let (_, buffer) = engine_and_buffer();
+    assert_eq!(buffer.get_buffered(ColumnFamily::Data, b"a"), None);
+    assert_eq!(buffer.get_cached(ColumnFamily::Data, b"a"), Ok(CachedRead::Known(None)));
+    assert_eq!(buffer.get_buffered(ColumnFamily::Data, b"a"), Some(None));
+    // The second memtable displaces the first.
+    for key in ["a", "b"] {
+        buffer.write(&put(key, "1")).unwrap();
+        buffer.flush().unwrap();
+        assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
+    }
+}
+
+#[test]
 fn range_delete_in_another_column_evicts_only_the_edited_rows() {
     let (engine, buffer) = engine_and_buffer();
     let read = |key: &str| buffer.get(ColumnFamily::Data, key.as_bytes()).unwrap().unwrap();
