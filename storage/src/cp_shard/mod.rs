@@ -32,9 +32,9 @@
 //! [`CpShard::flushed`], and reaches a byte-identical state.
 //!
 //! **Concurrency.** One writer (`apply`, `install`, trimming, backfill) holds a lock; readers do not. They read
-//! the published state, read the engine, and validate as with a seqlock. If a batch came between, they read rows and
-//! state from one view, so every result matches the position that it reports. If a snapshot install came between, they
-//! fail.
+//! the published state, read the engine, and validate as with a seqlock. If a batch came between twice, they read rows
+//! and state from one view, so every result matches the position that it reports. If a snapshot install came between,
+//! they fail.
 //!
 //! **Invariant.** User data changes only here: through `apply`, `install` and `collect_changes`. `apply` depends only
 //! on the entry and the replicated state, with no network, clock or randomness. Consistency levels are the replicator's
@@ -109,6 +109,9 @@ use tokio::sync::watch;
 
 /// The most operations that are applied inline on an async runtime thread.
 const INLINE_OPERATIONS_MAX: usize = 64;
+
+/// A view and the state read from it.
+type Pinned = (Arc<dyn View>, ShardState);
 
 /// The result of a get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -401,16 +404,20 @@ impl CpShard {
     /// An engine error, `Installing`, or `OutOfRange`.
     pub fn get(&self, key: &[u8]) -> Result<GetResult, StorageError> {
         let data_key = keys::data_key(self.spec.keyspace, key);
-        let stable = self.unless_installing(|| {
-            self.between_batches(|| {
-                let Some(read_point) = self.read_point(key)? else { return Ok(GetResult::default()) };
-                self.resolve(key, &read_point, self.engine.read_row(&data_key, &self.row_cache)?)
-            })
-        })?;
-        match stable {
-            Some(result) => Ok(result),
-            None => self.get_pinned(key, &data_key),
+        // A read from disk is slow enough to overlap a batch. Its repetition finds the row cached, and costs less than
+        // a view, which writes the node's buffer back.
+        for _ in 0..2 {
+            let stable = self.unless_installing(|| {
+                self.between_batches(|| {
+                    let Some(read_point) = self.read_point(key)? else { return Ok(GetResult::default()) };
+                    self.resolve(key, &read_point, self.engine.read_row(&data_key, &self.row_cache)?)
+                })
+            })?;
+            if let Some(result) = stable {
+                return Ok(result);
+            }
         }
+        self.get_pinned(key, &data_key)
     }
 
     /// Like `get`, but without disk I/O.
@@ -457,7 +464,11 @@ impl CpShard {
     /// # Errors
     /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
     pub fn scan(&self, range: ScanRange) -> Result<Scan, StorageError> {
-        let (view, state) = self.pinned_rows()?;
+        let (view, state) = match self.pinned_if_written_back()? {
+            Some(pinned) => pinned,
+            None => self.pinned()?,
+        };
+        state.check_unsealed()?;
         Ok(Scan::over(&*view, self.spec, &state, &range))
     }
 
@@ -504,6 +515,19 @@ impl CpShard {
             let view = self.engine.view();
             let state = ShardState::in_view(&*view, self.spec)?;
             Ok((view, state))
+        })
+    }
+
+    /// As [`CpShard::pinned`] without a write-back, unless the shard's last batch is still buffered. The engine holds a
+    /// prefix of the batches, so a view with the published state has all of its rows. It may lack index rows.
+    fn pinned_if_written_back(&self) -> Result<Option<Pinned>, StorageError> {
+        self.unless_installing(|| {
+            let published = self.state();
+            let view = self.engine.written_back_view();
+            let mut state = ShardState::in_view(&*view, self.spec)?;
+            // It is not stored.
+            state.next_expiry_ms = published.next_expiry_ms;
+            Ok((state == published).then_some((view, state)))
         })
     }
 

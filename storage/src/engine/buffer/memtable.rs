@@ -107,10 +107,10 @@ impl Memtable {
         self.rows.iter().all(HashMap::is_empty)
     }
 
-    /// An empty memtable with the same capacity.
+    /// An empty memtable with room for as many rows. More would slow down the small write-backs that views cause.
     fn empty_like(&self) -> Memtable {
-        let with_same_capacity = |rows: &HashMap<_, _>| HashMap::with_capacity(rows.capacity());
-        Memtable { rows: self.rows.each_ref().map(with_same_capacity), bytes: 0 }
+        let with_room = |rows: &HashMap<_, _>| HashMap::with_capacity(rows.len());
+        Memtable { rows: self.rows.each_ref().map(with_room), bytes: 0 }
     }
 
     /// All rows, sorted by column family and key: the order in which an engine inserts them fastest.

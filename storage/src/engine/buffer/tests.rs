@@ -4,7 +4,10 @@ use super::*;
 use crate::{
     CpShard,
     command::{Command, Operation, WriteCommand},
-    cp_shard::suite::{self as shards, FaultyEngine},
+    cp_shard::{
+        ScanRange,
+        suite::{self as shards, FaultyEngine},
+    },
     engine::{
         Batch,
         mem::{MemDisk, MemEngine},
@@ -282,6 +285,37 @@ fn rows_that_are_read_ahead_do_not_hide_earlier_writes_of_the_entry() {
         let entry = shard.get(format!("{number:02}").as_bytes()).unwrap().entry.unwrap();
         assert_eq!(entry.value, Some(expected.to_string().into()), "{number}");
     }
+}
+
+#[test]
+fn scan_writes_the_buffer_back_only_if_its_shard_has_a_batch_there() {
+    let (engine, buffer) = engine_and_buffer();
+    let buffer = Arc::new(buffer);
+    let shard = CpShard::open(buffer.clone(), shards::SPEC).unwrap();
+    let count_rows = || shard.scan(ScanRange::default()).unwrap().next(1 << 20, 10).unwrap().len();
+    shards::apply_next(&shard, shards::BEGIN_MS, vec![Command::Configure(shards::settings())]);
+    for (rows, key) in [(1, "a"), (2, "b")] {
+        shards::apply_next(&shard, shards::BEGIN_MS, vec![write_command(vec![shards::put_ttl(key, "v", 1_000)])]);
+        assert_eq!(count_rows(), rows);
+    }
+    buffer.write(&put("another shard", "1")).unwrap();
+    assert_eq!(count_rows(), 2);
+    assert_eq!(engine.get(ColumnFamily::Data, b"another shard").unwrap(), None);
+}
+
+#[test]
+fn get_that_overlaps_one_batch_does_not_write_the_buffer_back() {
+    let engine = FaultyEngine::new(MemEngine::fresh(), u64::MAX);
+    let buffer = Arc::new(Buffer::inline(engine.clone(), BufferOptions { memtable_bytes: 1 << 20, row_bytes: 0 }));
+    let shard = CpShard::open(buffer, shards::SPEC).unwrap();
+    shards::apply_next(&shard, shards::BEGIN_MS, vec![Command::Configure(shards::settings())]);
+    let writer = shard.clone();
+    let commands = vec![write_command(vec![shards::put("a", "1")])];
+    engine.after_read(move || drop(shards::apply_next(&writer, shards::BEGIN_MS, commands)));
+    let result = shard.get(b"a").unwrap();
+    assert_eq!(result.entry.unwrap().value, Some("1".into()));
+    assert_eq!(result.position, shard.state().applied.position);
+    assert!(keys_of(&*engine, ColumnFamily::Data).is_empty());
 }
 
 /// Batches of edits, each a key and its new value (`None` deletes).
