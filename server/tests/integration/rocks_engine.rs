@@ -152,6 +152,34 @@ fn cold_read_would_block() {
     assert!(matches!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(CachedRead::Known(Some(_)))));
 }
 
+/// A scan changes its iterator when it stops filling the cache, and must stay on its snapshot and within its range.
+#[test]
+fn only_the_start_of_a_scan_fills_the_block_cache() {
+    let mut fixture = RocksFixture::new();
+    let key = |number: u32| number.to_be_bytes().to_vec();
+    let mut batch = Batch::new();
+    (0..1_000).for_each(|number| batch.put(ColumnFamily::Data, key(number), vec![7; 1_000]));
+    fixture.engine().write(&batch).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.reopen();
+    let engine = fixture.engine();
+    let view = engine.view();
+    let mut batch = Batch::new();
+    batch.delete(ColumnFamily::Data, key(300));
+    engine.write(&batch).unwrap();
+    let mut expected: Vec<_> = (1..999).map(key).collect();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::new(key(1), Some(key(999))), direction);
+        let found: Vec<_> = std::iter::from_fn(|| cursor.next().unwrap()).map(|(key, _)| key.to_vec()).collect();
+        assert_eq!(found, expected);
+        expected.reverse();
+    }
+    let is_cached = |number| engine.get_cached(ColumnFamily::Data, &key(number)).unwrap() != CachedRead::WouldBlock;
+    // An absent key loads the file's filter, which a get needs and a scan does not.
+    assert_eq!(engine.get(ColumnFamily::Data, &[key(500), vec![0]].concat()).unwrap(), None);
+    assert_eq!([20, 400, 980].map(is_cached), [true, false, true]);
+}
+
 /// RocksDB flushes a full memtable on its own. That flush covers all column families, and `get_persisted` reflects it.
 #[test]
 fn automatic_flushes_are_atomic_across_column_families() {

@@ -19,6 +19,10 @@ use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, Snapshot};
 use self_cell::self_cell;
 use std::sync::Arc;
 
+/// A cursor fills the block cache for this many bytes of rows. Short scans tend to be repeated. A long one reads each
+/// block once, and must not evict the blocks of other reads.
+const CACHED_BYTES_MAX: usize = 64 << 10;
+
 type RawIterator<'view> = DBRawIteratorWithThreadMode<'view, DB>;
 
 self_cell!(
@@ -57,33 +61,62 @@ impl View for RocksView {
     }
 
     fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
-        if range.is_empty() {
-            // RocksDB does not accept inverted bounds.
-            return Box::new(RocksCursor { iter: None, direction });
-        }
-        let mut options = ReadOptions::default();
-        // A scan reads each block once; do not let it evict the blocks of point reads.
-        options.fill_cache(false);
-        options.set_iterate_lower_bound(range.start);
-        if let Some(end) = range.end {
-            options.set_iterate_upper_bound(end);
-        }
-        let mut iter = OwnedIterator::new(Arc::clone(&self.snapshot), |snapshot| {
-            snapshot.borrow_dependent().raw_iterator_cf_opt(snapshot.borrow_owner().handle(column), options)
-        });
-        iter.with_dependent_mut(|_, iterator| match direction {
-            Direction::Forward => iterator.seek_to_first(),
-            Direction::Reverse => iterator.seek_to_last(),
-        });
-        Box::new(RocksCursor { iter: Some(iter), direction })
+        let iter = open_iterator(&self.snapshot, column, range.clone(), direction, true);
+        Box::new(RocksCursor { iter, column, range, direction, cached_bytes: 0 })
     }
+}
+
+/// An iterator at the first row of `range` in `direction`; `None` for an empty range.
+fn open_iterator(
+    snapshot: &Arc<OwnedSnapshot>,
+    column: ColumnFamily,
+    range: KeyRange,
+    direction: Direction,
+    fills_cache: bool,
+) -> Option<OwnedIterator> {
+    if range.is_empty() {
+        // RocksDB does not accept inverted bounds.
+        return None;
+    }
+    let mut options = ReadOptions::default();
+    options.fill_cache(fills_cache);
+    options.set_iterate_lower_bound(range.start);
+    if let Some(end) = range.end {
+        options.set_iterate_upper_bound(end);
+    }
+    let mut iter = OwnedIterator::new(Arc::clone(snapshot), |snapshot| {
+        snapshot.borrow_dependent().raw_iterator_cf_opt(snapshot.borrow_owner().handle(column), options)
+    });
+    iter.with_dependent_mut(|_, iterator| match direction {
+        Direction::Forward => iterator.seek_to_first(),
+        Direction::Reverse => iterator.seek_to_last(),
+    });
+    Some(iter)
 }
 
 /// Iterates over one range of a snapshot.
 struct RocksCursor {
     /// `None` after the end, so that a finished cursor holds nothing.
     iter: Option<OwnedIterator>,
+    column: ColumnFamily,
+    range: KeyRange,
     direction: Direction,
+    /// Bytes of the rows that were returned while the iterator filled the block cache.
+    cached_bytes: usize,
+}
+
+impl RocksCursor {
+    /// Continues behind `last_key` with an iterator over the same snapshot that does not fill the block cache.
+    fn stop_filling_cache(&mut self, last_key: &[u8]) {
+        let Some(iter) = self.iter.take() else { return };
+        let mut rest = self.range.clone();
+        match self.direction {
+            // The smallest key above.
+            Direction::Forward => rest.start = [last_key, &[0]].concat(),
+            Direction::Reverse => rest.end = Some(last_key.to_vec()),
+        }
+        self.iter = open_iterator(iter.borrow_owner(), self.column, rest, self.direction, false);
+    }
 }
 
 impl Cursor for RocksCursor {
@@ -100,9 +133,16 @@ impl Cursor for RocksCursor {
             Ok(Some(row))
         });
         let row = step.map_err(|error| engine_error("scan", &error))?;
-        if row.is_none() {
+        let Some((key, value)) = row else {
             self.iter = None;
+            return Ok(None);
+        };
+        if self.cached_bytes < CACHED_BYTES_MAX {
+            self.cached_bytes += key.len() + value.len();
+            if self.cached_bytes >= CACHED_BYTES_MAX {
+                self.stop_filling_cache(&key);
+            }
         }
-        Ok(row)
+        Ok(Some((key, value)))
     }
 }
