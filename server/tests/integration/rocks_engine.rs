@@ -180,6 +180,23 @@ fn only_the_start_of_a_scan_fills_the_block_cache() {
     assert_eq!([20, 400, 980].map(is_cached), [true, false, true]);
 }
 
+#[test]
+fn block_cache_leaves_half_of_the_budget_to_the_write_buffers() {
+    let fixture = RocksFixture::new();
+    let engine = fixture.engine();
+    let budget = options().memory_bytes as u64;
+    let keys = || (0..budget / 8_192).map(u64::to_be_bytes);
+    let mut batch = Batch::new();
+    keys().for_each(|key| batch.put(ColumnFamily::Data, key.to_vec(), vec![7; 8_192]));
+    engine.write(&batch).unwrap();
+    engine.flush().unwrap();
+    for key in keys() {
+        assert!(engine.get(ColumnFamily::Data, &key).unwrap().is_some());
+    }
+    let cache_bytes = engine.stats().cache_bytes;
+    assert!((budget / 4..=budget / 2).contains(&cache_bytes), "{cache_bytes}");
+}
+
 /// RocksDB flushes a full memtable on its own. That flush covers all column families, and `get_persisted` reflects it.
 #[test]
 fn automatic_flushes_are_atomic_across_column_families() {

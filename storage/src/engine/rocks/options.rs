@@ -1,11 +1,14 @@
 //! RocksDB tuning, derived from one memory budget.
 //!
 //! ```text
-//!   memory_bytes ──▶ one cache: data blocks, index and filter blocks, and write buffers (at most half), all charged
+//!   memory_bytes ──▶ half for the block cache (data, index and filter blocks), half for the write buffers
 //! ```
 //!
-//! **Invariant.** Memory use follows the budget, not the data size: index and filter blocks live in the cache, write
-//! buffers are charged to it, and nothing else grows.
+//! **Invariant.** Memory use follows the budget, not the data size: index and filter blocks live in the cache, and
+//! nothing else grows.
+//!
+//! The cache does not borrow what the write buffers leave unused. The allocator keeps the small blocks that it would
+//! give back, and write buffers are mapped separately, so the process would hold both at their largest.
 //!
 //! Per-column-family settings are fixed here and not configurable.
 
@@ -63,11 +66,10 @@ impl Tuning {
     pub(super) fn new(options: &RocksOptions) -> Self {
         let options = RocksOptions { memory_bytes: options.memory_bytes.max(8 * MIB), ..options.clone() };
         // The clock cache takes fewer locks but a quarter more resident memory with 250-byte rows.
-        let cache = Cache::new_lru_cache(options.memory_bytes);
+        let cache = Cache::new_lru_cache(options.memory_bytes / 2);
         // The manager never stalls writes. Only RocksDB's file-count and byte limits do, and those stalls appear in the
         // stats.
-        let write_buffers =
-            WriteBufferManager::new_write_buffer_manager_with_cache(options.memory_bytes / 2, false, cache.clone());
+        let write_buffers = WriteBufferManager::new_write_buffer_manager(options.memory_bytes / 2, false);
         Tuning { options, cache, write_buffers }
     }
 
