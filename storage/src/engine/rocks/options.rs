@@ -128,7 +128,9 @@ impl Tuning {
         // node.
         options.set_arena_block_size(256 * 1024);
         options.set_target_file_size_base(32 * MIB as u64);
-        options.set_max_bytes_for_level_base(128 * MIB as u64);
+        // Level 0 is compacted at four write buffers. A base level smaller than that only adds a level to write and
+        // to search. The upper limit bounds the disk space that this compaction needs.
+        options.set_max_bytes_for_level_base((2 * self.options.memory_bytes).clamp(128 * MIB, 512 * MIB) as u64);
         // Otherwise a file with a few rows of every shard would be merged with the whole next level in one burst.
         options.set_max_compaction_bytes(128 * MIB as u64);
         options.set_level_compaction_dynamic_level_bytes(true);
