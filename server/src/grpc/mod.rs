@@ -11,6 +11,7 @@ mod collections;
 mod error_tests;
 mod kv;
 mod query;
+mod shard_watch;
 mod snapshot_reads;
 mod stream;
 mod transaction_watch;
@@ -28,10 +29,9 @@ use kvorum_api::proto::{
     hotspots_server::HotspotsServer, indexes_server::IndexesServer, keyspaces_server::KeyspacesServer,
     kv_server::KvServer, leases_server::LeasesServer, locks_server::LocksServer, monitor_server::MonitorServer,
     query_server::QueryServer, recoveries_server::RecoveriesServer, restores_server::RestoresServer,
-    shard_watch_server::ShardWatchServer, snapshot_queries_server::SnapshotQueriesServer,
-    snapshot_reads_server::SnapshotReadsServer, snapshots_server::SnapshotsServer, splits_server::SplitsServer,
-    sql_server::SqlServer, transaction_watch_server::TransactionWatchServer, txn_server::TxnServer,
-    watch_server::WatchServer,
+    snapshot_queries_server::SnapshotQueriesServer, snapshot_reads_server::SnapshotReadsServer,
+    snapshots_server::SnapshotsServer, splits_server::SplitsServer, sql_server::SqlServer,
+    transaction_watch_server::TransactionWatchServer, txn_server::TxnServer, watch_server::WatchServer,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status, service::Routes};
@@ -54,8 +54,8 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
         .add_service(LocksServer::new(txn.clone()))
         .add_service(LeasesServer::new(txn))
         .add_service(WatchServer::new(watch.clone()))
-        .add_service(TransactionWatchServer::new(watch.clone()))
-        .add_service(ShardWatchServer::new(watch))
+        .add_service(TransactionWatchServer::new(watch))
+        .add_service(shard_watch::ShardWatchService(context.clone()))
         .add_service(QueryServer::new(query.clone()))
         .add_service(SqlServer::new(query.clone()))
         .add_service(SnapshotQueriesServer::new(query))

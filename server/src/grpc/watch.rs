@@ -1,4 +1,4 @@
-//! The `kv.v1.Watch` and `kv.v1.ShardWatch` services.
+//! The `kv.v1.Watch` service.
 
 use super::{Replies, Reply};
 use crate::{
@@ -25,8 +25,7 @@ use kvorum_client::{
 };
 use prost::Message as _;
 use std::sync::Arc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 /// Bytes of events after which a reply is sent even though more are ready.
 pub(super) const REPLY_BYTES: usize = 256 << 10;
@@ -34,25 +33,6 @@ pub(super) const REPLY_BYTES: usize = 256 << 10;
 /// Serves the services of watches.
 #[derive(Clone)]
 pub struct WatchService(pub Arc<ServerContext>);
-
-#[tonic::async_trait]
-impl proto::shard_watch_server::ShardWatch for WatchService {
-    type FollowStream = Replies<proto::ShardUpdate>;
-
-    async fn follow(&self, request: Request<Streaming<proto::FollowRequest>>) -> Reply<Self::FollowStream> {
-        let caller = rpc::caller(&self.0.frontend.access, request.extensions());
-        let accepts_collections = rpc::accepts_collections(request.metadata());
-        let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
-        let updates = ReceiverStream::new(self.0.watches.serve(caller, requests));
-        let updates = updates.map_ok(move |mut update: proto::ShardUpdate| {
-            if !accepts_collections {
-                collection::screen_events(&mut update.events);
-            }
-            update
-        });
-        Ok(Response::new(updates.err_into().boxed()))
-    }
-}
 
 #[tonic::async_trait]
 impl proto::watch_server::Watch for WatchService {

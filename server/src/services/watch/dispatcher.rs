@@ -1,21 +1,24 @@
 //! The dispatcher of a watched shard: reads each change once, and wakes only the subscriptions that it matches.
 //!
-//! So a write costs nothing for the idle watches of other keys. It also notices when its replica is cut off or
+//! So a write costs nothing for the idle watches of other keys. Where several subscriptions have the same filter, it
+//! sends one update to those that are parked, and does not wake them. It also notices when its replica is cut off or
 //! trails the others, and ends the subscriptions so that their clients move to another one. Once its shard is sealed
 //! it ends, and each subscription reads the rest by itself.
 //!
-//! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
+//! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match, or that
+//! were sent to it. The dispatcher sends only to a parked subscription, which sends nothing itself.
 
 use super::{
+    fanout::Fanout,
     retention::{RETENTION_MAX, Retention, retain_in_children},
-    subscription::{Control, check_changelog},
+    subscription::{Control, PAGE_EVENTS_MAX, Sink, check_changelog},
 };
 use crate::frontend::Frontend;
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator,
-    feed::{Changes, FeedError, Point, Subscription, TRAILING_MAX, WatchSpec},
+    feed::{Change, Changes, FeedError, Point, Subscription, TRAILING_MAX, WatchSpec},
     ordered_watch::BarrierPacer,
 };
 use parking_lot::Mutex;
@@ -74,6 +77,20 @@ struct Member {
     unmatched_from: u64,
     /// The run of changes without a match that came before the last match.
     gap: Option<Box<(u64, Point)>>,
+    parked: Option<Parked>,
+}
+
+/// A subscription that waits for changes.
+struct Parked {
+    sink: Arc<Sink>,
+    /// It has sent every matching change below this seq, and none from it on.
+    next_seq: u64,
+}
+
+/// The members with one filter, and the changes that match it.
+struct Matches<'a> {
+    ids: &'a BTreeSet<u64>,
+    changes: Vec<&'a Change>,
 }
 
 /// Decides when the subscribers of a replica should move to another.
@@ -288,7 +305,8 @@ impl State {
 
     fn insert(&mut self, filter: &KeyFilter, control: Arc<Control>) -> u64 {
         self.next_id += 1;
-        self.members.insert(self.next_id, Member { control, unmatched_from: self.examined.next_seq, gap: None });
+        let member = Member { control, unmatched_from: self.examined.next_seq, gap: None, parked: None };
+        self.members.insert(self.next_id, member);
         self.index[usize::from(filter.is_prefix)].entry(filter.key.clone()).or_default().insert(self.next_id);
         if filter.is_prefix {
             *self.prefix_lengths.entry(filter.key.len()).or_default() += 1;
@@ -314,20 +332,42 @@ impl State {
 
     fn examine(&mut self, changes: &Changes, sharding: Sharding) {
         let [keys, prefixes] = &self.index;
+        // By its first id, so that a set of many members is visited once however many changes match it.
         let mut matched = BTreeMap::new();
         for change in changes.iter() {
             let key = sharding.key(&change.key);
             let lengths = self.prefix_lengths.range(..=key.len()).map(|(length, _)| *length);
             let by_prefix = lengths.filter_map(|length| prefixes.get(&key[..length]));
-            // By its first id, so that a set of many members is visited once however many changes match it.
-            matched.extend(keys.get(&key).into_iter().chain(by_prefix).map(|ids| (ids.first(), ids)));
+            for ids in keys.get(&key).into_iter().chain(by_prefix) {
+                let found = matched.entry(ids.first()).or_insert_with(|| Matches { ids, changes: Vec::new() });
+                found.changes.push(change);
+            }
         }
-        for id in matched.into_values().flatten() {
-            let Some(member) = self.members.get_mut(id) else { continue };
-            let has_gap = member.unmatched_from < self.examined.next_seq;
-            member.gap = has_gap.then(|| Box::new((member.unmatched_from, self.examined.clone())));
-            member.unmatched_from = changes.end.next_seq;
-            member.control.wake();
+        let end_seq = changes.end.next_seq;
+        // More is left to the subscriptions, which yield between pages.
+        let fits_one_page = end_seq.saturating_sub(changes.first_seq) <= PAGE_EVENTS_MAX as u64;
+        for Matches { ids, changes: matching } in matched.into_values() {
+            let mut fanout = if fits_one_page && ids.len() > 1 { Fanout::new(matching, end_seq) } else { None };
+            for id in ids {
+                let Some(member) = self.members.get_mut(id) else { continue };
+                if let Some(fanout) = &mut fanout
+                    && let Some(parked) = &mut member.parked
+                    && (member.unmatched_from..=changes.first_seq).contains(&parked.next_seq)
+                    && fanout.add(&parked.sink)
+                {
+                    parked.next_seq = end_seq;
+                    member.gap = None;
+                } else {
+                    let has_gap = member.unmatched_from < self.examined.next_seq;
+                    member.gap = has_gap.then(|| Box::new((member.unmatched_from, self.examined.clone())));
+                    member.control.wake();
+                }
+                member.unmatched_from = end_seq;
+            }
+            // Under the state's lock, so that no subscription can unpark and send a later update first.
+            if let Some(fanout) = fanout {
+                fanout.send();
+            }
         }
         self.examined = changes.end.clone();
     }
@@ -350,6 +390,20 @@ impl Registration {
             skip_to(point);
         }
         Ok(())
+    }
+
+    /// Lets the dispatcher send the CP changes from `next_seq` on. The caller sends nothing until it has unparked.
+    pub(super) fn park(&self, sink: Arc<Sink>, next_seq: u64) {
+        if let Some(member) = self.dispatcher.state.lock().members.get_mut(&self.id) {
+            member.parked = Some(Parked { sink, next_seq });
+        }
+    }
+
+    /// Returns the seq from which the subscription continues, if it was parked.
+    pub(super) fn unpark(&self) -> Option<u64> {
+        let mut state = self.dispatcher.state.lock();
+        let parked = state.members.get_mut(&self.id)?.parked.take()?;
+        Some(parked.next_seq)
     }
 
     /// Waits until the replica can no longer be followed. It uses up the wakeups of `control` meanwhile.

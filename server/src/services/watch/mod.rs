@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   requests ─▶ stream task ─▶ one task per subscription ─▶ bounded channel ─▶ client
-//!                                      ▲ woken only by matching changes
-//!   change ring of a shard ─▶ dispatcher (one per watched shard)
+//!                                      ▲ woken by matching changes      ▲ one update for idle subscriptions
+//!   change ring of a shard ─▶ dispatcher (one per watched shard) ───────┘
 //! ```
 //!
 //! **Invariant.** Memory is bounded whatever a client does: a subscription sends only within its window, and is ended
@@ -11,12 +11,14 @@
 
 mod client;
 mod dispatcher;
+mod fanout;
 mod lineage;
 mod ordered;
 mod retention;
 mod subscription;
 
 pub use client::{Watch, WatchFailure, WatchRequest, admit, open, open_admitted, open_as_node};
+pub use fanout::{Outgoing, SharedUpdate};
 pub use retention::retain_in_children;
 pub use subscription::open_watch;
 
@@ -30,7 +32,15 @@ use kvorum_api::{
     Refused,
     proto::{self, follow_request::Kind},
 };
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use subscription::{Control, Subscriber};
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -43,7 +53,7 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// Updates that wait for the connection.
 const QUEUED_UPDATES_MAX: usize = 64;
 
-type Updates = mpsc::Sender<Result<proto::ShardUpdate, Error>>;
+type Updates = mpsc::Sender<Result<Outgoing, Error>>;
 
 /// What all watch streams of a node share.
 pub struct Watches {
@@ -51,6 +61,7 @@ pub struct Watches {
     dispatchers: Dispatchers,
     /// One permit for each initial snapshot, which pins an engine view as a scan does.
     snapshots: Semaphore,
+    next_stream: AtomicU64,
 }
 
 impl Watches {
@@ -60,6 +71,7 @@ impl Watches {
         Arc::new(Watches {
             dispatchers: Dispatchers::default(),
             snapshots: Semaphore::new(frontend.limits.scans_max as usize),
+            next_stream: AtomicU64::new(0),
             frontend,
         })
     }
@@ -69,16 +81,19 @@ impl Watches {
         self: &Arc<Self>,
         caller: Arc<Caller>,
         requests: impl Stream<Item = proto::FollowRequest> + Send + Unpin + 'static,
-    ) -> mpsc::Receiver<Result<proto::ShardUpdate, Error>> {
+    ) -> mpsc::Receiver<Result<Outgoing, Error>> {
         let (updates, receiver) = mpsc::channel(QUEUED_UPDATES_MAX);
         let watches = self.clone();
-        let stream = WatchStream { watches, caller, updates, tasks: JoinSet::new(), open: BTreeMap::new() };
+        let number = self.next_stream.fetch_add(1, Ordering::Relaxed);
+        let stream = WatchStream { number, watches, caller, updates, tasks: JoinSet::new(), open: BTreeMap::new() };
         self.frontend.tasks.spawn(stream.run(requests));
         receiver
     }
 }
 
 struct WatchStream {
+    /// Unique on this node.
+    number: u64,
     watches: Arc<Watches>,
     caller: Arc<Caller>,
     updates: Updates,
@@ -141,13 +156,14 @@ impl WatchStream {
         let pass = match self.admit(&request) {
             Ok(pass) => pass,
             Err(error) => {
-                let sent = self.updates.send_timeout(Ok(subscription::failed(id, error)), STALL_MAX).await;
+                let sent = self.updates.send_timeout(Ok(subscription::failed(id, error).into()), STALL_MAX).await;
                 let max = self.watches.frontend.limits.watches_max;
                 return sent.map_err(|_| Refused::Overloaded { limit: "watches_max", max });
             }
         };
         let control = Arc::new(Control::new(request.window_bytes));
-        let subscriber = Subscriber { id, control: control.clone(), updates: self.updates.clone() };
+        let subscriber =
+            Subscriber { id, stream: self.number, control: control.clone(), updates: self.updates.clone() };
         let task = subscription::run(self.watches.clone(), subscriber, Box::new(request), Box::new(pass));
         self.open.insert(id, (control, self.tasks.spawn(task)));
         Ok(())

@@ -3,6 +3,7 @@
 use super::{
     STALL_MAX, Updates, Watches,
     dispatcher::{LocalReplica, Registration},
+    fanout::Outgoing,
     lineage,
     ordered::{OrderedFollower, OrderedRequest},
 };
@@ -23,7 +24,7 @@ use kvorum_api::{
 use kvorum_client::forward::ShardRelay;
 use kvorum_consensus::{
     Replicator, RequestContext,
-    feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed},
+    feed::{ChangeKind, FeedError, Point, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed},
     metadata::{ClusterMap, KeyspaceRow},
     ordered_watch::OrderedSource,
 };
@@ -53,7 +54,7 @@ const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 const ENTRY_BYTES: usize = 160;
 /// Events that are encoded before other tasks get their turn. Every watcher of a large transaction has all its changes
 /// to send, and together they would hold up Raft's heartbeats.
-const PAGE_EVENTS_MAX: usize = 1_024;
+pub(super) const PAGE_EVENTS_MAX: usize = 1_024;
 
 /// Signals from the stream and the dispatcher to a subscription.
 pub(super) struct Control {
@@ -92,15 +93,25 @@ impl Control {
         self.wakeup.notified().await;
     }
 
+    /// Whether the client's window has room for an update.
+    pub(super) fn has_credit(&self) -> bool {
+        self.credit_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Counts an update against the window.
+    pub(super) fn charge(&self, bytes: u32) {
+        self.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
+    }
+
     async fn until_credit(&self) {
-        while self.credit_bytes.load(Ordering::Relaxed) <= 0 {
+        while !self.has_credit() {
             self.wakeup.notified().await;
         }
     }
 
     /// Waits until the client's window and the connection have room for an update.
-    async fn reserve<'a>(&self, updates: &'a Updates) -> Result<Permit<'a, Result<proto::ShardUpdate, Error>>, End> {
-        if self.credit_bytes.load(Ordering::Relaxed) <= 0 {
+    async fn reserve<'a>(&self, updates: &'a Updates) -> Result<Permit<'a, Result<Outgoing, Error>>, End> {
+        if !self.has_credit() {
             timeout(STALL_MAX, self.until_credit()).await.map_err(|_| End::NoCredit)?;
         }
         match updates.try_reserve() {
@@ -131,6 +142,8 @@ impl<E: Into<FeedError>> From<E> for End {
 #[derive(Clone)]
 pub(super) struct Subscriber {
     pub id: u64,
+    /// The number of the stream that `updates` belongs to.
+    pub stream: u64,
     pub control: Arc<Control>,
     pub updates: Updates,
 }
@@ -138,10 +151,17 @@ pub(super) struct Subscriber {
 /// Encodes the updates of a subscription, and sends them within its window.
 pub(super) struct Sink {
     pub id: u64,
+    pub stream: u64,
     pub control: Arc<Control>,
-    updates: Updates,
+    pub updates: Updates,
+    pub format: Format,
     mode: Mode,
     sharding: Sharding,
+}
+
+/// Which entries a subscription's events have.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Format {
     with_values: bool,
     with_previous: bool,
 }
@@ -155,7 +175,7 @@ enum AnyFollower {
 struct Follower {
     watch: ShardWatch,
     registration: Registration,
-    sink: Sink,
+    sink: Arc<Sink>,
     /// What it watches. A progress mark waits only for the transactions on these keys.
     keys: Arc<Footprint>,
     /// The read barrier of a progress mark, which gives the mark if it passes. A task, so that neither it nor the
@@ -209,7 +229,7 @@ pub(super) async fn run(
         }
         End::Feed(FeedError::Behind) => unreachable!("a watch that is behind reads the stored changelog"),
     };
-    Box::pin(subscriber.updates.send_timeout(Ok(last), STALL_MAX)).await.ok().map(|()| id)
+    Box::pin(subscriber.updates.send_timeout(Ok(last.into()), STALL_MAX)).await.ok().map(|()| id)
 }
 
 pub(super) fn failed(id: u64, error: Error) -> proto::ShardUpdate {
@@ -250,7 +270,7 @@ async fn open(
     filter: KeyFilter,
     mode: &mut Mode,
 ) -> Result<AnyFollower, End> {
-    let Subscriber { id, control, updates } = subscriber;
+    let Subscriber { id, stream, control, updates } = subscriber;
     let frontend = &watches.frontend;
     let shard = ShardId(request.shard);
     let is_watchable =
@@ -304,12 +324,12 @@ async fn open(
     let registration = watches.dispatchers.register(frontend, replica, &spec, control.clone()).await?;
     let sink = Sink {
         id,
+        stream,
         control,
         updates,
+        format: Format { with_values: !request.keys_only, with_previous: request.previous },
         mode: row.mode,
         sharding: row.sharding,
-        with_values: !request.keys_only,
-        with_previous: request.previous,
     };
     if let Some(ordered) = ordered {
         let barriers = registration.barriers();
@@ -319,6 +339,7 @@ async fn open(
     }
     let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let reported = (Instant::now(), watch.next_seq());
+    let sink = Arc::new(sink);
     let mut follower = Box::new(Follower { watch, registration, sink, keys, barrier: JoinSet::new(), reported });
     follower.send_position().await?;
     Ok(AnyFollower::Plain(follower))
@@ -361,7 +382,7 @@ fn check_usable(replicator: &dyn Replicator, mode: Mode, shard: ShardId) -> Resu
 
 /// Passes on the updates of a replica on another node, and the client's progress marks to it.
 async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::ShardSubscribe) -> Result<Infallible, End> {
-    let Subscriber { id, ref control, ref updates } = *subscriber;
+    let Subscriber { id, ref control, ref updates, .. } = *subscriber;
     let end = |error| End::Last(Box::new(failed(id, error)));
     let table = watches.frontend.router.table();
     let shard = ShardId(request.shard);
@@ -392,8 +413,8 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
             return Err(End::Last(Box::new(update)));
         }
         let permit = control.reserve(updates).await?;
-        control.credit_bytes.fetch_sub(update.bytes.into(), Ordering::Relaxed);
-        permit.send(Ok(update));
+        control.charge(update.bytes);
+        permit.send(Ok(update.into()));
     }
 }
 
@@ -450,8 +471,11 @@ impl Follower {
         Ok(())
     }
 
-    /// Waits until there may be something to do.
+    /// Waits until there may be something to do. In CP the dispatcher may send its updates meanwhile.
     async fn wait(&mut self) {
+        if self.sink.mode == Mode::Cp {
+            self.registration.park(self.sink.clone(), self.watch.next_seq());
+        }
         // No later write may come to wake it. Boxed, so that an idle subscription is small.
         let has_moved = self.reported.1 != self.watch.next_seq();
         let report_due = if has_moved { Some(Box::pin(sleep_until(self.reported.0 + POSITION_EVERY))) } else { None };
@@ -464,6 +488,12 @@ impl Follower {
             }
             () = self.sink.control.wakeup.notified() => {}
             Some(()) = OptionFuture::from(report_due) => {}
+        }
+        if let Some(next_seq) = self.registration.unpark()
+            && next_seq > self.watch.next_seq()
+        {
+            self.watch.skip_to(&Point { next_seq, ..Point::default() });
+            self.reported = (Instant::now(), next_seq);
         }
     }
 
@@ -545,6 +575,17 @@ impl Follower {
     }
 }
 
+/// An update without id and mark, with what it counts against a window.
+pub(super) fn update_of(events: Vec<proto::WatchEvent>, position: proto::ShardPosition) -> proto::ShardUpdate {
+    let entry_bytes = |entry: &proto::Entry| {
+        ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
+    };
+    let entries = events.iter().flat_map(|event| event.entry.iter().chain(&event.previous));
+    let principals = events.iter().map(|event| event.principal.len() + event.transaction.len());
+    let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
+    proto::ShardUpdate { events, position: Some(position), bytes, ..Default::default() }
+}
+
 impl Sink {
     pub(super) async fn send(
         &self,
@@ -560,23 +601,16 @@ impl Sink {
             }
             encoded.push(self.encode(event));
         }
-        let events = encoded;
-        let entry_bytes = |entry: &proto::Entry| {
-            ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
-        };
-        let entries = events.iter().flat_map(|event| event.entry.iter().chain(&event.previous));
-        let principals = events.iter().map(|event| event.principal.len() + event.transaction.len());
-        let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
-        self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
-        let position = Some(position);
-        permit.send(Ok(proto::ShardUpdate { id: self.id, events, position, mark, bytes, ..Default::default() }));
+        let update = proto::ShardUpdate { id: self.id, mark, ..update_of(encoded, position) };
+        self.control.charge(update.bytes);
+        permit.send(Ok(update.into()));
         Ok(())
     }
 
-    fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {
+    pub(super) fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {
         let sharding = self.sharding;
         let image = |entry| to_proto::row(Row { key: change.key.clone(), entry }, sharding);
-        let new = change.new.filter(|_| self.with_values).map(image);
+        let new = change.new.filter(|_| self.format.with_values).map(image);
         let kind = match change.kind {
             ChangeKind::Insert => Kind::Insert,
             ChangeKind::Modify => Kind::Modify,
@@ -590,7 +624,7 @@ impl Sink {
                 let version = Some(to_proto::version(change.version));
                 Some(proto::Entry { key: sharding.key(&change.key), version, ..Default::default() })
             }),
-            previous: change.old.filter(|_| self.with_previous).map(image),
+            previous: change.old.filter(|_| self.format.with_previous).map(image),
             previous_absent: matches!(change.kind, ChangeKind::Insert | ChangeKind::RemoveAbsent),
             initial: is_initial,
             principal: String::from_utf8_lossy(&change.principal).into_owned(),

@@ -1,0 +1,120 @@
+//! Fan-out: one update, built and encoded once, for all idle subscriptions of a key or a prefix.
+//!
+//! Only CP subscriptions share updates. An AP position differs from one subscription to the next.
+//!
+//! **Invariant.** Each subscription gets the events and the position that it would have sent itself, within its window.
+//! Nothing here waits: a subscription without room is left out, and reads the changes itself.
+
+use super::subscription::{Format, Sink, update_of};
+use crate::{error::Error, frontend::convert::collection};
+use bytes::Bytes;
+use kvorum_api::proto;
+use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
+use prost::Message as _;
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::{Arc, OnceLock},
+};
+use tokio::sync::mpsc::OwnedPermit;
+
+/// An item in the queue of a watch stream.
+pub enum Outgoing {
+    /// For the subscription that it names.
+    Single(Box<proto::ShardUpdate>),
+    /// For each of these subscriptions.
+    Shared { update: Arc<SharedUpdate>, ids: Vec<u64> },
+}
+
+impl From<proto::ShardUpdate> for Outgoing {
+    fn from(update: proto::ShardUpdate) -> Self {
+        Outgoing::Single(Box::new(update))
+    }
+}
+
+/// An update without an id.
+pub struct SharedUpdate {
+    update: proto::ShardUpdate,
+    encoded: OnceLock<Bytes>,
+    encoded_without_collections: OnceLock<Bytes>,
+}
+
+impl SharedUpdate {
+    /// Its fields in protobuf. The first stream that needs them encodes them.
+    #[must_use]
+    pub fn encoded(&self, accepts_collections: bool) -> Bytes {
+        if accepts_collections {
+            return self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone();
+        }
+        let screened = self.encoded_without_collections.get_or_init(|| {
+            let mut update = self.update.clone();
+            collection::screen_events(&mut update.events);
+            update.encode_to_vec().into()
+        });
+        screened.clone()
+    }
+}
+
+/// Collects the subscriptions that get the same changes.
+pub(super) struct Fanout<'a> {
+    changes: Vec<&'a Change>,
+    /// The position after the changes.
+    next_seq: u64,
+    updates: BTreeMap<Format, Arc<SharedUpdate>>,
+    /// By stream and format.
+    recipients: BTreeMap<(u64, Format), Recipients>,
+}
+
+/// Subscriptions of one stream. Together they take one place in its queue.
+struct Recipients {
+    permit: OwnedPermit<Result<Outgoing, Error>>,
+    update: Arc<SharedUpdate>,
+    ids: Vec<u64>,
+}
+
+impl<'a> Fanout<'a> {
+    /// `None` if a change lacks its value, which only a subscription can look up.
+    pub(super) fn new(changes: Vec<&'a Change>, next_seq: u64) -> Option<Self> {
+        for change in &changes {
+            if change.new.is_none() && matches!(change.kind, ChangeKind::Insert | ChangeKind::Modify) {
+                return None;
+            }
+        }
+        Some(Fanout { changes, next_seq, updates: BTreeMap::new(), recipients: BTreeMap::new() })
+    }
+
+    /// Adds a subscription and charges its window. Returns false if the window or its stream's queue is full.
+    pub(super) fn add(&mut self, sink: &Sink) -> bool {
+        if !sink.control.has_credit() {
+            return false;
+        }
+        let recipients = match self.recipients.entry((sink.stream, sink.format)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let Ok(permit) = sink.updates.clone().try_reserve_owned() else { return false };
+                let update = self.updates.entry(sink.format);
+                let update = update.or_insert_with(|| build(sink, &self.changes, self.next_seq));
+                entry.insert(Recipients { permit, update: update.clone(), ids: Vec::new() })
+            }
+        };
+        recipients.ids.push(sink.id);
+        sink.control.charge(recipients.update.update.bytes);
+        true
+    }
+
+    /// Queues the update for every subscription that was added.
+    pub(super) fn send(self) {
+        for Recipients { permit, update, ids } in self.recipients.into_values() {
+            permit.send(Ok(Outgoing::Shared { update, ids }));
+        }
+    }
+}
+
+fn build(sink: &Sink, changes: &[&Change], next_seq: u64) -> Arc<SharedUpdate> {
+    let mut events = Vec::with_capacity(changes.len());
+    for &change in changes {
+        events.push(sink.encode(WatchEvent { change: change.clone(), is_initial: false, dot: None }));
+    }
+    let position = proto::ShardPosition { next_seq, ..Default::default() };
+    let update = update_of(events, position);
+    Arc::new(SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() })
+}
