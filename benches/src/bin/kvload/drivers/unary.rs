@@ -271,7 +271,8 @@ pub async fn is_ready(target: &Target) -> Result<()> {
         map: Arc::new(map),
         is_leaderless: target.driver == Driver::ApUnary,
         level: None,
-        client: Bytes::from(vec![0; 16]),
+        // New for each attempt: a shard refuses the sequence numbers that an earlier attempt has passed.
+        client: Bytes::copy_from_slice(&u128::from(next_id()).to_be_bytes()),
         sequence: 0,
         values: Values::of(8),
     };
