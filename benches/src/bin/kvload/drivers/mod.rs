@@ -191,7 +191,9 @@ impl Target {
                 library::callers(self, workload, clients).await?.into_iter().map(Caller::Library).collect()
             }
             Driver::Http | Driver::Resp | Driver::ApResp => {
-                try_join_all((0..clients).map(|_| self.adapter_caller(values))).await?
+                // One node for all, as with Redis. Several busy nodes on one core wait for each other's time slices.
+                let node = unary::first_leader(self).await?;
+                try_join_all((0..clients).map(|_| self.adapter_caller(&node, values))).await?
             }
             Driver::Etcd => {
                 let is_local = workload.level == Some(Level::Local);
@@ -221,9 +223,9 @@ impl Target {
         })
     }
 
-    /// A client of the node that leads the first shard, or of any replica if there is no leader.
-    async fn adapter_caller(&self, values: Values) -> Result<Caller> {
-        let node = self.adapters.get(&unary::first_leader(self).await?);
+    /// A client of the node with this client address.
+    async fn adapter_caller(&self, node: &str, values: Values) -> Result<Caller> {
+        let node = self.adapters.get(node);
         let (http, redis) = node.with_context(|| format!("{} runs only in `kvload suite`", self.driver.name()))?;
         if self.driver == Driver::Http {
             return Ok(Caller::Http(http::Http::connect(http, &self.keyspace, values).await?));
