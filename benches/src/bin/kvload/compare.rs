@@ -170,6 +170,7 @@ fn case(arguments: &CompareArguments, operation: Operation, clients: u64, batch:
         tls: false,
         config: String::new(),
         idle_keyspaces: 0,
+        hibernated: false,
         shards: Some(OneOrMany::One(u64::from(arguments.shards))),
     }
 }

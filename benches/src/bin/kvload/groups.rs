@@ -228,7 +228,7 @@ async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> 
 }
 
 /// Waits until every data shard is hibernated on every node.
-async fn wait_until_hibernated(client: &Client) -> Result<()> {
+pub async fn wait_until_hibernated(client: &Client) -> Result<()> {
     let until = Instant::now() + TIMEOUT;
     loop {
         let mut open = 0;

@@ -81,6 +81,9 @@ pub struct CaseConfig {
     /// How many CP keyspaces of one shard Kvorum holds beside the one under load.
     #[serde(default)]
     pub idle_keyspaces: u16,
+    /// Whether the load begins only when all of Kvorum's CP shards have hibernated.
+    #[serde(default)]
+    pub hibernated: bool,
 }
 
 /// Requests per second.
@@ -141,6 +144,8 @@ pub struct Stage {
     /// Shards of Kvorum's keyspaces; ignored by the other systems.
     pub shards: u32,
     pub has_tls: bool,
+    /// Whether Kvorum's CP shards hibernate before the first cell runs.
+    pub is_hibernated: bool,
     /// Appended to the configuration of Kvorum's nodes.
     pub config: String,
 }
@@ -293,7 +298,7 @@ impl CaseConfig {
         let idle = (0..self.idle_keyspaces)
             .map(|number| format!("\n[[keyspaces]]\nname = \"idle-{number}\"\nmode = \"cp\"\n"));
         let config = self.config.clone() + &idle.collect::<String>();
-        let stage = Stage { sweep_point, nodes, shards, has_tls: self.tls, config };
+        let stage = Stage { sweep_point, nodes, shards, has_tls: self.tls, is_hibernated: self.hibernated, config };
         check_shape(driver_label.driver, &workload, &stage)?;
         let first_other = || {
             let is_other = |driver_label: &&String| {

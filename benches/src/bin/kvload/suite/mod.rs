@@ -22,6 +22,7 @@ pub use stats::Spread;
 use crate::{
     case::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
+    groups::wait_until_hibernated,
     load::Load,
     targets::{ADAPTERS_CONFIG, Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
     workload::Operation,
@@ -29,6 +30,7 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use file::{Plan, Stage};
+use kvorum_client::{Client, Options};
 use serde::Serialize;
 use stats::format_value;
 use std::{
@@ -311,7 +313,14 @@ async fn start(
             if does(|plan| matches!(plan.driver, Driver::Http | Driver::Resp | Driver::ApResp)) {
                 extra_config += ADAPTERS_CONFIG;
             }
-            Cluster::kvorum(&options, stage.shards, &(extra_config + &stage.config)).await?
+            let cluster = Cluster::kvorum(&options, stage.shards, &(extra_config + &stage.config)).await?;
+            if stage.is_hibernated {
+                let target = cluster.target(Driver::Stream);
+                let client = Client::connect_secure(target.endpoints, Options::default(), target.security).await?;
+                wait_until_hibernated(&client).await?;
+                progress("all CP shards have hibernated");
+            }
+            cluster
         } else {
             Cluster::of_system(system, &options).await?
         };
