@@ -6,7 +6,7 @@ use crate::cluster::{
     wait_until,
 };
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::join_all};
 use kvorum_api::proto::{self, watch_client::WatchClient};
 use kvorum_client::{
     Client, Cp, Keyspace, Options, WriteAck,
@@ -373,6 +373,48 @@ async fn watcher_that_does_not_read_blocks_neither_writers_nor_other_watchers() 
         let change = next_change(&mut stalled).await;
         assert_eq!((value(&change), change.key), (Some(large.clone()), format!("k{number}").into()));
     }
+}
+
+#[tokio::test]
+async fn watchers_of_one_prefix_each_get_every_change_once_in_their_own_format() {
+    const PUTS: usize = 60;
+    let (_cluster, keyspace) = start(1, "", &[]).await;
+    let mut watches = Vec::new();
+    // More than the queue of their one stream holds.
+    for number in 0..90 {
+        let watch = keyspace.watch_prefix("a/");
+        let watch = match number % 3 {
+            0 => watch,
+            1 => watch.previous(),
+            _ => watch.keys_only(),
+        };
+        watches.push(watch.await.unwrap());
+    }
+    let text = |put: usize| Bytes::from(put.to_string());
+    let write = async {
+        for put in 0..PUTS {
+            keyspace.put("a/key", text(put)).await.unwrap();
+            keyspace.put("b/key", "unwatched").await.unwrap();
+        }
+    };
+    let readers = watches.iter_mut().enumerate().map(|(number, watch)| async move {
+        for put in 0..PUTS {
+            let change = next_change(watch).await;
+            let new = if number % 3 == 2 { None } else { Some(text(put)) };
+            let old = if number % 3 == 1 && put > 0 { Some(text(put - 1)) } else { None };
+            assert_eq!(value(&change), new, "watcher {number}");
+            assert_eq!(change.previous.entry().map(|entry| entry.value.clone()), old, "watcher {number}");
+            // For a mark, the subscription takes over from the dispatcher.
+            if put % 20 == number % 20 {
+                watch.marker().mark();
+            }
+        }
+        assert!(drain(watch).await.is_empty(), "watcher {number} got a change twice");
+    });
+    tokio::join!(write, join_all(readers));
+    let mut resumed = keyspace.watch_prefix("a/").from(watches[0].cursor()).await.unwrap();
+    keyspace.put("a/key", "last").await.unwrap();
+    assert_eq!(value(&next_change(&mut resumed).await), Some(Bytes::from("last")));
 }
 
 #[tokio::test]

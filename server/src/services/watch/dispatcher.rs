@@ -438,3 +438,97 @@ impl Drop for Registration {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        error::Error,
+        services::watch::{Outgoing, subscription::Format},
+    };
+    use futures::FutureExt as _;
+    use kvorum_api::{Mode, Version, proto};
+    use kvorum_consensus::feed::{ChangeBatch, ChangeKind};
+    use prost::Message as _;
+    use tokio::sync::mpsc;
+
+    type Queue = mpsc::Receiver<Result<Outgoing, Error>>;
+
+    /// Subscriptions 1, 2, … of the prefix `a` on one stream, parked at seq 0 with these windows.
+    fn parked(windows: &[u32], queued_max: usize) -> (State, Queue) {
+        let (updates, queue) = mpsc::channel(queued_max);
+        let mut state = State::default();
+        for window_bytes in windows {
+            let control = Arc::new(Control::new(*window_bytes));
+            let id = state.insert(&KeyFilter::new(Bytes::from_static(b"a"), true), control.clone());
+            let format = Format { with_values: true, with_previous: false };
+            let updates = updates.clone();
+            let sink = Sink { id, stream: 0, control, updates, format, mode: Mode::Cp, sharding: Sharding::Range };
+            state.members.get_mut(&id).unwrap().parked = Some(Parked { sink: Arc::new(sink), next_seq: 0 });
+        }
+        (state, queue)
+    }
+
+    /// Examines one more change, and returns the subscriptions that it woke.
+    fn examine(state: &mut State, kind: ChangeKind, key: &'static str) -> Vec<u64> {
+        let seq = state.examined.next_seq;
+        let change = Change {
+            seq,
+            is_last_of_batch: true,
+            transaction: None,
+            kind,
+            key: key.into(),
+            version: Version::default(),
+            request: None,
+            principal: Bytes::new(),
+            time_ms: 0,
+            new: None,
+            old: None,
+            pages: None,
+            evicted: None,
+        };
+        let end = Point { next_seq: seq + 1, ..Point::default() };
+        let batch = ChangeBatch { changes: vec![change], dots: Vec::new(), end: end.clone() };
+        state.examine(&Changes { first_seq: seq, batches: vec![Arc::new(batch)], end }, Sharding::Range);
+        let woken = state.members.iter().filter(|(_, member)| member.control.woken().now_or_never().is_some());
+        woken.map(|(id, _)| *id).collect()
+    }
+
+    /// The recipients of the next update, and its position.
+    fn next_shared(queue: &mut Queue) -> (Vec<u64>, u64) {
+        let Ok(Ok(Outgoing::Shared { update, ids })) = queue.try_recv() else { panic!("no shared update is queued") };
+        let update = proto::ShardUpdate::decode(update.encoded(true)).unwrap();
+        assert_eq!(update.events.len(), 1);
+        (ids, update.position.unwrap().next_seq)
+    }
+
+    #[test]
+    fn parked_subscriptions_share_updates_within_their_windows() {
+        let (mut state, mut queue) = parked(&[1 << 20, 1, 1 << 20], 8);
+        assert!(examine(&mut state, ChangeKind::Remove, "a1").is_empty());
+        assert_eq!(next_shared(&mut queue), (vec![1, 2, 3], 1));
+        assert!(examine(&mut state, ChangeKind::Remove, "b").is_empty());
+        assert_eq!(examine(&mut state, ChangeKind::Remove, "a2"), [2]);
+        assert_eq!(next_shared(&mut queue), (vec![1, 3], 3));
+    }
+
+    #[test]
+    fn subscription_that_was_left_out_gets_no_later_update() {
+        let (mut state, mut queue) = parked(&[1 << 20, 1 << 20], 1);
+        assert!(examine(&mut state, ChangeKind::Remove, "a1").is_empty());
+        assert_eq!(examine(&mut state, ChangeKind::Remove, "a2"), [1, 2], "the queue is full");
+        assert_eq!(next_shared(&mut queue), (vec![1, 2], 1));
+        assert_eq!(examine(&mut state, ChangeKind::Remove, "a3"), [1, 2]);
+        assert!(queue.try_recv().is_err());
+    }
+
+    #[test]
+    fn subscriptions_read_for_themselves_if_ahead_or_if_a_value_is_missing() {
+        let (mut state, mut queue) = parked(&[1 << 20, 1 << 20], 8);
+        state.members.get_mut(&1).unwrap().parked.as_mut().unwrap().next_seq = 1;
+        assert_eq!(examine(&mut state, ChangeKind::Remove, "a1"), [1]);
+        assert_eq!(next_shared(&mut queue), (vec![2], 1));
+        assert_eq!(examine(&mut state, ChangeKind::Insert, "a2"), [1, 2]);
+        assert!(queue.try_recv().is_err());
+    }
+}

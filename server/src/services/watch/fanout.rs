@@ -118,3 +118,22 @@ fn build(sink: &Sink, changes: &[&Change], next_seq: u64) -> Arc<SharedUpdate> {
     let update = update_of(events, position);
     Arc::new(SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_streams_that_accept_collections_get_them() {
+        let descriptor = Bytes::from_static(b"\0\x01\x01\0\0\0\0\0\0\0\x07");
+        let entry = proto::Entry { value: "{}".into(), values: vec![descriptor], ..Default::default() };
+        let event = proto::WatchEvent { entry: Some(entry), has_value: true, ..Default::default() };
+        let update = update_of(vec![event], proto::ShardPosition::default());
+        let shared = SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() };
+        for accepts_collections in [true, false, true] {
+            let event = proto::ShardUpdate::decode(shared.encoded(accepts_collections)).unwrap().events.remove(0);
+            assert_eq!(event.has_value, accepts_collections);
+            assert_eq!(event.entry.unwrap().value.is_empty(), !accepts_collections);
+        }
+    }
+}

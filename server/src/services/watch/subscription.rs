@@ -155,15 +155,15 @@ pub(super) struct Sink {
     pub control: Arc<Control>,
     pub updates: Updates,
     pub format: Format,
-    mode: Mode,
-    sharding: Sharding,
+    pub mode: Mode,
+    pub sharding: Sharding,
 }
 
 /// Which entries a subscription's events have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Format {
-    with_values: bool,
-    with_previous: bool,
+    pub with_values: bool,
+    pub with_previous: bool,
 }
 
 /// An open subscription.
