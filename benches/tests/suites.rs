@@ -186,6 +186,21 @@ fn cell_with_tls_and_its_own_configuration_is_compared() {
 }
 
 #[test]
+fn hibernated_cell_runs_after_the_shards_have_hibernated() {
+    if !has_kvd() {
+        return;
+    }
+    let suite = "[peers.kvorum]\n[[cells]]\nname = \"a\"\nworkload = \"get\"\nkeys = 10\nclients = 2\nnodes = 1\n\
+                 drivers = [\"stream\"]\nidle_keyspaces = 2\nhibernated = true\n\
+                 config = \"[raft]\\nhibernate_after = '1s'\"\n";
+    let output = kvload(tempfile::tempdir().unwrap().path(), suite, &[]);
+    let stderr = text(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let (_, after) = stderr.split_once("all CP shards have hibernated").expect(&stderr);
+    assert!(after.contains("1/1 a, stream"), "{stderr}");
+}
+
+#[test]
 fn failover_and_large_report_their_figures() {
     if !has_kvd() {
         return;
