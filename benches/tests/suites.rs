@@ -133,7 +133,7 @@ fn suite_writes_json_lines_report_and_document_section() {
     fs::write(&document, "# Mine\n<!-- kvload tiny: begin --><!-- kvload tiny: end -->\nstays\n").unwrap();
     let suite = "[peers.kvorum]\n\
                  [[cells]]\nname = \"mix\"\nworkload = \"ycsb-a\"\nkeys = 100\nclients = 4\n\
-                 drivers = [\"unary\", \"stream@session\", \"ap-stream@quorum\"]\n\
+                 drivers = [\"unary\", \"stream@session/together\", \"ap-stream@quorum\"]\n\
                  [[cells]]\nname = \"scan\"\nworkload = \"scan\"\nkeys = 100\nclients = 2\n\
                  drivers = [\"unary\", \"stream\"]\n\
                  [[cells]]\nname = \"transfer\"\nworkload = \"transfer\"\nkeys = 100\nclients = 2\n\
@@ -156,7 +156,7 @@ fn suite_writes_json_lines_report_and_document_section() {
         assert!(cell["server_cpu_seconds"].as_f64().unwrap() > 0.0, "{cell:#}");
     }
     assert!(cells[0]["syncs_per_write"].as_f64().unwrap() > 0.0, "{:#}", cells[0]);
-    assert!(out.contains("stream@session") && out.contains("undecided"), "{out}");
+    assert!(out.contains("stream@session/together") && out.contains("undecided"), "{out}");
     let written = fs::read_to_string(&document).unwrap();
     assert!(written.starts_with("# Mine\n") && written.ends_with("\nstays\n"), "{written}");
     assert!(written.contains("| mix") && written.contains("benches/plots/tiny.svg"), "{written}");
@@ -211,6 +211,11 @@ fn failover_and_large_report_their_figures() {
         text(&output.stdout)
     };
     assert!(run("failover --kills 1 --without-etcd").lines().nth(1).unwrap().starts_with("Kvorum "));
-    let large = run("large --keys 2000 --seconds 1 --drivers stream");
-    assert!(["fill to 2000 keys", "ycsb-e", "peak resident", "kill -9"].iter().all(|it| large.contains(it)), "{large}");
+    let large = run("large --keys 2000 --seconds 1 --drivers stream --leaders together");
+    assert!(
+        ["leaders together: fill to 2000 keys", "ycsb-e", "peak resident", "kill -9"]
+            .iter()
+            .all(|it| large.contains(it)),
+        "{large}"
+    );
 }

@@ -11,13 +11,13 @@ use crate::{
     pin_generator,
     process_stats::{peak_resident_bytes, wait_until_idle},
     suite::stats::format_value,
-    targets::{Cluster, ClusterOptions, System},
+    targets::{Cluster, ClusterOptions, System, parse_leaders, set_leaders},
     workload::Workload,
 };
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use kvorum_api::ReadLevel;
-use kvorum_client::{Client, Options, Routing};
+use kvorum_client::{Client, Options, Routing, admin::LeaderMode};
 use std::{path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,6 +48,10 @@ pub struct LargeArguments {
     /// The systems to measure: `stream` for Kvorum, and `etcd`.
     #[arg(long, value_delimiter = ',', default_value = "stream,etcd", value_parser = ["stream", "etcd"])]
     drivers: Vec<String>,
+    /// Where Kvorum has its leaders. Each workload runs with each setting, and the fill with the first
+    /// [default: spread,together].
+    #[arg(long, value_delimiter = ',', value_parser = parse_leaders)]
+    leaders: Vec<LeaderMode>,
     /// Path of `kvd` (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
@@ -56,11 +60,18 @@ pub struct LargeArguments {
     directory: Option<PathBuf>,
 }
 
-pub async fn run(arguments: LargeArguments) -> Result<()> {
+pub async fn run(mut arguments: LargeArguments) -> Result<()> {
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let core = Some(pin_generator()?);
     let has_kvorum = arguments.drivers.iter().any(|driver| driver == "stream");
     anyhow::ensure!(has_kvorum || arguments.kvd.is_none(), "--kvd has no effect without `stream` in --drivers");
+    anyhow::ensure!(
+        has_kvorum || arguments.leaders.is_empty(),
+        "--leaders has no effect without `stream` in --drivers"
+    );
+    if arguments.leaders.is_empty() {
+        arguments.leaders = vec![LeaderMode::Spread, LeaderMode::Together];
+    }
     for driver in &arguments.drivers {
         let (system, program) =
             if driver == "etcd" { (System::Etcd, None) } else { (System::Kvorum, arguments.kvd.as_deref()) };
@@ -70,7 +81,7 @@ pub async fn run(arguments: LargeArguments) -> Result<()> {
     for driver in &arguments.drivers {
         if driver == "etcd" {
             let cluster = Cluster::of_system(System::Etcd, &ClusterOptions::three(None, core, &root)).await?;
-            measure(&cluster.target(Driver::Etcd), &arguments).await?;
+            measure(&cluster.target(Driver::Etcd), &arguments, &[None]).await?;
             continue;
         }
         let splits =
@@ -79,16 +90,27 @@ pub async fn run(arguments: LargeArguments) -> Result<()> {
         let config = format!("[[keyspaces]]\nname = \"{KEYSPACE}\"\nmode = \"cp\"\nsplit_at = [{splits}]\n");
         let mut cluster =
             Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &config).await?;
-        measure(&Target { keyspace: KEYSPACE.to_owned(), ..cluster.target(Driver::Stream) }, &arguments).await?;
+        let target = Target { keyspace: KEYSPACE.to_owned(), ..cluster.target(Driver::Stream) };
+        let settings: Vec<Option<LeaderMode>> = arguments.leaders.iter().copied().map(Some).collect();
+        measure(&target, &arguments, &settings).await?;
+        let name = arrange(&target, settings[0]).await?;
         let took = timeout(SETTLE_TIMEOUT, restart(&mut cluster, arguments.keys)).await;
         let took = took.context("the restarted node did not catch up")??;
-        println!("Kvorum: kill -9, until the node serves current data of every shard: {:.1} s", took.as_secs_f64());
+        println!("{name}: kill -9, until the node serves current data of every shard: {:.1} s", took.as_secs_f64());
     }
     Ok(())
 }
 
-async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
+/// Moves the leaders, if the system has that setting. Returns the name for its lines.
+async fn arrange(target: &Target, leaders: Option<LeaderMode>) -> Result<String> {
     let name = target.driver.system().name();
+    let Some(leaders) = leaders else { return Ok(name.to_owned()) };
+    set_leaders(target, leaders).await?;
+    Ok(format!("{name}, leaders {leaders}"))
+}
+
+async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option<LeaderMode>]) -> Result<()> {
+    let name = arrange(target, settings[0]).await?;
     let keys = arguments.keys;
     for part in 0..PARTS {
         let started = Instant::now();
@@ -102,12 +124,16 @@ async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
         let workload = Workload { keys, ..Workload::plain(mix)? };
         let measured = Duration::from_secs(arguments.seconds);
         let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
-        let result = CaseResult::measure(target, &spec).await?;
-        result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;
-        let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
-        let rate = format_value(result.operations_per_second);
-        println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, {}", result.describe_latency());
+        for leaders in settings {
+            let name = arrange(target, *leaders).await?;
+            let result = CaseResult::measure(target, &spec).await?;
+            result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;
+            let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
+            let rate = format_value(result.operations_per_second);
+            println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, {}", result.describe_latency());
+        }
     }
+    let name = target.driver.system().name();
     let peaks = target.server_pids.iter().map(|pid| peak_resident_bytes(*pid)).collect::<Result<Vec<_>>>()?;
     let caveat = if target.driver == Driver::Etcd { ", including its mapped database file" } else { "" };
     println!("{name}: peak resident memory of a member: {} MiB{caveat}", peaks.into_iter().max().unwrap_or(0) >> 20);

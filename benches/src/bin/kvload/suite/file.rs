@@ -9,11 +9,12 @@ use super::budget::Budget;
 use crate::{
     drivers::Driver,
     load::{Arrivals, Load, OPEN_CLIENTS},
-    targets::System,
+    targets::{System, parse_leaders},
     workload::{Distribution, Level, Mix, Operation, Workload},
 };
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum as _;
+use kvorum_client::admin::LeaderMode;
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +58,8 @@ pub struct LaunchSpec {
 pub struct CaseConfig {
     pub name: String,
     pub workload: String,
-    /// Driver names, each with an optional `@level`; the default is the driver's strongest.
+    /// Driver names, each with an optional `@level` (default: the driver's strongest), and then `/together`, `/auto`
+    /// or `/spread` (the default) for the keyspace's leaders.
     pub drivers: Vec<String>,
     /// The driver to which the others are compared; by default the first that is not Kvorum.
     pub against: Option<String>,
@@ -107,16 +109,22 @@ pub enum OneOrMany {
     List(Vec<u64>),
 }
 
-/// A driver and its consistency level.
+/// A driver, its consistency level, and where its keyspace has its leaders.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DriverSpec {
     pub driver: Driver,
     pub level: Option<Level>,
+    pub leaders: Option<LeaderMode>,
 }
 
 impl DriverSpec {
-    /// `driver` or `driver@level`.
-    pub fn parse(text: &str) -> Result<Self> {
+    /// `driver[@level][/leaders]`.
+    pub fn parse(mut text: &str) -> Result<Self> {
+        let mut leaders = None;
+        if let Some((rest, word)) = text.split_once('/') {
+            leaders = Some(parse_leaders(word)?);
+            text = rest;
+        }
         let (driver, level) = text.split_once('@').map_or((text, None), |(driver, level)| (driver, Some(level)));
         let names = |all: Vec<&str>| all.join(", ");
         let Ok(driver) = Driver::from_str(driver, false) else {
@@ -131,7 +139,7 @@ impl DriverSpec {
                 bail!("there is no level {level:?}: {}", names(known));
             }
         };
-        Ok(DriverSpec { driver, level })
+        Ok(DriverSpec { driver, level, leaders })
     }
 }
 
@@ -154,9 +162,10 @@ pub struct Stage {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub cell: String,
-    /// As it is written: `driver@level`.
+    /// As it is written: `driver@level/leaders`.
     pub driver_label: String,
     pub driver: Driver,
+    pub leaders: Option<LeaderMode>,
     pub workload: Workload,
     /// A relative rate is 0 until it is resolved: see [`Plan::share`].
     pub load: Load,
@@ -281,6 +290,11 @@ impl CaseConfig {
         };
         workload.check()?;
         driver_label.driver.check(&workload)?;
+        let leaders = driver_label.leaders;
+        let has_choice = matches!(driver_label.driver, Driver::Unary | Driver::Stream | Driver::Http);
+        if leaders.is_some() && (!has_choice || kind.includes(Operation::Scan)) {
+            bail!("leaders are chosen only for unary, stream and http, and not for scans: leave out what follows /");
+        }
         let open = |rate| Load::Open {
             rate,
             arrivals: self.arrivals,
@@ -313,7 +327,7 @@ impl CaseConfig {
         let cell = self.name.clone();
         let driver = driver_label.driver;
         let driver_label = text.to_owned();
-        Ok(Plan { cell, driver_label, driver, workload, load, share, point, stage, against })
+        Ok(Plan { cell, driver_label, driver, leaders, workload, load, share, point, stage, against })
     }
 }
 
@@ -368,6 +382,10 @@ mod tests {
         assert!(error.contains("cell \"a\"") && error.contains("no workload \"putt\": put, get"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etdc\"]");
         assert!(error.contains("no driver \"etdc\": unary, stream"), "{error}");
+        let error = cell("workload = \"put\"\ndrivers = [\"etcd/together\"]");
+        assert!(error.contains("only for unary, stream and http"), "{error}");
+        let error = cell("workload = \"put\"\ndrivers = [\"unary/apart\"]");
+        assert!(error.contains("use together, spread or auto"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"redis\"]");
         assert!(error.contains("[peers.redis] is missing"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nclinets = 3");

@@ -24,12 +24,16 @@ use crate::{
     drivers::{Driver, Target},
     groups::wait_until_hibernated,
     load::Load,
-    targets::{ADAPTERS_CONFIG, Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
+    targets::{
+        ADAPTERS_CONFIG, Cluster, ClusterOptions, System, ap_keyspace_config, keyspace_with_leaders,
+        range_keyspace_config,
+    },
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use file::{Plan, Stage};
+use kvorum_client::admin::LeaderMode;
 use kvorum_client::{Client, Options};
 use serde::Serialize;
 use stats::format_value;
@@ -351,6 +355,9 @@ impl RunningStage {
         if system == System::Kvorum && plan.workload.kind.includes(Operation::Scan) {
             "load-range".clone_into(&mut target.keyspace);
         }
+        if let Some(leaders) = plan.leaders.filter(|leaders| *leaders != LeaderMode::Spread) {
+            target.keyspace = keyspace_with_leaders(&target, plan.stage.shards, leaders).await?;
+        }
         self.fill(&target, plan).await.with_context(|| format!("cell {:?}, {}", plan.cell, plan.driver_label))?;
         let spec = CaseSpec {
             workload: plan.workload,
@@ -368,6 +375,7 @@ impl RunningStage {
             progress(&format!("{}, {}: void, running again: {reason}", plan.cell, plan.driver_label));
             cell = CaseResult::measure(&target, &spec).await?;
         }
+        cell.driver.clone_from(&plan.driver_label);
         let name = match plan.point {
             Some((parameter, point)) => format!("{} ({parameter} {point})", plan.cell),
             None => plan.cell.clone(),

@@ -6,10 +6,12 @@
 //! before they acknowledge.
 
 mod kvorum;
+mod leaders;
 mod others;
 mod tls;
 
 pub use kvorum::{ADAPTERS_CONFIG, ap_keyspace_config, range_keyspace_config};
+pub use leaders::{keyspace_with_leaders, parse_leaders, set_leaders};
 
 use crate::{
     drivers::{Driver, Target, four_letter_command},
