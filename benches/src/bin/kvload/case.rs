@@ -60,6 +60,8 @@ pub struct CaseResult {
     pub operations: u64,
     /// Error counts by reason.
     pub errors: BTreeMap<String, u64>,
+    /// Requests that failed before the measurement began.
+    pub warm_up_errors: u64,
     pub operations_per_second: f64,
     /// Request latency in microseconds; in an open loop, from the scheduled start.
     pub p50_us: u64,
@@ -117,11 +119,19 @@ struct Counters {
     operations: u64,
     writes: u64,
     errors: BTreeMap<String, u64>,
+    warm_up_errors: u64,
 }
 
 impl Counters {
     fn new() -> Self {
-        Counters { latency: histogram(), late: histogram(), operations: 0, writes: 0, errors: BTreeMap::new() }
+        Counters {
+            latency: histogram(),
+            late: histogram(),
+            operations: 0,
+            writes: 0,
+            errors: BTreeMap::new(),
+            warm_up_errors: 0,
+        }
     }
 
     fn add(&mut self, other: &Counters) {
@@ -129,6 +139,7 @@ impl Counters {
         self.late.add(&other.late).expect("both have the same bounds");
         self.operations += other.operations;
         self.writes += other.writes;
+        self.warm_up_errors += other.warm_up_errors;
         for (reason, count) in &other.errors {
             self.fail(reason, *count);
         }
@@ -235,6 +246,7 @@ impl CaseResult {
             p999_us: tally.latency.value_at_quantile(0.999),
             max_us: tally.latency.max(),
             errors: tally.errors,
+            warm_up_errors: tally.warm_up_errors,
             server_cpu_seconds: is_charged.then_some(cpu),
             server_cpu_seconds_put_off: is_charged.then_some(deferred),
             operations_per_server_cpu_second: is_charged.then(|| tally.operations as f64 / cpu.max(1e-9)),
@@ -250,16 +262,25 @@ impl CaseResult {
     /// The latency and any errors, for a line of progress. In a closed loop a stall holds up only one request per
     /// client, too few to move a percentile, so the longest request is given too.
     pub fn describe_latency(&self) -> String {
-        let mut text = format!("p99 {} µs, longest {} ms", self.p99_us, self.max_us / 1_000);
+        format!("p99 {} µs, longest {} ms{}", self.p99_us, self.max_us / 1_000, self.describe_errors())
+    }
+
+    /// The failed requests by reason, each after a comma.
+    pub fn describe_errors(&self) -> String {
+        let mut text = String::new();
         for (reason, count) in &self.errors {
             text.push_str(&format!(", {count} failed with {reason}"));
+        }
+        if self.warm_up_errors > 0 {
+            text.push_str(&format!(", {} failed in the warm-up", self.warm_up_errors));
         }
         text
     }
 
     /// Why the result is invalid, if it is.
     pub fn invalid_reason(&self) -> Option<String> {
-        let errors: u64 = self.errors.values().sum();
+        // Errors count requests, and operations count keys.
+        let errors = self.errors.values().sum::<u64>() * self.batch.max(1) as u64;
         if self.operations == 0 {
             return Some(format!("nothing was acknowledged: {:?}", self.errors));
         }
@@ -334,7 +355,7 @@ async fn client(mut caller: Caller, mut chooser: RequestGenerator, phase: Arc<At
                     tally.fail(&reason, 1);
                 }
             }
-            _ => {}
+            _ => tally.warm_up_errors += u64::from(outcome.is_err()),
         }
     }
 }
@@ -383,10 +404,11 @@ async fn run_open_loop(
             }
         }
     }
-    // Requests that were never sent or answered would have had the highest latency, so they count as errors.
+    // Requests that were never sent or answered would have had the highest latency, so they count as timeouts.
     for (reason, count) in [("never sent", queue.pending_measured()), ("not answered", unanswered)] {
         if count > 0 {
             sum.fail(reason, count);
+            sum.latency.saturating_record_n(REQUEST_TIMEOUT.as_micros() as u64, count);
         }
     }
     let after = UsageSample::last(target).await?;
@@ -405,6 +427,8 @@ async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, que
         let outcome = caller.send(&request).await;
         if scheduled.is_measured {
             tally.record(&request, outcome, scheduled.at.elapsed());
+        } else {
+            tally.warm_up_errors += u64::from(outcome.is_err());
         }
         // The scheduler thread shares this core, and responses may arrive by the hundred.
         std::thread::yield_now();
@@ -456,6 +480,7 @@ mod tests {
     fn high_error_rate_invalidates_a_run() {
         assert_eq!(cell(1_000, 1).invalid_reason(), None);
         assert!(cell(1_000, 100).invalid_reason().unwrap().contains("errors"));
+        assert!(CaseResult { batch: 64, ..cell(1_000, 1) }.invalid_reason().is_some(), "one request of 17");
         assert!(cell(0, 0).invalid_reason().unwrap().contains("nothing"));
     }
 
@@ -487,7 +512,7 @@ mod tests {
         let mut tally = Counters::new();
         tally.record(&request, Err("X".to_owned()), Duration::from_secs(5));
         assert!(tally.operations == 0 && tally.latency.max() >= 5_000_000);
-        let result = CaseResult { max_us: 5_000_000, ..cell(1_000, 2) };
-        assert_eq!(result.describe_latency(), "p99 0 µs, longest 5000 ms, 2 failed with X");
+        let result = CaseResult { max_us: 5_000_000, warm_up_errors: 3, ..cell(1_000, 2) };
+        assert_eq!(result.describe_latency(), "p99 0 µs, longest 5000 ms, 2 failed with X, 3 failed in the warm-up");
     }
 }

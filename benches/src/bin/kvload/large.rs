@@ -115,9 +115,11 @@ async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option
     for part in 0..PARTS {
         let started = Instant::now();
         let range = part * keys / PARTS..(part + 1) * keys / PARTS;
-        let longest_ms = fill(target, range.clone(), keys).await?.as_millis();
+        let filled = fill(target, range.clone(), keys).await?;
         let rate = format_value((range.end - range.start) as f64 / started.elapsed().as_secs_f64());
-        println!("{name}: fill to {} keys: {rate} a second, longest write {longest_ms} ms", range.end);
+        let longest_ms = filled.max_us / 1_000;
+        let errors = filled.describe_errors();
+        println!("{name}: fill to {} keys: {rate} a second, longest write {longest_ms} ms{errors}", range.end);
     }
     wait_until_idle(&target.server_pids, SETTLE_TIMEOUT).await?;
     for mix in ["ycsb-c", "ycsb-b", "ycsb-e", "ycsb-a"] {
@@ -140,14 +142,15 @@ async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option
     Ok(())
 }
 
-/// Writes one part of `keys` keys. Returns the longest time that a request took.
-async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result<Duration> {
+/// Writes one part of `keys` keys. Returns the longest time that a request took, and the failed attempts.
+async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result<CaseResult> {
     let factor = if target.driver == Driver::Etcd { 1 } else { SCATTER };
     let workload = Workload { batch: BATCH as usize, ..Workload::plain("put")? };
     let writers = target.callers(&workload, WRITERS).await?.into_iter().enumerate().map(|(number, mut caller)| {
         let range = range.clone();
         async move {
             let mut longest = Duration::ZERO;
+            let mut failures = Vec::new();
             for first in (range.start + number as u64 * BATCH..range.end).step_by(WRITERS * BATCH as usize) {
                 let scatter = |number| (u128::from(number) * factor % u128::from(keys)) as u64;
                 let batch: Vec<u64> = (first..range.end.min(first + BATCH)).map(scatter).collect();
@@ -155,14 +158,22 @@ async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result
                 // A failed attempt counts as a stall.
                 while let Err(reason) = caller.put(&batch).await {
                     anyhow::ensure!(started.elapsed() < SETTLE_TIMEOUT, "the fill made no progress: {reason}");
+                    failures.push(reason);
                     sleep(Duration::from_millis(50)).await;
                 }
                 longest = longest.max(started.elapsed());
             }
-            Ok(longest)
+            anyhow::Ok((longest, failures))
         }
     });
-    Ok(futures::future::try_join_all(writers).await?.into_iter().max().unwrap_or_default())
+    let mut result = CaseResult::default();
+    for (longest, failures) in futures::future::try_join_all(writers).await? {
+        result.max_us = result.max_us.max(longest.as_micros() as u64);
+        for reason in failures {
+            *result.errors.entry(reason).or_default() += 1;
+        }
+    }
+    Ok(result)
 }
 
 /// Kills and starts the first node. Returns the time until it has itself served a fresh read of every shard.

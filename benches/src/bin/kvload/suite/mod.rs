@@ -95,6 +95,9 @@ pub struct Record {
     /// Why the run is invalid, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub void: Option<String>,
+    /// Why earlier attempts at it were invalid.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repeated: Vec<String>,
     #[serde(flatten)]
     pub cell: CaseResult,
     /// The index of its plan.
@@ -157,6 +160,7 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), save_report).await?;
     println!("{}\n\n{}\n", report::cells(&plans, &records), report::budgets(&suite, &plans, &records));
     report::comparison(&plans, &records).iter().for_each(|table| println!("{table}\n"));
+    println!("{}", report::failures(&records));
     println!("written to {}", output.display());
     if let Some(path) = &arguments.document {
         let part = page(&records, Path::new("benches/plots"), "../benches/plots/")?;
@@ -369,10 +373,12 @@ impl RunningStage {
             CaseResult::measure(&target, &CaseSpec { measured: JIT_WARM_UP, ..spec }).await?;
         }
         let mut cell = CaseResult::measure(&target, &spec).await?;
+        let mut repeated = Vec::new();
         for attempt in 1..ATTEMPTS_MAX {
             let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();
             let Some(reason) = cell.invalid_reason().filter(|_| attempt == 1 || is_generators_fault) else { break };
             progress(&format!("{}, {}: void, running again: {reason}", plan.cell, plan.driver_label));
+            repeated.push(reason);
             cell = CaseResult::measure(&target, &spec).await?;
         }
         cell.driver.clone_from(&plan.driver_label);
@@ -381,7 +387,7 @@ impl RunningStage {
             None => plan.cell.clone(),
         };
         let Stage { nodes, shards, .. } = plan.stage;
-        Ok(Record { name, repetition, nodes, shards, void: cell.invalid_reason(), cell, plan: number })
+        Ok(Record { name, repetition, nodes, shards, void: cell.invalid_reason(), repeated, cell, plan: number })
     }
 
     /// Preloads the plan's keys, unless they already exist with the same value size.

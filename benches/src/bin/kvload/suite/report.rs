@@ -238,18 +238,46 @@ pub fn page(
         let _ = writeln!(page, "\n![{}]({folder}{plot})", plot.trim_end_matches(".svg"));
     }
     let _ = writeln!(page, "\n{}", cells(plans, records));
-    let mut voids: BTreeMap<(&str, &str), (usize, &str)> = BTreeMap::new();
-    for record in records {
-        if let Some(reason) = &record.void {
-            voids.entry((&record.name, &record.cell.driver)).or_insert((0, reason)).0 += 1;
+    let _ = write!(page, "\n{}", failures(records));
+    page
+}
+
+/// Every run that had a failed request, was repeated, or is left out.
+pub fn failures(records: &[Record]) -> String {
+    let mut lines = String::new();
+    for Record { name, repetition, cell, void, repeated, .. } in records {
+        let run = format!("- {name} by {}, run {repetition}", cell.driver);
+        for reason in repeated {
+            let _ = writeln!(lines, "{run}: void, and repeated: {reason}");
+        }
+        let errors = cell.describe_errors();
+        if let Some(reason) = void {
+            let _ = writeln!(lines, "{run}: void, and left out of the medians: {reason}");
+        } else if !errors.is_empty() {
+            let _ = writeln!(lines, "{run}: longest {} ms{errors}", cell.max_us / 1_000);
         }
     }
-    if !voids.is_empty() {
-        let _ = writeln!(page, "\nVoid, and left out of the medians:\n");
+    if lines.is_empty() {
+        return "No request failed, and no run was void.\n".to_owned();
     }
-    for ((name, driver), (count, reason)) in voids {
-        let runs = records.iter().filter(|record| record.name == name && record.cell.driver == driver).count();
-        let _ = writeln!(page, "- {name} by {driver}, {count} of {runs}: {reason}");
+    format!("Failed requests and void runs:\n\n{lines}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_requests_and_repeated_runs_are_listed() {
+        let cell = CaseResult { driver: "unary".to_owned(), ..CaseResult::default() };
+        let name = "put".to_owned();
+        let mut record =
+            Record { name, repetition: 2, nodes: 3, shards: 1, void: None, repeated: Vec::new(), cell, plan: 0 };
+        assert!(failures(std::slice::from_ref(&record)).starts_with("No request failed"));
+        record.repeated.push("9 % errors".to_owned());
+        record.cell.errors.insert("TIMEOUT".to_owned(), 4);
+        let text = failures(&[record]);
+        assert!(text.contains("- put by unary, run 2: void, and repeated: 9 % errors"), "{text}");
+        assert!(text.contains("4 failed with TIMEOUT"), "{text}");
     }
-    page
 }
