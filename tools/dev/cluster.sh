@@ -249,11 +249,14 @@ wait_ready_of() {
   done
 }
 
-endpoints() {
+# FIRST_PORT: the initial members' addresses of one kind.
+addresses() {
   local node list=''
-  for ((node = 1; node <= nodes; node++)); do list+="${list:+,}127.0.0.1:$((PORT_CLIENT + node))"; done
+  for ((node = 1; node <= nodes; node++)); do list+="${list:+,}127.0.0.1:$(($1 + node))"; done
   echo "$list"
 }
+
+endpoints() { addresses "$PORT_CLIENT"; }
 
 kvctl() { bin/kvctl --endpoints "$(endpoints)" -k "$KEYSPACE" "$@"; }
 

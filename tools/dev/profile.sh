@@ -64,6 +64,7 @@ record() {
   trap 'end_work' EXIT
   link_programs "$target/$host/release" kvd kvctl kvload
   write_configs
+  sed -i 's/^databases = .*/databases = ["one", "carts"]/' "$local_dir"/node*.toml
   start_all
   wait_ready
   load_sample
@@ -92,13 +93,14 @@ find_merge() {
   return 1
 }
 
-# The training load: CP and AP, few and many clients, small and large values.
+# The training load: CP and AP, few and many clients, small and large values, transactions, HTTP and Redis.
 work() {
   kvctl export >"$local_dir/flights.jsonl"
   bin/kvctl --endpoints "$(endpoints)" keyspace create one
   bin/kvctl --endpoints "$(endpoints)" keyspace create many --shard-by hash:16
+  bin/kvctl --endpoints "$(endpoints)" keyspace create together --shard-by hash:8 --leaders together
   bin/kvctl --endpoints "$(endpoints)" keyspace create carts --mode ap
-  local driver level
+  local driver level workload
   for driver in unary stream; do
     load one "$driver" put 1
     load one "$driver" put 64
@@ -107,6 +109,10 @@ work() {
     load many "$driver" put 16 --value-bytes 4096
     for level in linearizable bounded local; do load one "$driver" get 64 --level "$level"; done
     load many "$driver" get 64
+    load together "$driver" put 64
+    load together "$driver" get 64
+    load one "$driver" transfer 32
+    load many "$driver" transfer 32
     load one "$driver" scan 8
     load many "$driver" ycsb-a 32
     load carts "ap-$driver" put 64 --level quorum
@@ -116,6 +122,16 @@ work() {
   load one stream get 64 --level session
   load carts ap-stream put 50 --level quorum --batch 16
   load carts ap-stream get 50 --level one --batch 32
+  load many stream swap 16
+  for workload in put get; do
+    load one http "$workload" 64 --adapters "$(addresses "$PORT_HTTP")"
+    load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --batch 16
+    load carts ap-resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")"
+    load carts ap-resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --batch 32
+  done
+  for workload in hset lpush rate-limit; do
+    load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --value-bytes 32
+  done
   bin/kvctl --endpoints "$(endpoints)" -k many import "$local_dir/flights.jsonl"
 }
 

@@ -76,6 +76,10 @@ struct RunArguments {
     /// Client addresses (host:port), comma-separated; for Redis, the primary first.
     #[arg(long, value_delimiter = ',', required = true)]
     endpoints: Vec<String>,
+    /// For `http`, `resp` and `ap-resp`: the nodes' HTTP or Redis addresses, in the order of --endpoints. The keyspace
+    /// must be Redis database 0 for `resp`, and 1 for `ap-resp`.
+    #[arg(long, value_delimiter = ',')]
+    adapters: Vec<String>,
     /// System and protocol to use.
     #[arg(long, visible_alias = "transport", value_enum, default_value = "unary")]
     driver: Driver,
@@ -246,8 +250,20 @@ impl RunArguments {
         workload.check()?;
         load.check()?;
         driver.check(&workload)?;
+        let needs_adapters = matches!(driver, Driver::Http | Driver::Resp | Driver::ApResp);
+        if needs_adapters && self.adapters.len() != self.endpoints.len() {
+            bail!("{} needs --adapters, with one address for each of --endpoints", driver.name());
+        }
+        if !needs_adapters && !self.adapters.is_empty() {
+            bail!("--adapters is for http, resp and ap-resp: leave it out for {}", driver.name());
+        }
+        let mut adapters = std::collections::BTreeMap::new();
+        for (endpoint, address) in self.endpoints.iter().zip(&self.adapters) {
+            // The driver uses only the one of its protocol.
+            adapters.insert(endpoint.clone(), (address.clone(), address.clone()));
+        }
         let target = Target {
-            adapters: std::collections::BTreeMap::new(),
+            adapters,
             driver,
             endpoints: self.endpoints.clone(),
             keyspace: self.keyspace.clone(),

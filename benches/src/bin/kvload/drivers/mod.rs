@@ -55,9 +55,9 @@ pub enum Driver {
     ApUnary,
     /// Like `stream`, on a leaderless keyspace.
     ApStream,
-    /// Kvorum's HTTP port; in suites only.
+    /// Kvorum's HTTP port.
     Http,
-    /// Kvorum's Redis port; in suites only.
+    /// Kvorum's Redis port.
     Resp,
     /// Like `resp`, on a leaderless keyspace.
     ApResp,
@@ -225,8 +225,8 @@ impl Target {
 
     /// A client of the node with this client address.
     async fn adapter_caller(&self, node: &str, values: Values) -> Result<Caller> {
-        let node = self.adapters.get(node);
-        let (http, redis) = node.with_context(|| format!("{} runs only in `kvload suite`", self.driver.name()))?;
+        let unlisted = || format!("a node is at {node}: name it so in --endpoints, and add it to --adapters");
+        let (http, redis) = self.adapters.get(node).with_context(unlisted)?;
         if self.driver == Driver::Http {
             return Ok(Caller::Http(http::Http::connect(http, &self.keyspace, values).await?));
         }

@@ -62,7 +62,8 @@ async fn admin(target: &Target) -> Result<Admin> {
 async fn wait_for_leaders(admin: &Admin, keyspace: &str, is_placed: impl Fn(&[u64]) -> bool) -> Result<()> {
     let until = Instant::now() + READY_MAX;
     loop {
-        let described = admin.keyspaces(&[keyspace]).await?;
+        // A node may not know a new keyspace yet.
+        let described = admin.keyspaces(&[keyspace]).await.unwrap_or_default();
         let shards: Vec<_> = described.iter().flat_map(|keyspace| &keyspace.shards).collect();
         let nodes: Vec<u64> = shards.iter().map(|shard| shard.leader_wish).collect();
         let is_ready = !shards.is_empty() && shards.iter().all(|shard| shard.state == "ready");
