@@ -283,6 +283,9 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     for line in ["shard|split|1|--at|m", "keyspace|create|new|--split|auto", "keyspace|alter|notes|--keep-together|/"] {
         run(line).await.refused(&["kvctl cluster upgrade finalize"]);
     }
+    for line in ["keyspace|alter|notes|--leaders|together", "shard|unpin-leader|1"] {
+        run(line).await.refused(&["kvctl cluster upgrade finalize"]);
+    }
     run("keyspace|describe|new").await.code_is(3);
     let file = cluster.root().join("large.jsonl");
     fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();

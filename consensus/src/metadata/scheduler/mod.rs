@@ -18,6 +18,8 @@ pub(crate) mod auto_split;
 mod by_layout;
 mod by_size;
 pub mod dry_run;
+#[cfg(test)]
+mod leader_tests;
 pub mod placement;
 pub(super) mod together;
 

@@ -19,6 +19,9 @@ async fn keyspace_is_placed_and_its_shard_is_split() {
     let shards = || curl.get("/v1/keyspaces/shop").json()["keyspaces"][0]["shards"].clone();
     wait_until("the shard", || async { (shards()[0]["state"] == "ready").then_some(()) }).await;
 
+    create(json!({ "leaders": "apart" })).fails(400, "INVALID");
+    curl.json("POST", &format!("/v1/shards/{parent}/unpin-leader?timeout=30s"), "{}").is(200);
+
     let split = format!("/v1/shards/{parent}/split?timeout=30s");
     curl.json("POST", &split, r#"{"at": "m/1"}"#).fails(400, "INVALID");
     let started = curl.json("POST", &split, r#"{"at": "m/"}"#).json();

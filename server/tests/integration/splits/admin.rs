@@ -195,6 +195,7 @@ async fn bad_options_create_nothing(cluster: &Cluster) {
     for (flags, reason) in [
         ("--mode ap --split auto", "do not split"),
         ("--mode ap --leader-zone a", "no leaders"),
+        ("--mode ap --leaders together", "no leaders"),
         ("--split-size 1GiB", "--split auto"),
         ("--split auto --split-size 1KiB", "64KiB"),
         ("--shard-by hash:2 --keep-together /", "range"),
@@ -239,11 +240,12 @@ async fn cluster_file_takes_no_split_for_drift(cluster: &Cluster) {
     let initial = "keyspaces:\n  ranges: {split-at: []}\n  hashes: {shard-by: 'hash:2', split: manual}\n";
     assert_eq!(apply(initial).await, "no changes\n");
     let changes = "keyspaces:\n  tenants: {leader-zone: c}\n  filed: {split: auto, split-size: 1GiB, keep-together: ':', \
-                   region: ['eu:=c,a,b'], leader-zone: b}\n";
+                   region: ['eu:=c,a,b'], leader-zone: b, leaders: auto}\n";
     assert!(apply(changes).await.ends_with("2 changes applied\n"));
     assert_eq!(apply(changes).await, "no changes\n");
     let dump = run(cluster, "dump").await.ok().out;
     assert!(dump.contains("split-size: 1GiB") && dump.contains("leader-zone: b"), "{dump}");
+    assert!(dump.contains("leaders: auto"), "{dump}");
     assert_eq!(apply(&dump).await, "no changes\n");
     assert!(apply("keyspaces:\n  filed: {region: []}\n").await.ends_with("1 change applied\n"));
     assert_eq!(json_of(cluster, "keyspace describe filed").await["placement"]["regions"], json!([]));

@@ -214,7 +214,7 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     let elsewhere = start().await;
     source.node(1).ready().await;
     let place = destination(&source);
-    let flags = "--split auto --split-size 64MiB --keep-together / --region eu/=a --leader-zone a";
+    let flags = "--split auto --split-size 64MiB --keep-together / --region eu/=a --leader-zone a --leaders auto";
     run(&source, &format!("keyspace create tenants {flags}")).await.ok();
     client_of(&source).keyspace("tenants").put("eu/1", "v").await.unwrap();
     let failed = backup_without_placements(&source, &place, Code::PermissionDenied).await;
@@ -227,6 +227,7 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     let kept = client_of(&source).admin().placement("copy").await.unwrap().unwrap();
     assert_eq!((kept.split, kept.split_bytes, &kept.keep_together[..]), (SplitMode::Auto, 64 << 20, &b"/"[..]));
     assert_eq!((kept.regions, &*kept.leader_zone), (vec![Region::new("eu/", ["a"])], "a"));
+    assert_eq!(kept.leaders.as_str(), "auto");
 
     let crowded = run(&source, &format!("backup restore {place} -k tenants --as crowded --replicas 3")).await;
     crowded.refused(&["3 replicas need as many nodes", "--without-regions"]);

@@ -6,6 +6,7 @@ mod auto;
 mod backups;
 mod growth;
 mod hot;
+mod leaders;
 mod requests;
 mod watches;
 

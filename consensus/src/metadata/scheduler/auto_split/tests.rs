@@ -4,10 +4,10 @@ use super::*;
 use crate::{
     load::{SAMPLE_INTERVAL, mix, report::LeaderLoad},
     metadata::{
-        KeyspaceSpec, LayoutSpec, OperatorResult, SplitCommand,
+        KeyspaceSpec, LayoutSpec, LeaderMode, OperatorResult, OperatorSpec, SplitCommand,
         plan::{
             plan,
-            split_tests::{FIRST, KEYSPACE, cluster_with, report_ready, with_layout, with_mode},
+            split_tests::{FIRST, KEYSPACE, cluster_with, operate, report_ready, with_layout, with_mode},
         },
         scheduler::{ClusterStats, balance, tests::ENABLED},
     },
@@ -20,6 +20,9 @@ type Workload = fn(u64, f64) -> String;
 /// Zipf with exponent 1 over a million keys, of which the first is the hottest.
 const ZIPF: Workload = |_, random| format!("{:07}", 1e6_f64.powf(random) as u64);
 const UNIFORM: Workload = |_, random| format!("{:07}", (random * 1e6) as u64);
+
+/// The requests a second that use all of a node's CPU.
+const NODE_CAPACITY: u64 = 20_000;
 
 struct Simulation {
     map: ClusterMap,
@@ -81,7 +84,9 @@ impl Simulation {
             let requests = keys.len() as u64 * SAMPLE_INTERVAL / seconds;
             *self.served.entry(leader).or_default() += requests;
             keys.truncate(64);
-            loads.get_mut(&leader).unwrap().leaders.push(LeaderLoad { shard, requests, keys });
+            let load = loads.get_mut(&leader).unwrap();
+            load.leaders.push(LeaderLoad { shard, requests, keys });
+            load.cpu_percent = (100 * self.served[&leader] / NODE_CAPACITY).min(100) as u32;
         }
         loads
     }
@@ -101,6 +106,7 @@ impl Simulation {
             oversized: &self.oversized,
         });
         let mut commands = decisions.moves;
+        commands.extend(decisions.switches);
         for (_, request) in decisions.splits {
             commands.push(MetadataCommand::Split(SplitCommand::Begin(request)));
         }
@@ -230,4 +236,49 @@ fn splits_by_size_are_capped_and_pause_after_a_failure() {
     assert_eq!(cluster.shards(), 4, "only the third has split");
     cluster.run(1, 0, UNIFORM);
     assert_eq!(cluster.shards(), 6);
+}
+
+fn with_leaders(leaders: LeaderMode, split: SplitMode, shards: u32) -> Simulation {
+    let layout = LayoutSpec { leaders: Some(leaders), split: Some(split), ..LayoutSpec::default() };
+    Simulation::new(
+        &[0; 3],
+        KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(shards), ..with_layout(layout) },
+    )
+}
+
+#[test]
+fn auto_leaders_spread_at_the_cpu_limit_and_gather_well_below_it() {
+    let mut cluster = with_leaders(LeaderMode::Auto, SplitMode::Off, 6);
+    assert_eq!(cluster.run(5, 14_000, UNIFORM), 0, "70 % is below the limit");
+    assert_eq!(cluster.run(2, 18_000, UNIFORM) + cluster.run(1, 14_000, UNIFORM), 0, "a burst");
+    cluster.run(10, 18_000, UNIFORM);
+    assert!(cluster.spread(3) < 1.3, "{:?}", cluster.served);
+    assert_eq!(cluster.run(35, 14_000, UNIFORM), 0, "70 % is too close to the limit");
+    cluster.run(29, 4_000, UNIFORM);
+    assert_eq!(cluster.served.len(), 3);
+    cluster.run(3, 4_000, UNIFORM);
+    assert_eq!(cluster.served.len(), 1);
+    assert_eq!(cluster.run(10, 4_000, UNIFORM), 0);
+    assert_eq!(cluster.shards(), 6);
+}
+
+#[test]
+fn shards_split_by_load_only_while_their_leaders_may_spread() {
+    assert_eq!(with_leaders(LeaderMode::Together, SplitMode::Auto, 2).run(10, 20_000, UNIFORM), 0);
+    let mut unsplit = with_leaders(LeaderMode::Auto, SplitMode::Off, 1);
+    assert_eq!(unsplit.run(10, 20_000, UNIFORM), 1, "only the switch");
+    let mut cluster = with_leaders(LeaderMode::Auto, SplitMode::Auto, 1);
+    assert_eq!(cluster.run(10, 10_000, UNIFORM), 0);
+    cluster.run(10, 20_000, UNIFORM);
+    assert!(cluster.served.len() > 1, "{:?}", cluster.served);
+}
+
+#[test]
+fn pinned_leader_is_not_moved_by_load() {
+    let mut cluster = with_leaders(LeaderMode::Spread, SplitMode::Auto, 2);
+    for shard in [FIRST, ShardId(2)] {
+        cluster.apply(&operate(shard, OperatorSpec::Lead(NodeId(1))));
+    }
+    cluster.end_operators(&OperatorResult::Done);
+    assert_eq!(cluster.run(35, 4_000, UNIFORM), 0);
 }

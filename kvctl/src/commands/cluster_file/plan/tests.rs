@@ -138,12 +138,14 @@ fn placement_is_checked_before_any_change() {
         ("shard-by: 'hash:2', keep-together: /", "shard-by: range"),
         ("region: [eu/=a]", "a has 2"),
         ("leader-zone: c", "no active node"),
+        ("mode: ap, leaders: together", "no leaders"),
     ] {
         assert!(pruning(&state, &file(settings)).unwrap_err()[0].contains(reason), "{settings}");
     }
     let unfinalized = State { feature_version: 4, ..state };
     assert!(pruning(&unfinalized, &valid).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
-    assert!(pruning(&unfinalized, &file("split: off, region: [], leader-zone: off")).is_ok());
+    assert!(pruning(&unfinalized, &file("split: off, region: [], leader-zone: off, leaders: spread")).is_ok());
+    assert!(pruning(&unfinalized, &file("leaders: auto")).unwrap_err()[0].contains("finalize"));
 }
 
 #[test]
