@@ -104,7 +104,8 @@ pub(super) fn start_all(node: &Arc<Node>) {
         Ok(())
     });
     start(node, "balancer", 1_000, |node| async move {
-        node.metadata.balance(node.context.size_limits.balance, node.load.placed_shards()).await
+        let health = node.context.health.causes();
+        node.metadata.balance(node.context.size_limits.balance, node.load.placed_shards(), health).await
     });
     start(node, "drops", 500, |node| async move { node.metadata.run_drop_timers(&node.context.health.causes()).await });
     let index_work = node.replicas.index_work.clone();

@@ -75,7 +75,7 @@ impl BalanceState<'_> {
                 self.move_one_replica_to(zone, row, cause);
                 continue;
             }
-            let available = inside.into_iter().filter(|node| self.is_available(*node));
+            let available = inside.into_iter().filter(|node| self.is_available(*node) && !self.refusing.contains(node));
             let Some(to) = available.min_by_key(|node| (leads[node], *node)) else { continue };
             if transfers < LEADER_TRANSFERS_MAX {
                 transfers += 1;

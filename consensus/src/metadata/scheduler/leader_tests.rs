@@ -1,7 +1,7 @@
 //! Tests of `--leaders together` and of pinned leaders.
 
 use super::{
-    BalanceConfig, ClusterStats, balance,
+    BalanceConfig, ClusterStats, LEAD_RETRY_MS, LEAD_TIMEOUT_MS, balance,
     tests::{ENABLED, LONG, add_node, cluster, lost, run_to_completion},
 };
 use crate::metadata::{
@@ -34,6 +34,16 @@ fn leaders(map: &ClusterMap, name: &str) -> BTreeSet<NodeId> {
 
 fn settle(map: &mut ClusterMap) {
     run_to_completion(map, &ClusterStats::default(), ENABLED);
+}
+
+/// Three nodes, of which the first leads both shards of `k0`.
+fn gathered_on_first_node() -> ClusterMap {
+    let mut map = cluster(&[0, 0, 0], &[(2, 3)]);
+    alter(&mut map, "k0", LeaderMode::Together);
+    for row in map.shards.values_mut() {
+        row.preferred_leader = NodeId(1);
+    }
+    map
 }
 
 /// Transfers the first shard's leader to another node, as an administrator.
@@ -85,6 +95,70 @@ fn leaders_leave_a_dead_node_together_and_do_not_return() {
     let second = leaders(&map, "a");
     assert!(second.len() == 1 && !second.contains(&first), "{second:?}");
     assert_eq!(balance(&map, &ClusterStats::default(), ENABLED).commands, []);
+}
+
+#[test]
+fn leaders_gather_on_no_full_disk() {
+    for full in [2, 3] {
+        let mut map = gathered_on_first_node();
+        let stats = ClusterStats { full: [NodeId(full)].into(), ..lost(&[1], Duration::from_secs(5)) };
+        run_to_completion(&mut map, &stats, ENABLED);
+        assert_eq!(leaders(&map, "k0"), [NodeId(5 - full)].into());
+    }
+}
+
+#[test]
+fn stuck_transfer_is_cancelled_and_its_target_is_avoided_for_a_while() {
+    let mut map = gathered_on_first_node();
+    let at = |now_ms: u64| ClusterStats { now_ms, ..lost(&[1], Duration::from_secs(5)) };
+    let transfers = balance(&map, &at(1), ENABLED).commands;
+    for command in &transfers {
+        run(&mut map, command);
+    }
+    assert_eq!(balance(&map, &at(LEAD_TIMEOUT_MS), ENABLED).commands, []);
+    let cancels = balance(&map, &at(2 * LEAD_TIMEOUT_MS), ENABLED).commands;
+    assert_eq!(cancels.len(), 2);
+    for command in &cancels {
+        let MetadataCommand::CancelOperator { operator } = command else { panic!("{command:?}") };
+        run(&mut map, command);
+        run(&mut map, &MetadataCommand::OperatorEnded { operator: *operator, result: OperatorResult::Cancelled });
+    }
+    assert_eq!(balance(&map, &at(2 * LEAD_RETRY_MS), ENABLED).commands, transfers);
+    run_to_completion(&mut map, &at(2 * LEAD_TIMEOUT_MS), ENABLED);
+    assert_eq!(leaders(&map, "k0"), [NodeId(3)].into());
+}
+
+#[test]
+fn leaders_move_to_a_returned_node_only_if_they_must() {
+    let mut map = gathered_on_first_node();
+    add(&mut map, "b", 2, together());
+    for row in map.shards.values_mut() {
+        row.preferred_leader = NodeId(1);
+    }
+    let returned = ClusterStats { returned: [NodeId(2), NodeId(3)].into(), ..ClusterStats::default() };
+    assert_eq!(balance(&map, &returned, ENABLED).commands, []);
+    assert_eq!(balance(&map, &ClusterStats::default(), ENABLED).commands.len(), 2);
+    let stats = ClusterStats { returned: returned.returned, ..lost(&[1], Duration::from_secs(5)) };
+    run_to_completion(&mut map, &stats, ENABLED);
+    assert!(map.shards.values().all(|row| row.preferred_leader != NodeId(1)));
+}
+
+#[test]
+fn pinned_replica_stays_if_another_can_leave() {
+    for is_surplus in [false, true] {
+        let mut map = cluster(&[0, 0, 0], &[(1, 3)]);
+        let row = map.shards.get_mut(&FIRST).unwrap();
+        row.preferred_leader = NodeId(2);
+        row.is_leader_pinned = true;
+        if is_surplus {
+            map.keyspaces.get_mut(&row.keyspace).unwrap().replicas = 1;
+        } else {
+            add_node(&mut map, 4, 1);
+        }
+        settle(&mut map);
+        assert!(map.replica_on(FIRST, NodeId(1)).is_none(), "surplus: {is_surplus}");
+        assert!(map.shards[&FIRST].is_leader_pinned, "surplus: {is_surplus}");
+    }
 }
 
 #[test]

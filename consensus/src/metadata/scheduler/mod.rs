@@ -1,7 +1,7 @@
 //! The balancer: a pure function from the cluster map to the next replica and leader moves.
 //!
 //! In order:
-//! - Cancels operators whose target node is gone.
+//! - Cancels operators whose target node is gone, and its own leader transfers that do not end.
 //! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in the least used zone.
 //! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
 //! - Splits at the boundaries of regions, and moves replicas into their regions and leaders into their zone.
@@ -43,6 +43,12 @@ pub use crate::config::BalanceConfig;
 /// An operator whose target node is down for longer is cancelled, so that another node can be chosen.
 const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The balancer cancels its own leader transfer after this long, because no repair or split can start meanwhile.
+const LEAD_TIMEOUT_MS: u64 = 10_000;
+
+/// For this long after such a transfer is cancelled, its target is given no leader.
+const LEAD_RETRY_MS: u64 = 60_000;
+
 /// Concurrent leader transfers in the whole cluster.
 const LEADER_TRANSFERS_MAX: usize = 4;
 
@@ -56,6 +62,12 @@ pub struct ClusterStats {
     /// Shards whose leaders are placed by load. Those leaders are neither counted nor moved to even out counts or
     /// sizes.
     pub busy: BTreeSet<ShardId>,
+    /// Nodes whose disks are full, and which therefore refuse to lead.
+    pub full: BTreeSet<NodeId>,
+    /// Nodes that came up a short time ago, and may fail again.
+    pub returned: BTreeSet<NodeId>,
+    /// Unix milliseconds.
+    pub now_ms: u64,
 }
 
 /// The result of one balancer run.
@@ -109,6 +121,8 @@ struct BalanceState<'a> {
     stats: &'a ClusterStats,
     config: BalanceConfig,
     lost: BTreeSet<NodeId>,
+    /// Nodes that are given no leader: their disk is full, or a transfer to them was just cancelled.
+    refusing: BTreeSet<NodeId>,
     /// Replicas per node once pending operators finish, including metadata replicas but not those of shards that do not
     /// serve.
     loads: BTreeMap<NodeId, usize>,
@@ -126,6 +140,7 @@ impl<'a> BalanceState<'a> {
             stats,
             config,
             lost: stats.lost.keys().copied().collect(),
+            refusing: stats.full.clone(),
             loads: map.nodes.keys().map(|node| (*node, 0)).collect(),
             incoming: BTreeMap::new(),
             busy: map.operators.values().filter(|row| row.is_open()).map(|row| row.shard).collect(),
@@ -136,6 +151,14 @@ impl<'a> BalanceState<'a> {
             for replica in replicas.iter().filter(|replica| Some(replica.address()) != removed) {
                 *balancer.loads.entry(replica.node).or_default() += weight(map, shard);
                 *balancer.incoming.entry(replica.node).or_default() += usize::from(!replica.is_member());
+            }
+        }
+        for row in map.operators.values().filter(|row| row.origin == Origin::Balance) {
+            let is_recent = stats.now_ms.saturating_sub(row.ended_ms) < LEAD_RETRY_MS;
+            if let Task::Lead(node) = row.task
+                && (row.state == OperatorState::Cancelling || row.state == OperatorState::Cancelled && is_recent)
+            {
+                balancer.refusing.insert(node);
             }
         }
         balancer
@@ -159,7 +182,9 @@ impl<'a> BalanceState<'a> {
             };
             let is_gone = self.stats.lost.get(&to).is_some_and(|lost_for| *lost_for > TARGET_DOWN_TIMEOUT);
             let is_leaving = self.map.nodes.get(&to).is_none_or(|node| node.state != NodeState::Active);
-            if is_gone || is_leaving {
+            let is_own_transfer = row.origin == Origin::Balance && matches!(row.task, Task::Lead(_));
+            let is_overdue = is_own_transfer && self.stats.now_ms.saturating_sub(row.created_ms) > LEAD_TIMEOUT_MS;
+            if is_gone || is_leaving || is_overdue {
                 self.output.commands.push(MetadataCommand::CancelOperator { operator: row.id });
             }
         }
@@ -245,12 +270,19 @@ impl<'a> BalanceState<'a> {
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
                 let is_misplaced = !self.map.may_hold(shard, *node);
-                (self.lost.contains(node), is_misplaced, self.same_zone_count(replicas, *node), self.loads[node], *node)
+                (self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
             });
             if let Some(from) = most {
                 self.propose(shard, OperatorSpec::Remove(from), Origin::Balance, cause);
             }
         }
+    }
+
+    /// The replica with the highest rank leaves first. A pin would end with its replica, so that one stays if it can.
+    fn removal_rank(&self, shard: ShardId, node: NodeId) -> (usize, bool, usize, NodeId) {
+        let row = self.map.shards.get(&shard);
+        let is_pinned = row.is_some_and(|row| row.is_leader_pinned && row.preferred_leader == node);
+        (self.same_zone_count(self.map.replicas_of(shard), node), !is_pinned, self.loads[&node], node)
     }
 
     fn remove_empty_nodes(&mut self) {
@@ -268,7 +300,7 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             let crowded = replicas.iter().map(|row| row.node).filter(|node| self.same_zone_count(replicas, *node) > 0);
-            let from = crowded.max_by_key(|node| (self.same_zone_count(replicas, *node), self.loads[node], *node));
+            let from = crowded.max_by_key(|node| self.removal_rank(shard, *node));
             let Some(from) = from else { continue };
             let Ok(to) = self.best_target(shard, from) else { continue };
             let staying = self.same_zone_count(replicas, from);
@@ -336,7 +368,7 @@ impl<'a> BalanceState<'a> {
             let from = row.preferred_leader;
             let eligible =
                 row.replicas.iter().map(|replica| replica.node).filter(|node| map.may_lead(row.shard, *node));
-            let to = eligible.min_by_key(|node| (leads[node], *node));
+            let to = eligible.filter(|node| !self.refusing.contains(node)).min_by_key(|node| (leads[node], *node));
             let gap = if self.shares_leader_with_sibling(row) { 1 } else { 2 };
             let Some(to) = to.filter(|to| leads[to] + gap <= leads[&from]) else { continue };
             let cause = format!("node {from} leads {} shards and node {to} {}", leads[&from], leads[&to]);

@@ -70,8 +70,7 @@ impl Sharing {
                 chosen[at] = node;
             }
         }
-        let may_stay = shards.iter().all(|shard| shard.eligible.contains(&shard.leader));
-        if may_stay && self.cost(&present) <= self.cost(&chosen) { present } else { chosen }
+        if may_stay(shards) && self.cost(&present) <= self.cost(&chosen) { present } else { chosen }
     }
 
     /// The node that may lead most of the shards. Those that it leads already break a tie, so that a transfer of many
@@ -87,6 +86,10 @@ impl Sharing {
         }
         eligible.keys().copied().min_by_key(|node| (Reverse(eligible[node]), self.on(*node), Reverse(led.get(node))))
     }
+}
+
+fn may_stay(shards: &[Choice]) -> bool {
+    shards.iter().all(|shard| shard.eligible.contains(&shard.leader))
 }
 
 /// The shards whose leaders belong together, by keyspace.
@@ -144,7 +147,15 @@ impl BalanceState<'_> {
             if present.iter().any(|node| self.stats.lost.get(node).is_some_and(|time| *time < DOWN_TIMEOUT)) {
                 continue;
             }
-            let shards: Vec<Choice> = rows.iter().zip(&present).map(|(row, node)| self.choice(row, *node)).collect();
+            let mut shards: Vec<Choice> =
+                rows.iter().zip(&present).map(|(row, node)| self.choice(row, *node)).collect();
+            // Leaders that may stay do not follow a node that crashes again and again.
+            if may_stay(&shards) {
+                for shard in &mut shards {
+                    let leader = shard.leader;
+                    shard.eligible.retain(|node| *node == leader || !self.stats.returned.contains(node));
+                }
+            }
             sharing.remove(&present);
             let chosen = sharing.choose(&shards);
             sharing.add(&chosen);
@@ -162,8 +173,12 @@ impl BalanceState<'_> {
     fn choice(&self, row: &ShardRow, leader: NodeId) -> Choice {
         let mut eligible = Vec::new();
         for replica in row.replicas.iter().filter(|replica| replica.state == ReplicaState::Member) {
-            if self.is_available(replica.node) && self.map.may_lead(row.shard, replica.node) {
-                eligible.push(replica.node);
+            let node = replica.node;
+            // A cancelled transfer takes no other leader away from its target.
+            let may_keep = node == row.preferred_leader && !self.stats.full.contains(&node);
+            let is_willing = may_keep || !self.refusing.contains(&node);
+            if is_willing && self.is_available(node) && self.map.may_lead(row.shard, node) {
+                eligible.push(node);
             }
         }
         let live = row.replicas.iter().filter(|replica| !self.lost.contains(&replica.node)).count();

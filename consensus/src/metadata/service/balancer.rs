@@ -7,6 +7,7 @@
 
 use super::MetadataService;
 use crate::{
+    health::HealthState,
     metadata::{
         MetadataCommand, ShardRow,
         scheduler::{
@@ -15,6 +16,7 @@ use crate::{
         },
         wire::{CommandResult, MetadataRequest, MetadataResponse},
     },
+    net::liveness::NodeLiveness,
     worker::StepResult,
 };
 use futures::future::join_all;
@@ -38,6 +40,9 @@ const BALANCE_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How long a node that has come back counts as likely to fail again.
+const RETURNED_FOR: Duration = Duration::from_secs(60);
+
 /// The known shard sizes, and when they were last polled.
 #[derive(Debug, Default)]
 pub(crate) struct ShardSizes {
@@ -55,7 +60,12 @@ impl ShardSizes {
 impl MetadataService {
     /// Runs the balancer and submits its commands, if this node is the metadata leader. The leaders of the `busy`
     /// shards are placed by load, and stay.
-    pub(crate) async fn balance(&self, config: BalanceConfig, busy: BTreeSet<ShardId>) -> StepResult {
+    pub(crate) async fn balance(
+        &self,
+        config: BalanceConfig,
+        busy: BTreeSet<ShardId>,
+        health: HealthState,
+    ) -> StepResult {
         let map = self.map();
         if !self.is_leader() || !map.is_bootstrapped() {
             self.lost_since.lock().clear();
@@ -64,7 +74,12 @@ impl MetadataService {
         }
         self.poll_shard_sizes().await;
         let unconfirmed = self.confirm_notices(&map).await;
-        let stats = ClusterStats { busy, ..self.stats() };
+        let mut full = health.full_peers;
+        if health.disk_full.is_some() {
+            full.insert(self.me);
+        }
+        let now_ms = self.env.clock.now_ms();
+        let stats = ClusterStats { busy, full, returned: self.returned(), now_ms, ..self.stats() };
         let mut output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
         output.blocked.extend(unconfirmed);
         *self.blocked_moves.lock() = output.blocked;
@@ -93,6 +108,18 @@ impl MetadataService {
         let mut lost_since = self.lost_since.lock();
         lost_since.retain(|node, _| lost.contains(node));
         lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
+    }
+
+    /// The nodes that came up a short time ago. Those that started together with this one do not count, so that a new
+    /// cluster does not wait.
+    fn returned(&self) -> BTreeSet<NodeId> {
+        let uptime_min = RETURNED_FOR.min(self.liveness.age() / 2);
+        let mut nodes: BTreeSet<NodeId> = self.map().nodes.keys().copied().collect();
+        nodes.retain(|node| match self.liveness.of(*node) {
+            NodeLiveness::Alive { since } => since.elapsed() < uptime_min,
+            NodeLiveness::Lost | NodeLiveness::Unknown => true,
+        });
+        nodes
     }
 
     /// Approximate size in bytes of each local replica.

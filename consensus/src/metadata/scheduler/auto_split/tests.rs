@@ -282,3 +282,13 @@ fn pinned_leader_is_not_moved_by_load() {
     cluster.end_operators(&OperatorResult::Done);
     assert_eq!(cluster.run(35, 4_000, UNIFORM), 0);
 }
+
+#[test]
+fn pinned_shard_is_not_split_by_load() {
+    for is_pinned in [false, true] {
+        let mut cluster = Simulation::auto(3);
+        cluster.map.shards.get_mut(&FIRST).unwrap().is_leader_pinned = is_pinned;
+        cluster.run(10, 20_000, UNIFORM);
+        assert_eq!(cluster.shards() == 1, is_pinned);
+    }
+}
