@@ -242,8 +242,8 @@ impl Node {
     /// The replica of a shard on this node.
     pub fn replicator(&self, shard: ShardId) -> Option<Arc<dyn Replicator>> {
         // If the map already lists a different replica here, the old one is about to stop, and callers must not cache
-        // it.
-        let named = self.map().replica_on(shard, self.context.me());
+        // it. The routing map is published first, so no caller has seen a newer one.
+        let named = self.metadata.routing_map().replica_on(shard, self.context.me());
         let is_named = |id| named.is_none_or(|named| named == id);
         let ap_replica = || self.replicas.ap_replica(shard).filter(|replica| is_named(replica.id()));
         match self.replica(shard).filter(|replica| is_named(replica.id())) {
