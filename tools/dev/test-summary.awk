@@ -17,6 +17,15 @@
 /^successes:$/ { in_successes = 1 }
 /^(failures:$|test result: )/ { in_successes = 0 }
 /^---- .* stdout ----$/ { current = $2 }
+
+# The end of a long log is often all that CI shows, so the summary repeats the start of each panic.
+/^$/ || /^note: / { panic_lines = 0 }
+!in_successes && /^thread .* panicked at / { panic_lines = 4 }
+panic_lines > 0 {
+  panics = panics "\n    " substr($0, 1, 300)
+  panic_lines--
+}
+
 in_successes && tolower($1) == "skipped:" && !(current in reasons) {
   passed--
   skip(current, substr($0, 10))
@@ -31,6 +40,7 @@ END {
     }
   }
   printf "\n==> test summary: %d passed, %d failed, %d skipped%s%s\n", passed, failed, skipped, skips, failures
+  if (failed > 0 && panics != "") print "  panics:" panics
   if (status != 0 && failed == 0) print "==> cargo itself failed: see above"
 }
 
