@@ -5,7 +5,7 @@
 //!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
 //!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
 //!   1 s      retention  sweep undo rows below the floor; trim backlogs on a full disk; both also in hibernated groups
-//!   2 s      moving     transfer one leader to its preferred node
+//!   2 s      moving     transfer leaders to their preferred nodes
 //! ```
 //!
 //! **Invariant.** A round that runs more than once a second does work proportional to the active groups, not to all
@@ -36,6 +36,9 @@ const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
 
 /// Maximum groups woken per round.
 const WAKES_PER_ROUND_MAX: usize = 64;
+
+/// Maximum leader transfers started per round.
+const TRANSFERS_PER_ROUND_MAX: usize = 32;
 
 /// How long one round sweeps history. The rest is left to the next.
 const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
@@ -219,8 +222,9 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Transfers one leadership to its preferred node, if that node is stable and caught up.
+    /// Transfers leaderships to their preferred nodes, if those are stable and caught up.
     pub(crate) async fn leader_placement_round(&self) {
+        let mut transfers = 0;
         for replica in self.active() {
             let assignment = replica.assignment();
             let (Some(group), Some(preferred)) = (replica.group(), assignment.preferred_leader) else { continue };
@@ -240,6 +244,9 @@ impl ReplicaRegistry {
             if let Some(transferee) = transferee
                 && leadership::transfer_leader_to(&group, transferee).await
             {
+                transfers += 1;
+            }
+            if transfers == TRANSFERS_PER_ROUND_MAX {
                 return;
             }
         }

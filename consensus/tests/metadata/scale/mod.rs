@@ -22,7 +22,7 @@ const ZONES: u64 = 3;
 const SHARDS_PER_KEYSPACE: u64 = 1_000;
 
 /// The size that the ordinary tests run.
-const SMALL: Size = Size { nodes: 7, shards: 21 };
+const SMALL: Size = Size { nodes: 7, shards: 49 };
 
 /// A cluster in three zones, with three replicas of each CP shard.
 #[derive(Clone, Copy, Debug)]

@@ -22,6 +22,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
+/// Leaders return to a restarted node within this, and the next for each of them.
+const RETURN_DELAY: Duration = Duration::from_secs(9);
+const RETURN_TIME_PER_LEADER: Duration = Duration::from_millis(100);
+
 /// How long traffic is counted.
 const WINDOW_SECONDS: u64 = 2;
 
@@ -122,7 +126,10 @@ impl Simulation {
         self.phase(&format!("electing {} leaders after a crash", led.len()), &led, leaderless).await;
         Box::pin(self.cluster.start(victim.0)).await;
         let elsewhere = || led.iter().filter(|shard| self.cluster.leader(**shard) != Some(victim.0)).count();
+        let restarted = Instant::now();
         self.phase("returning them after the restart", &led, elsewhere).await;
+        let bound = RETURN_DELAY + RETURN_TIME_PER_LEADER * led.len() as u32;
+        assert!(restarted.elapsed() < bound, "{} leaders returned in {:?}", led.len(), restarted.elapsed());
     }
 
     /// Crashes a node and forgets it.
