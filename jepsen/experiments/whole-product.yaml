@@ -50,6 +50,7 @@ faults:
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
   - {fault: split, target: several, every: 1s, hold: 1s}
+  - {fault: leaders, every: 1s, hold: 2s}
   - {fault: drain, every: 1s, hold: 4s..8s}
   - {fault: clock-boot, target: one, every: 2s, hold: 12s..15s}
   - {fault: clock-boot, target: pair, every: 3s, hold: 10s..14s}

@@ -122,9 +122,10 @@ fn result_of(run: &Path) -> Value {
 fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let experiment = "name: events\nabout: x\nseconds: 14\nwarm_up: 1s\nquiet: 1s\nhibernate_after: 1s\ndraw: 1\n\
+    let experiment = "name: events\nabout: x\nseconds: 16\nwarm_up: 1s\nquiet: 1s\nhibernate_after: 1s\ndraw: 1\n\
                       workloads: [{workload: progress, rate: 20}]\nfaults:\n\
                       - {fault: idle, every: 1s, hold: 1s}\n\
+                      - {fault: leaders, every: 1s, hold: 1s}\n\
                       - {fault: low-disk, every: 1s, hold: 5s}\n\
                       - {fault: drop-keyspace, every: 1s, hold: 1s}\n\
                       - {fault: backup-restore, every: 1s, hold: 1s}\n\
@@ -132,7 +133,7 @@ fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
     fs::write(home.path().join("events.yaml"), experiment).unwrap();
     let output = jepsen(home.path(), &["run", "events.yaml", "--seed", "1", "--secure", "--out", "run"]);
     assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!(result_of(&home.path().join("run"))["faults"].as_array().unwrap().len(), 5);
+    assert_eq!(result_of(&home.path().join("run"))["faults"].as_array().unwrap().len(), 6);
 }
 
 #[test]

@@ -25,7 +25,7 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 13] = [
+const LEADER_SAFE_FAULTS: [&str; 14] = [
     "degrade-links",
     "slow-sync",
     "clock-offset",
@@ -33,6 +33,7 @@ const LEADER_SAFE_FAULTS: [&str; 13] = [
     "join",
     "move",
     "split",
+    "leaders",
     "drain",
     "idle",
     "bulk-load",

@@ -13,6 +13,7 @@ mod corrupt_journal;
 mod disk;
 mod idle;
 mod kill;
+mod leaders;
 mod ledger;
 mod lifecycle;
 mod low_disk;
@@ -237,6 +238,14 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(split::Splits::new(target, rng))),
+    },
+    FaultKind {
+        name: "leaders",
+        about: "gives each CP keyspace of the workloads another setting of --leaders, and leaves it",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(leaders::LeaderModes::new(rng))),
     },
     FaultKind {
         name: "replace",

@@ -30,8 +30,8 @@ use rand::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Those that exist are split. The other keyspaces belong to events that count on their shards.
-const KEYSPACES: [&str; 12] = [
+/// The CP keyspaces that workloads may have. The others belong to events that count on their shards.
+pub(super) const KEYSPACES: [&str; 12] = [
     ORDERED,
     SPREAD,
     FEED,
