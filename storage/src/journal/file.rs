@@ -19,7 +19,7 @@ use super::{
     state::{NoSpace, State},
     write::{Step, Writer, prealloc::RETRY_INTERVAL},
 };
-use crate::{cipher::Cipher, error::StorageError, runtime::sched::SchedSlice};
+use crate::{cipher::Cipher, error::StorageError};
 use kvorum_api::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::{Errno, pwritev};
@@ -128,12 +128,10 @@ impl FileJournal {
 
 impl Signals {
     fn run(&self, mut writer: Writer) {
-        let mut sched = SchedSlice::default();
-        let mut records = 0;
         loop {
-            match writer.unsynced() {
-                0 => sched.before_batch(records),
-                written => records = written,
+            if writer.unsynced() == 0 {
+                // On a shared core, more appends then join the batch.
+                std::thread::yield_now();
             }
             let step = writer.step();
             if step == Step::Idle && self.shared.state.lock().check_open().is_ok() {
