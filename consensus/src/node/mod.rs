@@ -512,8 +512,12 @@ impl Node {
             eligibility.is_electable = false;
         }
         let open = self.replicas.active();
-        let groups = open.iter().filter_map(|replica| replica.group());
-        join_all(groups.map(|group| async move { group.transfer_leadership(time_limit).await })).await;
+        let groups: Vec<_> = open.iter().filter_map(|replica| replica.group()).collect();
+        // First, or a new leader could hand its shard back. This node would refuse it, and the shard would stall.
+        for group in &groups {
+            group.mark_ineligible();
+        }
+        join_all(groups.iter().map(|group| group.transfer_leadership(time_limit))).await;
         self.replicas.set_electable(false).await;
     }
 
