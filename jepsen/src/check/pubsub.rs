@@ -1,14 +1,15 @@
 //! Pub/Sub checker: a session receives a message at most once and in its publisher's order, and delivery resumes.
 //!
 //! Messages may be lost. But between each publisher and subscriber, delivery may stop only for a limited time, in which
-//! faults do not count. A message of unknown outcome may be published late, so it has no place in the order.
+//! faults do not count. That time begins again when a fault cuts off the subscriber, whose node then has to start too. A
+//! message of unknown outcome may be published late, so it has no place in the order.
 
 use super::{
     coverage::Coverage,
     report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::{
-    history::{History, Operation, Value},
+    history::{Fault, History, Operation, Value},
     model::{invalid_value, unknown_operation},
 };
 use std::collections::BTreeMap;
@@ -46,11 +47,12 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     let mut checked = 0;
     for (subscriber, receives) in &subscribers {
         let deliveries = deliveries(receives, &messages, &mut findings)?;
+        let outages = outages(history, receives);
         for (publisher, publishes) in &publishers {
             let delivered = deliveries.get(publisher).map_or(&[][..], Vec::as_slice);
             checked += delivered.len();
             findings.extend(first_out_of_order(delivered));
-            if let Some([from, until]) = first_long_gap(history, publishes, delivered) {
+            if let Some([from, until]) = first_long_gap(history, publishes, delivered, &outages) {
                 let what = format!(
                     "delivery stopped: {subscriber} got nothing that {publisher} published between #{from} and \
                      #{until}, for more than {GAP_MS_MAX} ms without a fault"
@@ -104,9 +106,29 @@ fn first_out_of_order(delivered: &[Delivery<'_>]) -> Option<Finding> {
     None
 }
 
-/// The ids of two publishes that are too far apart, with none delivered between them.
-fn first_long_gap(history: &History, publishes: &[&Operation], delivered: &[Delivery<'_>]) -> Option<[usize; 2]> {
+/// The receives that failed during a fault, right after one that succeeded.
+fn outages<'a>(history: &History, receives: &[&'a Operation]) -> Vec<&'a Operation> {
+    let mut outages = Vec::new();
+    for pair in receives.windows(2) {
+        let began_ns = pair[0].invoked_ns;
+        let ended_ns = pair[1].ended_ns.unwrap_or(u64::MAX);
+        let overlaps = |fault: &Fault| fault.from_ns <= ended_ns && began_ns <= fault.until_ns.unwrap_or(u64::MAX);
+        if pair[0].is_ok() && !pair[1].is_ok() && history.faults.iter().any(overlaps) {
+            outages.push(pair[1]);
+        }
+    }
+    outages
+}
+
+/// The ids of two operations that are too far apart, with no delivery and no outage between them.
+fn first_long_gap(
+    history: &History,
+    publishes: &[&Operation],
+    delivered: &[Delivery<'_>],
+    outages: &[&Operation],
+) -> Option<[usize; 2]> {
     let mut bounds: Vec<&Operation> = delivered.iter().map(|delivery| delivery.publish).collect();
+    bounds.extend(outages);
     bounds.push(publishes.first()?);
     bounds.push(publishes.last()?);
     bounds.sort_by_key(|publish| publish.id);
@@ -132,7 +154,6 @@ fn time_without_fault_ns(history: &History, from_ns: u64, until_ns: u64) -> u64 
 mod tests {
     use super::super::testing::{history, reasons};
     use super::*;
-    use crate::history::Fault;
 
     const SECOND_NS: u64 = 1_000_000_000;
 
@@ -168,5 +189,26 @@ mod tests {
         };
         assert!(findings_with(5).is_empty());
         assert!(findings_with(3)[0].starts_with("delivery stopped: client 2 got nothing that client 1 published"));
+    }
+
+    #[test]
+    fn only_a_fault_that_cuts_off_the_subscriber_renews_the_time() {
+        let findings_with = |result: &str, fault_second: u64| {
+            let cut_ns = 4 * SECOND_NS + 1;
+            let late_ns = 9 * SECOND_NS;
+            let mut history = history(&format!(
+                "1-2 c1 publish 1 ok\n3-4 c2 receive - [1]\n{cut_ns}-{} c2 receive - {result}\n\
+                 {late_ns}-{} c1 publish 2 ok",
+                cut_ns + 1,
+                late_ns + 1
+            ));
+            let from_ns = fault_second * SECOND_NS;
+            let until_ns = Some(from_ns + SECOND_NS);
+            history.faults.push(Fault { name: "kill".to_owned(), value: Value::Nil, from_ns, until_ns });
+            reasons(check(&history, &Options::default()).unwrap())
+        };
+        assert!(findings_with("fail", 4).is_empty());
+        assert_eq!(findings_with("[]", 4).len(), 1);
+        assert_eq!(findings_with("fail", 6).len(), 1);
     }
 }
