@@ -40,9 +40,9 @@ pub fn mark_thread_as_background() {}
 mod tests {
     /// This thread's policy and niceness: fields 41 and 19 in proc(5), where the name is the second.
     fn policy_and_niceness() -> (i32, String) {
-        let reported = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
-        let fields: Vec<_> = reported.rsplit(") ").next().unwrap().split(' ').collect();
-        (fields[41 - 3].parse().unwrap(), fields[19 - 3].to_owned())
+        let reported = std::fs::read_to_string("/proc/thread-self/stat").expect("Linux has it");
+        let fields: Vec<_> = reported.rsplit(") ").next().expect("one part at least").split(' ').collect();
+        (fields[41 - 3].parse().expect("a number"), fields[19 - 3].to_owned())
     }
 
     #[test]
