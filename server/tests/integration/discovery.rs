@@ -48,6 +48,9 @@ async fn listed_nodes_form_one_cluster_which_unlisted_and_wiped_nodes_join() {
     assert_eq!(cluster.node(1).log_count("engine_mib=128"), 1, "{}", cluster.node(1).log_tail());
     program::kvctl_at(&cluster.endpoints(), &["put", "boat", "blue"]).await.ok();
 
+    let map_file = cluster.node(2).data().join("map");
+    wait_until("node 2 to store the map", || async { map_file.exists().then_some(()) }).await;
+
     // While the others are down, the wiped node cannot know of their cluster.
     let before = cluster.node(1).status().await;
     cluster.nodes.iter_mut().for_each(Kvd::kill);
@@ -55,7 +58,7 @@ async fn listed_nodes_form_one_cluster_which_unlisted_and_wiped_nodes_join() {
     fs::remove_file(cluster.node(1).directory.join("kvd.log")).unwrap();
     cluster.node(1).start();
     logged(cluster.node(1), WAITING).await;
-    fs::remove_file(cluster.node(2).data().join("map")).unwrap();
+    fs::remove_file(map_file).unwrap();
     cluster.nodes[1..].iter_mut().for_each(Kvd::start);
     for node in &mut cluster.nodes {
         node.ready().await;
