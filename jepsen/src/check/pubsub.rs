@@ -1,8 +1,8 @@
 //! Pub/Sub checker: a session receives a message at most once and in its publisher's order, and delivery resumes.
 //!
 //! Messages may be lost. But between each publisher and subscriber, delivery may stop only for a limited time, in which
-//! faults do not count. That time begins again when a fault cuts off the subscriber, whose node then has to start too. A
-//! message of unknown outcome may be published late, so it has no place in the order.
+//! faults do not count. That time begins again when a fault cuts off the subscriber, whose node then has to start too.
+//! A message of unknown outcome may be published late, so it has no place in the order.
 
 use super::{
     coverage::Coverage,
