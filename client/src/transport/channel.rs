@@ -112,6 +112,9 @@ impl ChannelFactory {
 
     /// A channel that connects on first use.
     pub(crate) fn open(&self, address: &str, endpoint: Endpoint) -> Channel {
+        // h2 remembers only 50 cancelled streams, and counts a late frame of any other as an error. By default it
+        // closes the connection after 1,024 errors, which scans that end early reach within seconds.
+        let endpoint = endpoint.http2_max_local_error_reset_streams(None);
         // A refused address counts as unreachable, so that an endpoint forwards the requests for it.
         let refusing = self.check(address).err().map(|refused| {
             let text = refused.to_string();

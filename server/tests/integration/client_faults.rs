@@ -1,5 +1,5 @@
 //! The client under partial failure, on real nodes: a dead shard, a full keyspace, a pause, the replacement of all
-//! nodes, the end of a runtime, and extreme options.
+//! nodes, the end of a runtime, cancelled scans, and extreme options.
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, program::kvctl, wait_until};
 use futures::StreamExt as _;
@@ -329,4 +329,28 @@ async fn largest_call_options_mean_no_limit_or_are_refused() {
     cache.put("k", "cached").await.unwrap();
     cache.flush().await.unwrap();
     assert_eq!(cache.get_at("k", ReadLevel::Bounded(MAX)).await.unwrap().value, Some("cached".into()));
+}
+
+/// The frames that were in flight when a scan was dropped must not count against the connection that scans share.
+#[tokio::test]
+async fn scans_that_end_early_do_not_interrupt_another() {
+    const ROWS: usize = 400;
+    let (_cluster, app) = start(1, KeyspaceSpec::default()).await;
+    // More than the flow-control window and the server's buffers hold, so that the long scan stays open.
+    for number in 0..ROWS {
+        app.put(format!("k{number:03}"), vec![b'v'; 20 << 10]).await.unwrap();
+    }
+    let mut long_scan = app.scan().await.unwrap();
+
+    let read_first_row = async |_| {
+        let mut scan = app.scan().limit(2).await.unwrap();
+        assert_eq!(scan.next().await.unwrap().unwrap().key, "k000");
+    };
+    futures::stream::iter(0..6_000).for_each_concurrent(16, read_first_row).await;
+
+    let mut rows = 0;
+    while long_scan.next().await.unwrap().is_some() {
+        rows += 1;
+    }
+    assert_eq!(rows, ROWS);
 }
