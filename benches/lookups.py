@@ -1,8 +1,8 @@
 """Measures lookups, the cost of an index and a group-by without the mirror, and prints a Markdown table. Linux only.
 
     pip install duckdb
-    cargo build --release --workspace --bin kvd --bin kvctl --bin kvquery
-    python3 benches/lookups.py target/release --rows 10000000
+    ./dev bench build
+    python3 benches/lookups.py bin --rows 10000000
 
 It starts three local nodes and generates its rows. All reads are linearizable. The two sides of each ratio run in
 turn, round after round; the table gives the median ratio and its range.

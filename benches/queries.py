@@ -1,8 +1,8 @@
 """Measures queries over keyspaces on three local nodes and prints a Markdown table. Linux only.
 
     pip install duckdb
-    cargo build --release --workspace --bin kvd --bin kvctl --bin kvquery
-    python3 benches/queries.py target/release flights.csv.gz
+    ./dev bench build
+    python3 benches/queries.py bin flights.csv.gz
 
 The query is `count(), avg(dep_delay)` by carrier, linearizable, over 8 shards with 3 replicas. The two sides of each
 ratio run in turn, round after round; the table gives the median ratio and its range.

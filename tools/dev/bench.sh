@@ -32,11 +32,14 @@ bench() {
       *) die "bench has no $1: --full, --document, --only CELLS, --repetitions N, --seconds N, --directory D" ;;
     esac && shift
   done
-  if [[ "${1:-}" =~ ^(large|parts)$ && "$suite${document[*]-}" != quick ]]; then
+  if [[ "${1:-}" =~ ^(build|large|parts)$ && "$suite${document[*]-}" != quick ]]; then
     die "bench $1 takes neither --full nor --document"
   fi
+  if [[ "${1:-}" == build && $# -gt 1 ]]; then die "bench build takes no arguments"; fi
   prepare bundled
-  if [[ "${1:-}" == parts ]]; then
+  if [[ "${1:-}" == build ]]; then
+    build_tuned kvd kvctl kvload kvquery
+  elif [[ "${1:-}" == parts ]]; then
     cargo bench --locked -p kvorum-benches --features rocks -- "${@:2}"
   else
     install_peers

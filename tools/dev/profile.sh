@@ -8,7 +8,7 @@ readonly PROFILE=benches/profile
 # The same for recording and building: features are part of symbol names.
 readonly TUNED=(-p kvorum-server -p kvctl -p kvorum-benches)
 
-# PROGRAM...: builds some of kvd, kvctl and kvload, and links them in ./bin.
+# PROGRAM...: builds some of kvd, kvctl, kvload and kvquery, and links them in ./bin.
 build_tuned() {
   local host programs="$CARGO_TARGET_DIR/release" optimised=()
   host=$(host_triple)
