@@ -19,6 +19,9 @@ const CONFIG: &str = "[balance]\nenabled = false\nload_window = \"2s\"\nsplit_re
 const HOT_KEY: &str = "private/\u{1b}[2J";
 const WARM_KEY: &str = "public/warm";
 
+/// Stands for more than 60 samples in a window. The first dozen can rank the two keys either way.
+const RANKED_READS_PER_SECOND_MIN: u64 = 2_000;
+
 /// Runs `checks` while `requests` is repeated.
 pub(super) async fn under_load<T>(mut requests: impl AsyncFnMut(), checks: impl Future<Output = T>) -> T {
     let repeat = async {
@@ -83,8 +86,10 @@ async fn busiest_shards_and_keys_are_shown_to_those_who_may_read_them() {
     let shop = root.keyspace("shop");
     let read_two_keys = async || drop(shop.get_many([HOT_KEY, HOT_KEY, HOT_KEY, WARM_KEY].repeat(16)).await);
     let checks = async {
-        let is_known = |shard: &HotShard| shard.state == "hot_key" && shard.keys.len() == 2;
+        let is_known =
+            |shard: &HotShard| shard.reads_per_second >= RANKED_READS_PER_SECOND_MIN && shard.keys.len() == 2;
         let shard = until_shown(&root, "shop", is_known).await;
+        assert_eq!(shard.state, "hot_key", "{shard:?}");
         assert!(shard.keys[0].key == HOT_KEY && shard.writes_per_second == 0, "{shard:?}");
         let shard = until_shown(&tenant, "", |shard| shard.hidden_keys == 1 && !shard.keys.is_empty()).await;
         assert!(shard.keys.len() == 1 && shard.keys[0].key == WARM_KEY, "{shard:?}");
