@@ -1,4 +1,4 @@
-//! End-to-end tests of `kvload suite`, with valid suites on real nodes and with invalid ones.
+//! End-to-end tests of `kvload suite` and `kvload run`, with valid loads on real nodes and with invalid ones.
 //!
 //! `kvd` belongs to another crate; a workspace build puts both binaries in one directory. Tests that need it are
 //! skipped if it is missing.
@@ -10,9 +10,11 @@
 use serde_json::Value;
 use std::{
     fs,
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     path::Path,
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
+    thread::sleep,
+    time::{Duration, Instant},
 };
 
 const HEAD: &str = "name = \"tiny\"\nseconds = 0.3\nwarm_up = 0.1\nrepetitions = 1\n";
@@ -218,4 +220,43 @@ fn failover_and_large_report_their_figures() {
             .all(|it| large.contains(it)),
         "{large}"
     );
+}
+
+/// The library refuses a range scan of a hash keyspace without sending anything.
+#[test]
+fn run_ends_although_every_request_fails_at_once() {
+    if !has_kvd() {
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [client, peer, admin] = listeners.map(|listener| listener.local_addr().unwrap().to_string());
+    let config = format!(
+        "[node]\nlisten_client = '{client}'\nlisten_peer = '{peer}'\nlisten_admin = '{admin}'\n\
+         [[keyspaces]]\nname = 'demo'\nshard_by = 'hash:2'\n"
+    );
+    fs::write(home.path().join("kvd.toml"), config).unwrap();
+    let kvload = Path::new(env!("CARGO_BIN_EXE_kvload"));
+    let mut node = Command::new(kvload.with_file_name("kvd"))
+        .current_dir(home.path())
+        .args(["--config", "kvd.toml"])
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while TcpStream::connect(&client).is_err() && Instant::now() < deadline {
+        sleep(Duration::from_millis(20));
+    }
+
+    let output = Command::new("timeout")
+        .args(["--signal=KILL", "60"])
+        .arg(kvload)
+        .args(["run", "--endpoints", &client, "--driver", "stream", "--workload", "scan"])
+        .args(["--clients", "1", "--keys", "10", "--warm-up", "0.1", "--seconds", "0.3"])
+        .output()
+        .unwrap();
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(text(&output.stderr).contains("nothing was acknowledged"), "{output:?}");
 }

@@ -344,6 +344,10 @@ async fn client(mut caller: Caller, mut chooser: RequestGenerator, phase: Arc<At
         let started = Instant::now();
         let outcome = caller.send(&request).await;
         let took = started.elapsed();
+        if outcome.is_err() {
+            // A request may fail without awaiting anything, and the timers and signals need this thread too.
+            tokio::task::yield_now().await;
+        }
         // Count by completion time. Otherwise each client would lose one request, which matters for a slow system in a
         // short case.
         match phase.load(Ordering::Acquire) {
