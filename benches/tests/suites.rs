@@ -13,9 +13,9 @@ use std::{
     net::{TcpListener, TcpStream},
     path::Path,
     process::{Command, Output, Stdio},
-    thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
+use tokio::time::{Instant, sleep};
 
 const HEAD: &str = "name = \"tiny\"\nseconds = 0.3\nwarm_up = 0.1\nrepetitions = 1\n";
 
@@ -223,8 +223,8 @@ fn failover_and_large_report_their_figures() {
 }
 
 /// The library refuses a range scan of a hash keyspace without sending anything.
-#[test]
-fn run_ends_although_every_request_fails_at_once() {
+#[tokio::test]
+async fn run_ends_although_every_request_fails_at_once() {
     if !has_kvd() {
         return;
     }
@@ -245,7 +245,7 @@ fn run_ends_although_every_request_fails_at_once() {
         .unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while TcpStream::connect(&client).is_err() && Instant::now() < deadline {
-        sleep(Duration::from_millis(20));
+        sleep(Duration::from_millis(20)).await;
     }
 
     let output = Command::new("timeout")
