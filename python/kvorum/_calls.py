@@ -211,7 +211,8 @@ class Client(Resource[_native.Client]):
 
         With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
         `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
-        `leaders="together"` keeps the leaders on one node, which saves CPU; its failure interrupts every shard.
+        `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
+        but one failure can interrupt every shard.
         """
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")

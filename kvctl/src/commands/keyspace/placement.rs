@@ -34,8 +34,8 @@ pub struct PlacementFlags {
     /// Prefer leaders in this zone (cp) [default: off]
     #[arg(long, value_name = "ZONE|off", value_parser = NonEmptyStringValueParser::new())]
     leader_zone: Option<String>,
-    /// Where leaders go (cp): `together` on one node saves CPU, but that node's failure interrupts every shard; `auto`
-    /// spreads them only while its CPU is the limit [default: spread]
+    /// Where leaders go (cp): `together` uses one node if it holds every shard, or else a few. That saves CPU, but one
+    /// failure can interrupt every shard. `auto` spreads them only while CPU is the limit [default: spread]
     #[arg(long, value_name = "together|spread|auto", value_parser = leader_mode)]
     leaders: Option<LeaderMode>,
 }
