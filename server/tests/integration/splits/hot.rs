@@ -19,7 +19,7 @@ const CONFIG: &str = "[balance]\nenabled = false\nload_window = \"2s\"\nsplit_re
 const HOT_KEY: &str = "private/\u{1b}[2J";
 const WARM_KEY: &str = "public/warm";
 
-/// At this rate a window has over 60 samples. With only a dozen, the warm key can outrank the hot one by chance.
+/// At this rate a window has over 60 samples. With only a dozen, the warm key can outrank the hot one.
 const RANKED_READS_PER_SECOND_MIN: u64 = 2_000;
 
 /// Runs `checks` while `requests` is repeated.
