@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** A promise that a leader lease may rely on is kept, since a refusal is no proof.
 
-use super::{group::Group, leadership::campaign_until_elected};
+use super::{election::campaign_until_elected, group::Group, types::Vote};
 use kvorum_api::ReplicaId;
 use openraft::raft::TransferLeaderRequest;
 use std::time::Duration;
@@ -46,7 +46,12 @@ async fn release_promise(group: &Group, lost: (u64, Option<ReplicaId>)) {
     if core.known_leader() != lost || leader == core.replica || !core.lease.release_promise(core) {
         return;
     }
-    // openraft keeps a promise of its own, which ends when it learns of a transfer to another replica.
-    let transfer = TransferLeaderRequest::new(vote, leader.0, None);
+    release_openraft_promise(group, vote).await;
+}
+
+/// openraft keeps a promise of its own to the leader of `vote`. It ends, for the rest of the term, when it learns of a
+/// transfer to another replica.
+pub(super) async fn release_openraft_promise(group: &Group, vote: Vote) {
+    let transfer = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
     let _ = group.call_raft(|raft| async move { raft.handle_transfer_leader(transfer).await }).await;
 }

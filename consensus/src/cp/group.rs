@@ -5,19 +5,20 @@
 //!   on every wake:     read the log ─▶ create the Raft instance ─▶ run
 //! ```
 //!
-//! **Invariant.** A replica resumes leading without an election only if this process hibernated it. A leader that
-//! crashed before its own flush could otherwise give one log id to two entries.
+//! **Invariant.** A Raft instance leads only in a term that it won itself. A leader that crashed before its own flush
+//! could otherwise give one log id to two entries.
 
 use super::{
     consistency_check::check_consistency,
     detached_call::{DetachedCall, DetachedTasks},
+    election::ElectionTimer,
     error::RpcError,
+    failover::release_openraft_promise,
     leadership,
     lock_wait::LockQueue,
     maintenance, metrics,
     read::{
         ReadPath,
-        lease::campaign_after_guard,
         read_index::read_index,
         shared_round::{self, SharedRounds},
     },
@@ -43,6 +44,7 @@ use openraft::{
     Config, Raft, SnapshotPolicy,
     async_runtime::watch::{RecvError, WatchReceiver},
     metrics::RaftServerMetrics,
+    raft::VoteRequest,
 };
 use parking_lot::Mutex;
 use std::{
@@ -55,9 +57,6 @@ use tokio::{task::JoinSet, time::Instant};
 /// How long a snapshot transfer may go without progress. The final install counts as one step.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// How many maximum election timeouts a replica woken as a follower waits for a leader before it may campaign.
-const CAMPAIGN_DELAY_TIMEOUTS: u32 = 2;
-
 /// Maximum entries per append. Bytes are limited separately.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
 
@@ -69,10 +68,12 @@ type RoleReceiver = openraft::alias::WatchReceiverOf<Types, RaftServerMetrics<Ty
 pub struct OpenOptions {
     /// The fencing token for modifying the shard.
     pub token: FenceToken,
-    /// Whether a leader resumes its term without an election. Safe only if this process hibernated it.
-    pub may_restore: bool,
-    /// Whether the replica may campaign before it has received a message from a leader.
-    pub may_campaign: bool,
+    /// Whether this process hibernated the replica as the leader. It then asks for the next term at once.
+    pub resumes_leading: bool,
+    /// Whether the replica was woken as a follower, and so waits longer for a first message from a leader.
+    pub expects_leader: bool,
+    /// Whether the node is fit to lead.
+    pub is_electable: bool,
     /// An upper bound on the time of any lease promise made by an earlier instance or process run.
     pub promised_before: Instant,
     /// Restarted by each commit across shards.
@@ -119,8 +120,9 @@ impl Group {
         let token = Arc::new(ApplyFence::default()).new_token();
         let options = OpenOptions {
             token,
-            may_restore: false,
-            may_campaign: true,
+            resumes_leading: false,
+            expects_leader: false,
+            is_electable: true,
             promised_before: Instant::now(),
             commit_timer: Arc::default(),
             seal_signal: Arc::default(),
@@ -146,10 +148,13 @@ impl Group {
         let store = open_store(&context, shard).await?;
         let config = raft_config(&context, &options).validate().map_err(|error| start_error(error.to_string()))?;
         let core = GroupState::new(context, replica, store.clone(), &options);
+        let seed = seed(&core, options.token.number());
+        let timer = ElectionTimer::new(core.context.timing, seed, &options);
+        let stored_vote = core.saved_vote().filter(|vote| vote.committed);
+        let resumed_term = stored_vote.filter(|_| options.resumes_leading).map(|vote| vote.leader_id.term + 1);
         let raft = {
             let core = core.clone();
             let store = store.clone();
-            let seed = seed(&core, options.token.number());
             Runtime::scope(seed, async move {
                 let log = LogStore::new(store.clone());
                 let machine = StateMachine::with_token(store.clone(), options.token, options.commit_timer)
@@ -157,9 +162,8 @@ impl Group {
                 let raft = Raft::build(replica.0, Arc::new(config), Network::new(core.clone()), log, machine).await?;
                 store.is_starting.store(false, Ordering::Release);
                 core.set_metrics(raft.metrics());
-                core.refresh_campaigning(&raft);
                 raft.run();
-                Ok::<_, openraft::errors::Fatal<Types>>(raft)
+                Ok::<_, openraft::errors::RaftError<Types, openraft::ConfigError>>(raft)
             })
             .await
             .map_err(|fatal| start_error(fatal.to_string()))?
@@ -169,14 +173,10 @@ impl Group {
         let mut tasks = JoinSet::new();
         tasks.spawn(Proposer::new(core.clone(), raft.clone(), queue.clone()).run());
         tasks.spawn(rounds.run());
-        tasks.spawn(campaign_after_guard(core.clone(), raft.clone()));
-        tasks.spawn(watch_role(core.clone(), raft.server_metrics(), queue.clone()));
-        tasks.spawn(run_ticker(core.clone(), raft.clone()));
-        if !options.may_campaign {
-            tasks.spawn(campaign_after_delay(core.clone(), raft.clone()));
-        }
+        tasks.spawn(watch_role(core.clone(), raft.server_metrics(), queue.clone(), resumed_term));
+        tasks.spawn(run_ticker(core.clone(), raft.clone(), timer));
         let writes = WritePath::new(core.clone(), queue);
-        Ok(Arc::new(Group {
+        let group = Arc::new(Group {
             snapshot_receiver: SnapshotInbox::new(core.clone()),
             reads: ReadPath { core: core.clone(), read_index, writes: writes.clone() },
             core,
@@ -185,7 +185,17 @@ impl Group {
             lock_queue: LockQueue::default(),
             tasks: Mutex::new(tasks),
             detached: DetachedTasks::default(),
-        }))
+        });
+        if let Some(vote) = stored_vote {
+            if vote.leader_id.voted_for != replica.0 {
+                // openraft starts with a promise to the last leader. The startup guard keeps it only where a lease may
+                // rely on it, so that a hibernated group replaces a dead leader at once.
+                release_openraft_promise(&group, vote).await;
+            } else if planted!("open-restores-always") {
+                let _ = group.raft.vote(VoteRequest::new(vote, store.with_bounds(|bounds| bounds.last))).await;
+            }
+        }
+        Ok(group)
     }
 
     /// This replica's id.
@@ -240,13 +250,10 @@ impl Group {
         self.writes.expire_due().await;
     }
 
-    /// Sets whether this replica may campaign (not with a suspect clock or a full disk). An ineligible leader transfers
-    /// leadership.
+    /// Sets whether this replica is fit to lead (not with a suspect clock or a full disk). An unfit one campaigns last,
+    /// and transfers its leadership if another is fit.
     pub async fn set_electable(&self, is_electable: bool) {
-        let was_electable = self.core.is_electable.swap(is_electable, Ordering::Relaxed);
-        if was_electable != is_electable {
-            self.core.refresh_campaigning(&self.raft);
-        }
+        self.core.is_electable.store(is_electable, Ordering::Relaxed);
         if !is_electable && self.core.is_leading() {
             self.transfer_leadership(2 * self.core.context.timing.election_max).await;
         }
@@ -265,11 +272,6 @@ impl Group {
             tracing::warn!(shard = %self.core.shard_id(), %error, "retention failed");
         }
         check_consistency(&self.core).await;
-    }
-
-    /// Whether this replica started a leader transfer in `term`. If so, it must not resume leading in that term.
-    pub(crate) fn has_started_transfer(&self, term: u64) -> bool {
-        self.core.transfer_started_in(term).is_some()
     }
 
     /// Answers a term check: whether this replica is in `term`, and so has voted in no later one.
@@ -298,7 +300,7 @@ impl Group {
 
     /// The number of ReadIndex rounds so far. Many reads share one round.
     pub fn read_rounds(&self) -> u64 {
-        self.reads.read_index.rounds() + self.core.shared_rounds_joined.load(Ordering::Relaxed)
+        self.core.read_rounds.load(Ordering::Relaxed)
     }
 
     /// The number of ReadIndex requests sent to the leader so far. Many reads share one request.
@@ -315,10 +317,9 @@ impl Group {
         self.core.stopped.get().is_some()
     }
 
-    /// Stops this replica from campaigning until it is made eligible again.
+    /// Like [`Group::set_electable`] with `false`, without the transfer.
     pub(crate) fn mark_ineligible(&self) {
         self.core.is_electable.store(false, Ordering::Relaxed);
-        self.core.refresh_campaigning(&self.raft);
     }
 
     /// Stops the replica. Pending requests fail with `why`. If called more than once, the first reason is kept.
@@ -393,8 +394,9 @@ fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
         election_timeout_min: timing.election_min.as_millis() as u64,
         election_timeout_max: timing.election_max.as_millis() as u64,
         enable_pre_vote: Some(true),
-        enable_leader_restore: Some(options.may_restore),
-        enable_elect: options.may_campaign,
+        enable_leader_restore: Some(options.resumes_leading),
+        enable_tick: false,
+        enable_elect: false,
         allow_log_reversion: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT.as_millis() as u64,
@@ -405,17 +407,14 @@ fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
     }
 }
 
-/// Lets a replica woken as a follower campaign after a delay longer than any live leader stays silent. A message from
-/// the leader lifts the restriction earlier.
-async fn campaign_after_delay(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
-    tokio::time::sleep(CAMPAIGN_DELAY_TIMEOUTS * core.context.timing.election_max).await;
-    if !core.may_campaign.swap(true, Ordering::Relaxed) {
-        core.refresh_campaigning(&raft);
-    }
-}
-
-/// Logs role changes and wakes the proposer on each, until the Raft instance stops.
-async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<ProposalQueue>) {
+/// Logs role changes and wakes the proposer on each, until the Raft instance stops. `resumed_term` is the one with
+/// which a hibernated leader continues.
+async fn watch_role(
+    core: Arc<GroupState>,
+    mut roles: RoleReceiver,
+    queue: Arc<ProposalQueue>,
+    resumed_term: Option<u64>,
+) {
     let Some(mut metrics) = core.metrics() else { return };
     let mut known = RaftRole::Follower { leader: None };
     let mut has_ended = false;
@@ -425,7 +424,9 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
             match &role {
                 RaftRole::Leader { term } => {
                     tracing::info!(shard = %core.shard_id(), replica = %core.replica, term, "became leader");
-                    metrics::election_won();
+                    if Some(*term) != resumed_term {
+                        metrics::election_won();
+                    }
                     // The proposer may have to propose the initial settings.
                     queue.wake();
                 }

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! **Invariant.** Idleness is decided elsewhere, and safety does not depend on this protocol: votes and acknowledged
-//! entries are in the journal and outlive the Raft instance. The agreement only avoids an election when the group
-//! wakes.
+//! entries are in the journal and outlive the Raft instance. The agreement only keeps the followers from
+//! replacing a leader that has fallen silent.
 
 use super::{
     codec::{FORMAT, raft::decode_vote},
@@ -183,22 +183,17 @@ pub(crate) async fn refresh_flushed(group: &Group) {
     }
 }
 
-/// Pauses heartbeats and elections until [`resume_raft`].
+/// Pauses heartbeats until [`resume_raft`].
 pub(crate) fn pause_raft(group: &Group) {
     // Followers that hibernate forget their lease promise.
     group.core.suspend_lease();
     group.core.heartbeats.pause();
-    let runtime = group.raft.runtime_config();
-    runtime.heartbeat(false);
-    runtime.elect(false);
 }
 
 /// Undoes [`pause_raft`]. A leader sends a heartbeat at once, which wakes hibernated followers.
 pub(crate) async fn resume_raft(group: &Group) {
     group.core.lease.resume();
     group.core.heartbeats.resume();
-    group.raft.runtime_config().heartbeat(true);
-    group.core.refresh_campaigning(&group.raft);
     let _ = group.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
 }
 

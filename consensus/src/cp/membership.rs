@@ -107,7 +107,7 @@ pub(crate) fn membership_view(
         let facts = MembershipView {
             me,
             voters: membership.get_joint_config().iter().map(set).collect(),
-            learners: membership.learner_ids().map(ReplicaId).collect(),
+            learners: membership.non_write_voter_ids().map(ReplicaId).collect(),
             is_committed: stored.log_id().as_ref().is_some_and(|changed| Some(*changed) <= metrics.cluster_committed),
             lag: learner.and_then(matched),
             responsive: responsive.map(|(replica, _)| ReplicaId(*replica)).chain([me]).collect(),
@@ -230,7 +230,7 @@ impl Members {
         let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(ReplicaId).collect();
         Some(Members {
             voters: membership.get_joint_config().iter().map(set).collect(),
-            learners: membership.learner_ids().map(ReplicaId).collect(),
+            learners: membership.non_write_voter_ids().map(ReplicaId).collect(),
         })
     }
 }

@@ -9,17 +9,20 @@
 //!   read  ─▶ lease, shared_round, read_index, staleness ─▶ shard
 //! ```
 //!
-//! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `failover`,
-//! `membership`, `hibernate`, `split` and `maintenance` act on a running group. Only this module uses openraft.
+//! [`group`] assembles the parts, and [`service`] is the interface to the router. `election`, `check_quorum`,
+//! `leadership`, `failover`, `membership`, `hibernate`, `split` and `maintenance` act on a running group. Only this
+//! module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
 //! a majority after it arrived, or covered by the leader lease.
 //!
 //! The replica registry decides which groups exist, which are hibernated, and the next step of a membership change.
 
+mod check_quorum;
 pub mod codec;
 mod consistency_check;
 mod detached_call;
+pub(crate) mod election;
 pub mod error;
 pub(crate) mod failover;
 pub mod group;

@@ -12,17 +12,18 @@ use super::{
         staleness::Staleness,
     },
     replication::{
-        ack_times::AckTimes, full_follower::PendingDeletes, lazy_follower::LazyFollowers, ticker::HeartbeatSwitch,
+        ack_times::AckTimes, full_follower::PendingDeletes, lazy_follower::LazyFollowers, progress::Progress,
+        ticker::HeartbeatSwitch,
     },
     storage::ReplicaStore,
-    types::{Metrics, Types},
+    types::{Metrics, Types, Vote},
 };
 use crate::{config::ShardConfig, context::NodeContext, replicator::RequestContext};
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -43,8 +44,8 @@ pub(crate) struct GroupState {
     pub(crate) config: ShardConfig,
     pub(crate) batcher: Arc<CrossShardBatcher>,
     pub(crate) shared_rounds: Arc<SharedRounds>,
-    /// How many of the node's shared rounds had reads of this group.
-    pub(crate) shared_rounds_joined: AtomicU64,
+    /// How many ReadIndex rounds had reads of this group.
+    pub(crate) read_rounds: AtomicU64,
     /// The highest commit index that this replica has sent to a follower, which may apply it before the leader does.
     pub(crate) commit_sent: AtomicU64,
     pub(crate) replica: ReplicaId,
@@ -53,10 +54,8 @@ pub(crate) struct GroupState {
     pub(crate) staleness: Staleness,
     /// The leader lease: the promise not to vote as a follower, and the lease derived from such promises as a leader.
     pub(crate) lease: Lease,
-    /// Whether the node is healthy enough for this replica to campaign.
+    /// Whether the node is fit for this replica to lead.
     pub(crate) is_electable: AtomicBool,
-    /// False for a follower that has just woken, until it receives a message from its leader.
-    pub(crate) may_campaign: AtomicBool,
     /// See [`OpenOptions::is_rowless`].
     pub(crate) is_rowless: bool,
     /// The term in which this replica has proposed a `Seal` whose outcome it does not know; 0 = none.
@@ -68,12 +67,14 @@ pub(crate) struct GroupState {
     pub(crate) stopped: OnceLock<String>,
     /// The latest term in which this replica started a leader transfer, and the time of the first attempt.
     transfer: Mutex<Option<(u64, Instant)>>,
+    transfer_failed_at: Mutex<Option<Instant>>,
     metrics: OnceLock<MetricsReceiver>,
     /// Per replica: the last index of the snapshot it is receiving or has installed.
     snapshots: Mutex<BTreeMap<u64, u64>>,
     followers: Mutex<BTreeMap<u64, ReplyExtras>>,
     pub(crate) pending_deletes: PendingDeletes,
     pub(crate) ack_times: AckTimes,
+    pub(crate) progress: Progress,
     pub(crate) lazy_followers: Arc<LazyFollowers>,
 }
 
@@ -105,25 +106,26 @@ impl GroupState {
             group: store.group,
             staleness: Staleness::new(run_id),
             lease,
-            is_electable: AtomicBool::new(true),
-            may_campaign: AtomicBool::new(options.may_campaign),
+            is_electable: AtomicBool::new(options.is_electable),
             is_rowless: options.is_rowless,
             sealing_term: AtomicU64::new(0),
             heartbeats: HeartbeatSwitch::default(),
             keep_from: AtomicU64::new(0),
             stopped: OnceLock::new(),
             transfer: Mutex::default(),
+            transfer_failed_at: Mutex::default(),
             metrics: OnceLock::new(),
             snapshots: Mutex::default(),
             followers: Mutex::default(),
             pending_deletes: PendingDeletes::default(),
             ack_times: AckTimes::default(),
+            progress: Progress::default(),
             lazy_followers: Arc::default(),
             context,
             config,
             batcher,
             shared_rounds,
-            shared_rounds_joined: AtomicU64::new(0),
+            read_rounds: AtomicU64::new(0),
             commit_sent: AtomicU64::new(0),
             store,
         })
@@ -204,10 +206,40 @@ impl GroupState {
         known.unwrap_or_default()
     }
 
-    /// The term of the last vote that was saved; `None` if there is none, or if a later Raft instance may have voted.
+    /// The last vote that was saved; `None` if there is none, or if a later Raft instance may have voted.
+    pub(crate) fn saved_vote(&self) -> Option<Vote> {
+        self.store.with_bounds(|bounds| bounds.vote).filter(|_| self.stopped.get().is_none())
+    }
+
+    /// The term of [`GroupState::saved_vote`].
     pub(crate) fn saved_term(&self) -> Option<u64> {
-        let vote = self.store.with_bounds(|bounds| bounds.vote).filter(|_| self.stopped.get().is_none());
-        vote.map(|vote| vote.leader_id.term)
+        self.saved_vote().map(|vote| vote.leader_id.term)
+    }
+
+    /// Whether this replica and the voters that `counts` selects are a majority of every voter set.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
+        let Some(membership) = self.with_metrics(|metrics| metrics.membership_config.clone()) else { return false };
+        let voter_sets = membership.get_joint_config();
+        let has_majority = |voters: &BTreeSet<u64>| {
+            let counted = voters.iter().filter(|voter| **voter == self.replica.0 || counts(**voter)).count();
+            counted > voters.len() / 2
+        };
+        !voter_sets.is_empty() && voter_sets.iter().all(has_majority)
+    }
+
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.is_quorum(|_| false)
+    }
+
+    /// Why this replica must put no time into the log, and judge no expiry. It then leads only to hand over.
+    pub(crate) fn time_doubt(&self) -> Option<String> {
+        let health = &self.context.health;
+        match health.causes().clock_suspect {
+            Some(why) => Some(why),
+            // A clock that fits the last run is believed while it is still being compared.
+            None if self.is_electable.load(Ordering::Relaxed) => None,
+            None => health.time_doubt(),
+        }
     }
 
     pub(crate) fn is_leading(&self) -> bool {
@@ -243,6 +275,14 @@ impl GroupState {
         self.transfer.lock().filter(|(started_in, _)| *started_in == term).map(|(_, since)| since)
     }
 
+    pub(crate) fn record_failed_transfer(&self) {
+        *self.transfer_failed_at.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn has_transfer_failed_within(&self, period: Duration) -> bool {
+        self.transfer_failed_at.lock().is_some_and(|at| at.elapsed() < period)
+    }
+
     /// The node that holds a replica, from the latest membership or the initial members.
     pub(crate) fn node_of(&self, replica: u64) -> Option<NodeId> {
         let known = self.with_metrics(|metrics| {
@@ -260,7 +300,7 @@ impl GroupState {
     pub(crate) fn majority(&self) -> u32 {
         let voters = self.with_metrics(|metrics| {
             let configs = metrics.membership_config.membership().get_joint_config();
-            configs.iter().map(std::collections::BTreeSet::len).max().unwrap_or(1)
+            configs.iter().map(BTreeSet::len).max().unwrap_or(1)
         });
         (voters.unwrap_or(1) / 2 + 1) as u32
     }
@@ -327,6 +367,7 @@ impl GroupState {
     /// Records that a snapshot up to index `last` is being sent to `target`, which will need the log after it.
     pub(crate) fn snapshot_started(&self, target: u64, last: u64) {
         self.snapshots.lock().insert(target, last);
+        self.progress.clear_failure(target);
     }
 
     pub(crate) fn snapshot_failed(&self, target: u64) {
@@ -373,7 +414,11 @@ impl GroupState {
 
     /// The extra fields of this replica's append reply.
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
-        ReplyExtras { now: self.staleness.local_time(), is_electable: self.is_electable.load(Ordering::Relaxed) }
+        ReplyExtras {
+            now: self.staleness.local_time(),
+            is_electable: self.is_electable.load(Ordering::Relaxed),
+            promise: self.lease.stated_promise(&self.store),
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Leader eligibility: a node that is poisoned, draining, or has a suspect clock or a slow or full disk does not lead.
+//! Leader eligibility: a node that is poisoned, draining, or has a suspect clock or a slow or full disk is unfit to
+//! lead. Its replicas campaign last, and hand their leadership to one that is fit.
 
 use super::{
     clock_monitor::{CLOCK_AGE_MAX, ClockMonitor},

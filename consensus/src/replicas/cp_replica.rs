@@ -28,9 +28,9 @@ use crate::{
     context::NodeContext,
     cp::{
         CrossShardBatcher, Group, GroupContext, SealSignal, SharedRounds,
+        election::{campaign_until_elected, wait_for_leader},
         group::{OpenOptions, open_shard},
         hibernate::last_leader,
-        leadership::{self, campaign_until_elected},
         membership::is_applied_member,
         storage::{
             apply_fence::ApplyFence, commit_timer::CommitTimer, destroy::erase, force_new_group::write_first_entry,
@@ -42,7 +42,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
-use kvorum_storage::{CpShard, StorageError, index::IndexSpec, planted};
+use kvorum_storage::{CpShard, StorageError, index::IndexSpec};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -50,6 +50,7 @@ use std::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 use thiserror::Error;
 use tokio::{
@@ -138,7 +139,7 @@ impl Lifecycle {
 pub(crate) struct RaftInstances {
     /// Replicas with a running instance. Tasks that run more than once a second visit only these.
     pub(super) active: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
-    /// Whether they may campaign.
+    /// Whether they are fit to lead.
     pub(super) is_electable: AtomicBool,
     pub(super) hibernate_permits: Semaphore,
     pub(super) seal_signal: Arc<SealSignal>,
@@ -445,20 +446,13 @@ impl CpReplica {
         }
     }
 
-    /// Replaces a Raft instance that is stuck after a failed leader transfer, and campaigns. Pending requests fail; new
-    /// ones wait.
-    pub(crate) fn spawn_restart(&self) {
-        self.spawn_transition(|me| async move {
-            let _gate_guard = me.gate.try_shut();
-            if let Some(group) = me.group().filter(|group| leadership::is_stuck_in_transfer(group)) {
-                let why = "a leader transfer failed";
-                tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
-                me.stop_instance(&group, why, Vec::new()).await;
-                if let Err(why) = me.clone().start_instance(WakeMode::Campaign).await {
-                    tracing::warn!(shard = %me.shard_id(), %why, "could not wake the group");
-                }
-            }
-        });
+    /// Holds a request for at most `time_limit` while a group that was woken to lead has its election.
+    pub(crate) async fn wait_for_election(&self, group: &Group, time_limit: Duration) {
+        if self.hibernation.is_awaiting_leader() {
+            let previous = self.hibernation.term_and_leader();
+            wait_for_leader(&group.core, previous, time_limit.min(2 * self.context.timing.election_max)).await;
+            self.hibernation.stop_awaiting_leader();
+        }
     }
 
     async fn start_instance(self: Arc<Self>, mode: WakeMode) -> Result<Arc<Group>, WakeError> {
@@ -478,12 +472,12 @@ impl CpReplica {
             write_first_entry(&context.env, &context.health, self.shard.clone(), self.id, members).await?;
         }
         let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
-        let may_restore = mode == WakeMode::ResumeLeading || planted!("open-restores-always");
         let promised_before = *self.promised_before.lock();
         let options = OpenOptions {
             token: self.fence.new_token(),
-            may_restore,
-            may_campaign: mode != WakeMode::Follow,
+            resumes_leading: mode == WakeMode::ResumeLeading,
+            expects_leader: mode == WakeMode::Follow,
+            is_electable: self.instances.is_electable.load(Ordering::Acquire),
             promised_before,
             commit_timer: self.commit_timer.clone(),
             seal_signal: self.instances.seal_signal.clone(),
@@ -499,12 +493,12 @@ impl CpReplica {
         tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
         self.hibernation.record_wake(mode);
         self.set_instance(Some(&group));
-        if !self.instances.is_electable.load(Ordering::Acquire) {
-            group.mark_ineligible();
-        }
+        // A change since the options were made did not find this instance.
+        group.core.is_electable.store(self.instances.is_electable.load(Ordering::Acquire), Ordering::Relaxed);
         if mode == WakeMode::Campaign {
             let candidate = group.clone();
-            context.tasks.spawn(async move { campaign_until_elected(&candidate, candidate.core.known_leader()).await });
+            let previous = self.hibernation.term_and_leader();
+            context.tasks.spawn(async move { campaign_until_elected(&candidate, previous).await });
         }
         Ok(group)
     }
@@ -532,7 +526,7 @@ impl CpReplica {
             leader,
             position: state.applied.position,
             next_due_ms: state.next_due_ms(),
-            is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
+            is_clean: (term, leader) == agreed,
             skipped,
         });
         self.set_instance(None);

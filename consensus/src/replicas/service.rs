@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::{
-    cp::{Group, leadership, split},
+    cp::{Group, split},
     feed::{Subscription, TRAILING_MAX, check_majority},
     load::RequestKind,
     net::{
@@ -82,11 +82,7 @@ impl CpReplica {
             Some(group) => group,
             None => self.wake_for(required).await?,
         };
-        if self.hibernation.is_awaiting_leader() {
-            let previous = self.hibernation.term_and_leader();
-            leadership::wait_for_leader(&group, previous, time_limit.min(2 * self.context.timing.election_max)).await;
-            self.hibernation.stop_awaiting_leader();
-        }
+        self.wait_for_election(&group, time_limit).await;
         Ok(ActiveGroup { group, _permit: permit })
     }
 

@@ -46,6 +46,9 @@ const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// A node must have been alive this long before leaders move to it.
 const UPTIME_MIN: Duration = Duration::from_secs(5);
 
+/// How long a leader stays after a transfer failed, since each failure stops writes for an election timeout.
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
+
 impl ReplicaRegistry {
     /// Sets the callback that reports newly initialized shards led by this node.
     pub fn set_ready_report(&self, report: ReadyReport) {
@@ -64,11 +67,6 @@ impl ReplicaRegistry {
         for node in &returned {
             tracing::info!(%node, "a node is responding");
             self.wake_lagging(*node);
-        }
-        for replica in self.active() {
-            if replica.group().is_some_and(|group| leadership::is_stuck_in_transfer(&group)) {
-                replica.spawn_restart();
-            }
         }
     }
 
@@ -237,6 +235,9 @@ impl ReplicaRegistry {
                 NodeLiveness::Lost | NodeLiveness::Unknown => false,
             };
             if preferred == self.context.me() || !is_stable || !group.core.is_leading() || assignment.has_operator {
+                continue;
+            }
+            if group.core.has_transfer_failed_within(TRANSFER_BACKOFF) {
                 continue;
             }
             let transferee = assignment.config.replica_on(preferred);

@@ -11,7 +11,10 @@ use kvorum_consensus::{
     Env, Replicator, WriteResult,
     clock::hlc::Hlc,
     context::NodeContext,
-    cp::{Group, GroupContext},
+    cp::{
+        Group, GroupContext,
+        codec::term_check::{decode_term_checks, encode_confirmations},
+    },
     health::Health,
     net::{
         envelope::{Envelope, EnvelopeForm},
@@ -25,7 +28,7 @@ use kvorum_consensus::{
 use kvorum_storage::{
     CpShard, WriteCommand,
     command::Settings,
-    cp_shard::ShardSpec,
+    cp_shard::{FEATURE_VERSION, ShardSpec},
     engine::mem::MemEngine,
     journal::{BatchNumber, Journal, JournalOptions, MemJournal, NODE_GROUP},
 };
@@ -150,6 +153,11 @@ impl Endpoint {
             Ok(received) => received,
             Err(refusal) => return Some(refusal),
         };
+        if received.kind == MessageKind::TermCheck {
+            let checks = decode_term_checks(received.envelope.payload.clone()).unwrap();
+            let confirmations: Vec<bool> = checks.iter().map(|check| group.confirms_term(check.term)).collect();
+            return Some(peers.reply(&received, encode_confirmations(&confirmations)));
+        }
         if received.kind == MessageKind::Append {
             net.traces.lock().insert((received.envelope.to, received.envelope.trace.clone()));
         }
@@ -209,6 +217,8 @@ pub struct GroupCluster {
     pub has_background_tasks: bool,
     /// The initial settings.
     pub settings: Settings,
+    /// The nodes that do not have the default timings.
+    pub timings: BTreeMap<u64, Timing>,
     started_at: Instant,
 }
 
@@ -222,23 +232,25 @@ impl GroupCluster {
             running: BTreeMap::new(),
             budget: SizeLimits::default(),
             has_background_tasks: true,
-            settings: settings(),
+            settings: Settings { feature_version: FEATURE_VERSION, ..settings() },
+            timings: BTreeMap::new(),
             started_at: Instant::now(),
         }
     }
 
     /// Three nodes with an initialized group and a leader.
     pub async fn bootstrapped() -> Self {
-        let mut cluster = GroupCluster::new();
-        cluster.start_all().await;
-        cluster.bootstrap().await;
-        cluster
+        GroupCluster::bootstrapped_with(|_| ()).await
     }
 
     /// Like [`GroupCluster::bootstrapped`], with leader leases.
     pub async fn bootstrapped_with_leases() -> Self {
+        GroupCluster::bootstrapped_with(|cluster| cluster.settings.has_leases = true).await
+    }
+
+    pub async fn bootstrapped_with(configure: impl FnOnce(&mut Self)) -> Self {
         let mut cluster = GroupCluster::new();
-        cluster.settings.has_leases = true;
+        configure(&mut cluster);
         cluster.start_all().await;
         cluster.bootstrap().await;
         cluster
@@ -275,7 +287,7 @@ impl GroupCluster {
         let is_alive = Arc::clone(&port.is_alive);
         let (env, journal) = machine.env(engine.clone(), port, self.started_at, options);
         let env = Env { seed: 42, ..env };
-        let timing = Timing::default();
+        let timing = self.timings.get(&node).copied().unwrap_or_default();
         let start = StartCount(machine.starts);
         let bound = Stamp::from_ms(env.clock.now_ms());
         let hlc = Arc::new(Hlc::new(env.clock.clone(), bound, 500));
@@ -397,4 +409,8 @@ impl GroupCluster {
 
 pub fn put(key: &str, value: &str) -> WriteCommand {
     crate::support::put(key, value, None)
+}
+
+pub fn followers_of(leader: u64) -> [u64; 2] {
+    [1 + leader % 3, 1 + (leader + 1) % 3]
 }

@@ -4,13 +4,14 @@
 #![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
 
 mod effects;
+mod elections;
 mod expiry;
 mod failures;
 mod fixture;
-mod idle;
 mod maintenance;
 mod pipeline;
 mod reads;
+mod reads_late_replies;
 mod reads_leases;
 mod reads_levels;
 mod snapshots;

@@ -3,7 +3,7 @@
 use super::fixture::GroupCluster;
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadError, ReadLevel};
-use kvorum_consensus::Replicator as _;
+use kvorum_consensus::{Replicator as _, node::Timing};
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
@@ -98,6 +98,34 @@ async fn restarted_follower_keeps_its_lease_promise() {
         assert_no_stale_reads(&cluster, old, Duration::from_secs(4)).await;
         cluster.eventually("the others elect one of them", || cluster.leader_now() != Some(old)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_ends_within_the_promises_of_followers_with_shorter_timeouts() {
+    let cluster = GroupCluster::bootstrapped_with(|cluster| {
+        cluster.settings.has_leases = true;
+        let election_min = Duration::from_secs(10);
+        cluster.timings.insert(1, Timing { election_min, election_max: 2 * election_min, ..Timing::default() });
+    })
+    .await;
+    cluster.put(1, "k", "old").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.net.isolate(1);
+    assert!(cluster.get(1, "k", ReadLevel::Linearizable).await.is_ok(), "it has a lease");
+    assert!(assert_no_stale_reads(&cluster, 1, Duration::from_secs(6)).await, "a successor took a write");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_take_a_round_until_followers_state_their_promises() {
+    let cluster = GroupCluster::bootstrapped_with(|cluster| {
+        cluster.settings.has_leases = true;
+        cluster.settings.feature_version = 5;
+    })
+    .await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let before = cluster.group(1).read_rounds();
+    cluster.get(1, "k", ReadLevel::Linearizable).await.unwrap();
+    assert_eq!(cluster.group(1).read_rounds(), before + 1);
 }
 
 /// Writes at any new leader while reading at `old`, and asserts that no read is stale. Returns whether a new write was

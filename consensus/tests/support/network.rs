@@ -66,6 +66,10 @@ pub struct TestNetwork {
     /// Blocked (from, to) pairs.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     slow: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
+    slow_lanes: Mutex<Vec<((NodeId, NodeId, Lane), Duration)>>,
+    slow_replies: Mutex<BTreeMap<u8, Duration>>,
+    /// Added to the timeouts of the data lane, as the real transport does behind a backlog.
+    pub data_timeout_extension: Mutex<Duration>,
     refusal_listeners: Mutex<BTreeMap<NodeId, RefusalListener>>,
     lost_requests: MessageFilter,
     lost_replies: MessageFilter,
@@ -123,15 +127,39 @@ impl TestNetwork {
         self.cut.lock().extend([(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))]);
     }
 
+    /// Blocks the requests and the replies that `from` sends to `to`.
+    pub fn cut_one_way(&self, from: u64, to: u64) {
+        self.cut.lock().insert((NodeId(from), NodeId(to)));
+    }
+
     /// Removes all partitions and delays.
     pub fn heal(&self) {
         self.cut.lock().clear();
         self.slow.lock().clear();
+        self.slow_lanes.lock().clear();
+        self.slow_replies.lock().clear();
     }
 
     /// Delays what `from` sends to `to`.
     pub fn delay(&self, from: u64, to: u64, by: Duration) {
         self.slow.lock().insert((NodeId(from), NodeId(to)), by);
+    }
+
+    /// Delays the requests that `from` sends to `to` on one lane.
+    pub fn delay_lane(&self, from: u64, to: u64, lane: Lane, by: Duration) {
+        self.slow_lanes.lock().push(((NodeId(from), NodeId(to), lane), by));
+    }
+
+    /// Delays the replies to messages of a kind that are handled from now on.
+    pub fn delay_replies(&self, kind: MessageKind, by: Duration) {
+        self.slow_replies.lock().insert(kind as u8, by);
+    }
+
+    fn latency(&self, from: NodeId, to: NodeId, lane: Lane) -> Duration {
+        let slow_lanes = self.slow_lanes.lock();
+        let of_lane: Duration =
+            slow_lanes.iter().filter(|(link, _)| *link == (from, to, lane)).map(|(_, by)| *by).sum();
+        ONE_WAY + of_lane + self.slow.lock().get(&(from, to)).copied().unwrap_or_default()
     }
 
     /// Drops the next `count` requests of a kind.
@@ -177,7 +205,8 @@ impl TestNetwork {
             return None;
         }
         let response = receiver.receive(envelope).await;
-        sleep(ONE_WAY).await;
+        let delay = self.slow_replies.lock().get(&kind).copied().unwrap_or_default();
+        sleep(ONE_WAY + delay).await;
         response.filter(|_| !self.lost_replies.consume(kind))
     }
 }
@@ -210,11 +239,12 @@ impl Transport for Port {
         *network.sent.lock().entry((from, to)).or_default() += 1;
         *network.request_bytes.lock() += envelope.len();
         *network.on_control_lane.lock() += u64::from(lane == Lane::Control);
+        let timeout = if lane == Lane::Data { timeout + *network.data_timeout_extension.lock() } else { timeout };
         Box::pin(async move {
             let unreachable = || TransportError::Unreachable { node: to, why: "connection refused".to_owned() };
             let receiver = network.receiver(from, to).filter(|_| is_alive.load(Ordering::Relaxed));
             let receiver = receiver.ok_or_else(unreachable)?;
-            let latency = ONE_WAY + network.slow.lock().get(&(from, to)).copied().unwrap_or_default();
+            let latency = network.latency(from, to, lane);
             let delivery = {
                 let network = Arc::clone(&network);
                 async move { network.round_trip(latency, receiver, envelope).await }

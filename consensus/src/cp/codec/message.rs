@@ -17,13 +17,34 @@ use kvorum_storage::{
     journal::LogRecord,
     message, record, tagged,
 };
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteResponse};
 use std::time::Duration;
 
 /// The format of an append that announces deletes, from feature version 5. Its fields are those of format 1.
 const APPEND_WITH_DELETES_AHEAD: u8 = 2;
+
+/// The format of a reply that states a promise, from feature version 6. The promise follows the other extra fields.
+const REPLY_WITH_PROMISE: u8 = 2;
+
+/// A follower's answer to an append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendReply {
+    Success,
+    /// It took the entries up to this one.
+    PartialSuccess(Option<LogId>),
+    /// Its log lacks the entry that precedes the append.
+    Conflict,
+    HigherVote(Vote),
+}
+
+/// A request for a vote or a pre-vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestVote {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+    /// Whether the leader of the previous term asked the candidate to take over.
+    pub is_transfer: bool,
+}
 
 /// A time on one replica's monotonic clock, meaningful only to that replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,25 +75,27 @@ pub struct ReplyExtras {
     pub now: LocalTime,
     /// Whether the follower is eligible for election.
     pub is_electable: bool,
+    /// For how long after it received the append it will refuse votes; `None` = no lease may rely on it.
+    pub promise: Option<Duration>,
 }
 
 /// The reply to a leader transfer request.
 type TransferReply = Result<(), TransferLeaderError<Types>>;
 
 // A pre-vote has the same request and reply as a vote. The message kind distinguishes the two.
-message!(VoteRequest<Types>, FORMAT, "vote request", encode_vote_request, decode_vote_request);
+message!(RequestVote, FORMAT, "vote request", encode_vote_request, decode_vote_request);
 message!(VoteResponse<Types>, FORMAT, "vote reply", encode_vote_reply, decode_vote_reply);
 message!(TransferLeaderRequest<Types>, FORMAT, "leader transfer request", encode_transfer, decode_transfer);
 message!(TransferReply, FORMAT, "leader transfer reply", encode_transfer_reply, decode_transfer_reply);
 
-record!(VoteRequest<Types> as Raft { vote, last_log_id, leadership_transfer });
+record!(RequestVote as Raft { vote, last_log_id, is_transfer });
 record!(VoteResponse<Types> as Raft { vote, vote_granted, last_log_id });
 record!(LogRecord as Raft { index, term, payload });
 record!(LocalTime { run_id, at_us });
 record!(AppendExtras { quorum_age as Micros, echo, keep_from } skip { has_deletes_ahead: false });
-record!(ReplyExtras { now, is_electable });
+record!(ReplyExtras { now, is_electable } skip { promise: None });
 
-tagged!(AppendEntriesResponse<Types> as Raft {
+tagged!(AppendReply as Raft {
     1 => Success {},
     2 => PartialSuccess { 0: log_id },
     3 => Conflict {},
@@ -124,9 +147,13 @@ pub fn decode_append(bytes: Bytes) -> DecodeResult<(AppendEntriesRequest<Types>,
 
 /// Encodes the reply to an append.
 #[must_use]
-pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyExtras) -> Bytes {
-    let mut writer = Writer::new(FORMAT, 64);
+pub fn encode_append_reply(reply: &AppendReply, extras: &ReplyExtras) -> Bytes {
+    let format = if extras.promise.is_some() { REPLY_WITH_PROMISE } else { FORMAT };
+    let mut writer = Writer::new(format, 64);
     extras.put(&mut writer);
+    if let Some(promise) = &extras.promise {
+        Field::<Micros>::put(promise, &mut writer);
+    }
     reply.put(&mut writer);
     writer.finish()
 }
@@ -135,9 +162,12 @@ pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyE
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_append_reply(bytes: Bytes) -> DecodeResult<(AppendEntriesResponse<Types>, ReplyExtras)> {
-    let mut reader = Reader::open("append reply", bytes, FORMAT)?;
-    let extras = Field::get(&mut reader)?;
+pub fn decode_append_reply(bytes: Bytes) -> DecodeResult<(AppendReply, ReplyExtras)> {
+    let (mut reader, format) = Reader::open_up_to("append reply", bytes, REPLY_WITH_PROMISE)?;
+    let mut extras: ReplyExtras = Field::get(&mut reader)?;
+    if format == REPLY_WITH_PROMISE {
+        extras.promise = Some(Field::<Micros>::get(&mut reader)?);
+    }
     Ok((reader.last_field()?, extras))
 }
 

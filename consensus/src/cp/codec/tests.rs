@@ -12,10 +12,7 @@ use kvorum_storage::{
 };
 use openraft::{
     EntryPayload,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-        VoteResponse,
-    },
+    raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteResponse},
 };
 use proptest::{option, prelude::*};
 use std::{
@@ -114,16 +111,18 @@ fn raft_messages_format_1_golden_bytes() {
     let words = "1  u64:3 u64:20 1  1 u64:1 u64:6  1 u64:2 u64:7  1 u64:1500  1 u64:9 u64:8  u64:4
                  u32:1 u64:7 u64:2 u32:1 129";
     assert_eq!(encode_append(&request, &append_extras()), golden(words));
-    let extras = ReplyExtras { now: LocalTime { run_id: 5, at_us: 6 }, is_electable: true };
+    let extras = ReplyExtras { now: LocalTime { run_id: 5, at_us: 6 }, is_electable: true, promise: None };
     for (reply, words) in [
-        (AppendEntriesResponse::Success, "1"),
-        (AppendEntriesResponse::PartialSuccess(last_log_id), "2 1 u64:3 u64:9"),
-        (AppendEntriesResponse::Conflict, "3"),
-        (AppendEntriesResponse::HigherVote(vote), "4 u64:4 u64:30 0"),
+        (AppendReply::Success, "1"),
+        (AppendReply::PartialSuccess(last_log_id), "2 1 u64:3 u64:9"),
+        (AppendReply::Conflict, "3"),
+        (AppendReply::HigherVote(vote), "4 u64:4 u64:30 0"),
     ] {
         assert_eq!(encode_append_reply(&reply, &extras), golden(&format!("1 u64:5 u64:6 1 {words}")));
     }
-    let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
+    let promising = ReplyExtras { promise: Some(Duration::from_micros(7)), ..extras };
+    assert_eq!(encode_append_reply(&AppendReply::Success, &promising), golden("2 u64:5 u64:6 1 u64:7 1"));
+    let request = RequestVote { vote, last_log_id, is_transfer: true };
     assert_eq!(encode_vote_request(&request), golden("1  u64:4 u64:30 0  1 u64:3 u64:9  1"));
     let reply = VoteResponse { vote, vote_granted: false, last_log_id };
     assert_eq!(encode_vote_reply(&reply), golden("1  u64:4 u64:30 0  0  1 u64:3 u64:9"));
@@ -176,17 +175,21 @@ fn raft_messages_round_trip() {
     let (request, decoded_extras) = decode_append(encode_append(&append(), &append_extras())).unwrap();
     assert_eq!(format!("{request:?}"), format!("{:?}", append()));
     assert_eq!(decoded_extras, append_extras());
-    let reply_extras = ReplyExtras { now: LocalTime { run_id: 1, at_us: 2 }, is_electable: true };
+    let reply_extras = ReplyExtras {
+        now: LocalTime { run_id: 1, at_us: 2 },
+        is_electable: true,
+        promise: Some(Duration::from_secs(1)),
+    };
     for reply in [
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::PartialSuccess(Some(log_id(2, 7))),
-        AppendEntriesResponse::PartialSuccess(None),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(Vote::new(4, 30)),
+        AppendReply::Success,
+        AppendReply::PartialSuccess(Some(log_id(2, 7))),
+        AppendReply::PartialSuccess(None),
+        AppendReply::Conflict,
+        AppendReply::HigherVote(Vote::new(4, 30)),
     ] {
         assert_eq!(decode_append_reply(encode_append_reply(&reply, &reply_extras)).unwrap(), (reply, reply_extras));
     }
-    let request = VoteRequest { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), leadership_transfer: true };
+    let request = RequestVote { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), is_transfer: true };
     assert_eq!(decode_vote_request(encode_vote_request(&request)).unwrap(), request);
     let reply = VoteResponse { vote: Vote::new(4, 30), vote_granted: true, last_log_id: None };
     assert_eq!(decode_vote_reply(encode_vote_reply(&reply)).unwrap(), reply);
@@ -246,9 +249,12 @@ fn messages() -> Vec<Bytes> {
         last_log_id: Some(log_id(3, 9)),
         last_membership: StoredMembership::new(Some(log_id(2, 8)), membership()),
     };
-    let reply_extras = ReplyExtras { now: LocalTime { run_id: 1, at_us: 2 }, is_electable: true };
-    let vote_request =
-        VoteRequest { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), leadership_transfer: true };
+    let reply_extras = ReplyExtras {
+        now: LocalTime { run_id: 1, at_us: 2 },
+        is_electable: true,
+        promise: Some(Duration::from_secs(1)),
+    };
+    let vote_request = RequestVote { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), is_transfer: true };
     let vote_reply = VoteResponse { vote: Vote::new(4, 30), vote_granted: true, last_log_id: Some(log_id(1, 2)) };
     let not_flushed = Err(TransferLeaderError::LogNotFlushed { expected: Some(log_id(1, 2)), actual: None });
     vec![
@@ -256,7 +262,7 @@ fn messages() -> Vec<Bytes> {
         encode_vote(&Vote::new(2, 20)),
         encode_stored_membership(&meta.last_membership),
         encode_append(&append(), &append_extras()),
-        encode_append_reply(&AppendEntriesResponse::PartialSuccess(Some(log_id(2, 7))), &reply_extras),
+        encode_append_reply(&AppendReply::PartialSuccess(Some(log_id(2, 7))), &reply_extras),
         encode_vote_request(&vote_request),
         encode_vote_reply(&vote_reply),
         encode_transfer(&TransferLeaderRequest::new(Vote::new_committed(3, 20), 30, Some(log_id(3, 9)))),

@@ -1,23 +1,24 @@
 //! Leader lease: the leader serves linearizable reads locally while no other replica can have been elected.
 //!
 //! ```text
-//!   leader     sent t ────────────────▶ lease valid until t + election_min / 2
-//!   follower        received at r, acknowledged ────────────────────▶ refuses votes until r + election_max
+//!   leader     sent t ────────────────▶ lease valid until t + min(promise, election_min) / 2
+//!   follower        received at r, acknowledged ────────────────────▶ refuses votes until r + promise
 //! ```
 //!
-//! A follower that acknowledges an append sent at `t` received it after `t`. It then promises to refuse votes for
-//! `election_max`. The leader relies on a majority's promises for `election_min / 2`, at most a third of that. Only the
-//! *rates* of two monotonic clocks matter, never their values: they would have to differ by a factor of two before a
-//! second leader could be elected during the lease.
+//! A follower that acknowledges an append sent at `t` received it after `t`. It then refuses votes for its own
+//! `election_max`, and from feature version 6 on it states that promise in its reply. The leader relies on half of each
+//! promise, and on none that was not stated, so the nodes' settings may differ. Only the *rates* of two monotonic
+//! clocks matter, never their values: they would have to differ by a factor of two before a second leader could be
+//! elected during the lease.
 //!
 //! These cases could break the promise:
 //! - A restart or a new Raft instance forgets it. If the group may use leases (they are enabled in the applied, logged
-//!   or desired settings), a replica that has ever participated neither votes nor campaigns until `election_max` after
-//!   its last possible promise: the process start, or the previous instance's last contact with a leader. The leader
-//!   counts only followers whose log reaches the index at which it saw the setting, so every counted follower knows
-//!   about leases.
+//!   or desired settings), a replica that has ever participated neither votes nor campaigns until its last possible
+//!   promise is over. That began at the process start, or at the previous instance's last contact with a leader. The
+//!   settings may have changed since, so no follower states more than [`PROMISE_MAX`], and the guard lasts at least as
+//!   long.
 //! - openraft forgets it on seeing another vote. The promise is therefore enforced here, before a request reaches
-//!   openraft.
+//!   openraft. While a vote is on its way there, no promise is made to a leader that it would depose.
 //! - A leader transfer starts an election that overrides promises. The leader first gives up its lease for the rest of
 //!   the term, because the request may arrive late.
 //! - A leader removed from the voters keeps leading until it is replaced, and openraft may start a transfer on its own.
@@ -39,9 +40,9 @@ use crate::{
         error::RpcError,
         replication::ack_times::AckTimes,
         split::CHILD_START,
-        state::{GroupState, RaftRole, to_tokio_instant},
-        storage::{ReplicaStore, state_machine::StateMachine},
-        types::{Metrics, Payload, Types},
+        state::{GroupState, RaftRole},
+        storage::ReplicaStore,
+        types::{Metrics, Payload},
     },
 };
 use kvorum_api::GroupId;
@@ -50,14 +51,16 @@ use kvorum_storage::{
     command::{Command, Settings},
     planted,
 };
-use openraft::{Raft, ServerState};
+use openraft::ServerState;
 use parking_lot::Mutex;
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 use tokio::time::Instant;
+
+/// The longest promise that a follower states, and the shortest startup guard. Every build must use the same value.
+const PROMISE_MAX: Duration = Duration::from_millis(1_500);
+
+/// The first feature version in which every leader can read a stated promise.
+const FEATURE_VERSION_MIN: u32 = 6;
 
 /// Bytes of log scanned per read.
 const SCAN_BYTES: usize = 1 << 20;
@@ -72,6 +75,8 @@ struct Promise {
     made_at: Option<Instant>,
     /// Appends that made the promise and are not answered yet. They may enable leases.
     open_appends: usize,
+    /// The terms of the votes that were allowed and are not decided yet.
+    open_votes: Vec<u64>,
 }
 
 /// Keeps the promise from being ended while an append is handled.
@@ -83,9 +88,24 @@ impl Drop for OpenAppend<'_> {
     }
 }
 
+/// Keeps a promise from being made while a vote is handled.
+pub(crate) struct OpenVote<'a> {
+    lease: &'a Lease,
+    term: u64,
+}
+
+impl Drop for OpenVote<'_> {
+    fn drop(&mut self) {
+        let open_votes = &mut self.lease.promise.lock().open_votes;
+        if let Some(position) = open_votes.iter().position(|term| *term == self.term) {
+            open_votes.swap_remove(position);
+        }
+    }
+}
+
 /// The leader and follower sides of one replica's lease.
 pub(crate) struct Lease {
-    /// How long the lease lasts, from the send time of an acknowledged append.
+    /// How long the lease lasts at most, from the send time of an acknowledged append.
     lease_duration: Duration,
     /// How long a follower refuses votes after a message from its leader.
     promise_duration: Duration,
@@ -93,19 +113,17 @@ pub(crate) struct Lease {
     guarded_until: Option<Instant>,
     promise: Mutex<Promise>,
     leader_state: Mutex<LeaderState>,
-    /// Serializes updates of openraft's `elect` switch.
-    campaign_lock: Mutex<()>,
+    /// The send times of the appends that followers answered with a promise. Each is moved back by as much as its promise
+    /// falls short of supporting `lease_duration`.
+    lease_starts: AckTimes,
 }
 
 #[derive(Default)]
 struct LeaderState {
-    /// The term whose lease was suspended for hibernation.
+    /// The term whose lease was suspended, to hibernate or to resign.
     suspended_in: Option<u64>,
     /// Only appends sent at or after this time count.
     valid_from: Option<Instant>,
-    /// The applied index at which this replica first saw leases enabled. A follower whose log reaches it has the
-    /// setting too.
-    enabled_at: Option<u64>,
 }
 
 impl Lease {
@@ -115,10 +133,10 @@ impl Lease {
         Lease {
             lease_duration: if planted!("lease-too-long") { 6 * timing.election_max } else { timing.election_min / 2 },
             promise_duration: timing.election_max,
-            guarded_until: promised_before.map(|before| before + timing.election_max),
+            guarded_until: promised_before.map(|before| before + timing.election_max.max(PROMISE_MAX)),
             promise: Mutex::default(),
             leader_state: Mutex::default(),
-            campaign_lock: Mutex::default(),
+            lease_starts: AckTimes::default(),
         }
     }
 
@@ -138,12 +156,36 @@ impl Lease {
         self.guarded_until.filter(|until| Instant::now() < *until)
     }
 
-    /// Records a message from a leader, which renews the promise not to vote.
-    pub(crate) fn promise(&self) -> OpenAppend<'_> {
+    /// Records a message from the leader of `term`, which renews the promise not to vote.
+    pub(crate) fn promise(&self, term: u64) -> Result<OpenAppend<'_>, RpcError> {
         let mut promise = self.promise.lock();
+        if promise.open_votes.iter().any(|voted_in| *voted_in > term) {
+            return Err(RpcError::Voting);
+        }
         promise.made_at = Some(Instant::now());
         promise.open_appends += 1;
-        OpenAppend(self)
+        Ok(OpenAppend(self))
+    }
+
+    /// The promise to state in a reply. A replica that has not applied the setting for leases would not keep one across
+    /// a restart.
+    pub(crate) fn stated_promise(&self, store: &ReplicaStore) -> Option<Duration> {
+        let settings = store.shard.state().settings?;
+        if !settings.has_leases || settings.feature_version < FEATURE_VERSION_MIN {
+            return None;
+        }
+        // The setting may have come with a snapshot.
+        store.has_had_leases.store(true, Ordering::SeqCst);
+        Some(self.promise_duration.min(PROMISE_MAX))
+    }
+
+    /// Records that `replica` answered an append of `term`, sent at `sent`, with this promise.
+    pub(crate) fn record_promise(&self, replica: u64, term: u64, sent: Instant, promise: Duration) {
+        let is_ignored = planted!("lease-outlasts-promise") || planted!("lease-too-long");
+        let shortfall = if is_ignored { Duration::ZERO } else { self.lease_duration.saturating_sub(promise / 2) };
+        if let Some(start) = sent.checked_sub(shortfall) {
+            self.lease_starts.record(replica, term, start);
+        }
     }
 
     /// The time of this Raft instance's last promise.
@@ -162,20 +204,30 @@ impl Lease {
         may_end
     }
 
-    /// Refuses a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
-    /// itself requested the election.
-    pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), RpcError> {
+    /// Refuses a pre-vote while a promise is in force.
+    pub(crate) fn check_vote_allowed(&self) -> Result<(), RpcError> {
+        self.check_promise(&self.promise.lock())
+    }
+
+    /// Refuses a vote in `term` while a promise is in force. Hold the result until openraft has the request.
+    pub(crate) fn begin_vote(&self, term: u64) -> Result<OpenVote<'_>, RpcError> {
+        let mut promise = self.promise.lock();
+        self.check_promise(&promise)?;
+        promise.open_votes.push(term);
+        Ok(OpenVote { lease: self, term })
+    }
+
+    fn check_promise(&self, promise: &Promise) -> Result<(), RpcError> {
         if self.guarded_until().is_some() {
             return Err(RpcError::LeaseGuard);
         }
-        let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promise_duration);
-        if is_promised && !is_leader_transfer {
+        if promise.made_at.is_some_and(|at| at.elapsed() < self.promise_duration) {
             return Err(RpcError::LeasePromised);
         }
         Ok(())
     }
 
-    /// Suspends the lease of `term` until [`Lease::resume`]. Called before hibernating.
+    /// Suspends the lease of `term` until [`Lease::resume`].
     pub(crate) fn suspend(&self, term: u64) {
         self.leader_state.lock().suspended_in = Some(term);
     }
@@ -191,32 +243,22 @@ impl Lease {
     pub(crate) fn is_valid(&self, core: &GroupState, term: u64) -> bool {
         let state = core.store.shard.state();
         let Some(applied) = state.applied.position else { return false };
-        let mut leader_state = self.leader_state.lock();
         if !state.settings.is_some_and(|settings| settings.has_leases) {
-            leader_state.enabled_at = None;
             return false;
         }
-        let enabled_at = *leader_state.enabled_at.get_or_insert(applied.index);
+        let leader_state = self.leader_state.lock();
         let is_suspended = leader_state.suspended_in == Some(term) || core.transfer_started_in(term).is_some();
-        if applied.term != term || is_suspended {
+        // The metrics may lag behind this replica's own vote.
+        if applied.term != term || is_suspended || core.saved_term() != Some(term) {
             return false;
         }
-        let sent_at = core
-            .with_metrics(|metrics| quorum_send_time(core.replica.0, &core.ack_times, metrics, term, enabled_at))
-            .flatten();
+        let sent_at =
+            core.with_metrics(|metrics| quorum_send_time(core.replica.0, &self.lease_starts, metrics, term)).flatten();
         sent_at.is_some_and(|sent| Some(sent) >= leader_state.valid_from && sent.elapsed() < self.lease_duration)
     }
 }
 
 impl GroupState {
-    /// Lets openraft campaign if the replica is eligible, allowed to and past its startup guard. The lock ensures that
-    /// the last of several concurrent calls sets the current value.
-    pub(crate) fn refresh_campaigning(&self, raft: &Raft<Types, StateMachine>) {
-        let _guard = self.lease.campaign_lock.lock();
-        let may_run = self.is_electable.load(Ordering::Relaxed) && self.may_campaign.load(Ordering::Relaxed);
-        raft.runtime_config().elect(may_run && self.lease.guarded_until().is_none());
-    }
-
     /// The current term, if this replica leads and holds a valid lease.
     pub(crate) fn lease_term(&self) -> Option<u64> {
         let RaftRole::Leader { term } = self.role() else { return None };
@@ -244,17 +286,10 @@ fn may_support_lease(store: &ReplicaStore) -> bool {
         || log_enables_leases(&*store.journal, store.group, applied).unwrap_or(true)
 }
 
-/// Enables campaigning when the startup guard ends.
-pub(crate) async fn campaign_after_guard(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
-    let Some(until) = core.lease.guarded_until() else { return };
-    tokio::time::sleep_until(until).await;
-    core.refresh_campaigning(&raft);
-}
-
-/// The latest send time acknowledged by a majority, counting only voters whose log reaches `enabled_at`. `None` unless
-/// this replica leads in `term`, has committed an entry in it and is a voter. (openraft makes a removed leader transfer
-/// leadership on its own, which overrides promises.)
-fn quorum_send_time(own: u64, ack_times: &AckTimes, metrics: &Metrics, term: u64, enabled_at: u64) -> Option<Instant> {
+/// The latest of `lease_starts` that a majority has reached. `None` unless this replica leads in `term`, has committed
+/// an entry in it and is a voter. (openraft makes a removed leader transfer leadership on its own, which overrides
+/// promises.)
+fn quorum_send_time(own: u64, lease_starts: &AckTimes, metrics: &Metrics, term: u64) -> Option<Instant> {
     let has_committed_in_term = metrics.state == ServerState::Leader
         && metrics.current_term == term
         && metrics.membership_config.voter_ids().any(|voter| voter == own)
@@ -262,17 +297,10 @@ fn quorum_send_time(own: u64, ack_times: &AckTimes, metrics: &Metrics, term: u64
     if !has_committed_in_term {
         return None;
     }
-    let matched = metrics.replication.as_ref()?;
-    let last_ack = metrics.heartbeat.as_ref()?;
-    let sent = |voter: u64| {
-        let knows_lease_setting =
-            matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= enabled_at);
-        let last_ack = last_ack.get(&voter).copied().flatten().and_then(|last_ack| to_tokio_instant(*last_ack));
-        // openraft's time may be later than the send time of the acknowledged append: see `ack_times`.
-        last_ack.filter(|_| knows_lease_setting).min(ack_times.in_term(term, voter))
-    };
+    let sent = |voter: u64| lease_starts.in_term(term, voter);
     let membership = metrics.membership_config.membership();
-    let learner_time = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("learner-counted"));
+    let learner_time =
+        || membership.non_write_voter_ids().filter_map(sent).max().filter(|_| planted!("learner-counted"));
     joint_majority_time(membership.get_joint_config(), own, |voter| sent(voter).max(learner_time()))
 }
 
@@ -326,7 +354,7 @@ pub(crate) fn log_enables_leases(
 mod tests {
     use super::*;
     use crate::cp::types::{LogId, Membership, StoredMembership};
-    use openraft::{alias::InstantOf, async_runtime::Instant as _};
+    use std::sync::Arc;
 
     fn timing() -> Timing {
         Timing::default()
@@ -336,23 +364,39 @@ mod tests {
     async fn restarted_replica_rejects_votes_for_one_election_timeout() {
         let start = Instant::now();
         let lease = Lease::new(&timing(), Some(start));
-        assert!(lease.check_vote_allowed(false).is_err() && lease.check_vote_allowed(true).is_err());
+        assert!(lease.check_vote_allowed().is_err() && lease.begin_vote(4).is_err());
         tokio::time::advance(timing().election_max).await;
-        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+        assert_eq!(lease.check_vote_allowed(), Ok(()));
         let opened_later = Lease::new(&timing(), Some(start));
-        assert_eq!(opened_later.check_vote_allowed(false), Ok(()), "the earlier promise has expired");
+        assert_eq!(opened_later.check_vote_allowed(), Ok(()), "the earlier promise has expired");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn promise_rejects_votes_except_for_leader_transfer() {
+    async fn promise_rejects_votes_until_it_ends() {
         let lease = Lease::new(&timing(), None);
-        assert_eq!(lease.check_vote_allowed(false), Ok(()));
-        drop(lease.promise());
+        assert_eq!(lease.check_vote_allowed(), Ok(()));
+        drop(lease.promise(3));
         tokio::time::advance(timing().election_max - Duration::from_millis(1)).await;
-        assert!(lease.check_vote_allowed(false).is_err());
-        assert_eq!(lease.check_vote_allowed(true), Ok(()));
+        assert!(lease.check_vote_allowed().is_err());
         tokio::time::advance(Duration::from_millis(1)).await;
-        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+        assert_eq!(lease.check_vote_allowed(), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_promise_is_made_to_a_leader_that_an_open_vote_would_depose() {
+        let lease = Lease::new(&timing(), None);
+        let open_vote = lease.begin_vote(4).unwrap();
+        assert_eq!(lease.promise(3).err(), Some(RpcError::Voting));
+        assert!(lease.promise(4).is_ok(), "the winner of that term");
+        drop(open_vote);
+        assert!(lease.promise(3).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guard_outlasts_a_promise_made_with_longer_timeouts() {
+        let shortened = Timing { election_max: Duration::from_millis(200), ..timing() };
+        let start = Instant::now();
+        assert_eq!(Lease::new(&shortened, Some(start)).guarded_until(), Some(start + PROMISE_MAX));
     }
 
     /// The successor of a removed leader may be elected despite promises.
@@ -369,13 +413,11 @@ mod tests {
         for voter in [2, 3, 4] {
             ack_times.record(voter, 3, sent);
         }
-        metrics.replication = Some([2, 3, 4].map(|voter| (voter, Some(log_id))).into());
-        metrics.heartbeat = Some([2, 3, 4].map(|voter| (voter, Some(InstantOf::<Types>::now().into()))).into());
         let mut lease_start = |configs: &[&[u64]]| {
             let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
             let membership = Membership::new_with_defaults(configs, [1, 2, 3, 4]);
             metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id), membership));
-            quorum_send_time(1, &ack_times, &metrics, 3, 7)
+            quorum_send_time(1, &ack_times, &metrics, 3)
         };
         assert_eq!(lease_start(&[&[1, 2, 3]]), Some(sent));
         assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "still a voter in the joint configuration");

@@ -345,7 +345,7 @@ impl ReadPath {
         if let Some(why) = causes.poisoned {
             return Err(ReadError::Stopped { shard: self.core.shard_id(), why });
         }
-        if let Some(why) = causes.clock_suspect {
+        if let Some(why) = self.core.time_doubt() {
             return Err(ReadError::ClockSuspect { why });
         }
         if causes.draining {

@@ -5,15 +5,17 @@
 //!   rounds          ├── a b ──┤├── c d e ──┤├── f ──┤
 //! ```
 //!
-//! A group has two kinds of round, each with its own batcher. A leader confirms its leadership through openraft, if the
-//! node's shared round has not. A follower requests the read index from its leader.
+//! A group has two batchers. A leader's takes the reads that a first shared round did not confirm. A follower's
+//! requests the read index from its leader.
 //!
-//! **Invariant.** A read joins a round that starts after it arrived, never one in progress. Only then does the round
-//! cover every write acknowledged before the read.
+//! **Invariant.** A read joins a round that starts after it arrived, never one in progress. A round ends only when a
+//! majority of every voter set has answered, in this term, a request that was sent after the round began.
 
+use super::shared_round::{FEATURE_VERSION_MIN, Fanout};
 use crate::{
     cp::{
         codec::read_index::{decode_read_index_reply, encode_read_index_request},
+        election::wait_for_leader,
         metrics,
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
@@ -24,19 +26,24 @@ use crate::{
         transport::Lane,
     },
 };
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{ReadError, Refused, ReplicaId};
-use openraft::{
-    Raft, ReadPolicy,
-    errors::{LinearizableReadError, RaftError},
-};
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use kvorum_storage::planted;
+use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 use tokio::{
     sync::{mpsc, oneshot},
-    time::Instant,
+    time::{Instant, sleep_until, timeout},
 };
+
+/// The pause before a leader asks every voter again. It doubles up to the heartbeat interval.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// Maximum reads waiting for the next round of one kind.
 pub(super) const WAITING_MAX: usize = 16_384;
@@ -97,7 +104,7 @@ fn new_batcher() -> (ReadIndexBatcher, RoundQueue) {
 impl ReadIndex {
     /// On a leader: the index to apply before a read arriving now is linearizable.
     pub(crate) async fn confirm(&self, core: &Arc<GroupState>) -> Result<ReadIndexResult, ReadError> {
-        match core.shared_rounds.confirm(core).await {
+        match core.shared_rounds.confirm(core, Fanout::Fastest).await {
             Some(confirmed) => Ok(confirmed),
             None => self.majority.join(core).await,
         }
@@ -106,11 +113,6 @@ impl ReadIndex {
     /// On a follower: the index to apply to be as fresh as the leader is now.
     pub(crate) async fn request_from_leader(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
         self.leader.join(core).await
-    }
-
-    /// The number of leader rounds so far.
-    pub(crate) fn rounds(&self) -> u64 {
-        self.majority.rounds.load(Ordering::Relaxed)
     }
 
     /// The number of requests to the leader so far.
@@ -162,23 +164,75 @@ impl RoundQueue {
 }
 
 impl RoundRunner {
+    /// Confirms this leader with every voter's help, for at most an election timeout.
     async fn majority(&self) -> Result<u64, ReadError> {
-        let shard = self.core.shard_id();
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(ReadError::NotLeader { shard, leader: self.core.leader_hint(forward.leader_id) })
+        let time_limit = self.core.context.timing.election_max;
+        timeout(time_limit, self.repeat_rounds()).await.unwrap_or_else(|_| {
+            let why = format!("no majority confirmed this leader within {time_limit:?}");
+            Err(ReadError::NoQuorum { shard: self.core.shard_id(), why })
+        })
+    }
+
+    /// Starts shared rounds until one confirms this leader, or it stops leading. They overlap, because one voter may be
+    /// silent while another is about to enter the term. The heartbeat brings followers into the term, or finds a later
+    /// one.
+    async fn repeat_rounds(&self) -> Result<u64, ReadError> {
+        let core = &self.core;
+        let shard = core.shard_id();
+        let stopped = |why: String| ReadError::Stopped { shard, why };
+        let mut changes = self.raft.metrics();
+        let began = Instant::now();
+        self.raft.trigger().heartbeat().await.map_err(|fatal| stopped(fatal.to_string()))?;
+        let mut rounds = FuturesUnordered::new();
+        let mut next_round = began;
+        let mut pause = RETRY_PAUSE_MIN;
+        loop {
+            let term = match core.role() {
+                RaftRole::Leader { term } => term,
+                RaftRole::Follower { leader } => {
+                    return Err(ReadError::NotLeader { shard, leader: core.leader_hint(leader) });
+                }
+                RaftRole::Stopped { why } => return Err(stopped(why)),
+            };
+            if self.is_confirmed_by_appends(term, began) {
+                core.read_rounds.fetch_add(1, Ordering::Relaxed);
+                return Ok(core.commit_sent.load(Ordering::SeqCst));
             }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing))) => {
-                Err(ReadError::NoQuorum { shard, why: missing.to_string() })
+            tokio::select! {
+                biased;
+                Some(round) = rounds.next() => {
+                    if let Some(ReadIndexResult { index, .. }) = round {
+                        return Ok(index);
+                    }
+                }
+                () = sleep_until(next_round) => {
+                    rounds.push(core.shared_rounds.confirm(core, Fanout::EveryVoter));
+                    next_round = Instant::now() + pause;
+                    pause = (2 * pause).min(core.context.timing.heartbeat);
+                }
+                changed = changes.changed() => changed.map_err(|_| stopped("raft stopped".to_owned()))?,
             }
-            Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped { shard, why: fatal.to_string() }),
         }
+    }
+
+    /// The proof of a shard whose peers may not know term checks: a majority acknowledged appends sent since `began`.
+    fn is_confirmed_by_appends(&self, term: u64, began: Instant) -> bool {
+        let core = &self.core;
+        let settings = core.store.shard.state().settings;
+        let has_term_checks = settings.is_some_and(|settings| settings.feature_version >= FEATURE_VERSION_MIN);
+        if has_term_checks && !planted!("late-ack-confirms-read") {
+            return false;
+        }
+        core.applied().term == term
+            && core.is_quorum(|voter| core.ack_times.in_term(term, voter) >= Some(began))
+            && core.saved_term() == Some(term)
     }
 
     async fn leader(&self) -> Result<u64, ReadError> {
         let shard = self.core.shard_id();
         let no_quorum = |why: String| ReadError::NoQuorum { shard, why };
+        // A group that is waking has no leader for a moment.
+        wait_for_leader(&self.core, (0, None), self.core.context.timing.heartbeat).await;
         let leader = match self.core.role() {
             RaftRole::Leader { .. } => return self.majority().await,
             RaftRole::Follower { leader } => leader,

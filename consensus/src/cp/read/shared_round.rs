@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   reads of any group ─▶ round ─▶ the fastest peers that complete each majority ─▶ confirmed: the read index
-//!                                                                                └▶ else: the group's own round
+//!                                                                                └▶ else: rounds with every voter
 //! ```
 //!
-//! A round is only a shortcut. It reports no errors and waits briefly; a read that it does not confirm falls back to
-//! `read_index`, which asks every voter through openraft. ADR 013 has the safety argument.
+//! A round reports no errors. `read_index` repeats one that confirms nothing, and decides when to give up. ADR 013 has
+//! the safety argument.
 //!
 //! **Invariant.** A read joins a round that starts after it arrived. It is confirmed only if its leader has applied an
 //! entry of its term, and a majority of every voter set has saved no vote of a later term.
@@ -43,7 +43,7 @@ use tokio::{
 };
 
 /// The first feature version in which every node answers term checks.
-const FEATURE_VERSION_MIN: u32 = 4;
+pub(super) const FEATURE_VERSION_MIN: u32 = 4;
 
 /// The next round starts after the first response to the last, or after this long, so that a silent or distant peer
 /// does not hold up other groups.
@@ -58,8 +58,18 @@ pub struct SharedRounds {
     waiters: mpsc::Sender<Waiter>,
 }
 
+/// Which voters a round asks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fanout {
+    /// The fastest that complete each majority, with a timeout that fits their latency.
+    Fastest,
+    /// All of them, with the longest timeout.
+    EveryVoter,
+}
+
 struct Waiter {
     core: Arc<GroupState>,
+    fanout: Fanout,
     /// Dropped if the round does not confirm the group.
     result: oneshot::Sender<ReadIndexResult>,
 }
@@ -75,6 +85,7 @@ impl SharedRounds {
                 interval: context.timing.heartbeat,
                 timeout_max: context.timing.election_min / 2,
             },
+            retry_timeout: context.timing.election_max,
             rounds: BTreeMap::new(),
             calls: FuturesUnordered::new(),
             last_round: 0,
@@ -84,10 +95,10 @@ impl SharedRounds {
         Arc::new(SharedRounds { waiters })
     }
 
-    /// The index to apply before a read arriving now is linearizable; `None` if the group's own round must decide.
-    pub(super) async fn confirm(&self, core: &Arc<GroupState>) -> Option<ReadIndexResult> {
+    /// The index to apply before a read arriving now is linearizable; `None` if the round did not confirm it.
+    pub(super) async fn confirm(&self, core: &Arc<GroupState>, fanout: Fanout) -> Option<ReadIndexResult> {
         let (result, confirmed) = oneshot::channel();
-        self.waiters.try_send(Waiter { core: core.clone(), result }).ok()?;
+        self.waiters.try_send(Waiter { core: core.clone(), fanout, result }).ok()?;
         confirmed.await.ok()
     }
 }
@@ -113,15 +124,15 @@ impl Quorum {
         self.voter_sets.iter().all(|voters| self.missing(voters) == 0)
     }
 
-    /// The voters to ask: the fastest that complete each majority, and those whose latency is due to be measured.
-    fn choose(&self, latencies: &Latencies, now: Instant) -> Vec<Voter> {
+    /// The voters to ask: those of `fanout`, and those whose latency is due to be measured.
+    fn choose(&self, fanout: Fanout, latencies: &Latencies, now: Instant) -> Vec<Voter> {
         let mut chosen = Vec::new();
         for voters in &self.voter_sets {
             let mut others: Vec<_> = voters.iter().filter(|(replica, _)| !self.confirmed.contains(replica)).collect();
             others.sort_by_key(|(_, node)| (latencies.of(*node), *node));
-            let missing = self.missing(voters);
+            let wanted = if fanout == Fanout::Fastest { self.missing(voters) } else { others.len() };
             for (rank, voter) in others.into_iter().enumerate() {
-                if (rank < missing || latencies.is_due(voter.1, now)) && !chosen.contains(voter) {
+                if (rank < wanted || latencies.is_due(voter.1, now)) && !chosen.contains(voter) {
                     chosen.push(*voter);
                 }
             }
@@ -229,6 +240,8 @@ struct Response {
 struct Worker {
     peers: Arc<Peers>,
     latencies: Latencies,
+    /// The timeout of a round with every voter.
+    retry_timeout: Duration,
     rounds: BTreeMap<u64, Round>,
     calls: FuturesUnordered<BoxFuture<'static, Response>>,
     last_round: u64,
@@ -256,7 +269,11 @@ impl Worker {
                     waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(WAITING_MAX));
                     batch_delay.record_batch(waiters.len());
                     let now = Instant::now();
-                    self.start_round(&mut waiters, now);
+                    let mut retries: Vec<_> = waiters.extract_if(.., |it| it.fanout == Fanout::EveryVoter).collect();
+                    if !retries.is_empty() {
+                        self.start_round(&mut retries, Fanout::EveryVoter, now);
+                    }
+                    self.start_round(&mut waiters, Fanout::Fastest, now);
                     overlap.as_mut().reset(now + OVERLAP_AFTER);
                 }
             }
@@ -264,20 +281,20 @@ impl Worker {
     }
 
     /// `now` must be taken after the last of `waiters` arrived.
-    fn start_round(&mut self, waiters: &mut Vec<Waiter>, now: Instant) {
+    fn start_round(&mut self, waiters: &mut Vec<Waiter>, fanout: Fanout, now: Instant) {
         let mut groups = Vec::new();
         let mut readers = 0;
         let mut checks: BTreeMap<NodeId, Vec<(usize, TermCheck)>> = BTreeMap::new();
         waiters.sort_by_key(|waiter| waiter.core.group);
         let mut waiters = waiters.drain(..).peekable();
-        while let Some(Waiter { core, result }) = waiters.next() {
+        while let Some(Waiter { core, result, .. }) = waiters.next() {
             let others = std::iter::from_fn(|| waiters.next_if(|next| Arc::ptr_eq(&next.core, &core)));
             let waiters: Vec<_> = others.map(|waiter| waiter.result).chain([result]).collect();
             let Some(leadership) = Leadership::of(&core, now) else { continue };
             let mut leadership = Leadership { waiters, ..leadership };
-            core.shared_rounds_joined.fetch_add(1, Ordering::Relaxed);
+            core.read_rounds.fetch_add(1, Ordering::Relaxed);
             readers += leadership.waiters.len();
-            for (replica, node) in leadership.quorum.choose(&self.latencies, now) {
+            for (replica, node) in leadership.quorum.choose(fanout, &self.latencies, now) {
                 let check = TermCheck { group: core.group, replica, term: leadership.term };
                 checks.entry(node).or_default().push((groups.len(), check));
             }
@@ -293,12 +310,13 @@ impl Worker {
             self.is_holding = true;
             self.rounds.insert(self.last_round, Round { groups, open_calls: checks.len() });
             for (node, checks) in checks {
-                self.call(node, checks, now);
+                self.call(node, checks, fanout, now);
             }
         }
     }
 
-    fn call(&mut self, node: NodeId, checks: Vec<(usize, TermCheck)>, now: Instant) {
+    fn call(&mut self, node: NodeId, checks: Vec<(usize, TermCheck)>, fanout: Fanout, now: Instant) {
+        let usual_timeout = self.latencies.begin_call(node, now);
         let (positions, checks): (Vec<_>, Vec<_>) = checks.into_iter().unzip();
         let message = Outgoing {
             to: node,
@@ -308,7 +326,7 @@ impl Worker {
             to_replica: ReplicaId(0),
             kind: MessageKind::TermCheck,
             payload: encode_term_checks(&checks),
-            timeout: self.latencies.begin_call(node, now),
+            timeout: if fanout == Fanout::Fastest { usual_timeout } else { self.retry_timeout },
         };
         let peers = self.peers.clone();
         let round = self.last_round;
@@ -378,7 +396,7 @@ mod tests {
         let now = Instant::now();
         let mut latencies = Latencies { samples: BTreeMap::new(), interval: INTERVAL, timeout_max: 2 * INTERVAL };
         let asked = |latencies: &Latencies, at| -> Vec<u64> {
-            quorum.choose(latencies, at).into_iter().map(|(_, node)| node.0).collect()
+            quorum.choose(Fanout::Fastest, latencies, at).into_iter().map(|(_, node)| node.0).collect()
         };
         assert_eq!(asked(&latencies, now), [2, 3, 4, 5]);
         for (node, latency_ms) in [(2, None), (3, Some(300)), (4, Some(9)), (5, Some(1))] {

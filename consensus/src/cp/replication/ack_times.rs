@@ -5,8 +5,8 @@
 //!   created t2 (delayed or in flight): not covered by the ack of t1
 //! ```
 //!
-//! openraft tracks these times too, but it credits an acknowledgement to every later append that ends at the same
-//! entry, sent or not. A commit notification carries no entries, so t2 would count as acknowledged before it was sent.
+//! openraft tracks such times too, but infers from log ids which append a reply belongs to. These are taken around the
+//! call itself, so that no proof of a read rests on that inference.
 //!
 //! **Invariant.** The time recorded for a replica is never later than the send time of an append it acknowledged, and
 //! counts only in that term.

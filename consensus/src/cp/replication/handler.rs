@@ -8,8 +8,8 @@ use crate::{
     cp::{
         codec::{
             message::{
-                decode_append, decode_transfer, decode_vote_request, encode_append_reply, encode_transfer_reply,
-                encode_vote_reply,
+                AppendReply, RequestVote, decode_append, decode_transfer, decode_vote_request, encode_append_reply,
+                encode_transfer_reply, encode_vote_reply,
             },
             snapshot::{SnapshotBegin, SnapshotChunk, SnapshotFinish},
         },
@@ -18,12 +18,16 @@ use crate::{
         group::Group,
         read::lease::OpenAppend,
         state::RaftRole,
+        types::Vote,
     },
     net::peers::{Incoming, MessageKind},
     span,
 };
 use bytes::Bytes;
-use openraft::{EntryPayload, raft::AppendEntriesResponse};
+use openraft::{
+    EntryPayload,
+    raft::{AppendError, VoteRequest},
+};
 use std::sync::atomic::Ordering;
 
 /// Checks one message and passes it to openraft or the snapshot receiver.
@@ -35,17 +39,12 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
     let from = message.from_replica.0;
     let response = match message.kind {
         MessageKind::Append => handle_append(group, from, message.payload).await?,
-        MessageKind::Vote => {
-            let request = decode_vote_request(message.payload).map_err(RpcError::Decode)?;
-            check_sender(from, request.vote.leader_id.voted_for)?;
-            group.core.lease.check_vote_allowed(request.leadership_transfer)?;
-            let reply = group.call_raft(|raft| async move { raft.vote(request).await }).await.map_err(fatal)?;
-            encode_vote_reply(&reply)
-        }
+        MessageKind::Vote => handle_vote(group, from, message.payload).await?,
         MessageKind::PreVote => {
             let request = decode_vote_request(message.payload).map_err(RpcError::Decode)?;
             check_sender(from, request.vote.leader_id.voted_for)?;
-            group.core.lease.check_vote_allowed(false)?;
+            group.core.lease.check_vote_allowed()?;
+            let request = VoteRequest::new(request.vote, request.last_log_id);
             let reply = group.call_raft(|raft| async move { raft.pre_vote(request).await }).await.map_err(fatal)?;
             encode_vote_reply(&reply)
         }
@@ -107,25 +106,45 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
         return Err(RpcError::Rowless);
     }
     admit_entries(&group.core, &request.entries, notes.has_deletes_ahead)?;
-    let _open_append = withhold_votes(group, request.vote.leader_id.term);
+    let _open_append = withhold_votes(group, request.vote.leader_id.term)?;
     let commit = request.leader_commit.map(|log_id| log_id.index);
-    let reply = group.call_raft(|raft| async move { raft.append_entries(request).await }).await.map_err(fatal)?;
-    match &reply {
-        AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
+    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+    let result = group.call_raft(|raft| async move { raft.append_entries(request).await }).await.map_err(fatal)?;
+    let reply = match result {
+        Ok(matched) => {
             group.core.staleness.record(&notes, commit);
             group.core.keep_from.store(notes.keep_from, Ordering::Relaxed);
-            on_leader_contact(group);
+            if matched == last { AppendReply::Success } else { AppendReply::PartialSuccess(matched) }
         }
-        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
-    }
+        Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+        Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote),
+    };
     Ok(encode_append_reply(&reply, &group.core.reply_extras()))
 }
 
 /// Starts the period in which this replica refuses votes, on which the leader's lease relies. Called before
 /// openraft processes the append, so that no vote slips in between. Skipped for a leader with a stale term.
-fn withhold_votes(group: &Group, term: u64) -> Option<OpenAppend<'_>> {
+fn withhold_votes(group: &Group, term: u64) -> Result<Option<OpenAppend<'_>>, RpcError> {
     let is_stale_term = group.core.with_metrics(|metrics| metrics.current_term > term) == Some(true);
-    (!is_stale_term).then(|| group.core.lease.promise())
+    if is_stale_term { Ok(None) } else { group.core.lease.promise(term).map(Some) }
+}
+
+/// A promise does not hold against an election that the leader of the previous term wants, for a successor or for
+/// itself after hibernation. It has given up its lease, and earlier leases ended before it was elected.
+async fn handle_vote(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
+    let RequestVote { vote, last_log_id, is_transfer } = decode_vote_request(payload).map_err(RpcError::Decode)?;
+    check_sender(from, vote.leader_id.voted_for)?;
+    let term = vote.leader_id.term;
+    let saved_vote = group.core.saved_vote();
+    let is_from_leader = term > 0 && saved_vote == Some(Vote::new_committed(term - 1, from));
+    let ends_promise = is_transfer || is_from_leader;
+    let request = VoteRequest { vote, last_log_id, leadership_transfer_from: saved_vote.filter(|_| ends_promise) };
+    let core = group.core.clone();
+    let reply = group.call_raft(|raft| async move {
+        let _open_vote = if ends_promise { None } else { Some(core.lease.begin_vote(term)?) };
+        raft.vote(request).await.map_err(fatal)
+    });
+    Ok(encode_vote_reply(&reply.await?))
 }
 
 async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
@@ -143,13 +162,6 @@ async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Res
 fn refuse_if_poisoned(group: &Group) -> Result<(), RpcError> {
     let health = &group.core.context.health;
     if health.is_poisoned() { Err(RpcError::Poisoned) } else { Ok(()) }
-}
-
-/// Called on a message from the leader: from now on this replica may campaign after an election timeout.
-fn on_leader_contact(group: &Group) {
-    if !group.core.may_campaign.swap(true, Ordering::Relaxed) {
-        group.core.refresh_campaigning(&group.raft);
-    }
 }
 
 fn check_sender(from: u64, voted_for: u64) -> Result<(), RpcError> {

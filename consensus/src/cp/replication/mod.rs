@@ -6,5 +6,6 @@ pub(crate) mod handler;
 pub(crate) mod lazy_follower;
 pub(crate) mod network;
 mod pipeline;
+pub(crate) mod progress;
 pub(crate) mod ticker;
 pub(crate) mod trace_context;

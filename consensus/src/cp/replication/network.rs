@@ -7,13 +7,17 @@
 //! **Invariant.** An attempt to reach an unreachable peer consumes one request from openraft's stream; otherwise
 //! openraft spins. An append's extra fields never claim more than the append itself carries.
 
-use super::{full_follower::should_announce_deletes, pipeline::Pipeline};
+use super::{
+    full_follower::should_announce_deletes,
+    pipeline::{Pipeline, to_append_result},
+};
 use crate::{
     cp::{
         codec::message::{
-            AppendExtras, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append,
-            encode_transfer, encode_vote_request,
+            AppendExtras, AppendReply, RequestVote, decode_append_reply, decode_transfer_reply, decode_vote_reply,
+            encode_append, encode_transfer, encode_vote_request,
         },
+        election::backoff_factor,
         snapshot::send::SnapshotSender,
         state::GroupState,
         storage::state_machine::SnapshotBytes,
@@ -27,14 +31,14 @@ use crate::{
 use bytes::Bytes;
 use futures::{Stream, future::BoxFuture, stream::BoxStream};
 use kvorum_api::{NodeId, ReplicaId};
-use kvorum_storage::StorageError;
+use kvorum_storage::{StorageError, planted};
 use openraft::{
     OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
     errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{Backoff, RPCOption},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse,
     },
 };
 use std::{
@@ -106,6 +110,20 @@ impl Link {
         let response = self.core().context.peers.call(message).await;
         self.route.map_call_error(response, what)
     }
+
+    /// A reply counts for as long as its election lasts, so the call lasts as long too.
+    async fn request_vote(
+        &self,
+        kind: MessageKind,
+        request: VoteRequest<Types>,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        let payload =
+            encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
+        let timeout = backoff_factor(self.core(), vote.leader_id.term) * self.core().context.timing.election_max;
+        let message = self.message(Lane::Control, kind, payload, timeout);
+        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
+    }
 }
 
 impl Route {
@@ -158,7 +176,7 @@ impl Route {
         self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendReply, RPCError<Types>> {
         self.core.commit_sent.fetch_max(request.leader_commit.map_or(0, |commit| commit.index), Ordering::SeqCst);
         let payload = encode_append(&request, &self.extras(&request));
         let timeout = self.append_timeout(&request, &option);
@@ -174,14 +192,24 @@ impl Route {
             _ if self.append_lane == Lane::Data => peers.call(message).await,
             _ => peers.heartbeat(message).await,
         };
+        let term = request.vote.leader_id.term;
+        match &response {
+            Ok(_) if self.append_lane == Lane::Data => self.core.progress.clear_failure(self.target),
+            Err(_) if !request.entries.is_empty() => self.core.progress.record_failure(self.target, term),
+            Ok(_) | Err(_) => {}
+        }
         let response = self.map_call_error(response, RPCTypes::AppendEntries)?;
         let (reply, extras) = decode_append_reply(response).map_err(decode_error)?;
         self.core.record_reply(self.target, extras);
         // A conflict still acknowledges the leader; a higher vote does not.
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.core.ack_times.record(self.target, request.vote.leader_id.term, sent);
+        if !matches!(reply, AppendReply::HigherVote(_)) {
+            let credited = if planted!("late-ack-confirms-read") { Instant::now() } else { sent };
+            self.core.ack_times.record(self.target, term, credited);
+            if let Some(promise) = extras.promise {
+                self.core.lease.record_promise(self.target, term, sent, promise);
+            }
         }
-        if let (AppendEntriesResponse::Success, Some(last)) = (&reply, request.entries.last()) {
+        if let (AppendReply::Success, Some(last)) = (&reply, request.entries.last()) {
             self.core.record_ack(self.target, last.log_id.index);
         }
         Ok(reply)
@@ -209,15 +237,17 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.route.clone().append(request, option).await
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        to_append_result(self.route.clone().append(request, option).await?, prev, last)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -235,21 +265,17 @@ impl RaftNetworkV2<Types> for Link {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let payload = encode_vote_request(&request);
-        let message = self.message(Lane::Control, MessageKind::Vote, payload, option.hard_ttl());
-        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
+        self.request_vote(MessageKind::Vote, request).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let payload = encode_vote_request(&request);
-        let message = self.message(Lane::Control, MessageKind::PreVote, payload, option.hard_ttl());
-        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
+        self.request_vote(MessageKind::PreVote, request).await
     }
 
     async fn full_snapshot(

@@ -20,11 +20,14 @@
 //! openraft would take that for a lost log, so it is reported as a failed call instead.
 
 use super::lazy_follower::LazyStream;
-use crate::cp::types::{LogId, Payload, Types};
+use crate::cp::{
+    codec::message::AppendReply,
+    types::{LogId, Payload, Types},
+};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{
     errors::{NetworkError, RPCError, Unreachable},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendError, AppendResult},
 };
 use std::time::Duration;
 use thiserror::Error;
@@ -43,13 +46,13 @@ const LAZY_ENTRIES: u32 = 12;
 /// An append of at least this size is worth a message of its own, so no delay follows it.
 const LAZY_BYTES_MAX: usize = 64 << 10;
 
-type AppendResult = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+type CallResult = Result<AppendReply, RPCError<Types>>;
 
 /// The log range of one append and its result.
 struct CompletedAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
-    result: AppendResult,
+    result: CallResult,
 }
 
 /// The response describes an older state than the responses to earlier requests.
@@ -95,7 +98,7 @@ struct AnnouncedCommit {
 impl<'s, S, F> Pipeline<'s, S, F>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
-    F: Fn(AppendEntriesRequest<Types>) -> BoxFuture<'static, AppendResult> + Send + 's,
+    F: Fn(AppendEntriesRequest<Types>) -> BoxFuture<'static, CallResult> + Send + 's,
 {
     pub(crate) fn new(input: S, is_responsive: &'s mut bool, send: F) -> Self {
         Pipeline {
@@ -121,14 +124,14 @@ where
     /// The stream of results for openraft.
     pub(crate) fn results(
         self,
-    ) -> impl futures::Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Send + 's {
+    ) -> impl futures::Stream<Item = Result<AppendResult<Types>, RPCError<Types>>> + Send + 's {
         futures::stream::unfold(self, |mut pipeline| async move {
             let result = pipeline.next().await?;
             Some((result, pipeline))
         })
     }
 
-    async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RPCError<Types>>> {
+    async fn next(&mut self) -> Option<Result<AppendResult<Types>, RPCError<Types>>> {
         loop {
             let room = if *self.is_responsive { APPENDS_MAX } else { 1 };
             let has_room = self.in_flight.len() < room && self.delayed_until.is_none();
@@ -226,27 +229,20 @@ where
         (has_caught_up && is_small).then_some(until)
     }
 
-    fn handle_response(&mut self, sent: CompletedAppend) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
+    fn handle_response(&mut self, sent: CompletedAppend) -> Result<AppendResult<Types>, RPCError<Types>> {
         let result = match sent.result {
-            Ok(AppendEntriesResponse::Conflict) if sent.prev.is_none() => {
-                Err(RPCError::Unreachable(Unreachable::new(&InvalidResponse)))
-            }
-            Ok(AppendEntriesResponse::Conflict) if sent.prev <= self.matching => {
+            Ok(AppendReply::Conflict) if sent.prev.is_some() && sent.prev <= self.matching => {
                 Err(RPCError::Network(NetworkError::new(&StaleResponse)))
             }
-            result => result,
+            result => result.and_then(|reply| to_append_result(reply, sent.prev, sent.last)),
         };
         *self.is_responsive = result.is_ok();
         match result {
-            Ok(AppendEntriesResponse::Success) => self.matching = self.matching.max(sent.last),
-            Ok(AppendEntriesResponse::PartialSuccess(log_id)) if log_id == sent.last => {
-                self.matching = self.matching.max(log_id);
-            }
-            // Later appends cannot follow a partially accepted one.
-            Ok(AppendEntriesResponse::PartialSuccess(_)) => self.end(),
-            Ok(AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_)) | Err(_) => self.end(),
+            Ok(Ok(matched)) if matched == sent.last => self.matching = self.matching.max(matched),
+            // Later appends cannot follow one that was not accepted whole.
+            Ok(_) | Err(_) => self.end(),
         }
-        result.map(|response| response.into_stream_result(sent.prev, sent.last))
+        result
     }
 
     fn end(&mut self) {
@@ -255,6 +251,21 @@ where
         self.lazy_stream = None;
         self.delayed_until = None;
         self.in_flight.clear();
+    }
+}
+
+/// What `reply` means for an append of the entries after `prev` up to `last`.
+pub(super) fn to_append_result(
+    reply: AppendReply,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<Types>, RPCError<Types>> {
+    match (reply, prev) {
+        (AppendReply::Success, _) => Ok(Ok(last)),
+        (AppendReply::PartialSuccess(matched), _) => Ok(Ok(matched)),
+        (AppendReply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+        (AppendReply::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+        (AppendReply::Conflict, None) => Err(RPCError::Unreachable(Unreachable::new(&InvalidResponse))),
     }
 }
 
@@ -367,8 +378,8 @@ mod tests {
     async fn run(
         count: u64,
         is_responsive: &mut bool,
-        respond: impl Fn(u64) -> AppendResult + Send + Sync + 'static,
-    ) -> (Vec<Result<StreamAppendResult<Types>, RPCError<Types>>>, usize, usize) {
+        respond: impl Fn(u64) -> CallResult + Send + Sync + 'static,
+    ) -> (Vec<Result<AppendResult<Types>, RPCError<Types>>>, usize, usize) {
         let (input, taken) = input(count);
         let in_flight = Arc::new(AtomicUsize::new(0));
         let max_in_flight = Arc::new(AtomicUsize::new(0));
@@ -395,7 +406,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn appends_are_pipelined_and_results_stay_ordered() {
         let start = tokio::time::Instant::now();
-        let (results, taken, max_in_flight) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Success)).await;
+        let (results, taken, max_in_flight) = run(80, &mut true, |_| Ok(AppendReply::Success)).await;
         let confirmed: Vec<_> = results.into_iter().map(|result| result.unwrap().unwrap().unwrap().index).collect();
         assert_eq!(confirmed, (1..=80).collect::<Vec<_>>());
         assert_eq!((taken, max_in_flight), (80, APPENDS_MAX));
@@ -410,7 +421,7 @@ mod tests {
             assert!(matches!(results[..], [Err(RPCError::Unreachable(_))]));
             assert_eq!(taken, 1);
         }
-        let (_, _, max_in_flight) = run(80, &mut is_responsive, |_| Ok(AppendEntriesResponse::Success)).await;
+        let (_, _, max_in_flight) = run(80, &mut is_responsive, |_| Ok(AppendReply::Success)).await;
         assert_eq!(max_in_flight, APPENDS_MAX, "pipelining resumes");
     }
 
@@ -422,7 +433,7 @@ mod tests {
         let mut is_responsive = true;
         let (results, _, _) = run(80, &mut is_responsive, move |index| {
             recorder.lock().push(index);
-            if index == 5 { Err(unreachable_error()) } else { Ok(AppendEntriesResponse::Success) }
+            if index == 5 { Err(unreachable_error()) } else { Ok(AppendReply::Success) }
         })
         .await;
         assert_eq!(results.len(), 5);
@@ -438,8 +449,8 @@ mod tests {
         let (results, _, _) = run(8, &mut true, move |_| {
             // Only the first response is a conflict.
             match overtaken.fetch_add(1, Ordering::SeqCst) {
-                0 => Ok(AppendEntriesResponse::Conflict),
-                _ => Ok(AppendEntriesResponse::Success),
+                0 => Ok(AppendReply::Conflict),
+                _ => Ok(AppendReply::Success),
             }
         })
         .await;
@@ -448,7 +459,7 @@ mod tests {
         assert!(matches!(last, Ok(Err(StreamAppendError::Conflict(found))) if found.index == 7), "{results:?}");
 
         let (input, _) = input(0);
-        let send = |_| -> BoxFuture<'static, AppendResult> { std::future::pending().boxed() };
+        let send = |_| -> BoxFuture<'static, CallResult> { std::future::pending().boxed() };
         let mut is_responsive = true;
         let mut pipeline = Pipeline::new(input, &mut is_responsive, send);
         let sent = |index, response| CompletedAppend {
@@ -456,24 +467,24 @@ mod tests {
             last: Some(log_id(index)),
             result: Ok(response),
         };
-        assert!(pipeline.handle_response(sent(7, AppendEntriesResponse::Success)).is_ok());
-        let handled = pipeline.handle_response(sent(7, AppendEntriesResponse::Conflict));
+        assert!(pipeline.handle_response(sent(7, AppendReply::Success)).is_ok());
+        let handled = pipeline.handle_response(sent(7, AppendReply::Conflict));
         assert!(matches!(handled, Err(RPCError::Network(_))), "{handled:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn real_conflict_is_reported_and_ends_the_stream() {
-        let (results, _, _) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Conflict)).await;
+        let (results, _, _) = run(80, &mut true, |_| Ok(AppendReply::Conflict)).await;
         assert!(matches!(&results[..], [Ok(Err(StreamAppendError::Conflict(found)))] if found.index == 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn conflict_before_first_entry_is_invalid() {
         let (input, _) = input(0);
-        let send = |_| -> BoxFuture<'static, AppendResult> { std::future::pending().boxed() };
+        let send = |_| -> BoxFuture<'static, CallResult> { std::future::pending().boxed() };
         let mut is_responsive = true;
         let mut pipeline = Pipeline::new(input, &mut is_responsive, send);
-        let sent = CompletedAppend { prev: None, last: None, result: Ok(AppendEntriesResponse::Conflict) };
+        let sent = CompletedAppend { prev: None, last: None, result: Ok(AppendReply::Conflict) };
         assert!(matches!(pipeline.handle_response(sent), Err(RPCError::Unreachable(_))));
     }
 
@@ -507,7 +518,7 @@ mod tests {
         let send = move |request: AppendEntriesRequest<Types>| {
             let commit = request.leader_commit.map_or(0, |commit| commit.index);
             log.lock().push((start.elapsed().as_millis() as u64, request.entries.len(), commit));
-            async { Ok(AppendEntriesResponse::Success) }.boxed()
+            async { Ok(AppendReply::Success) }.boxed()
         };
         let mut is_responsive = true;
         let results = Pipeline::new(Box::pin(input), &mut is_responsive, send).with_lazy_stream(lazy_stream).results();

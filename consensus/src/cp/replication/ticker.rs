@@ -1,30 +1,26 @@
-//! Heartbeat and election ticks of a Raft replica.
+//! The one timer task of a Raft replica. openraft's own timers are off.
 //!
-//! ```text
-//!   leader                       sends a heartbeat every interval, aligned with the node's other leaders
-//!   follower, leader active      no ticks
-//!   follower, leader silent      ticks about ten times a second until it has a leader again
-//! ```
-//!
-//! On every tick openraft checks its timers and wakes all metrics watchers. With a few dozen active shards that alone
-//! keeps a node busy, so ticks are disabled while there is an active leader.
-//!
-//! **Invariant.** A follower of a silent leader resumes ticking before its election timeout, so an election starts no
-//! later than with continuous ticks.
+//! A leader sends a heartbeat every interval, aligned with the node's other leaders, and checks its majority. Any other
+//! replica campaigns when its election timer is due.
 
 use crate::{
     config::Timing,
     cp::{
+        check_quorum::{QuorumCheck, ResignReason, resign},
+        election::{ElectionTimer, campaign},
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{Metrics, Types},
     },
 };
 use kvorum_api::GroupId;
-use openraft::Raft;
+use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Send slots per heartbeat interval. Groups in one slot share envelopes, and several slots keep each burst too small
 /// to delay requests.
@@ -32,6 +28,10 @@ const SLOTS: u64 = 5;
 
 /// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
+
+/// How many maximum election timeouts a leader whose entries did not arrive leaves to the others. It has the longest
+/// log and its votes do arrive, so it would win again.
+const RESIGNED_TIMEOUTS: u32 = 4;
 
 /// Pauses a leader's heartbeats while its hibernation requests are in flight.
 #[derive(Default)]
@@ -68,26 +68,48 @@ impl HeartbeatSwitch {
     }
 }
 
-/// Sends heartbeats and switches ticks on and off until the replica stops.
-pub(crate) async fn run_ticker(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
+/// Runs until the replica stops.
+pub(in crate::cp) async fn run_ticker(
+    core: Arc<GroupState>,
+    raft: Raft<Types, StateMachine>,
+    mut timer: ElectionTimer,
+) {
     let timing = core.context.timing;
+    let mut quorum_check = QuorumCheck::new(0);
+    // The metrics have the stored membership only once the instance runs.
+    let Some(mut metrics) = core.metrics() else { return };
+    let _ = timeout(timing.heartbeat, metrics.changed()).await;
     loop {
-        sleep(until_next(core.context.env.clock.now_ms(), core.group, timing.heartbeat)).await;
+        let next_slot = Instant::now() + until_next(core.context.env.clock.now_ms(), core.group, timing.heartbeat);
+        let deadline = if core.is_leading() { None } else { timer.deadline(&core) };
+        sleep_until(deadline.map_or(next_slot, |deadline| deadline.min(next_slot))).await;
         match core.role() {
             RaftRole::Leader { term } => {
-                raft.runtime_config().tick(false);
-                if !is_heartbeat_redundant(&core, term)
+                core.progress.sample_commit(core.committed_index());
+                if let Some(why) = quorum_check.check(&core, term) {
+                    resign(&core, &raft, term, why).await;
+                    match why {
+                        ResignReason::NoAnswer => {}
+                        ResignReason::NoReplication => timer.defer(RESIGNED_TIMEOUTS * timing.election_max),
+                        ResignReason::TransferFailed => {
+                            core.record_failed_transfer();
+                            if core.is_electable.load(Ordering::Relaxed) {
+                                campaign(&core, &raft).await;
+                            }
+                        }
+                    }
+                } else if !is_heartbeat_redundant(&core, term)
                     && core.heartbeats.try_send()
                     && raft.trigger().heartbeat().await.is_err()
                 {
                     return;
                 }
             }
-            RaftRole::Follower { leader } => {
-                let since_contact = core.lease.promised_at().map(|at| at.elapsed());
-                let has_active_leader =
-                    leader.is_some() && since_contact.is_some_and(|silence| silence < silence_max(&timing));
-                raft.runtime_config().tick(!has_active_leader);
+            RaftRole::Follower { .. } => {
+                if timer.deadline(&core).is_some_and(|deadline| deadline <= Instant::now()) {
+                    timer.record_campaign();
+                    campaign(&core, &raft).await;
+                }
             }
             RaftRole::Stopped { .. } => return,
         }
@@ -105,12 +127,6 @@ fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
         metrics.membership_config.nodes().all(|(replica, _)| *replica == core.replica.0 || has_acked(*replica))
     };
     is_affordable && core.batcher.generation().is_some() && core.with_metrics(all) == Some(true)
-}
-
-/// How long a leader may be silent before its followers tick. This leaves one heartbeat interval to notice the silence
-/// and one more before the earliest election.
-fn silence_max(timing: &Timing) -> Duration {
-    timing.election_min.saturating_sub(2 * timing.heartbeat)
 }
 
 /// The time until the group's next slot, by the wall clock that all groups of a node share. A wrong or jumping clock
@@ -141,13 +157,5 @@ mod tests {
             let next = until_next(now_ms, GroupId(group), Duration::from_millis(ms));
             prop_assert!(!next.is_zero() && next <= Duration::from_millis(ms));
         }
-    }
-
-    #[test]
-    fn ticks_resume_before_the_election_timeout() {
-        let timing = Timing::default();
-        assert!(silence_max(&timing) + 2 * timing.heartbeat <= timing.election_min);
-        let short_timeout = Timing { heartbeat: timing.election_min, ..timing };
-        assert_eq!(silence_max(&short_timeout), Duration::ZERO, "ticks never pause");
     }
 }

@@ -6,7 +6,7 @@
 //! **Invariant.** After a restart `get_log_state` reports the durable purge position. Until then it reports the
 //! position that openraft requested.
 
-use super::{ReplicaStore, to_io};
+use super::{ReplicaStore, VoteWrite, to_io};
 use crate::{
     cp::{
         codec::raft::{decode_entry, encode_entry, encode_log_id, encode_vote},
@@ -32,6 +32,7 @@ use std::{
     ops::{Bound, Range, RangeBounds},
     sync::Arc,
 };
+use tokio::time::Instant;
 
 /// Entries this close to the end are cached by the journal, so reading them does not block on the disk.
 const HOT_ENTRIES: u64 = 16;
@@ -190,11 +191,13 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        *self.store.vote_write.lock() = VoteWrite::Syncing;
         if !planted!("vote-not-kept") {
             self.store.mark_durably(MetaRecord::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
         }
         // Term checks rely on this being set before openraft grants the vote.
         self.store.with_bounds(|bounds| bounds.vote = Some(*vote));
+        *self.store.vote_write.lock() = VoteWrite::SyncedAt(Instant::now());
         Ok(())
     }
 

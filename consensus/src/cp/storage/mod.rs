@@ -45,7 +45,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 
 /// The retry interval while the disk is full.
 const DISK_FULL_PAUSE: Duration = Duration::from_millis(100);
@@ -73,6 +76,7 @@ pub struct ReplicaStore {
     /// Set when the Raft instance is stopping; ends all waits.
     is_stopping: AtomicBool,
     bounds: Mutex<LogBounds>,
+    vote_write: Mutex<VoteWrite>,
     /// Incremented whenever the journal's end moves other than by an append.
     end_moves: watch::Sender<u64>,
     stage_counter: AtomicU64,
@@ -90,6 +94,14 @@ pub(crate) struct LogBounds {
     /// The next index that the journal accepts; `None` = any.
     journal_next: Option<u64>,
     pub(crate) bytes: LogBytes,
+}
+
+/// The state of a Raft instance's last write of its vote.
+#[derive(Clone, Copy)]
+pub(crate) enum VoteWrite {
+    NotYet,
+    Syncing,
+    SyncedAt(Instant),
 }
 
 /// The storage that all replicas of a node share.
@@ -158,6 +170,7 @@ impl ReplicaStore {
             has_had_leases: AtomicBool::new(has_leases),
             is_stopping: AtomicBool::new(false),
             bounds: Mutex::new(bounds),
+            vote_write: Mutex::new(VoteWrite::NotYet),
             end_moves: watch::Sender::new(0),
             stage_counter: AtomicU64::new(stage_first),
             cached_flushed_index: AtomicU64::new(flushed.map_or(0, |position| position.index)),
@@ -179,6 +192,10 @@ impl ReplicaStore {
     /// A stage id that is not in use.
     pub(crate) fn next_stage(&self) -> u64 {
         Self::stage_id(self.group, self.stage_counter.fetch_add(1, Ordering::Relaxed))
+    }
+
+    pub(crate) fn vote_write(&self) -> VoteWrite {
+        *self.vote_write.lock()
     }
 
     pub(crate) fn with_bounds<T>(&self, read: impl FnOnce(&mut LogBounds) -> T) -> T {

@@ -148,6 +148,9 @@ impl Proposer {
         if shard.state().settings.is_some() {
             return Ok(());
         }
+        if let Some(why) = self.core.time_doubt() {
+            return Err(WriteError::ClockSuspect { why });
+        }
         tracing::info!(shard = %self.core.shard_id(), "proposing the initial settings");
         let initial_settings = Command::Configure(self.core.config.settings.clone());
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
@@ -176,7 +179,7 @@ impl Proposer {
             if let Some(why) = causes.poisoned {
                 return Some(WriteError::Poisoned { why, effect: Effect::None });
             }
-            if let Some(why) = causes.clock_suspect {
+            if let Some(why) = self.core.time_doubt() {
                 return Some(WriteError::ClockSuspect { why });
             }
             if shard != METADATA_SHARD

@@ -122,6 +122,9 @@ impl CpReplica {
             Some(group) => group,
             None => self.wake_for_message(&message).await?,
         };
+        if matches!(message.kind, MessageKind::Wake | MessageKind::ReadIndex) {
+            self.wait_for_election(&group, self.context.timing.election_min).await;
+        }
         if message.kind == MessageKind::Wake {
             return Ok(Bytes::new());
         }

@@ -20,8 +20,7 @@ pub struct HibernatedState {
     pub position: Option<LogPosition>,
     /// When the next key or hold expires, or history ages out, in logged time.
     pub next_due_ms: Option<u64>,
-    /// Whether this process hibernated the replica by agreement. Only then may a leader resume its term without an
-    /// election.
+    /// Whether this process hibernated the replica by agreement.
     pub is_clean: bool,
     /// Voters that were down when the group hibernated and may lag.
     pub skipped: Vec<ReplicaId>,
@@ -30,7 +29,7 @@ pub struct HibernatedState {
 /// How a replica starts its Raft instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeMode {
-    /// It resumes leading in its term.
+    /// It led until it hibernated, and asks for the next term without a pre-vote.
     ResumeLeading,
     /// It campaigns at once.
     Campaign,
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leader_resumes_without_election_only_after_clean_hibernation() {
+    async fn leader_resumes_without_pre_vote_only_after_clean_hibernation() {
         let open = |clean| choose_waker(&state(1, clean), Some((ME, alive())), ME);
         assert_eq!(open(true), Waker::Here(WakeMode::ResumeLeading));
         assert_eq!(open(false), Waker::Here(WakeMode::Campaign));

@@ -71,7 +71,7 @@ impl HibernationTracker {
         self.state.lock().next_due_ms
     }
 
-    /// Whether the replica hibernated by agreement. True only once, so that a leader resumes its term at most once.
+    /// Whether the replica hibernated by agreement. True only once, since a new instance may change its state.
     pub(crate) fn take_is_clean(&self) -> bool {
         std::mem::take(&mut self.state.lock().is_clean)
     }

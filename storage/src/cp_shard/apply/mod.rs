@@ -60,7 +60,8 @@ use undo::UndoWriter;
 ///   and transactions.
 /// - 5: an expiry yields to an intent on its key; every node supports the formats that
 ///   `docs/internals/storage-format.md` lists for version 5.
-pub const FEATURE_VERSION: u32 = 5;
+/// - 6: applies like 5; every node reads the promises that followers state for leader leases.
+pub const FEATURE_VERSION: u32 = 6;
 
 /// The most entries that one `Expire` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;

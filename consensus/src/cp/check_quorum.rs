@@ -1,0 +1,92 @@
+//! CheckQuorum: a leader resigns if it makes no progress with a majority.
+//!
+//! The heartbeats of such a leader keep the followers that it does reach from voting, and so can block a connected
+//! majority for ever. A voter counts while it acknowledges messages, and the last append of entries to it did not
+//! fail. The second condition catches a link that passes heartbeats and no data. It leaves to the transport how long a
+//! large append may take.
+//!
+//! openraft has no call to step down. A leader resigns by granting its vote in the next term to a replica that does
+//! not exist, which is as safe as any vote that is lost. Any leader of that term overrides it, so a replica that
+//! resigned while it was cut off deposes none when it returns.
+
+use super::{
+    election::backoff_factor,
+    state::GroupState,
+    storage::state_machine::StateMachine,
+    types::{LogId, Types, Vote},
+};
+use kvorum_storage::planted;
+use openraft::{Raft, raft::VoteRequest};
+use std::time::Duration;
+use thiserror::Error;
+use tokio::time::Instant;
+
+/// How many maximum election timeouts a leader stays after it has lost its majority.
+const STALL_TIMEOUTS: u32 = 2;
+
+/// The id of no replica.
+const NO_CANDIDATE: u64 = u64::MAX;
+
+/// Why a leader resigns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub(super) enum ResignReason {
+    #[error("no majority answers")]
+    NoAnswer,
+    #[error("a majority answers heartbeats, but entries do not reach it")]
+    NoReplication,
+    /// openraft neither proposes nor sends heartbeats once a transfer has begun.
+    #[error("a leader transfer failed")]
+    TransferFailed,
+}
+
+/// Watches the progress of one term's leader.
+pub(super) struct QuorumCheck {
+    term: u64,
+    leads_since: Instant,
+    /// Counted in checks, so that a pause of the process is not taken for the followers' silence.
+    stalled_for: Duration,
+}
+
+impl QuorumCheck {
+    pub(super) fn new(term: u64) -> Self {
+        QuorumCheck { term, leads_since: Instant::now(), stalled_for: Duration::ZERO }
+    }
+
+    /// Why the leader of `term` must resign, if it must. Call it once per heartbeat interval.
+    pub(super) fn check(&mut self, core: &GroupState, term: u64) -> Option<ResignReason> {
+        if self.term != term {
+            *self = QuorumCheck::new(term);
+        }
+        let timing = core.context.timing;
+        if core.transfer_started_in(term).is_some_and(|since| since.elapsed() > timing.election_max) {
+            return Some(ResignReason::TransferFailed);
+        }
+        let answers = |voter: u64| {
+            let acked = core.ack_times.in_term(term, voter).unwrap_or(self.leads_since);
+            acked.elapsed() < timing.election_max
+        };
+        if core.is_quorum(|voter| answers(voter) && !core.progress.is_failing(voter, term)) {
+            self.stalled_for = Duration::ZERO;
+            return None;
+        }
+        self.stalled_for += timing.heartbeat;
+        let stall_max = STALL_TIMEOUTS * backoff_factor(core, term) * timing.election_max;
+        if self.stalled_for < stall_max || planted!("leader-never-resigns") {
+            return None;
+        }
+        Some(if core.is_quorum(answers) { ResignReason::NoReplication } else { ResignReason::NoAnswer })
+    }
+}
+
+/// Ends this replica's leadership of `term`. Does nothing if that has ended already.
+pub(super) async fn resign(core: &GroupState, raft: &Raft<Types, StateMachine>, term: u64, why: ResignReason) {
+    tracing::warn!(shard = %core.shard_id(), term, %why, "resigning as leader");
+    core.lease.suspend(term);
+    let request = VoteRequest {
+        vote: Vote::new(term + 1, NO_CANDIDATE),
+        last_log_id: Some(LogId::new_term_index(term, u64::MAX)),
+        leadership_transfer_from: Some(Vote::new_committed(term, core.replica.0)),
+    };
+    // It fails only if the instance has stopped.
+    let _ = raft.vote(request).await;
+}

@@ -1,0 +1,192 @@
+//! The election timer: when a replica without a leader campaigns. openraft's own timer is off.
+//!
+//! A campaign begins with a pre-vote, so a hopeless one changes nothing and is repeated after one random timeout. An
+//! election that has begun needs several syncs in a row, and the next campaign would cancel it. So the wait after a
+//! vote doubles with each term that has committed nothing, until it outlasts the slowest disk of a majority. All
+//! replicas count those terms from the same log, and so back off together.
+//!
+//! **Invariant.** Being unfit to lead delays a campaign, and never forbids it: the unfit replica may have the only log
+//! that can win. Only a node that is poisoned or stopping does not campaign.
+
+use super::{
+    group::{Group, OpenOptions},
+    state::{GroupState, RaftRole},
+    storage::{VoteWrite, state_machine::StateMachine},
+    types::Types,
+};
+use crate::config::Timing;
+use kvorum_api::ReplicaId;
+use kvorum_storage::planted;
+use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Timeouts grow to at most two to this power times the configured ones.
+const DOUBLINGS_MAX: u64 = 3;
+
+/// How many maximum election timeouts a replica leaves to the others if it is unfit, or was woken as a follower.
+const DEFERRAL_TIMEOUTS: u32 = 2;
+
+/// The interval between campaigns when the leader is known to be gone.
+const EARLY_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The terms that such campaigns may use: one more than is needed, for a split vote.
+const EARLY_TERMS_MAX: u64 = 2;
+
+/// The factor by which timeouts are longer in `term`, after the terms before it that committed nothing.
+pub(super) fn backoff_factor(core: &GroupState, term: u64) -> u32 {
+    if planted!("election-timeout-fixed") {
+        return 1;
+    }
+    let committed = core.with_metrics(|metrics| metrics.cluster_committed.max(metrics.last_applied)).flatten();
+    let committed_term = committed.map_or(0, |log_id| log_id.leader_id.term);
+    let failed_terms = term.saturating_sub(committed_term + 1);
+    1 << failed_terms.min(DOUBLINGS_MAX)
+}
+
+/// Decides when one Raft instance campaigns next.
+pub(super) struct ElectionTimer {
+    timing: Timing,
+    rng_state: u64,
+    /// Drawn between the minimum and the maximum election timeout, anew for each campaign.
+    timeout: Duration,
+    started_at: Instant,
+    campaigned_at: Option<Instant>,
+    /// The other replicas go first until then, unless a leader makes contact.
+    deferred: Option<Deferral>,
+}
+
+struct Deferral {
+    since: Instant,
+    until: Instant,
+}
+
+impl ElectionTimer {
+    pub(super) fn new(timing: Timing, seed: u64, options: &OpenOptions) -> Self {
+        let mut timer = ElectionTimer {
+            timing,
+            rng_state: seed,
+            timeout: Duration::ZERO,
+            started_at: Instant::now(),
+            campaigned_at: None,
+            deferred: None,
+        };
+        timer.draw_timeout();
+        if options.expects_leader {
+            timer.defer(DEFERRAL_TIMEOUTS * timing.election_max);
+        }
+        timer
+    }
+
+    /// Leaves the next election to the other replicas for this long.
+    pub(super) fn defer(&mut self, delay: Duration) {
+        let since = Instant::now();
+        self.deferred = Some(Deferral { since, until: since + delay });
+    }
+
+    /// The time of the next campaign if nothing happens before; `None` while a vote is being synced.
+    pub(super) fn deadline(&self, core: &GroupState) -> Option<Instant> {
+        let (term, _) = core.known_leader();
+        let mut deadline = match core.store.vote_write() {
+            VoteWrite::Syncing => return None,
+            VoteWrite::SyncedAt(voted_at) => voted_at + backoff_factor(core, term) * self.timeout,
+            VoteWrite::NotYet if core.is_sole_voter() => self.started_at,
+            VoteWrite::NotYet => self.started_at + self.timeout,
+        };
+        let contact = core.lease.promised_at();
+        if let Some(contact) = contact {
+            deadline = deadline.max(contact + self.timing.election_max + self.timeout);
+        }
+        if let Some(guard_end) = core.lease.guarded_until() {
+            // Replicas that restart together must not campaign together.
+            deadline = deadline.max(guard_end + (self.timeout - self.timing.election_min));
+        }
+        if !core.is_electable.load(Ordering::Relaxed) {
+            if planted!("unfit-never-campaigns") {
+                return None;
+            }
+            deadline += DEFERRAL_TIMEOUTS * self.timing.election_max;
+        }
+        if let Some(deferral) = &self.deferred
+            && contact < Some(deferral.since)
+        {
+            deadline = deadline.max(deferral.until);
+        }
+        if let Some(campaigned_at) = self.campaigned_at {
+            deadline = deadline.max(campaigned_at + self.timeout);
+        }
+        Some(deadline)
+    }
+
+    pub(super) fn record_campaign(&mut self) {
+        self.campaigned_at = Some(Instant::now());
+        self.draw_timeout();
+    }
+
+    /// Uses the high bits of a linear congruential generator, with Knuth's constants.
+    fn draw_timeout(&mut self) {
+        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let fraction = f64::from((self.rng_state >> 32) as u32) / f64::from(u32::MAX);
+        let spread = self.timing.election_max.saturating_sub(self.timing.election_min);
+        self.timeout = self.timing.election_min + spread.mul_f64(fraction);
+    }
+}
+
+/// Starts a pre-vote, unless this replica has promised a leader not to vote, which includes a vote for itself.
+pub(super) async fn campaign(core: &GroupState, raft: &Raft<Types, StateMachine>) {
+    let causes = core.context.health.causes();
+    if causes.poisoned.is_some() || causes.draining {
+        return;
+    }
+    let (term, _) = core.known_leader();
+    if let Ok(_open_vote) = core.lease.begin_vote(term + 1) {
+        // It fails only if the instance has stopped.
+        let _ = raft.trigger().elect(true).await;
+    }
+}
+
+/// Campaigns ahead of the timer until there is another term or leader than the given. It repeats, since the other
+/// replicas may notice the lost leader slightly later.
+pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64, Option<ReplicaId>)) {
+    let core = &group.core;
+    let deadline = Instant::now() + 2 * core.context.timing.election_max;
+    while Instant::now() < deadline {
+        let (current_term, leader) = core.known_leader();
+        let has_new_leader = leader.is_some() && (current_term, leader) != (term, previous);
+        if core.is_leading() || has_new_leader || group.is_stopped() || current_term >= term + EARLY_TERMS_MAX {
+            return;
+        }
+        let has_just_voted = match core.store.vote_write() {
+            VoteWrite::NotYet => false,
+            VoteWrite::Syncing => true,
+            VoteWrite::SyncedAt(voted_at) => voted_at.elapsed() < EARLY_CAMPAIGN_INTERVAL / 2,
+        };
+        if core.is_electable.load(Ordering::Relaxed) && !has_just_voted {
+            let core = Arc::clone(core);
+            group.call_raft(|raft| async move { campaign(&core, &raft).await }).await;
+        }
+        sleep(EARLY_CAMPAIGN_INTERVAL).await;
+    }
+}
+
+/// Waits at most `wait_timeout` until this replica leads or stops, or follows a term and leader other than
+/// `previous`.
+pub(crate) async fn wait_for_leader(core: &GroupState, previous: (u64, Option<ReplicaId>), wait_timeout: Duration) {
+    let Some(mut metrics) = core.metrics() else { return };
+    let elected = async {
+        loop {
+            match core.role() {
+                RaftRole::Leader { .. } | RaftRole::Stopped { .. } => return,
+                RaftRole::Follower { leader: Some(_) } if core.known_leader() != previous => return,
+                RaftRole::Follower { .. } => {}
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    let _ = timeout(wait_timeout, elected).await;
+}

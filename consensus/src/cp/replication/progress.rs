@@ -1,0 +1,47 @@
+//! Replication progress that openraft's metrics lack: which followers fail to take entries, and an earlier commit index.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The replicas to which the last append of entries failed, with its term.
+    failing: Mutex<BTreeMap<u64, u64>>,
+    commits: Mutex<CommitSamples>,
+}
+
+#[derive(Default)]
+struct CommitSamples {
+    previous: u64,
+    latest: u64,
+}
+
+impl Progress {
+    /// Records that an append of entries to `replica` timed out or was refused.
+    pub(crate) fn record_failure(&self, replica: u64, term: u64) {
+        let mut failing = self.failing.lock();
+        let failed_in = failing.entry(replica).or_default();
+        *failed_in = term.max(*failed_in);
+    }
+
+    /// Records that `replica` answered on the lane for entries, or is sent a snapshot instead.
+    pub(crate) fn clear_failure(&self, replica: u64) {
+        self.failing.lock().remove(&replica);
+    }
+
+    pub(crate) fn is_failing(&self, replica: u64, term: u64) -> bool {
+        self.failing.lock().get(&replica) == Some(&term)
+    }
+
+    /// Call it once per heartbeat interval.
+    pub(crate) fn sample_commit(&self, index: u64) {
+        let mut commits = self.commits.lock();
+        commits.previous = commits.latest;
+        commits.latest = index;
+    }
+
+    /// The commit index of between one and two heartbeat intervals ago.
+    pub(crate) fn earlier_commit(&self) -> u64 {
+        self.commits.lock().previous
+    }
+}

@@ -1,0 +1,130 @@
+//! Tests that a connected majority gets a leader and keeps it, while a fault lasts.
+
+use super::fixture::{GroupCluster, followers_of};
+use kvorum_api::{ReadError, ReadLevel, WriteError};
+use kvorum_consensus::{
+    Lane, Replicator as _, health::TimeBasis, net::peers::MessageKind, node::Timing, replicator::Role,
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Fails unless one of `nodes` commits a write within this many maximum election timeouts.
+async fn assert_commits_within(cluster: &GroupCluster, nodes: &[u64], timeouts: u32) {
+    let deadline = Instant::now() + timeouts * Timing::default().election_max;
+    for node in nodes.iter().cycle() {
+        if let Ok(Ok(_)) = timeout(Duration::from_millis(100), cluster.put(*node, "k", "after")).await {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no write within {timeouts} election timeouts");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_group_keeps_its_leader_and_term() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let term = cluster.group(leader).status().term;
+    let pre_votes = cluster.net.departed(MessageKind::PreVote);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(cluster.leader_now(), Some(leader));
+    assert_eq!(cluster.group(leader).status().term, term);
+    assert_eq!(cluster.net.departed(MessageKind::PreVote), pre_votes);
+}
+
+/// Its heartbeats still arrive, and keep the followers from voting.
+#[tokio::test(start_paused = true)]
+async fn leader_that_gets_no_replies_resigns() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    for follower in followers_of(leader) {
+        cluster.net.cut_one_way(follower, leader);
+    }
+    assert_commits_within(&cluster, &followers_of(leader), 10).await;
+    let successor = cluster.leader().await;
+    let term = cluster.group(successor).status().term;
+    cluster.net.heal();
+    cluster.converged().await;
+    assert_eq!(cluster.group(successor).status().term, term, "its return causes no election");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    for follower in followers_of(leader) {
+        cluster.net.delay_lane(leader, follower, Lane::Data, Duration::from_secs(600));
+    }
+    assert!(timeout(Duration::from_millis(100), cluster.put(leader, "k", "stuck")).await.is_err());
+    assert_commits_within(&cluster, &followers_of(leader), 10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfit_replica_with_the_longest_log_wins_logs_no_time_and_hands_over() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let [unfit, behind] = followers_of(leader);
+    cluster.running[&unfit].health.set_time_basis(TimeBasis::Estimated);
+    cluster.group(unfit).set_electable(false).await;
+    cluster.net.cut_pair(leader, behind);
+    cluster.put(leader, "last", "write").await.unwrap();
+    cluster.crash(leader).await;
+
+    assert_eq!(cluster.leader().await, unfit);
+    let write = cluster.put(unfit, "k", "v").await;
+    assert!(matches!(write, Err(WriteError::ClockSuspect { .. })), "{write:?}");
+    let read = cluster.get(unfit, "last", ReadLevel::Linearizable).await;
+    assert!(matches!(read, Err(ReadError::ClockSuspect { .. })), "{read:?}");
+    // The node repeats this while it is unfit.
+    cluster.group(unfit).set_electable(false).await;
+    assert_commits_within(&cluster, &[behind], 1).await;
+    assert_eq!(cluster.value("last").await.as_deref(), Some("write"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn fit_replica_is_elected_before_an_unfit_one() {
+    for position in 0..2 {
+        let mut cluster = GroupCluster::bootstrapped().await;
+        let leader = cluster.leader().await;
+        let unfit = followers_of(leader)[position];
+        cluster.group(unfit).set_electable(false).await;
+        cluster.crash(leader).await;
+        assert_ne!(cluster.leader().await, unfit);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn votes_that_take_longer_than_the_election_timeout_elect_a_leader() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.net.delay_replies(MessageKind::Vote, Duration::from_millis(2_500));
+    cluster.crash(leader).await;
+    assert_commits_within(&cluster, &followers_of(leader), 10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_does_not_go_to_a_replica_that_lacks_committed_entries() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let [lagging, unfit] = followers_of(leader);
+    cluster.group(unfit).set_electable(false).await;
+    cluster.net.delay_lane(leader, lagging, Lane::Data, Duration::from_secs(20));
+    cluster.put(leader, "k", "v").await.unwrap();
+    sleep(2 * Timing::default().heartbeat).await;
+    assert!(!cluster.group(leader).transfer_leadership(Duration::from_millis(300)).await);
+    cluster.put(leader, "k", "v").await.expect("writes go on");
+    cluster.net.heal();
+    assert!(cluster.group(leader).transfer_leadership(Duration::from_secs(5)).await);
+    assert_eq!(cluster.leader().await, lagging);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_transfer_request_costs_one_election() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.net.lose_requests(MessageKind::TransferLeader, u32::MAX);
+    cluster.group(leader).transfer_leadership(Duration::from_millis(100)).await;
+    assert_eq!(cluster.group(leader).status().role, Role::Leader);
+    assert!(cluster.put(leader, "k", "v").await.is_err());
+    assert_commits_within(&cluster, &[1, 2, 3], 2).await;
+}
