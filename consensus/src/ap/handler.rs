@@ -5,8 +5,8 @@
 
 use super::{
     codec::{
-        ReadRequest, ReadResponse, ReplicateResponse, decode_boot, decode_range_digests, decode_vector,
-        decode_versions,
+        ReadRequest, ReadResponse, ReplicateResponse, StampRequest, StampResponse, decode_boot, decode_range_digests,
+        decode_vector, decode_versions,
         digest_read::{DigestReadRequest, DigestReadResponse, digest_of},
         encode_indexes, encode_vector,
         scan_digest::{ScanDigestRequest, ScanDigestResponse},
@@ -40,6 +40,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
     match message.kind {
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
         MessageKind::Read => handle_read(core, payload).await,
+        MessageKind::HighestStamp => handle_highest_stamp(core, payload).await,
         MessageKind::GetVector => {
             let own = core.shard.vector();
             replica.lag.record(from, decode_vector(payload)?, &own, Instant::now());
@@ -133,6 +134,15 @@ async fn handle_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApErro
     let reply_header = core.reply_header(epoch).await;
     let response = ReadResponse { header: reply_header, is_same, newer, covers, shows: shown_vector };
     Ok(response.encode())
+}
+
+/// A joining replica answers before it has caught up. It counts only beside a quorum of the old set, which has every
+/// write up to this epoch.
+async fn handle_highest_stamp(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
+    let StampRequest { epoch } = StampRequest::decode(payload)?;
+    // The header comes first: a replica that has just become eligible then reports what its repair brought.
+    let header = core.reply_header(epoch).await;
+    Ok(StampResponse { header, highest: core.shard.highest() }.encode())
 }
 
 async fn handle_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {

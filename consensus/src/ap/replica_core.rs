@@ -143,9 +143,9 @@ impl ReplicaCore {
         config.replicas.iter().find(|row| row.replica == self.id).map_or(ReplicaState::Member, |row| row.state)
     }
 
-    /// Whether this replica has entered the joint quorum of the current epoch.
-    pub(super) fn is_joint(&self) -> bool {
-        self.shard.marks().joint_epoch >= self.config.load().settings.epoch
+    /// Whether this replica has entered the joint quorum of `epoch`. That stays true when the map moves on.
+    pub(super) fn is_joint_in(&self, epoch: u64) -> bool {
+        self.shard.marks().joint_epoch >= epoch
     }
 
     /// Whether this replica may serve reads. A joining replica may once it has caught up.
@@ -155,7 +155,7 @@ impl ReplicaCore {
 
     /// Whether this replica is leaving and has stopped coordinating.
     pub(super) fn has_left(&self) -> bool {
-        self.replica_state() == ReplicaState::Leaving && self.is_joint()
+        self.replica_state() == ReplicaState::Leaving && self.is_joint_in(self.config.load().settings.epoch)
     }
 
     /// Whether writes are acknowledged before they are durable.
@@ -291,12 +291,17 @@ impl ReplicaCore {
     /// Builds the header that decides which quorum a response counts towards. Call it after the operation completed.
     /// Waits briefly if the local map is older than `epoch`.
     pub(super) async fn reply_header(&self, epoch: u64) -> ReplyHeader {
-        if epoch > 0 {
+        if epoch > self.config.load().settings.epoch {
             self.wait_for_epoch(epoch, MAP_WAIT_TIMEOUT).await;
         }
-        let epoch =
-            if self.is_quorum_eligible() { self.config().settings.epoch } else { ReplyHeader::INELIGIBLE_EPOCH };
-        ReplyHeader { epoch, is_joint: self.is_joint() }
+        self.local_header()
+    }
+
+    /// The header by which this replica counts towards a quorum, for an operation that it has just completed.
+    pub(super) fn local_header(&self) -> ReplyHeader {
+        let epoch = self.config.load().settings.epoch;
+        let is_joint = self.is_joint_in(epoch);
+        ReplyHeader { epoch: if self.is_quorum_eligible() { epoch } else { ReplyHeader::INELIGIBLE_EPOCH }, is_joint }
     }
 
     /// The receipt fields common to reads and writes.

@@ -72,6 +72,8 @@ pub enum MessageKind {
     Load = 30,
     /// Node to node: a consumer's call to the leader of a shard. From feature version 5 on.
     Consumer = 31,
+    /// AP: requests the highest stamp that the replica stores. From feature version 6 on.
+    HighestStamp = 32,
 }
 
 impl MessageKind {
@@ -110,6 +112,7 @@ impl MessageKind {
             29 => MessageKind::DigestRead,
             30 => MessageKind::Load,
             31 => MessageKind::Consumer,
+            32 => MessageKind::HighestStamp,
             _ => return None,
         })
     }

@@ -52,6 +52,7 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         | MessageKind::Versions
         | MessageKind::ScanDigest
         | MessageKind::DigestRead
+        | MessageKind::HighestStamp
         | MessageKind::UncleanRestart
         | MessageKind::EnterJoint
         | MessageKind::GcFence => dispatch_to_ap_replica(node, &request).await,

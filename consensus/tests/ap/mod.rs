@@ -10,4 +10,5 @@ mod randomized;
 mod repair;
 mod tombstone_gc;
 mod watch;
+mod write_order;
 mod writes;

@@ -127,48 +127,6 @@ async fn node_with_skewed_clock_does_not_coordinate() {
     cluster.put(2, "k", "v", WriteAck::All).await.unwrap();
 }
 
-/// With skew within the limit, a write through the slow node still wins over an earlier one through the fast node.
-#[tokio::test(start_paused = true)]
-async fn later_write_wins_despite_slower_coordinator_clock() {
-    let cluster = ApCluster::start_lww().await;
-    let set =
-        |node: u64, ahead_ms| cluster.machines[&node].ahead_ms.store(ahead_ms, std::sync::atomic::Ordering::SeqCst);
-    set(1, 400);
-    set(3, -400);
-    sleep(Duration::from_secs(15)).await;
-    for (number, ack) in [WriteAck::Quorum, WriteAck::All].into_iter().enumerate() {
-        let key = format!("k{number}");
-        cluster.network.cut_pair(1, 3);
-        cluster.put(1, &key, "first", WriteAck::Quorum).await.unwrap();
-        cluster.network.heal();
-        // The client passes no stamp, as after a client restart.
-        let second = cluster.put(3, &key, "second", ack).await.unwrap();
-        assert_eq!(cluster.get(1, &key, ReadLevel::Quorum).await.unwrap().as_deref(), Some("second"), "{ack}");
-        assert_eq!(cluster.entries(3)[key.as_bytes()].version, second.receipt.version.unwrap(), "the receipt names it");
-    }
-}
-
-/// The first attempt stays readable on the coordinator, so the caller must not be told that nothing was written.
-#[tokio::test(start_paused = true)]
-async fn refused_rewrite_of_a_superseded_write_has_an_unknown_effect() {
-    let cluster = ApCluster::start_lww().await;
-    cluster.machines[&1].ahead_ms.store(400, std::sync::atomic::Ordering::SeqCst);
-    cluster.machines[&3].ahead_ms.store(-400, std::sync::atomic::Ordering::SeqCst);
-    sleep(Duration::from_secs(15)).await;
-    cluster.network.cut_pair(1, 3);
-    cluster.put(1, "k", "first", WriteAck::Quorum).await.unwrap();
-    cluster.network.delay(3, 2, Duration::from_millis(100));
-    let fill_disk = async {
-        sleep(Duration::from_millis(50)).await;
-        assert_eq!(cluster.get(3, "k", ReadLevel::One).await.unwrap().as_deref(), Some("second"));
-        cluster.nodes[&3].set_disk_full(Some("1 MiB left".to_owned()));
-    };
-    let (result, ()) = tokio::join!(cluster.put(3, "k", "second", WriteAck::Quorum), fill_disk);
-    let error = result.unwrap_err();
-    assert_eq!(error.effect(), Effect::Unknown, "{error}");
-    assert!(error.to_string().contains("writing again failed"), "{error}");
-}
-
 /// This applies to replicated writes as well as to clients' writes.
 #[tokio::test(start_paused = true)]
 async fn full_disk_accepts_only_deletes_and_catches_up_later() {

@@ -70,6 +70,7 @@ pub struct TestNetwork {
     slow_replies: Mutex<BTreeMap<u8, Duration>>,
     /// Added to the timeouts of the data lane, as the real transport does behind a backlog.
     pub data_timeout_extension: Mutex<Duration>,
+    slow_reply_links: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
     refusal_listeners: Mutex<BTreeMap<NodeId, RefusalListener>>,
     lost_requests: MessageFilter,
     lost_replies: MessageFilter,
@@ -137,6 +138,7 @@ impl TestNetwork {
         self.cut.lock().clear();
         self.slow.lock().clear();
         self.slow_lanes.lock().clear();
+        self.slow_reply_links.lock().clear();
         self.slow_replies.lock().clear();
     }
 
@@ -160,6 +162,11 @@ impl TestNetwork {
         let of_lane: Duration =
             slow_lanes.iter().filter(|(link, _)| *link == (from, to, lane)).map(|(_, by)| *by).sum();
         ONE_WAY + of_lane + self.slow.lock().get(&(from, to)).copied().unwrap_or_default()
+    }
+
+    /// Delays the replies of `from` to the requests that `to` sends from now on.
+    pub fn delay_replies_from(&self, from: u64, to: u64, by: Duration) {
+        self.slow_reply_links.lock().insert((NodeId(from), NodeId(to)), by);
     }
 
     /// Drops the next `count` requests of a kind.
@@ -247,7 +254,14 @@ impl Transport for Port {
             let latency = network.latency(from, to, lane);
             let delivery = {
                 let network = Arc::clone(&network);
-                async move { network.round_trip(latency, receiver, envelope).await }
+                let reply_delay = network.slow_reply_links.lock().get(&(to, from)).copied();
+                async move {
+                    let response = network.round_trip(latency, receiver, envelope).await;
+                    if let Some(delay) = reply_delay {
+                        sleep(delay).await;
+                    }
+                    response
+                }
             };
             #[expect(clippy::disallowed_methods, reason = "a message in flight has no owner")]
             let delivery = tokio::spawn(delivery);

@@ -2,6 +2,7 @@
 //!
 //! - replicate: a record as in the log; response `2, header, count, (index 4, stamp 8, unseen?)…`
 //! - read: `2, epoch 8, digest?, key`; response `2, header, same?, entry?, shows?, covers`
+//! - highest stamp: `1, epoch 8`; response `1, header, stamp 8`
 //! - get vector: `1, vector`; response: the same
 //! - enter joint: `1, epoch 8, commit?`; response: as for get vector
 //! - GC fence: `1, epoch 8, stamp 8`; response `1, boot 8, vector`
@@ -89,6 +90,20 @@ pub(super) struct ReadResponse {
     pub(super) shows: Arc<VersionVector>,
 }
 
+/// Requests the highest stamp that a replica stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StampRequest {
+    /// As in [`ReadRequest`].
+    pub(super) epoch: u64,
+}
+
+/// A stamp at or above every entry that the replica has acknowledged or shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StampResponse {
+    pub(super) header: ReplyHeader,
+    pub(super) highest: Stamp,
+}
+
 /// Row count and digest of a key range on one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RangeDigest {
@@ -131,6 +146,8 @@ enum Ap {}
 
 message!(ReadRequest, FORMAT_V2, "read request");
 message!(ReplicateResponse, FORMAT_V2, "replicate response");
+message!(StampRequest, FORMAT, "stamp request");
+message!(StampResponse, FORMAT, "stamp response");
 message!(EnterJoint, FORMAT, "request to enter the joint quorum");
 message!(GcFenceRequest, FORMAT, "GC fence request");
 message!(GcFenceResponse, FORMAT, "GC fence response");
@@ -142,6 +159,8 @@ record!(ReplicateResponse { header, superseded });
 record!(SupersededWrite as Ap { position, by, is_concurrent });
 record!(RangeDigest { range as Ap, rows, digest });
 record!(PlacementRange as Ap { start, end });
+record!(StampRequest { epoch });
+record!(StampResponse { header, highest });
 record!(EnterJoint { epoch, commit });
 record!(GcFenceRequest { epoch, stamp });
 record!(GcFenceResponse { boot, covers });
@@ -334,6 +353,10 @@ mod tests {
             let superseded: Vec<SupersededWrite> = indexes.iter().map(superseded).collect();
             let replicated = ReplicateResponse { header, superseded };
             prop_assert_eq!(ReplicateResponse::decode(replicated.encode()), Ok(replicated));
+            let request = StampRequest { epoch: last };
+            prop_assert_eq!(StampRequest::decode(request.encode()), Ok(request));
+            let response = StampResponse { header, highest: Stamp(mark) };
+            prop_assert_eq!(StampResponse::decode(response.encode()), Ok(response));
             let enter_joint = EnterJoint { epoch: last, commit: is_same };
             prop_assert_eq!(EnterJoint::decode(enter_joint.encode()), Ok(enter_joint));
             let fence = GcFenceRequest { epoch: last, stamp: Stamp(last + 1) };
@@ -385,6 +408,8 @@ mod tests {
             2,  0, 0, 0, 0, 0, 0, 0, 5, 1,  0, 0, 0, 1,  0, 0, 0, 7,  0, 0, 0, 0, 0, 0, 0, 8,  1,
         ];
         assert_eq!(replicated.encode(), fixture);
+        assert_eq!(StampRequest { epoch: 5 }.encode(), golden("1 u64:5"));
+        assert_eq!(StampResponse { header, highest: Stamp(6) }.encode(), golden("1 u64:5 1 u64:6"));
         assert_eq!(encode_indexes(&[7]), &[1, 0, 0, 0, 1, 0, 0, 0, 7][..]);
         assert_eq!(encode_vector(&VersionVector::new()), &[1, 0, 0][..]);
         let response =
@@ -447,6 +472,7 @@ mod tests {
                     EnterJoint::decode(bytes.clone()),
                     GcFenceRequest::decode(bytes.clone()),
                 );
+                let _ = (StampRequest::decode(bytes.clone()), StampResponse::decode(bytes.clone()));
                 let _ = GcFenceResponse::decode(bytes);
             }
         });

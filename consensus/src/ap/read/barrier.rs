@@ -56,7 +56,7 @@ async fn gather(
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
     let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
-    let mut is_joint = reads.core.is_joint();
+    let mut is_joint = reads.core.is_joint_in(quorum.epoch);
     // Any key will do: the answer to a read carries the vector and shows whether it counts.
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();

@@ -278,8 +278,12 @@ impl ReadCoordinator {
     ) -> Result<ReadResult, AttemptError> {
         let began = Instant::now();
         let quorum = JointQuorum::of(&self.core.config(), self.core.id);
-        let mut state =
-            ResponseState { is_joint: self.core.is_joint(), newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
+        let mut state = ResponseState {
+            is_joint: self.core.is_joint_in(quorum.epoch),
+            newest_epoch: quorum.epoch,
+            quorum,
+            failures: Vec::new(),
+        };
         let covers = self.core.shard.vector();
         let entry = self.core.get_entry(key.clone()).await.map_err(|error| self.read_error(error))?;
         let shows = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());

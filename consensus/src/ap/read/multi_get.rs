@@ -148,7 +148,7 @@ async fn compare_digests(
     let payload = request.encode();
     let decode = move |bytes| DigestReadResponse::decode(bytes, count);
     let mut responses = reads.broadcast(MessageKind::DigestRead, payload, deadline, decode);
-    let mut is_joint = reads.core.is_joint();
+    let mut is_joint = reads.core.is_joint_in(quorum.epoch);
     let mut responders = BTreeSet::from([reads.core.id]);
     // Per key index, the replicas that differ. Usually empty.
     let mut differing: BTreeMap<usize, BTreeSet<ReplicaId>> = BTreeMap::new();

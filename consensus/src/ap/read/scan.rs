@@ -161,7 +161,7 @@ async fn compare_page(
     let seen = RangeDigest { range: own.range.clone(), rows: own.rows.len() as u32, digest: own.digest };
     let request = ScanDigestRequest { epoch: quorum.epoch, reverse: options.reverse, range_digest: seen }.encode();
     let mut responses = reads.broadcast(MessageKind::ScanDigest, request, deadline, ScanDigestResponse::decode);
-    let mut is_joint = reads.core.is_joint();
+    let mut is_joint = reads.core.is_joint_in(quorum.epoch);
     let mut matching = BTreeSet::from([reads.core.id]);
     let mut responders = BTreeSet::from([reads.core.id]);
     let mut diff = PageDiff { range: own.range.clone(), differing: BTreeSet::new() };

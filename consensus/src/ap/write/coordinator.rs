@@ -3,9 +3,8 @@
 //! Queued requests are batched into a round, which gets versions and dots and goes to the local log and to every other
 //! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff).
 //!
-//! **Superseded writes.** Clock skew can give a write a lower stamp than one its client has already seen acknowledged.
-//! The two quorums share a replica, which reports this, and the write is repeated with a higher stamp before the client
-//! gets a response. Once is enough: anything newer still is concurrent.
+//! **Order.** An LWW write above `one` first waits for a `version_round`. It then gets one stamp, and is never written
+//! again: a newer entry that it meets on a replica is of a concurrent write.
 //!
 //! **Membership changes.** An acknowledgement counts only if it carries the coordinator's epoch. If a replica reports a
 //! newer one, the round is counted again with the newer map.
@@ -19,7 +18,8 @@ use super::{
     disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     removal_read,
-    waiter::{PlannedWrite, Waiter, rewrite_error, write_result},
+    version_round::{HIGHEST_STAMP_FEATURE_VERSION, VersionRound},
+    waiter::{PlannedWrite, Waiter},
 };
 use crate::{
     ap::{
@@ -46,12 +46,15 @@ use kvorum_storage::{
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
-    sync::OwnedSemaphorePermit,
+    sync::{OwnedSemaphorePermit, oneshot},
     time::{Instant, timeout},
 };
 
 /// A replica that has not responded within this time gets a hint.
-const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a version round waits for the one before it, so that more writes share it. Over longer links they overlap.
+const VERSION_ROUND_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// The result of writing a round to one replica.
 enum RoundEvent {
@@ -117,28 +120,58 @@ impl WriteCoordinator {
         }
         let ack = context.ack;
         let trace = context.trace.into();
-        let mut request = WriteRequest { commands, ack, trace, is_rewrite: false, observed: None };
+        let needs_version_round = self.needs_version_round(ack);
+        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed: None };
         let mut time_left = context.timeout;
         if self.has_crdts && removal_read::is_needed(&request) {
             let began = Instant::now();
-            match Box::pin(removal_read::read(&self.core, &request, time_left.min(REPLICATE_TIMEOUT))).await {
+            let shard = self.core.shard_id();
+            let late = WriteError::DeadlineExceeded { shard, deadline: time_left, effect: Effect::None };
+            let read = timeout(time_left, Box::pin(removal_read::read(&self.core, &request))).await;
+            match read.unwrap_or(Err(late)) {
                 Ok(observed) => request.observed = Some(Box::new(observed)),
                 Err(error) => return vec![Err(error); request.commands.len()],
             }
             time_left = time_left.saturating_sub(began.elapsed());
         }
+        if planted!("put-stamped-twice") && needs_version_round {
+            return Box::pin(self.write_again_if_superseded(request, time_left)).await;
+        }
         self.enqueue_and_wait(request, time_left).await
+    }
+
+    fn needs_version_round(&self, ack: WriteAck) -> bool {
+        let config = self.core.config.load();
+        let is_ordered_by_quorum = !self.has_crdts && ack != WriteAck::One;
+        is_ordered_by_quorum && config.replicas.len() > 1 && !planted!("version-round-skipped")
+    }
+
+    /// The planted bug `put-stamped-twice`.
+    async fn write_again_if_superseded(self: &Arc<Self>, request: WriteRequest, time_left: Duration) -> WriteResults {
+        let again = WriteRequest { commands: request.commands.clone(), trace: Bytes::new(), observed: None, ..request };
+        let results = self.enqueue_and_wait(request, time_left).await;
+        if let [Ok(written)] = &results[..]
+            && let Ok(Some(stored)) = self.core.get_entry(again.commands[0].operations[0].key().clone()).await
+            && Some(stored.version) > written.receipt.version
+            && let Some(Ok(rewritten)) = self.enqueue_and_wait(again, time_left).await.pop()
+        {
+            return vec![Ok(rewritten)];
+        }
+        results
     }
 
     async fn enqueue_and_wait(self: &Arc<Self>, request: WriteRequest, deadline: Duration) -> WriteResults {
         let command_count = request.commands.len();
+        let needs_version_round = request.needs_version_round;
         let shard = self.core.shard_id();
         let refuse = |error: WriteError| vec![Err(error); command_count];
         let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
             Ok(joined) => joined,
             Err(refused) => return refuse(refused.into()),
         };
-        if is_first {
+        if is_first && needs_version_round {
+            self.core.node.tasks.spawn(self.clone().send_version_rounds());
+        } else if is_first {
             self.core.node.tasks.spawn(self.clone().run_rounds());
         }
         match timeout(deadline, response_rx).await {
@@ -204,7 +237,33 @@ impl WriteCoordinator {
         Ok(())
     }
 
-    /// Starts rounds until the queue is empty. Only one task runs this at a time.
+    /// Sends version rounds until no request waits for one. Only one task runs this at a time.
+    async fn send_version_rounds(self: Arc<Self>) {
+        let mut batch_delay = BatchDelay::default();
+        loop {
+            while batch_delay.should_yield(self.queue.unsent_length()) {
+                tokio::task::yield_now().await;
+            }
+            batch_delay.record_batch(self.queue.unsent_length());
+            let names_keys = self.core.config().settings.feature_version < HIGHEST_STAMP_FEATURE_VERSION;
+            let key_bytes_max = if names_keys { Some(self.core.node.size_limits.proposal_bytes_max) } else { None };
+            let Some(round) = self.queue.start_version_round(key_bytes_max) else { return };
+            let (running, ended) = oneshot::channel();
+            self.core.node.tasks.spawn(self.clone().run_version_round(round, running));
+            let _ = timeout(VERSION_ROUND_DELAY_MAX, ended).await;
+        }
+    }
+
+    async fn run_version_round(self: Arc<Self>, round: VersionRound, running: oneshot::Sender<()>) {
+        let result = round.run(&self.core).await;
+        let is_consumer = self.queue.end_version_round(&round, &result);
+        drop(running);
+        if is_consumer {
+            self.run_rounds().await;
+        }
+    }
+
+    /// Starts write rounds until the queue is empty. Only one task runs this at a time.
     async fn run_rounds(self: Arc<Self>) {
         let mut batch_delay = BatchDelay::default();
         loop {
@@ -300,9 +359,9 @@ impl WriteCoordinator {
                 let number = first.number + u64::from(write_index);
                 record.writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
                 record.set_principal(write_index, principal);
-                Ok(PlannedWrite { index: write_index, version, dot: number, number: None })
+                Ok(PlannedWrite { version, dot: number, number: None })
             });
-            Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes: planned.collect(), responder: answer }
+            Waiter { ack: request.ack, writes: planned.collect(), responder: answer }
         });
         let waiters = waiters.collect();
         (record, waiters)
@@ -410,7 +469,6 @@ impl WriteCoordinator {
         let mut newest = epoch;
         // Hints are recorded only after the local apply, because a full repair covers only applied rows.
         let mut missed = Vec::new();
-        let mut superseded = BTreeSet::new();
         let mut unseen = BTreeSet::new();
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
@@ -418,7 +476,7 @@ impl WriteCoordinator {
             Some(appended) if !planted!("own-copy-not-awaited") => {
                 events.push(appended.applied().map(RoundEvent::Local).boxed());
             }
-            Some(_) | None => acks.ack_local(self.core.is_joint()),
+            Some(_) | None => acks.ack_local(self.core.is_joint_in(epoch)),
         }
         events.extend(others.into_iter().map(|peer| self.replicate_to(peer, round.bytes.clone()).boxed()));
         while let Some(event) = events.next().await {
@@ -426,7 +484,7 @@ impl WriteCoordinator {
                 RoundEvent::Local(Ok(_)) => {
                     self.pending_entries.remove_applied(index);
                     drop(permit.take());
-                    acks.ack_local(self.core.is_joint());
+                    acks.ack_local(self.core.is_joint_in(epoch));
                 }
                 RoundEvent::Local(Err(error)) => {
                     // The write may survive on other replicas, so its effect is unknown.
@@ -443,7 +501,6 @@ impl WriteCoordinator {
                     }
                     unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
                     self.core.replicated_dots.add(self.core.node.actor, round.first, round.writes.len());
-                    superseded.extend(newer.into_iter().map(|newer| newer.position));
                     self.core.hints.ack_for_peer(replica, index);
                     resolved.insert(replica);
                     newest = newest.max(header.epoch);
@@ -459,17 +516,8 @@ impl WriteCoordinator {
                 AckStatus::Failed => newest <= epoch,
                 AckStatus::Pending => false,
             });
-            for waiter in decided.collect::<Vec<_>>() {
-                if acks.status(waiter.ack) == AckStatus::Reached && waiter.needs_rewrite(&superseded) {
-                    // The rewrite wins, so these are not lost updates.
-                    let own: BTreeSet<u32> = waiter.writes.iter().flatten().map(|planned| planned.index).collect();
-                    unseen.retain(|write_index| !own.contains(write_index));
-                    let again =
-                        self.clone().rewrite_superseded(waiter, acks.clone(), superseded.clone(), round.bytes.clone());
-                    self.core.node.tasks.spawn(again);
-                } else {
-                    waiter.respond(&self.core, &acks);
-                }
+            for waiter in decided {
+                waiter.respond(&self.core, &acks);
             }
             // Waiters are not delayed by recording hints: until then the log retains the round.
             if acks.has_local_ack() && round.waiters.is_empty() {
@@ -505,39 +553,6 @@ impl WriteCoordinator {
             peer.0,
             response.map_err(ApError::from).and_then(|bytes| Ok(ReplicateResponse::decode(bytes)?)),
         )
-    }
-
-    /// Repeats a waiter's superseded writes with higher stamps, then responds. Boxed because it recursively starts a
-    /// round.
-    fn rewrite_superseded(
-        self: Arc<Self>,
-        waiter: Waiter,
-        acks: AckTracker,
-        superseded: BTreeSet<u32>,
-        record: Bytes,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let Ok(record) = ApRecord::decode(record) else { return waiter.respond(&self.core, &acks) };
-            let now_ms = self.core.node.hlc.physical_ms();
-            let own = waiter.writes.iter().flatten().map(|planned| planned.index);
-            let again = own
-                .filter(|write_index| superseded.contains(write_index))
-                .filter_map(|index| Some((record.writes.get(index as usize)?, record.principal(index).cloned())));
-            let commands = again.map(|(write, principal)| command_of(write, principal, now_ms)).collect();
-            let request =
-                WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true, observed: None };
-            let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
-            let seen = waiter.session_vector(&self.core);
-            let results = waiter.writes.into_iter().map(|write| match write {
-                Ok(planned) if superseded.contains(&planned.index) => {
-                    let result = again.next().expect("every rewritten command has a result");
-                    result.map_err(|error| rewrite_error(&self.core, waiter.ack, planned, error))
-                }
-                Ok(planned) => Ok(write_result(&self.core, waiter.ack, planned, &seen, &acks)),
-                Err(refused) => Err(refused),
-            });
-            let _ = waiter.responder.send(results.collect());
-        })
     }
 }
 
@@ -583,19 +598,4 @@ pub(super) fn check_key(core: &ReplicaCore, key: &[u8]) -> Result<(), WriteError
     let shard = core.shard_id();
     let epoch = core.config().settings.epoch;
     Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
-}
-
-/// Converts a write back into the command that would produce it.
-fn command_of(write: &ApWrite, principal: Option<Arc<str>>, now_ms: u64) -> WriteCommand {
-    let key = write.key.clone();
-    let condition = Condition::Always;
-    let return_previous = false;
-    let operation = match write.entry.value.clone() {
-        Some(value) => {
-            let ttl_ms = write.entry.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms).max(1));
-            Operation::Put { key, value, ttl_ms, condition, return_previous }
-        }
-        None => Operation::Delete { key, condition, return_previous },
-    };
-    WriteCommand { request: None, principal, operations: vec![operation] }
 }

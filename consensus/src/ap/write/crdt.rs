@@ -85,7 +85,7 @@ impl<'a> CrdtPlanner<'a> {
             for command in request.commands {
                 writes.push(self.plan_one(command, request.observed.as_deref(), no_space.as_ref()).await);
             }
-            waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
+            waiters.push(Waiter { ack: request.ack, writes, responder: answer });
         }
         queue.put_back(queued);
         (self.into_record(), waiters)
@@ -145,7 +145,7 @@ impl<'a> CrdtPlanner<'a> {
         self.bytes = (self.bytes + state.bytes()).saturating_sub(before);
         self.drafts[position].state = state;
         self.drafts[position].principal = principal;
-        Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
+        Ok(PlannedWrite { version, dot: dot.number, number })
     }
 
     /// The key's entry, including all writes coordinated here so far.

@@ -6,5 +6,7 @@ mod crdt;
 mod disk_space;
 pub(crate) mod lost_updates;
 pub(crate) mod queue;
+mod quorum_call;
 mod removal_read;
+mod version_round;
 mod waiter;

@@ -1,14 +1,20 @@
 //! Byte-bounded queue of write requests that have no version yet.
 //!
+//! A request that needs a version round passes through three stages, and any other starts in the last:
+//!
+//! ```text
+//!   unsent ──its version round is sent──▶ sent ──a quorum has answered──▶ queued ──▶ a write round
+//! ```
+//!
 //! **Invariant.** A request whose caller stopped waiting is dropped. Otherwise it would get a late version and
 //! overwrite what the same client has since written elsewhere.
 
-use super::removal_read::ObservedEntries;
+use super::{removal_read::ObservedEntries, version_round::VersionRound};
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, WriteError};
 use kvorum_storage::{Operation, WriteCommand};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use tokio::sync::oneshot;
 
 use crate::replicator::WriteResult;
@@ -25,8 +31,8 @@ pub(crate) struct WriteRequest {
     pub(crate) ack: WriteAck,
     /// Trace context; empty if the request is not traced.
     pub(crate) trace: Bytes,
-    /// Whether these are superseded writes being repeated.
-    pub(crate) is_rewrite: bool,
+    /// Whether its stamps must exceed those of other replicas.
+    pub(crate) needs_version_round: bool,
     /// For removals from CRDT values: what other replicas have under their keys.
     pub(crate) observed: Option<Box<ObservedEntries>>,
 }
@@ -43,7 +49,7 @@ pub(crate) struct QueuedWrite {
 pub(crate) struct QueueHandle {
     pub(crate) ticket: u64,
     pub(crate) response_rx: oneshot::Receiver<WriteResults>,
-    /// Whether the queue had no consumer, so that the caller must spawn one.
+    /// Whether the request's first stage had no consumer, so that the caller must spawn one.
     pub(crate) is_first: bool,
 }
 
@@ -55,10 +61,15 @@ pub(crate) struct WriteQueue {
 
 #[derive(Default)]
 struct QueueState {
+    unsent: Vec<QueuedWrite>,
+    sent: Vec<QueuedWrite>,
     queued: VecDeque<QueuedWrite>,
+    /// Of all stages.
     bytes: usize,
     last_ticket: u64,
-    /// Whether a task is draining the queue.
+    /// Whether a task is draining `unsent`.
+    has_sender: bool,
+    /// Whether a task is draining `queued`.
     has_consumer: bool,
     is_closed: bool,
 }
@@ -79,23 +90,85 @@ impl WriteQueue {
         if waiting.is_closed {
             return Err(Refused::Draining);
         }
-        if waiting.bytes + weight > self.bytes_max && !waiting.queued.is_empty() {
+        if waiting.bytes + weight > self.bytes_max && waiting.bytes > 0 {
             return Err(Refused::Overloaded { limit: "queue_bytes_max", max: self.bytes_max as u64 });
         }
         waiting.last_ticket += 1;
         waiting.bytes += weight;
         let ticket = waiting.last_ticket;
-        waiting.queued.push_back(QueuedWrite { ticket, weight, request, responder });
-        Ok(QueueHandle { ticket, response_rx, is_first: !std::mem::replace(&mut waiting.has_consumer, true) })
+        let write = QueuedWrite { ticket, weight, request, responder };
+        let was_drained = if write.request.needs_version_round {
+            waiting.unsent.push(write);
+            std::mem::replace(&mut waiting.has_sender, true)
+        } else {
+            waiting.queued.push_back(write);
+            std::mem::replace(&mut waiting.has_consumer, true)
+        };
+        Ok(QueueHandle { ticket, response_rx, is_first: !was_drained })
     }
 
-    /// Removes a request. Returns false if its round has already started.
+    /// Removes a request. Returns false if its write round has already started.
     pub(crate) fn withdraw(&self, ticket: u64) -> bool {
         let mut waiting = self.waiting.lock();
-        let Some(position) = waiting.queued.iter().position(|queued| queued.ticket == ticket) else { return false };
-        let withdrawn = waiting.queued.remove(position);
-        waiting.bytes -= withdrawn.map_or(0, |queued| queued.weight);
+        let QueueState { unsent, sent, queued, bytes, .. } = &mut *waiting;
+        let Some(write) = unsent.iter().chain(&*sent).chain(&*queued).find(|write| write.ticket == ticket) else {
+            return false;
+        };
+        *bytes -= write.weight;
+        let stays = |write: &QueuedWrite| write.ticket != ticket;
+        unsent.retain(stays);
+        sent.retain(stays);
+        queued.retain(stays);
         true
+    }
+
+    pub(super) fn unsent_length(&self) -> usize {
+        self.waiting.lock().unsent.len()
+    }
+
+    /// Forms a version round for the unsent requests at the level of the oldest. With `key_bytes_max` the round names
+    /// their keys, and ends with the request that reaches this size. After `None` the sender must exit.
+    pub(super) fn start_version_round(&self, key_bytes_max: Option<usize>) -> Option<VersionRound> {
+        let mut waiting = self.waiting.lock();
+        let QueueState { unsent, sent, has_sender, .. } = &mut *waiting;
+        *has_sender = !unsent.is_empty();
+        let oldest = unsent.first()?;
+        let ack = oldest.request.ack;
+        // A round for the whole shard also serves earlier requests, whose own round may be lost.
+        let first = if key_bytes_max.is_some() { oldest.ticket } else { 0 };
+        let mut last = oldest.ticket;
+        let mut keys = key_bytes_max.map(|_| BTreeSet::new());
+        let mut key_bytes = 0;
+        for write in unsent.extract_if(.., |write| write.request.ack == ack) {
+            if let Some(keys) = &mut keys {
+                for operation in write.request.commands.iter().flat_map(|command| &command.operations) {
+                    key_bytes += WRITE_OVERHEAD_BYTES + operation.key().len();
+                    keys.insert(operation.key().clone());
+                }
+            }
+            last = write.ticket;
+            sent.push(write);
+            if key_bytes_max.is_some_and(|max| key_bytes >= max) {
+                break;
+            }
+        }
+        Some(VersionRound { ack, tickets: first..=last, keys })
+    }
+
+    /// Passes the round's requests on, or fails them. Returns whether the caller must spawn a consumer.
+    pub(super) fn end_version_round(&self, round: &VersionRound, result: &Result<(), WriteError>) -> bool {
+        let mut waiting = self.waiting.lock();
+        let QueueState { sent, queued, bytes, has_consumer, .. } = &mut *waiting;
+        for write in sent.extract_if(.., |it| it.request.ack == round.ack && round.tickets.contains(&it.ticket)) {
+            match result {
+                Ok(()) => queued.push_back(write),
+                Err(error) => {
+                    *bytes -= write.weight;
+                    let _ = write.responder.send(vec![Err(error.clone()); write.request.commands.len()]);
+                }
+            }
+        }
+        !queued.is_empty() && !std::mem::replace(has_consumer, true)
     }
 
     pub(crate) fn length(&self) -> usize {
@@ -136,11 +209,14 @@ impl WriteQueue {
         }
     }
 
-    /// Refuses new requests and drops the queued ones, which closes their response channels.
+    /// Refuses new requests and the waiting ones.
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.is_closed = true;
-        waiting.queued = VecDeque::new();
+        let QueueState { unsent, sent, queued, .. } = &mut *waiting;
+        for write in unsent.drain(..).chain(sent.drain(..)).chain(queued.drain(..)) {
+            let _ = write.responder.send(vec![Err(Refused::Draining.into()); write.request.commands.len()]);
+        }
         waiting.bytes = 0;
     }
 }
@@ -170,7 +246,7 @@ mod tests {
             commands: commands.collect(),
             ack: WriteAck::One,
             trace: Bytes::new(),
-            is_rewrite: false,
+            needs_version_round: false,
             observed: None,
         }
     }

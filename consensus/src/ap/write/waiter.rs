@@ -12,19 +12,16 @@ use crate::{
     ap::{read::replicated_dots::session_vector, replica_core::ReplicaCore},
     replicator::WriteResult,
 };
-use kvorum_api::{Dot, Effect, Receipt, Version, VersionVector, WriteAck, WriteError};
+use kvorum_api::{Dot, Receipt, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     OperationResult, Outcome,
     command::{OperationStatus, Previous},
 };
-use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 
 /// The version and dot that a round assigned to a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedWrite {
-    /// Index of the write in the record.
-    pub(crate) index: u32,
     pub(crate) version: Version,
     /// The counter of its dot.
     pub(crate) dot: u64,
@@ -35,24 +32,12 @@ pub(crate) struct PlannedWrite {
 /// A request that waits for a round in flight.
 pub(crate) struct Waiter {
     pub(crate) ack: WriteAck,
-    pub(crate) is_rewrite: bool,
     /// Per command: the planned write, or why it was refused.
     pub(crate) writes: Vec<Result<PlannedWrite, WriteError>>,
     pub(crate) responder: oneshot::Sender<WriteResults>,
 }
 
 impl Waiter {
-    /// Whether one of its writes was superseded and must be rewritten before it is acknowledged. Never for
-    /// `WriteAck::One`.
-    pub(crate) fn needs_rewrite(&self, superseded: &BTreeSet<u32>) -> bool {
-        let is_superseded = || self.writes.iter().flatten().any(|planned| superseded.contains(&planned.index));
-        self.ack != WriteAck::One
-            && !self.is_rewrite
-            && !superseded.is_empty()
-            && !self.responder.is_closed()
-            && is_superseded()
-    }
-
     /// Fails every planned write with `why`; refused commands keep their own error.
     pub(crate) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
@@ -83,7 +68,7 @@ impl Waiter {
     }
 
     /// The writer's session vector, once its writes have been applied locally.
-    pub(crate) fn session_vector(&self, core: &ReplicaCore) -> VersionVector {
+    fn session_vector(&self, core: &ReplicaCore) -> VersionVector {
         let mut seen = session_vector(core, &core.shard.vector(), None);
         let own = self.writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
         for dot in own {
@@ -94,7 +79,7 @@ impl Waiter {
 }
 
 /// The result and receipt of an acknowledged write.
-pub(crate) fn write_result(
+fn write_result(
     core: &ReplicaCore,
     ack: WriteAck,
     planned: PlannedWrite,
@@ -113,20 +98,4 @@ pub(crate) fn write_result(
     let durable_replicas = if at_risk.is_some() { 0 } else { acks.durable() as u32 };
     let receipt = Receipt { ack: Some(ack), durable_replicas, at_risk, ..core.receipt(Some(version), seen.clone()) };
     WriteResult { outcome, receipt }
-}
-
-/// The error of a superseded write whose rewrite failed. The first write stays on the replicas that had nothing newer,
-/// so it may be read even if the rewrite was refused.
-pub(crate) fn rewrite_error(core: &ReplicaCore, ack: WriteAck, first: PlannedWrite, error: WriteError) -> WriteError {
-    if error.effect() != Effect::None {
-        return error;
-    }
-    WriteError::NotAcknowledged {
-        shard: core.shard_id(),
-        ack,
-        durable: 0,
-        replicas: core.config().replicas.len(),
-        version: first.version,
-        why: format!("a replica has a newer version, and writing again failed: {error}"),
-    }
 }

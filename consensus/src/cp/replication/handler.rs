@@ -78,6 +78,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::Versions
         | MessageKind::ScanDigest
         | MessageKind::DigestRead
+        | MessageKind::HighestStamp
         | MessageKind::UncleanRestart
         | MessageKind::EnterJoint
         | MessageKind::GcFence

@@ -158,6 +158,7 @@ impl CpReplica {
             | MessageKind::Versions
             | MessageKind::ScanDigest
             | MessageKind::DigestRead
+            | MessageKind::HighestStamp
             | MessageKind::UncleanRestart
             | MessageKind::EnterJoint
             | MessageKind::GcFence
