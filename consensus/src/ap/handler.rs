@@ -5,8 +5,8 @@
 
 use super::{
     codec::{
-        ReadRequest, ReadResponse, ReplicateResponse, StampRequest, StampResponse, decode_boot, decode_range_digests,
-        decode_vector, decode_versions,
+        ReadRequest, ReadResponse, ReplicateResponse, ReplyHeader, StampRequest, StampResponse, decode_boot,
+        decode_range_digests, decode_vector, decode_versions,
         digest_read::{DigestReadRequest, DigestReadResponse, digest_of},
         encode_indexes, encode_vector,
         scan_digest::{ScanDigestRequest, ScanDigestResponse},
@@ -120,18 +120,36 @@ async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) 
     Ok(ReplicateResponse { header: core.reply_header(epoch).await, superseded }.encode())
 }
 
+/// A read for another replica. It counts only if this one was eligible both before and after it.
+struct PeerRead<'a> {
+    core: &'a ReplicaCore,
+    was_eligible: bool,
+}
+
+impl<'a> PeerRead<'a> {
+    fn begin(core: &'a ReplicaCore) -> Result<Self, ApError> {
+        if !core.is_ready() {
+            return Err(ApError::Bootstrapping(core.id));
+        }
+        Ok(PeerRead { core, was_eligible: core.is_quorum_eligible() })
+    }
+
+    async fn header(self, epoch: u64) -> ReplyHeader {
+        let header = self.core.reply_header(epoch).await;
+        if self.was_eligible { header } else { ReplyHeader { epoch: ReplyHeader::INELIGIBLE_EPOCH, ..header } }
+    }
+}
+
 async fn handle_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let ReadRequest { epoch, known_digest: has, key } = ReadRequest::decode(payload)?;
-    if !core.is_ready() {
-        return Err(ApError::Bootstrapping(core.id));
-    }
+    let read = PeerRead::begin(core)?;
     let covers = core.shard.vector();
     let entry = core.get_entry(key).await?;
     let digest = entry.as_ref().map(Entry::digest);
     let shown_vector = Arc::new(session_vector(core, &core.shard.seen(), entry.as_ref()));
     let newer = entry.filter(|entry| has.is_none_or(|has| !has.covers(&entry.digest())));
     let is_same = digest == has;
-    let reply_header = core.reply_header(epoch).await;
+    let reply_header = read.header(epoch).await;
     let response = ReadResponse { header: reply_header, is_same, newer, covers, shows: shown_vector };
     Ok(response.encode())
 }
@@ -176,22 +194,18 @@ async fn handle_versions(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, Ap
 
 async fn handle_digest_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let DigestReadRequest { epoch, digests } = DigestReadRequest::decode(payload)?;
-    if !core.is_ready() {
-        return Err(ApError::Bootstrapping(core.id));
-    }
+    let read = PeerRead::begin(core)?;
     let (keys, theirs): (Vec<Bytes>, Vec<EntryDigest>) = digests.into_iter().unzip();
     let entries = core.look_up_all(keys).await?;
     let pairs = entries.iter().zip(theirs).enumerate();
     let differing = pairs.filter(|(_, (entry, theirs))| digest_of(entry.as_ref()) != *theirs);
     let indexes = differing.map(|(index, _)| index).collect();
-    Ok(DigestReadResponse { header: core.reply_header(epoch).await, indexes }.encode())
+    Ok(DigestReadResponse { header: read.header(epoch).await, indexes }.encode())
 }
 
 async fn handle_scan_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let ScanDigestRequest { epoch, reverse, range_digest } = ScanDigestRequest::decode(payload)?;
-    if !core.is_ready() {
-        return Err(ApError::Bootstrapping(core.id));
-    }
+    let read = PeerRead::begin(core)?;
     let differs = core.blocking(move |shard| {
         // One extra row is enough to detect a difference.
         if shard.digest(&range_digest.range, range_digest.rows.saturating_add(1))?
@@ -204,5 +218,5 @@ async fn handle_scan_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes,
         Ok(Some((page.range, versions.collect())))
     });
     let differs = differs.await?;
-    Ok(ScanDigestResponse { header: core.reply_header(epoch).await, differs }.encode())
+    Ok(ScanDigestResponse { header: read.header(epoch).await, differs }.encode())
 }

@@ -33,12 +33,12 @@ use kvorum_storage::{
     ap_shard::{ApShard, ApShardSpec},
     cp_shard::{AppliedState, ScanRange, ShardState},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 /// Lets a subscription wait for the first comparison of clocks.
-const SUBSCRIBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One replica of an AP (leaderless) shard on this node.
 pub struct ApReplica {
@@ -289,6 +289,10 @@ impl Replicator for ApReplica {
 
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async move { barrier::read_barrier(&self.reads, level, &context).await })
+    }
+
+    fn confirm_local_reads(&self, level: ReadLevel, timeout: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(barrier::confirm_local_reads(&self.reads, level, timeout))
     }
 
     fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {

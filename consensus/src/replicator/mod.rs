@@ -95,7 +95,7 @@ impl MultiGetResult {
 
 /// A stream of one shard's rows, in bounded pages.
 pub trait Rows: Send {
-    /// The guarantees for all rows.
+    /// The guarantees for the rows returned so far. In an AP quorum scan, its vector grows from page to page.
     fn receipt(&self) -> &Receipt;
 
     /// The next rows: at least one unless at the end, then until `bytes_max` or `rows_max`. Empty = end.
@@ -257,6 +257,12 @@ pub trait Replicator: Send + Sync {
     /// second.
     fn read_barrier(&self, _level: ReadLevel, _context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async { Err(no_feed(self.status().shard)) })
+    }
+
+    /// Call this after reading local rows behind a barrier. It waits until a later read at `level` is sure to find what
+    /// they showed, which in CP is always so. If it returns false, read again with read repair.
+    fn confirm_local_reads(&self, _level: ReadLevel, _timeout: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
     }
 
     /// Subscribes to this replica's changes, from its newest one on.

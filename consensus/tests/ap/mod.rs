@@ -4,6 +4,7 @@ mod async_durability;
 mod crdt;
 mod fixture;
 mod log;
+mod monotonic_reads;
 mod multi_key;
 mod partitions;
 mod randomized;

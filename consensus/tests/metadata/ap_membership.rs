@@ -7,7 +7,7 @@ use kvorum_api::{Mode, NodeId, OperatorId, ReadLevel, ShardId, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
-    metadata::{ClusterMap, KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin},
+    metadata::{ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin},
     net::peers::MessageKind,
 };
 use kvorum_storage::{Condition, Operation, WriteCommand};
@@ -333,4 +333,34 @@ async fn ap_move_resumes_after_crash_at_any_point() {
             }
         }
     }
+}
+
+/// A write that one replica has is read during a move, and its copy reaches the leaving replica after the hand-over.
+#[tokio::test(start_paused = true)]
+async fn read_repair_does_not_count_a_copy_that_leaves_with_its_replica() {
+    let (cluster, shard) = TestCluster::with_ap_shard(3).await;
+    let leader = cluster.wait_for_leader(METADATA_SHARD).await;
+    let reader = 1 + leader % 3;
+    let leaving = 1 + reader % 3;
+    cluster.network.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    let spec = OperatorSpec::Move { from: NodeId(leaving), to: NodeId(4) };
+    let operator = cluster.start_operator(shard, spec, Origin::User).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.network.cut(&[reader]);
+    assert!(cluster.put_through(reader, shard, "k", WriteAck::One).await);
+    cluster.network.heal();
+    cluster.network.cut_pair(reader, leader);
+    cluster.network.cut_pair(reader, 4);
+    let hand_over = async {
+        // The read has been sent, and its repair has not.
+        tokio::task::yield_now().await;
+        cluster.network.delay(reader, leaving, Duration::from_millis(1_200));
+        cluster.network.delay_replies(leaving, 4, Duration::from_millis(750));
+        cluster.network.lose_requests(MessageKind::EnterJoint, 0);
+    };
+    let (is_shown, ()) = tokio::join!(cluster.has(reader, shard, "k", ReadLevel::Quorum), hand_over);
+    assert!(cluster.ap_replica(leaving, shard).unwrap().shard().marks().joint_epoch > 0, "it has handed over");
+    cluster.network.heal();
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    assert!(!is_shown, "only one replica of the new set had the write");
 }

@@ -84,7 +84,11 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let mut last = Bytes::new();
     let has_more = 'replies: loop {
         let Some(reply) = replies.try_next().await? else { break false };
-        receipts.extend(reply.receipt);
+        if let Some(receipt) = reply.receipt {
+            // A later receipt of a shard covers the earlier ones.
+            receipts.pop_if(|earlier: &mut kvorum_api::proto::Receipt| earlier.shard == receipt.shard);
+            receipts.push(receipt);
+        }
         for entry in reply.entries {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;

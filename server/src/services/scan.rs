@@ -345,7 +345,7 @@ impl ScanProducer {
         let row = &self.resolved.keyspace.row;
         let sharding = row.sharding;
         let keyspace = row.id;
-        let mut receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
+        let mut reported = None;
         let mut last_sent = Instant::now();
         loop {
             // With a filter, read full pages regardless of the limit: most rows may be dropped.
@@ -368,9 +368,15 @@ impl ScanProducer {
                 *left -= entries.len() as u64;
             }
             metrics::scanned(entries.len());
+            // The session token must cover every page, so the receipt is sent again whenever it has grown.
+            let mut receipt = None;
+            if reported.as_ref() != Some(&rows.receipt().seen) {
+                reported = Some(rows.receipt().seen.clone());
+                receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
+            }
             // Send an empty message now and then, or the client would consider the node dead.
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
-            let message = proto::ScanReply { receipt: receipt.take(), entries };
+            let message = proto::ScanReply { receipt, entries };
             self.advance(&message);
             if !skip_message {
                 if !self.send(sender, Some(Ok(message))).await {

@@ -1,15 +1,21 @@
 //! The read barrier of an AP replica: waits until its own rows cover what enough replicas had when the call began.
+//!
+//! Its rows may also have writes that no other replica has yet. So a query that read them ends with the opposite wait,
+//! until enough replicas cover this one. That takes the place of read repair.
 
 use super::{ReadCoordinator, unsupported_level};
 use crate::{
     ap::{
         codec::{ReadRequest, ReadResponse},
+        error::ApError,
         membership::joint_quorum::JointQuorum,
+        replica_core::Peer,
     },
-    net::{handshake::majority, message::MessageKind},
+    net::{handshake::majority, message::MessageKind, transport::Lane},
     replicator::RequestContext,
 };
-use futures::StreamExt;
+use bytes::Bytes;
+use futures::{StreamExt, stream::FuturesUnordered};
 use kvorum_api::{ReadError, ReadLevel, Receipt, VersionVector};
 use kvorum_storage::{ap_shard::RUNS_MAX, planted};
 use std::{collections::BTreeSet, time::Duration};
@@ -30,8 +36,9 @@ pub(crate) async fn read_barrier(
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),
         ReadLevel::Session => reads.session_writes(context.session.as_ref())?,
-        ReadLevel::Quorum => gather(reads, level, majority, deadline).await?,
-        ReadLevel::All | ReadLevel::Bounded(_) => gather(reads, level, |all| all, deadline).await?,
+        ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_) => {
+            gather(reads, level, &VersionVector::new(), deadline).await?
+        }
         ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
     };
     let deadline = deadline.min(Instant::now() + CATCH_UP_MAX);
@@ -48,11 +55,45 @@ pub(crate) async fn read_barrier(
     Ok(Receipt { staleness, ..reads.receipt(level, None, VersionVector::clone(&reads.core.shard.vector())) })
 }
 
-/// The union of the version vectors of enough replicas, counted as for a read while the membership changes.
+/// Whether as many replicas as `level` counts have every write that this one has shown so far, after a short wait.
+pub(crate) async fn confirm_local_reads(reads: &ReadCoordinator, level: ReadLevel, timeout: Duration) -> bool {
+    if !matches!(level, ReadLevel::Quorum | ReadLevel::All) || planted!("query-leaves-behind") {
+        return true;
+    }
+    let shown = reads.core.shard.seen();
+    !shown.is_full(RUNS_MAX) && gather(reads, level, &shown, Instant::now() + timeout).await.is_ok()
+}
+
+/// Asks a peer for its vector until that covers `required`, or writes in flight have had time to arrive.
+async fn poll_peer(
+    reads: &ReadCoordinator,
+    peer: Peer,
+    request: Bytes,
+    required: &VersionVector,
+    deadline: Instant,
+) -> Result<ReadResponse, ApError> {
+    let mut pause = CATCH_UP_POLL;
+    loop {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let answer = reads.core.send(MessageKind::Read, Lane::Data, peer, request.clone(), time_left).await?;
+        let answer = ReadResponse::decode(answer)?;
+        if answer.covers.covers(required) {
+            return Ok(answer);
+        }
+        if pause > CATCH_UP_MAX {
+            return Err(ApError::PeerCatchingUp(peer.0, peer.1));
+        }
+        sleep(pause).await;
+        pause *= 2;
+    }
+}
+
+/// The union of the version vectors of enough replicas that each cover `required`, counted as for a read while the
+/// membership changes.
 async fn gather(
     reads: &ReadCoordinator,
     level: ReadLevel,
-    needed: fn(usize) -> usize,
+    required: &VersionVector,
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
     let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
@@ -60,7 +101,12 @@ async fn gather(
     // Any key will do: the answer to a read carries the vector and shows whether it counts.
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
-    let mut answers = reads.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
+    let mut answers = FuturesUnordered::new();
+    for peer in reads.core.others() {
+        let answer = poll_peer(reads, peer, request.clone(), required, deadline);
+        answers.push(async move { (peer.0, answer.await) });
+    }
+    let needed = |replicas| if level == ReadLevel::Quorum { majority(replicas) } else { replicas };
     let mut heard = BTreeSet::from([reads.core.id]);
     let mut union = VersionVector::new();
     let mut problem = "timed out".to_owned();

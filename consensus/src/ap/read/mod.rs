@@ -10,7 +10,8 @@
 //!
 //! During a membership change a response counts only in its own epoch, and the new set is required too once any
 //! responder is in the joint state ([`JointQuorum`]). If a peer reports a newer epoch, the read is retried with that
-//! map.
+//! map. The same holds for the coordinator's own entry and for each copy that read repair stores: one that reaches a
+//! leaving replica after its hand-over is lost with it.
 //!
 //! **Invariant.** A `quorum` or `all` result is held by that many replicas when it is returned, so a later read at that
 //! level sees it or a newer entry. A level that cannot be met fails; it is never weakened.
@@ -22,7 +23,7 @@ mod resolver;
 pub(crate) mod scan;
 
 use super::{
-    codec::{ReadRequest, ReadResponse},
+    codec::{ReadRequest, ReadResponse, ReplicateResponse, ReplyHeader},
     error::ApError,
     membership::joint_quorum::JointQuorum,
     replica_core::ReplicaCore,
@@ -41,7 +42,7 @@ use kvorum_storage::{
 };
 use replicated_dots::session_vector;
 use resolver::ReadResolver;
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 /// How many replicas must respond and hold the result.
@@ -98,17 +99,24 @@ impl ResponseState {
         response: ReadResponse,
         requirement: ReadRequirement,
     ) {
-        let header = response.header;
-        let counts = header.epoch == self.quorum.epoch
-            || matches!(requirement, ReadRequirement::Coverage)
-            || planted!("epochs-mixed");
-        self.newest_epoch = self.newest_epoch.max(header.epoch);
-        if counts {
-            self.is_joint |= header.is_joint;
+        if matches!(requirement, ReadRequirement::Coverage) || self.admit(from, response.header) {
             resolver.add_response(from, response);
-        } else {
-            self.failures.push(format!("replica {from} {}", header.why_not_counted()));
         }
+    }
+
+    /// Notes a replica's header, and returns whether the replica counts.
+    fn admit(&mut self, from: ReplicaId, header: ReplyHeader) -> bool {
+        self.newest_epoch = self.newest_epoch.max(header.epoch);
+        if header.epoch != self.quorum.epoch && !planted!("epochs-mixed") {
+            self.failures.push(format!("replica {from} {}", header.why_not_counted()));
+            return false;
+        }
+        self.is_joint |= header.is_joint;
+        true
+    }
+
+    fn newer_epoch(&self) -> Option<u64> {
+        if self.newest_epoch > self.quorum.epoch { Some(self.newest_epoch) } else { None }
     }
 }
 
@@ -278,46 +286,33 @@ impl ReadCoordinator {
     ) -> Result<ReadResult, AttemptError> {
         let began = Instant::now();
         let quorum = JointQuorum::of(&self.core.config(), self.core.id);
-        let mut state = ResponseState {
-            is_joint: self.core.is_joint_in(quorum.epoch),
-            newest_epoch: quorum.epoch,
-            quorum,
-            failures: Vec::new(),
-        };
+        let mut state = ResponseState { is_joint: false, newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
         let covers = self.core.shard.vector();
         let entry = self.core.get_entry(key.clone()).await.map_err(|error| self.read_error(error))?;
         let shows = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());
         let mut resolver = ReadResolver::from_local(entry, VersionVector::clone(&covers), shows);
+        if matches!(requirement, ReadRequirement::Replicas(_)) && !state.admit(self.core.id, self.core.local_header()) {
+            return Err(self.quorum_error(level, &resolver, &state));
+        }
         let known_digest = resolver.entry.as_ref().map(Entry::digest);
         let request = ReadRequest { epoch: state.quorum.epoch, known_digest, key: key.clone() }.encode();
         let mut responses = self.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
-        let is_enough = |resolver: &ReadResolver, state: &ResponseState| match requirement {
-            ReadRequirement::Replicas(needed) => {
-                state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint)
-            }
-            ReadRequirement::Coverage => resolver.covers.covers(seen),
-        };
-        while !is_enough(&resolver, &state) {
-            let Ok(Some((replica, response))) = timeout_at(deadline, responses.next()).await else {
-                let error = self.quorum_error(level, &resolver, &state.failures.join("; "));
-                let newer_epoch = Some(state.newest_epoch).filter(|newest| *newest > state.quorum.epoch);
-                return Err(AttemptError { error, newer_epoch });
+        loop {
+            let is_complete = match requirement {
+                ReadRequirement::Coverage => resolver.covers.covers(seen),
+                // A replica that cannot be repaired, or a joint state that a repair reveals, takes more responses.
+                ReadRequirement::Replicas(needed) => {
+                    state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint)
+                        && self.read_repair(key, &mut resolver, &mut state, needed, deadline).await
+                }
             };
-            match response {
-                Ok(response) => state.count(&mut resolver, replica, response, requirement),
-                Err(error) => state.failures.push(error.to_string()),
+            if is_complete {
+                break;
             }
-        }
-        while let ReadRequirement::Replicas(needed) = requirement
-            && !planted!("read-leaves-behind")
-        {
-            let are_enough = |held: &BTreeSet<ReplicaId>| state.quorum.is_quorum(held, needed, state.is_joint);
-            let Err(error) = self.read_repair(key, level, &mut resolver, are_enough, deadline).await else { break };
-            // A stale replica with a full disk cannot be repaired, but one that responded later can take its place.
             match timeout_at(deadline, responses.next()).await {
                 Ok(Some((replica, Ok(response)))) => state.count(&mut resolver, replica, response, requirement),
-                Ok(Some((_, Err(_)))) => {}
-                Ok(None) | Err(_) => return Err(error.into()),
+                Ok(Some((_, Err(error)))) => state.failures.push(error.to_string()),
+                Ok(None) | Err(_) => return Err(self.quorum_error(level, &resolver, &state)),
             }
         }
         drop(responses);
@@ -328,11 +323,11 @@ impl ReadCoordinator {
         Ok(ReadResult { receipt: Receipt { staleness, ..result.receipt }, ..result })
     }
 
-    fn quorum_error(&self, level: ReadLevel, resolver: &ReadResolver, failures: &str) -> ReadError {
-        let replicas = JointQuorum::of(&self.core.config(), self.core.id).len();
-        let failures = if failures.is_empty() { "no answer in time" } else { failures };
-        let why = format!("{} of {replicas} replicas answered: {failures}", resolver.responder_count());
-        self.level_error(level, why)
+    fn quorum_error(&self, level: ReadLevel, resolver: &ReadResolver, state: &ResponseState) -> AttemptError {
+        let failures =
+            if state.failures.is_empty() { "no answer in time".to_owned() } else { state.failures.join("; ") };
+        let why = format!("{} of {} replicas answered: {failures}", resolver.responder_count(), state.quorum.len());
+        AttemptError { error: self.level_error(level, why), newer_epoch: state.newer_epoch() }
     }
 
     /// The error for a read level that cannot be met.
@@ -350,55 +345,53 @@ impl ReadCoordinator {
         }
     }
 
-    /// Read repair: sends the newest entry to stale responders until enough replicas hold it.
+    /// Read repair: sends the newest entry to stale responders. Returns whether enough replicas hold it.
     async fn read_repair(
         &self,
         key: &Bytes,
-        level: ReadLevel,
         resolver: &mut ReadResolver,
-        are_enough: impl Fn(&BTreeSet<ReplicaId>) -> bool,
+        state: &mut ResponseState,
+        needed: fn(usize) -> usize,
         deadline: Instant,
-    ) -> Result<(), ReadError> {
-        let is_held = |resolver: &ReadResolver| are_enough(&resolver.held_by(self.core.id));
-        let Some(entry) = resolver.entry.clone() else { return Ok(()) };
-        if is_held(resolver) {
-            return Ok(());
+    ) -> bool {
+        let is_held = |resolver: &ReadResolver, state: &ResponseState| {
+            state.quorum.is_quorum(&resolver.held_by(self.core.id), needed, state.is_joint)
+        };
+        let Some(entry) = resolver.entry.clone() else { return true };
+        if is_held(resolver, state) || planted!("read-leaves-behind") {
+            return true;
         }
         let record = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
         let bytes = record.encode();
         let rpc_timeout = deadline.saturating_duration_since(Instant::now());
-        let mut repairs: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, ApError>>> = FuturesUnordered::new();
+        let mut repairs = FuturesUnordered::new();
         if !resolver.is_held_locally {
-            let kept = self.core.persist_record(record, bytes.clone());
-            repairs.push(async move { kept.await.map(|_| None).map_err(ApError::from) }.boxed());
+            let stored = self.core.persist_record(record, bytes.clone());
+            let repair = async move {
+                stored.await?;
+                Ok::<_, ApError>((self.core.id, self.core.local_header()))
+            };
+            repairs.push(repair.boxed());
         }
-        for (replica, node) in self.core.others() {
-            if resolver.stale.contains(&replica) {
-                let stored =
-                    self.core.send(MessageKind::Replicate, Lane::Data, (replica, node), bytes.clone(), rpc_timeout);
-                let stored = stored.map(move |stored| stored.map(|_| Some(replica)).map_err(ApError::from));
-                repairs.push(stored.boxed());
+        for peer in self.core.others() {
+            if resolver.stale.contains(&peer.0) {
+                let stored = self.core.send(MessageKind::Replicate, Lane::Data, peer, bytes.clone(), rpc_timeout);
+                repairs.push(async move { Ok((peer.0, ReplicateResponse::decode(stored.await?)?.header)) }.boxed());
             }
         }
-        let mut why = "no answer in time".to_owned();
-        while !is_held(resolver) {
-            match timeout_at(deadline, repairs.next()).await {
-                Ok(Some(Ok(Some(replica)))) => {
+        while !is_held(resolver, state) {
+            let Ok(Some(repaired)) = timeout_at(deadline, repairs.next()).await else { return false };
+            match repaired {
+                Ok((replica, header)) if !planted!("repair-ignores-epoch") && !state.admit(replica, header) => {}
+                Ok((replica, _)) if replica == self.core.id => resolver.is_held_locally = true,
+                Ok((replica, _)) => {
                     resolver.stale.retain(|stale| *stale != replica);
                     resolver.holders.push(replica);
                 }
-                Ok(Some(Ok(None))) => resolver.is_held_locally = true,
-                Ok(Some(Err(failed))) => why = failed.to_string(),
-                Ok(None) | Err(_) => {
-                    return Err(self.quorum_error(
-                        level,
-                        resolver,
-                        &format!("read repair of stale replicas failed: {why}"),
-                    ));
-                }
+                Err(error) => state.failures.push(format!("read repair of stale replicas failed: {error}")),
             }
         }
-        Ok(())
+        true
     }
 }
 

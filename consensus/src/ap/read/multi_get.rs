@@ -145,6 +145,9 @@ async fn compare_digests(
     deadline: Instant,
 ) -> Vec<bool> {
     let count = request.digests.len();
+    if reads.core.local_header().epoch != quorum.epoch {
+        return vec![false; count];
+    }
     let payload = request.encode();
     let decode = move |bytes| DigestReadResponse::decode(bytes, count);
     let mut responses = reads.broadcast(MessageKind::DigestRead, payload, deadline, decode);

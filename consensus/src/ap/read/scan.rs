@@ -28,6 +28,7 @@ use kvorum_storage::{
     Entry, EntryDigest,
     ap_shard::ScanPage,
     cp_shard::{Row, ScanRange},
+    planted,
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -122,12 +123,18 @@ async fn try_confirm_page(
     rest: &PlacementRange,
     deadline: Instant,
 ) -> Result<ConfirmedPage, AttemptError> {
+    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
     let request = rest.clone();
     let reverse = options.reverse;
     let own = reads.core.blocking(move |shard| shard.scan_page(&request, reverse, PAGE_ROWS)).await;
     let own = own.map_err(|error| reads.read_error(error))?;
     let mut shows = VersionVector::clone(&reads.core.shard.seen());
-    let diff = compare_page(reads, options, &own, deadline).await?;
+    let header = reads.core.local_header();
+    if header.epoch != quorum.epoch {
+        let error = reads.level_error(options.level, format!("this replica {}", header.why_not_counted()));
+        return Err(AttemptError { error, newer_epoch: Some(header.epoch).filter(|epoch| *epoch > quorum.epoch) });
+    }
+    let diff = compare_page(reads, options, &quorum, &own, deadline).await?;
     let read = stream::iter(diff.differing.into_iter().map(|key| async move {
         let requirement = ReadRequirement::Replicas(options.needed);
         let found =
@@ -154,10 +161,10 @@ async fn try_confirm_page(
 async fn compare_page(
     reads: &ReadCoordinator,
     options: &ScanOptions,
+    quorum: &JointQuorum,
     own: &ScanPage,
     deadline: Instant,
 ) -> Result<PageDiff, AttemptError> {
-    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
     let seen = RangeDigest { range: own.range.clone(), rows: own.rows.len() as u32, digest: own.digest };
     let request = ScanDigestRequest { epoch: quorum.epoch, reverse: options.reverse, range_digest: seen }.encode();
     let mut responses = reads.broadcast(MessageKind::ScanDigest, request, deadline, ScanDigestResponse::decode);
@@ -278,6 +285,9 @@ impl Rows for QuorumRows {
                 && let Some(rest) = self.rest.clone()
             {
                 let page = confirm_page(&self.reads, &self.options, &rest).await?;
+                if !planted!("scan-token-of-first-page") {
+                    self.receipt.seen.join(&page.shows);
+                }
                 self.push_page(page);
             }
             let mut rows = Vec::new();

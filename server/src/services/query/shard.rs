@@ -265,11 +265,28 @@ impl ShardRunner {
         let _admitted = self.tasks.try_acquire().map_err(|_| overloaded)?;
         let started = Instant::now();
         let barrier = barrier(&shard, &task).await?;
-        let paths = Paths { shard: &shard, task: &task, barrier: &barrier, pool: &self.pool };
+        let mut output = self.run_behind(&barrier, &shard, &task).await?;
+        if !is_confirmed(&barrier, &shard, &task).await {
+            drop(output);
+            output = Box::pin(self.run_behind(&Barrier::NeedsRepair, &shard, &task)).await?;
+        }
+        output.stats.commit_age = shard.replicator.commit_age();
+        output.stats.elapsed = started.elapsed();
+        metrics::shard_answered(&output.stats);
+        Ok(output)
+    }
+
+    async fn run_behind(
+        self: &Arc<Self>,
+        barrier: &Barrier,
+        shard: &LocalShard,
+        task: &Task,
+    ) -> Result<ShardOutput, QueryFailure> {
+        let paths = Paths { shard, task, barrier, pool: &self.pool };
         let Narrowed { source, note } = paths.narrow().await?;
         let mut output = match task.job {
             Job::Filter { .. } => {
-                let page = Page::new(self.clone(), &shard, task.clone());
+                let page = Page::new(self.clone(), shard, task.clone());
                 Box::pin(self.read(&paths, source, page)).await?
             }
             Job::Aggregate | Job::Profile => Box::pin(self.fold(&paths, source)).await?,
@@ -279,9 +296,6 @@ impl ShardRunner {
             let separator = if stats.source_reason.is_empty() { "" } else { "; " };
             stats.source_reason = format!("{note}{separator}{}", stats.source_reason);
         }
-        stats.commit_age = shard.replicator.commit_age();
-        stats.elapsed = started.elapsed();
-        metrics::shard_answered(stats);
         Ok(output)
     }
 
@@ -406,7 +420,7 @@ async fn from_mirror(shard: &LocalShard, barrier: &Barrier, plan: Arc<Plan>) -> 
     let (receipt, at) = match barrier {
         Barrier::Present(receipt) => (receipt.clone(), None),
         Barrier::Snapshot(reader) => (reader.receipt().clone(), Some(reader.stamp())),
-        Barrier::NeedsRepair => return Err("the replica lacks writes, so it scans with read repair".to_owned()),
+        Barrier::NeedsRepair => return Err("a replica lacks writes, so it scans with read repair".to_owned()),
     };
     let Some(mirror) = &shard.mirror else { return Err(String::new()) };
     let MirrorView { view, point, masked } = mirror.view(plan, at).await.map_err(|why| why.to_string())?;
@@ -425,7 +439,11 @@ pub(super) async fn mirror_rows(shard: &LocalShard, task: &Task, plan: Arc<Plan>
     if shard.mirror.is_none() || is_lookup(&task.plan) {
         return None;
     }
-    let rows = from_mirror(shard, &barrier(shard, task).await.ok()?, plan).await.ok()?;
+    let barrier = barrier(shard, task).await.ok()?;
+    let rows = from_mirror(shard, &barrier, plan).await.ok()?;
+    if !is_confirmed(&barrier, shard, task).await {
+        return None;
+    }
     metrics::shard_answered(&ShardStats { is_mirror: true, rows: rows.view.rows() as u64, ..ShardStats::default() });
     Some(rows)
 }
@@ -440,6 +458,14 @@ async fn barrier(shard: &LocalShard, task: &Task) -> Result<Barrier, QueryFailur
     match shard.replicator.read_barrier(task.level, shard.context.clone()).await {
         Err(ReadError::NoQuorum { .. } | ReadError::TooStale { .. }) if can_repair => Ok(Barrier::NeedsRepair),
         outcome => Ok(Barrier::Present(outcome?)),
+    }
+}
+
+/// Whether a later query at this level will find the rows that were just read behind `barrier`.
+async fn is_confirmed(barrier: &Barrier, shard: &LocalShard, task: &Task) -> bool {
+    match barrier {
+        Barrier::Present(_) => shard.replicator.confirm_local_reads(task.level, shard.context.timeout / 2).await,
+        Barrier::Snapshot(_) | Barrier::NeedsRepair => true,
     }
 }
 
