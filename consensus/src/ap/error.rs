@@ -72,6 +72,8 @@ pub(crate) enum ApError {
     NotHandedOver(ReplicaId, String),
     #[error("a majority has not finished streaming to the new replica: {}", .0.join("; "))]
     NoReadyMajority(Vec<String>),
+    #[error("too few of the remaining replicas have all acknowledged writes yet")]
+    SurvivorsDiffer,
     #[error("catching up: the replica has {has} and needs {needs}")]
     CatchingUp { has: Arc<VersionVector>, needs: VersionVector },
     #[error("node {0} must catch up first: {1}")]

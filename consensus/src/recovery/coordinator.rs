@@ -17,8 +17,8 @@ use super::{
 use crate::{
     context::NodeContext,
     metadata::{
-        ClusterMap, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery, RecoveryId,
-        RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
+        ClusterMap, ClusterVersion, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery,
+        RecoveryId, RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
     },
     net::{
         message::{CallError, MessageKind, Outgoing},
@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{AdminError, Effect, NodeId, ReplicaId};
+use kvorum_api::{AdminError, Effect, Mode, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +40,9 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long after the last contact with a lost node a transaction may still have been applied without it.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// An earlier build takes every shard that a recovery lists for a Raft group. It drops lost AP replicas unasked.
+const AP_RECOVERY_VERSION: ClusterVersion = ClusterVersion(6);
 
 /// The error when no metadata replica survives; the cluster's layout is then unknown.
 const NO_METADATA: &str = "nothing is left of the metadata: start one of the nodes that held it, or export what the shards still serve and \
@@ -102,7 +105,8 @@ impl<'a> Coordinator<'a> {
         if assessments[0].recoverability == ShardRecoverability::NoSurvivor {
             blockers.push(NO_METADATA.to_owned());
         }
-        let torn = self.find_torn_transactions(&map, &reports, &assessments).await;
+        let groups: Vec<_> = assessments.iter().filter(|it| map.mode_of(it.shard) == Mode::Cp).cloned().collect();
+        let torn = self.find_torn_transactions(&map, &reports, &groups).await;
         Ok(RecoveryPlan { survivors: reports.into_keys().collect(), blockers, assessments, torn })
     }
 
@@ -183,6 +187,9 @@ impl<'a> Coordinator<'a> {
             | ShardRecoverability::HasMajority
             | ShardRecoverability::AwaitingTakeover => None,
         }));
+        if map.nodes.values().any(|it| reports.contains_key(&it.node) && it.feature_version < AP_RECOVERY_VERSION) {
+            row.shards.retain(|recovered| map.mode_of(recovered.shard) == Mode::Cp);
+        }
         let known = metadata.is_some().then(|| map.encode());
         let metadata = metadata.map(|new_group| new_group.voters).unwrap_or_default();
         let command = MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }));

@@ -23,7 +23,7 @@ use crate::{
     replicator::Replicator as _,
 };
 use bytes::Bytes;
-use kvorum_api::{GroupId, NodeId};
+use kvorum_api::{GroupId, LogPosition, NodeId};
 use kvorum_storage::{StorageError, journal::NODE_GROUP};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -147,6 +147,17 @@ impl<'a> Participant<'a> {
             held.collect::<Result<Vec<_>, StorageError>>()
         });
         let mut reports = reports.await?;
+        for replica in self.replicas.ap_replicas() {
+            let index = replica.shard().merged();
+            reports.push(ReplicaReport {
+                shard: replica.shard_id(),
+                replica: replica.id(),
+                last: Some(LogPosition { term: 0, index }),
+                committed: index,
+                written_ms: replica.shard().highest().ms(),
+                voters: Vec::new(),
+            });
+        }
         // A replica that is in the journal but not opened yet may still be a voter, and must not be counted as lost.
         let unopened =
             self.context.env.journal.groups().into_iter().filter(|group| {

@@ -1,6 +1,6 @@
 //! Assesses which groups lost their majority and picks the newest surviving log. Pure.
 //!
-//! **Invariant.** Majorities are judged by Raft's newest membership, never by the map, which may lag. The newest log
+//! **Invariant.** CP majorities are judged by Raft's newest membership, never by the map, which may lag. The newest log
 //! contains every entry that any survivor knows to be committed. The same reports give the same result.
 
 use super::{NodeReport, ReplicaReport};
@@ -9,6 +9,7 @@ use crate::{
     net::handshake::majority,
 };
 use kvorum_api::{Mode, NodeId, ReplicaId, ShardId};
+use kvorum_storage::planted;
 use std::{cmp::Reverse, collections::BTreeMap};
 
 /// What can be done for one group.
@@ -18,7 +19,7 @@ pub enum ShardRecoverability {
     HasMajority,
     /// A successor is already assigned and about to take over.
     AwaitingTakeover,
-    /// It lost its majority; this node has the newest surviving log.
+    /// It lost its majority; this node has the newest surviving log, or in AP the newest write.
     MajorityLost(NodeId),
     /// No replica with a log survives.
     NoSurvivor,
@@ -57,7 +58,7 @@ impl ShardAssessment {
     }
 }
 
-/// Assesses every Raft group of the map. AP shards have no majority to lose and are skipped.
+/// Assesses the metadata group and every shard of the map.
 #[must_use]
 pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<ShardAssessment> {
     let mut held: BTreeMap<ShardId, BTreeMap<NodeId, ReplicaReport>> = BTreeMap::new();
@@ -71,11 +72,15 @@ pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -
         }
     }
     let shards = std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied());
-    let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp);
+    let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp || !planted!("recovery-skips-ap"));
     let mut assessments: BTreeMap<ShardId, ShardAssessment> = BTreeMap::new();
     // A parent has a lower id than its children, so it is assessed first.
     for shard in shards {
-        let mut assessment = assess_shard(map, shard, held.remove(&shard).unwrap_or_default());
+        let held = held.remove(&shard).unwrap_or_default();
+        let mut assessment = match map.mode_of(shard) {
+            Mode::Cp => assess_shard(map, shard, held),
+            Mode::Ap => assess_ap_shard(map, shard, held, reports),
+        };
         if assessment.recoverability == ShardRecoverability::NoSurvivor
             && let Some(parent) = map.parent_of(shard).and_then(|parent| assessments.get(&parent))
         {
@@ -113,6 +118,32 @@ fn inherit(
     } else if is_pending || has_live_parent && !waiting.is_empty() {
         child.recoverability = ShardRecoverability::HasMajority;
     }
+}
+
+/// The members of an AP shard are those of the map. A node of an earlier release may not report its replica.
+fn assess_ap_shard(
+    map: &ClusterMap,
+    shard: ShardId,
+    mut held: BTreeMap<NodeId, ReplicaReport>,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) -> ShardAssessment {
+    let rows = map.replicas_of(shard);
+    let mut survivors = BTreeMap::new();
+    for row in rows.iter().filter(|row| reports.contains_key(&row.node)) {
+        let report = held.remove(&row.node).unwrap_or_default();
+        survivors.insert(row.node, ReplicaReport { shard, replica: row.replica, ..report });
+    }
+    let voters: Vec<_> = rows.iter().filter(|row| row.is_member()).map(|row| row.address()).collect();
+    let missing: Vec<_> = voters.iter().copied().filter(|(_, node)| !survivors.contains_key(node)).collect();
+    let newest = survivors
+        .iter()
+        .max_by_key(|(node, report)| (voters.contains(&(report.replica, **node)), report.written_ms, Reverse(**node)));
+    let recoverability = match newest {
+        None => ShardRecoverability::NoSurvivor,
+        Some(_) if voters.len() - missing.len() >= majority(voters.len()) => ShardRecoverability::HasMajority,
+        Some((node, _)) => ShardRecoverability::MajorityLost(*node),
+    };
+    ShardAssessment { shard, recoverability, survivors, voters, missing }
 }
 
 fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, ReplicaReport>) -> ShardAssessment {

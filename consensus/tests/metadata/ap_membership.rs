@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 const MOVE: OperatorSpec = OperatorSpec::Move { from: NodeId(2), to: NodeId(4) };
 
-fn carts(replicas: u32) -> KeyspaceSpec {
+pub(super) fn carts(replicas: u32) -> KeyspaceSpec {
     KeyspaceSpec { mode: Some(Mode::Ap), replicas: Some(replicas), ..hash(1) }
 }
 
@@ -39,23 +39,23 @@ impl TestCluster {
     }
 
     /// The nodes that hold a replica of the shard.
-    fn ap_holders(&self, shard: ShardId) -> BTreeSet<u64> {
+    pub(super) fn ap_holders(&self, shard: ShardId) -> BTreeSet<u64> {
         self.nodes.keys().copied().filter(|id| self.ap_replica(*id, shard).is_some()).collect()
     }
 
-    async fn put_through(&self, id: u64, shard: ShardId, key: &str, ack: WriteAck) -> bool {
+    pub(super) async fn put_through(&self, id: u64, shard: ShardId, key: &str, ack: WriteAck) -> bool {
         let Some(replica) = self.ap_replica(id, shard) else { return false };
         replica.write(put(key, "v", None), RequestContext { ack, ..context(5_000) }).await.is_ok()
     }
 
-    async fn has(&self, id: u64, shard: ShardId, key: &str, level: ReadLevel) -> bool {
+    pub(super) async fn has(&self, id: u64, shard: ShardId, key: &str, level: ReadLevel) -> bool {
         let Some(replica) = self.ap_replica(id, shard) else { return false };
         let found = replica.get(Bytes::copy_from_slice(key.as_bytes()), level, context(5_000)).await;
         found.is_ok_and(|found| found.entry.is_some())
     }
 
     /// Retries, because a new replica learns slightly later that its move has finished.
-    async fn put_with_retry(&self, id: u64, shard: ShardId, key: &str, ack: WriteAck) {
+    pub(super) async fn put_with_retry(&self, id: u64, shard: ShardId, key: &str, ack: WriteAck) {
         for _ in 0..200 {
             if self.put_through(id, shard, key, ack).await {
                 return;
@@ -77,7 +77,7 @@ impl TestCluster {
         seen.all(|other| Some(other) == first)
     }
 
-    async fn start_operator(&self, shard: ShardId, spec: OperatorSpec, origin: Origin) -> OperatorId {
+    pub(super) async fn start_operator(&self, shard: ShardId, spec: OperatorSpec, origin: Origin) -> OperatorId {
         let cause = "a test asks for it".to_owned();
         let command = MetadataCommand::Operate { shard, spec, origin, cause };
         let via = self.nodes.values().next().expect("a node runs");

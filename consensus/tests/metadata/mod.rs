@@ -1,6 +1,7 @@
 //! Integration tests of the metadata service, with whole nodes on an in-memory network in paused time.
 
 mod ap_membership;
+mod ap_recovery;
 mod changes;
 mod commands;
 mod consumers;

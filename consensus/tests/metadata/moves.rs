@@ -38,7 +38,11 @@ impl TestCluster {
         TestCluster::with_shard_and(initial_members, spec, SizeLimits::default()).await
     }
 
-    async fn with_shard_and(initial_members: u64, spec: KeyspaceSpec, limits: SizeLimits) -> (TestCluster, ShardId) {
+    pub async fn with_shard_and(
+        initial_members: u64,
+        spec: KeyspaceSpec,
+        limits: SizeLimits,
+    ) -> (TestCluster, ShardId) {
         let cluster =
             TestCluster::bootstrapped_with(Setup::Metadata(initial_members), |cluster| cluster.limits = limits).await;
         let made = MetadataCommand::CreateKeyspace { name: "orders".to_owned(), spec };

@@ -6,7 +6,8 @@
 //! - It waits until it covers the version vectors they had at that point, and reports the operator done.
 //!
 //! Removing without a replacement: the replica stops coordinating, waits until all others cover its version vector, and
-//! reports the operator done.
+//! reports the operator done. If its node is lost, a member does so in its place, once a majority of the new set covers
+//! what the survivors had on entering the joint quorum.
 //!
 //! A replica in the joint state also requires a quorum of the new set (see [`JointQuorum`]); a leaving one stops
 //! coordinating.
@@ -95,6 +96,8 @@ enum ReconfigRole {
     Join,
     /// This replica is being removed without a replacement.
     Leave,
+    /// This replica removes a lost one without a replacement.
+    RemoveLost,
     /// This replica reports the operator's result.
     Finish(OperatorResult),
 }
@@ -124,7 +127,13 @@ impl Change<'_> {
                     ReconfigRole::None
                 }
             }
-            Task::Change { add: None, remove: Some(_) } if self.is_abandoned => end(OperatorResult::Done),
+            Task::Change { add: None, remove: Some(_) } if self.is_abandoned => {
+                if self.reporter == Some(me) {
+                    ReconfigRole::RemoveLost
+                } else {
+                    ReconfigRole::None
+                }
+            }
             Task::Change { add: None, remove: Some((leaving, _)) } => {
                 if leaving == me {
                     ReconfigRole::Leave
@@ -184,6 +193,15 @@ impl Reconfiguration {
                 let predecessor = if is_abandoned { None } else { leaving.map(|(replica, _)| replica) };
                 self.join_shard(predecessor).await?;
                 OperatorResult::Done
+            }
+            ReconfigRole::RemoveLost if planted!("survivors-not-compared") => OperatorResult::Done,
+            ReconfigRole::RemoveLost => {
+                self.wait_for_survivors().await?;
+                OperatorResult::Done
+            }
+            // The map refuses this too, unless a node of an earlier release leads the metadata.
+            ReconfigRole::Leave if self.core.others().is_empty() && !planted!("recovery-keeps-ap-operator") => {
+                OperatorResult::Failed("no other replica is left to hand over to".to_owned())
             }
             ReconfigRole::Leave => {
                 self.leave_shard().await?;
@@ -280,7 +298,44 @@ impl Reconfiguration {
         Ok(())
     }
 
-    /// Handles a joining replica's request to enter the joint quorum.
+    /// Waits until every write that a quorum of the old set acknowledged is on a majority of the new one. Otherwise
+    /// two removals in a row could leave it on one replica of three.
+    async fn wait_for_survivors(&self) -> Result<(), ApError> {
+        let quorum = JointQuorum::of(&self.core.config(), self.core.id);
+        if !self.core.is_quorum_eligible() {
+            return Err(ApError::BeingRepaired(self.core.id));
+        }
+        self.enter_joint(quorum.epoch).await?;
+        let mut wanted = VersionVector::clone(&self.core.shard.vector());
+        let mut entered = BTreeSet::from([self.core.id]);
+        for (replica, response) in self.request_enter_joint(&quorum, true).await {
+            if let Ok(covered) = response {
+                wanted.join(&covered);
+                entered.insert(replica);
+            }
+        }
+        // Half of the old set meets each of its majorities.
+        if 2 * quorum.count(&entered) < quorum.len() {
+            return Err(ApError::SurvivorsDiffer);
+        }
+        self.wait_until_covered(&wanted).await?;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut covering = BTreeSet::from([self.core.id]);
+        while !quorum.is_new_majority(&covering) {
+            if Instant::now() >= deadline {
+                return Err(ApError::SurvivorsDiffer);
+            }
+            sleep(CATCH_UP_POLL_INTERVAL).await;
+            for (replica, response) in self.request_enter_joint(&quorum, false).await {
+                if response.is_ok_and(|covered| covered.covers(&wanted)) {
+                    covering.insert(replica);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a request to enter the joint quorum.
     pub(crate) async fn handle_enter_joint(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {
         let EnterJoint { epoch, commit } = EnterJoint::decode(payload)?;
         self.core.wait_for_epoch(epoch, RPC_TIMEOUT / 2).await;
@@ -359,10 +414,7 @@ mod tests {
         assert_eq!(role(Task::Change { add: other, remove: mine }, running(), 4, false), ReconfigRole::None);
         assert_eq!(role(Task::Change { add: None, remove: mine }, running(), 2, false), ReconfigRole::Leave);
         assert_eq!(role(Task::Change { add: None, remove: other }, running(), 4, false), ReconfigRole::None);
-        assert_eq!(
-            role(Task::Change { add: None, remove: other }, running(), 4, true),
-            ReconfigRole::Finish(OperatorResult::Done)
-        );
+        assert_eq!(role(Task::Change { add: None, remove: other }, running(), 4, true), ReconfigRole::RemoveLost);
         assert_eq!(role(Task::Change { add: None, remove: other }, running(), 2, true), ReconfigRole::None);
         let cancelling = || OperatorState::Cancelling;
         assert_eq!(role(Task::Change { add: mine, remove: other }, cancelling(), 2, false), ReconfigRole::None);

@@ -76,6 +76,11 @@ impl JointQuorum {
         self.count(replica_ids) > self.before.len() / 2
     }
 
+    /// Whether `replica_ids` include a majority of the new set.
+    pub(crate) fn is_new_majority(&self, replica_ids: &BTreeSet<ReplicaId>) -> bool {
+        self.after.intersection(replica_ids).count() > self.after.len() / 2
+    }
+
     /// Whether `replica_ids` form a quorum. `needs` maps the size of a set to the number required.
     pub(crate) fn is_quorum(
         &self,

@@ -70,7 +70,7 @@ pub struct RecoveredShard {
     pub shard: ShardId,
     /// The surviving replica and its node; `None` if the shard restarts empty.
     pub source: Option<(ReplicaId, NodeId)>,
-    /// The replica that took over.
+    /// The replica that took over; 0 if the survivors of an AP shard continue.
     pub successor: ReplicaId,
     /// The end of the survivor's log, all of which was kept.
     pub last: LogPosition,

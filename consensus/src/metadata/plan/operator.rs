@@ -4,7 +4,7 @@
 //! cancellation or failure reverts it.
 //!
 //! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
-//! its replacement) has reported it removed.
+//! its replacement) has reported it removed, and the last one never does.
 
 use super::{
     PlanBuilder, keyspace_spec::invalid, layout::FEATURE_VERSION_MIN, metadata_replicas, node::unknown_node,
@@ -118,7 +118,12 @@ impl PlanBuilder<'_> {
         let removed = row.task.removed();
         let is_done = *result == OperatorResult::Done;
         let mut replicas = self.map.replicas_of(row.shard).to_vec();
-        let gone = if is_done { removed } else { added };
+        let mut gone = if is_done { removed } else { added };
+        let mut state = result.state();
+        if matches!(&replicas[..], [last] if Some(last.address()) == gone) && !planted!("recovery-keeps-ap-operator") {
+            gone = None;
+            state = OperatorState::Failed("it would have removed the shard's last replica".to_owned());
+        }
         replicas.retain(|replica| Some(replica.address()) != gone);
         for replica in replicas.iter_mut().filter(|replica| [added, removed].contains(&Some(replica.address()))) {
             replica.state = ReplicaState::Member;
@@ -132,7 +137,7 @@ impl PlanBuilder<'_> {
             let others = || replicas.iter().find(|replica| replica.is_member()).map(|replica| replica.node);
             if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
         });
-        self.put(Row::Operator(OperatorRow { state: result.state(), ended_ms: now_ms, ..row.clone() }));
+        self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
         let is_users_choice = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
         let is_pinned = is_users_choice && self.map.feature_version >= FEATURE_VERSION_MIN;
         self.put_replicas(row.shard, replicas, preferred_leader, is_pinned);

@@ -18,6 +18,7 @@ use crate::metadata::{
 };
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
+use kvorum_storage::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the replica id range reserved for each of several competing metadata recoveries. Each skips this many ids
@@ -83,7 +84,7 @@ impl PlanBuilder<'_> {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
         }
         end_operators(&mut map, &row.shards, now_ms);
-        drop_lost_ap_replicas(&mut map, &row.lost);
+        recover_ap_shards(&mut map, &row.lost, now_ms);
         remove_lost_nodes(&mut map, &row.lost);
         let edits = differences(self.map, &map);
         // The recovery row and the counters add two edits.
@@ -172,6 +173,11 @@ fn assign_successor(
 ) -> Result<(), AdminError> {
     let shard = recovered_shard.shard;
     let Some(row) = map.shards.get(&shard).cloned() else { return Ok(()) };
+    let is_ap = map.mode_of(shard) == Mode::Ap;
+    if is_ap && recovered_shard.source.is_some() {
+        // All of its survivors continue, under their own ids.
+        return Ok(());
+    }
     if row.stage == ShardStage::Pending && recovered_shard.source.is_none() {
         return Ok(());
     }
@@ -207,11 +213,16 @@ fn assign_successor(
         Some(_) if row.stage == ShardStage::Creating => (row.initial_members.clone(), ShardStage::Ready),
         // A split goes on from where it was. A child's source may still have to inherit its state.
         Some(_) => (row.initial_members.clone(), row.stage),
+        None if is_ap => (vec![(successor, node)], ShardStage::Ready),
         None => (vec![(successor, node)], ShardStage::Creating),
     };
     let incarnation = row.incarnation.saturating_add(step);
     let replicas = vec![ReplicaRow::member((successor, node))];
-    let row = ShardRow { preferred_leader: node, is_leader_pinned: false, ..row };
+    let row = if is_ap {
+        ShardRow { epoch: row.epoch + 1, ..row }
+    } else {
+        ShardRow { preferred_leader: node, is_leader_pinned: false, ..row }
+    };
     map.shards.insert(shard, ShardRow { incarnation, initial_members, replicas, stage, ..row });
     Ok(())
 }
@@ -219,7 +230,8 @@ fn assign_successor(
 /// Fails the open operators of recovered shards, whose old groups no longer exist. A split is only asked to roll back:
 /// the survivor's log may hold its seal.
 fn end_operators(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
-    let recovered: BTreeSet<ShardId> = recovered_shards.iter().map(|recovered_shard| recovered_shard.shard).collect();
+    let has_new_group = |it: &&RecoveredShard| it.source.is_none() || map.mode_of(it.shard) == Mode::Cp;
+    let recovered: BTreeSet<ShardId> = recovered_shards.iter().filter(has_new_group).map(|it| it.shard).collect();
     for row in map.operators.values_mut().filter(|row| row.is_open() && recovered.contains(&row.shard)) {
         let has_children = map.shards.get(&row.shard).is_some_and(|shard| shard.children.is_some());
         if has_children && matches!(row.task, Task::Split { .. }) {
@@ -231,17 +243,38 @@ fn end_operators(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_
     }
 }
 
-/// AP shards continue with their remaining replicas. A shard with none left is not changed.
-fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
+/// Rolls back the operators of the AP shards that lost a replica, and lets those without a majority continue with their
+/// survivors. A shard with no replica left is not changed.
+fn recover_ap_shards(map: &mut ClusterMap, lost: &BTreeSet<NodeId>, now_ms: u64) {
     let leaderless: Vec<ShardId> = map.shards.keys().copied().filter(|shard| map.mode_of(*shard) == Mode::Ap).collect();
     for shard in leaderless {
         let row = map.shards.get_mut(&shard).expect("its key was just read");
-        let (gone, left): (Vec<_>, Vec<_>) = row.replicas.iter().partition(|replica| lost.contains(&replica.node));
-        if !gone.is_empty() && !left.is_empty() {
-            row.replicas = left;
-            row.epoch += 1;
+        let lost_count = row.replicas.iter().filter(|replica| lost.contains(&replica.node)).count();
+        if lost_count == 0 || lost_count == row.replicas.len() {
+            continue;
+        }
+        row.replicas = remaining_ap_replicas(&row.replicas, lost);
+        row.epoch += 1;
+        if planted!("recovery-keeps-ap-operator") {
+            continue;
+        }
+        for operator in map.operators.values_mut().filter(|row| row.is_open() && row.shard == shard) {
+            operator.state = OperatorState::Failed("its shard lost replicas and was recovered".to_owned());
+            operator.ended_ms = now_ms;
         }
     }
+}
+
+/// A shard with a majority keeps its lost members until the balancer replaces them, because a quorum of the survivors
+/// alone could miss an acknowledged write. A joining replica stays only if it has the last copy.
+fn remaining_ap_replicas(replicas: &[ReplicaRow], lost: &BTreeSet<NodeId>) -> Vec<ReplicaRow> {
+    let (mut members, joining): (Vec<ReplicaRow>, Vec<ReplicaRow>) = replicas.iter().partition(|row| row.is_member());
+    let has_survived = |row: &ReplicaRow| !lost.contains(&row.node);
+    if members.iter().copied().filter(has_survived).count() <= members.len() / 2 {
+        members.retain(has_survived);
+    }
+    let remaining = if members.is_empty() { joining } else { members };
+    remaining.iter().map(|row| ReplicaRow::member(row.address())).collect()
 }
 
 /// Removes the lost nodes, or marks them for removal if they still hold replicas that must be replaced.
@@ -426,7 +459,6 @@ mod tests {
         assert!(error.to_string().contains("not on node 1 any more"), "{error}");
     }
 
-    /// An AP shard has no majority to lose.
     #[test]
     fn ap_shard_continues_with_remaining_replicas() {
         let (mut map, shard) = cluster(3);

@@ -190,15 +190,19 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// A replica leaving an AP shard first hands over its data. If its node is dead, the operator is replaced by a
-    /// repair, which does not wait for it.
+    /// A replica leaving an AP shard first hands over its data: to its replacement, or else to all others. If one of
+    /// those nodes is dead, the operator is replaced by a repair, which does not wait for it.
     fn should_become_repair(&self, row: &OperatorRow) -> bool {
-        row.origin != Origin::Repair
-            && self.map.mode_of(row.shard) == Mode::Ap
-            && row
-                .task
-                .removed()
-                .is_some_and(|(_, node)| self.eviction_reason(node).is_some_and(|(origin, _)| origin == Origin::Repair))
+        let Some((_, from)) = row.task.removed() else { return false };
+        if row.origin == Origin::Repair || self.map.mode_of(row.shard) != Mode::Ap {
+            return false;
+        }
+        let is_shrinking = row.origin == Origin::Balance && row.task.added().is_none();
+        self.is_dead(from) || is_shrinking && self.map.replicas_of(row.shard).iter().any(|it| self.is_dead(it.node))
+    }
+
+    fn is_dead(&self, node: NodeId) -> bool {
+        matches!(self.eviction_reason(node), Some((Origin::Repair, _)))
     }
 
     /// Why replicas must leave `node`, if they must.
@@ -270,10 +274,11 @@ impl<'a> BalanceState<'a> {
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
                 let is_misplaced = !self.map.may_hold(shard, *node);
-                (self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
+                (self.is_dead(*node), self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
             });
             if let Some(from) = most {
-                self.propose(shard, OperatorSpec::Remove(from), Origin::Balance, cause);
+                let origin = if self.is_dead(from) { Origin::Repair } else { Origin::Balance };
+                self.propose(shard, OperatorSpec::Remove(from), origin, cause);
             }
         }
     }

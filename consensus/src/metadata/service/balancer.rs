@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** A dry run fails for the same reasons as the command itself.
 
-use super::MetadataService;
+use super::{MetadataService, downtime::Downtime};
 use crate::{
     health::HealthState,
     metadata::{
@@ -67,8 +67,8 @@ impl MetadataService {
         health: HealthState,
     ) -> StepResult {
         let map = self.map();
+        self.observe_downtime(config);
         if !self.is_leader() || !map.is_bootstrapped() {
-            self.lost_since.lock().clear();
             *self.shard_sizes.lock() = ShardSizes::default();
             return Ok(());
         }
@@ -101,13 +101,23 @@ impl MetadataService {
         if self.is_leader() { self.blocked_moves.lock().clone() } else { Vec::new() }
     }
 
-    /// The unreachable nodes, and for how long this node has continuously seen them down.
-    fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
-        let now = Instant::now();
+    /// A node that misses a majority of the metadata group may itself be cut off, so it starts its account anew.
+    fn observe_downtime(&self, config: BalanceConfig) {
+        let map = self.map();
         let lost = self.lost();
-        let mut lost_since = self.lost_since.lock();
-        lost_since.retain(|node, _| lost.contains(node));
-        lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
+        let reached = map.metadata.iter().filter(|row| !lost.contains(&row.node)).count();
+        if self.is_leader() || reached > map.metadata.len() / 2 {
+            self.downtime.lock().observe(&lost, RETURNED_FOR.min(config.replace_after), Instant::now());
+        } else {
+            *self.downtime.lock() = Downtime::default();
+        }
+    }
+
+    /// The unreachable nodes, and their recent downtime.
+    fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
+        let lost = self.lost();
+        let downtime = self.downtime.lock();
+        lost.into_iter().map(|node| (node, downtime.of(node))).collect()
     }
 
     /// The nodes that came up a short time ago. Those that started together with this one do not count, so that a new
@@ -162,7 +172,7 @@ impl MetadataService {
         sizes.shards.retain(|shard, _| map.shards.get(shard).is_some_and(ShardRow::is_serving));
     }
 
-    /// The balancer's inputs. A new leader starts without them.
+    /// The balancer's inputs. A new leader starts without the sizes.
     fn stats(&self) -> ClusterStats {
         ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone(), ..ClusterStats::default() }
     }

@@ -8,6 +8,7 @@
 //! one that confirmed that it leads. It is retried only if it provably had no effect or is idempotent.
 
 mod balancer;
+mod downtime;
 pub(crate) mod drop_timers;
 mod leader_discovery;
 mod splits;
@@ -35,6 +36,7 @@ use crate::{
 use arc_swap::ArcSwapOption;
 use balancer::ShardSizes;
 use bytes::Bytes;
+use downtime::Downtime;
 use drop_timers::DropTimers;
 use futures::future::join_all;
 use kvorum_api::{
@@ -134,8 +136,7 @@ pub struct MetadataService {
     pub(super) map_reader: tokio::sync::Mutex<Option<MapReader>>,
     /// Selects the next peer to sync from.
     pub(super) sync_turn: AtomicUsize,
-    /// When each unreachable node was first seen down. Kept only on the leader.
-    pub(super) lost_since: Mutex<BTreeMap<NodeId, Instant>>,
+    downtime: Mutex<Downtime>,
     /// The balancer's blocked moves. Meaningful only on the leader.
     pub(super) blocked_moves: Mutex<Vec<String>>,
     /// Approximate shard sizes. Kept only on the leader.
@@ -172,7 +173,7 @@ impl MetadataService {
             plan_lock: tokio::sync::Mutex::default(),
             map_reader: tokio::sync::Mutex::default(),
             sync_turn: AtomicUsize::new(0),
-            lost_since: Mutex::default(),
+            downtime: Mutex::default(),
             blocked_moves: Mutex::default(),
             shard_sizes: Mutex::default(),
             drop_timers: Mutex::default(),
