@@ -39,6 +39,7 @@ pub mod token;
 pub mod units;
 pub mod version;
 mod watch;
+mod write_order;
 
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 #[doc(hidden)]
@@ -56,8 +57,9 @@ pub use token::{Seen, SessionToken, ShardPosition};
 pub use version::{LogPosition, Stamp, Version};
 pub use version_vector::{Dot, Vector, VersionVector};
 pub use watch::{KeyFilter, WatchPosition};
+pub use write_order::WriteOrder;
 
-/// Generated from `api/proto`. Used only by the server's gRPC layer and the client.
+/// The released protocol, whose types gain no fields. Used only by the server's gRPC layer and the client.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
 pub mod proto {
     tonic::include_proto!("kv.v1");
@@ -66,5 +68,22 @@ pub mod proto {
     pub use KeyspaceWish as KeyspaceSpec;
 
     /// The compiled descriptors, for gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+    pub const DESCRIPTORS: &[u8] = include_bytes!("../released.descriptors");
+}
+
+/// The protocol of `api/proto`: [`proto`], with other types in place of those that have grown. Not public API.
+#[doc(hidden)]
+#[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod live {
+    pub use crate::proto::*;
+
+    include!(concat!(env!("OUT_DIR"), "/live/kv.v1.rs"));
+
+    /// The compiled descriptors, for HTTP and gRPC reflection.
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/live/descriptors.bin"));
+
+    /// Converts between the released and the live type of one message. The released one drops the new fields.
+    pub fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
+        To::decode(&from.encode_to_vec()[..]).expect("both types have the same bytes")
+    }
 }

@@ -1,7 +1,7 @@
 //! Settings shared by all layers: a shard's placement, timings and size limits.
 
 use crate::load::SplitConfig;
-use kvorum_api::{KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId};
+use kvorum_api::{KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, WriteOrder};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,6 +32,8 @@ pub struct ShardConfig {
 pub struct ApConfig {
     /// How concurrent writes are merged. Fixed for the lifetime of a keyspace.
     pub rule: MergeRule,
+    /// What orders LWW writes above `one`.
+    pub write_order: WriteOrder,
     /// Size up to which a write may grow a CRDT value.
     pub value_bytes_max: usize,
     /// How long an acknowledged write may be in memory only; zero means fsync before acknowledging.

@@ -194,6 +194,7 @@ class Client(Resource[_native.Client]):
         shards: int | None = None,
         replicas: int | None = None,
         merge: Literal["lww", "siblings", "counter", "set"] | None = None,
+        write_order: Literal["quorum", "clock"] | None = None,
         changes: Literal["keys", "new", "new_and_old"] | None = None,
         columnar: bool = False,
         schema: str = "",
@@ -209,6 +210,8 @@ class Client(Resource[_native.Client]):
         `schema` declares the types of fields, such as "day:date, tags:json", for queries and data frames. It needs
         `columnar`.
 
+        In AP, `write_order="clock"` saves each write a round trip, and lets the clocks of the nodes order the writes.
+
         With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
         `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
@@ -220,7 +223,7 @@ class Client(Resource[_native.Client]):
         more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
-        return self._native.create_keyspace(name, {**spec, **more, **splits, **zones})
+        return self._native.create_keyspace(name, {**spec, **more, **splits, **zones, "write_order": write_order})
 
     def _drop_keyspace(self, name: str) -> Op[None]:
         """Drops a keyspace and all its data."""

@@ -12,7 +12,7 @@ use crate::{
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
-    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode},
+    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode, WriteOrder},
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
@@ -43,6 +43,7 @@ struct Spec {
     changes: String,
     columnar: bool,
     schema: String,
+    write_order: Option<String>,
     split: Option<String>,
     split_size: Option<u64>,
     keep_together: Option<Data>,
@@ -154,11 +155,15 @@ impl Client {
     fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
         let placement = spec.placement()?;
-        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema, .. } = spec;
+        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema, write_order, .. } = spec;
         let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
         let mut options = KeyspaceOptions::default();
         if columnar || !schema.is_empty() {
             options = options.columnar(columnar).schema(schema);
+        }
+        if let Some(name) = write_order {
+            let order = WriteOrder::parse(&name).ok_or_else(|| invalid("write_order is quorum or clock"))?;
+            options = options.write_order(order);
         }
         Ok(Op::new(async move {
             admin.create_keyspace_placed(&name, spec, options, placement).await?;

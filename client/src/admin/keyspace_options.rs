@@ -1,14 +1,14 @@
-//! Keyspace options (columnar mirror, row cache) and row cache statistics, through [`Admin`].
+//! Keyspace options (columnar mirror, row cache, write order) and row cache statistics, through [`Admin`].
 
 use super::status::broadcast;
 use crate::{
     admin::{Admin, KeyspaceDescription, KeyspaceSpec},
     error::ClientError,
-    failure::Failure,
+    failure::{Failure, FailureKind},
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{NodeId, RowCachePolicy, proto};
+use kvorum_api::{NodeId, Retry, RowCachePolicy, WriteOrder, live as proto};
 use proto::keyspaces_client::KeyspacesClient;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,8 @@ pub struct KeyspaceOptions {
     pub schema: Option<String>,
     /// How the servers' row cache treats the keyspace.
     pub row_cache: Option<RowCachePolicy>,
+    /// What orders the writes. Only an AP keyspace that merges by `lww` has this.
+    pub write_order: Option<WriteOrder>,
 }
 
 impl KeyspaceOptions {
@@ -53,9 +55,16 @@ impl KeyspaceOptions {
         KeyspaceOptions { row_cache: Some(policy), ..self }
     }
 
-    pub(super) fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
+    /// Sets what orders the writes. Needs feature version 6.
+    #[must_use]
+    pub fn write_order(self, order: WriteOrder) -> Self {
+        KeyspaceOptions { write_order: Some(order), ..self }
+    }
+
+    fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
-        let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache };
+        let write_order = self.write_order.map(|order| order.to_string());
+        let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache, write_order };
         proto::ChangeKeyspaceRequest { name: name.to_owned(), spec: Some(spec), options: Some(options) }
     }
 }
@@ -104,6 +113,27 @@ impl KeyspaceRowCache {
 }
 
 impl Admin {
+    /// Refuses an option that a node of an earlier release would ignore.
+    pub(super) async fn change_request(
+        &self,
+        name: &str,
+        spec: KeyspaceSpec,
+        options: KeyspaceOptions,
+    ) -> Result<proto::ChangeKeyspaceRequest, ClientError> {
+        if options.write_order.is_some()
+            && let Some(node) = self.nodes().await?.iter().find(|node| node.behaviour < WriteOrder::FEATURE_VERSION)
+        {
+            let message = format!(
+                "write_order: node {} runs an older build: upgrade every node, then run `kvctl cluster upgrade \
+                 finalize`",
+                node.id
+            );
+            let failure = Failure::not_sent("UNIMPLEMENTED", message, None);
+            return Err(Failure { kind: FailureKind::Request, retry: Retry::Never, ..failure }.into());
+        }
+        Ok(options.into_request(name, spec))
+    }
+
     /// As [`Admin::create_keyspace`], with options.
     ///
     /// # Errors
@@ -117,7 +147,7 @@ impl Admin {
         if options == KeyspaceOptions::default() {
             return self.create_keyspace(name, spec).await;
         }
-        let request = options.into_request(name, spec);
+        let request = self.change_request(name, spec, options).await?;
         let send =
             async |channel, budget| KeyspacesClient::new(channel).create(with_timeout(request.clone(), budget)).await;
         self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
@@ -136,7 +166,7 @@ impl Admin {
         if options == KeyspaceOptions::default() {
             return self.alter_keyspace(name, spec).await;
         }
-        let request = options.into_request(name, spec);
+        let request = self.change_request(name, spec, options).await?;
         let send =
             async |channel, budget| KeyspacesClient::new(channel).alter(with_timeout(request.clone(), budget)).await;
         self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
@@ -156,7 +186,8 @@ impl Admin {
         };
         let read = |(name, options): (String, proto::KeyspaceOptions)| {
             let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
-            (name, KeyspaceOptions { columnar: options.columnar, schema: options.schema, row_cache })
+            let write_order = options.write_order.as_deref().and_then(WriteOrder::parse);
+            (name, KeyspaceOptions { columnar: options.columnar, schema: options.schema, row_cache, write_order })
         };
         Ok(reply.keyspaces.into_iter().map(read).collect())
     }

@@ -47,10 +47,10 @@ pub use bounds::{BoundDescription, BoundOptions, BoundSettings, ShardBound};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
-pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
+pub use kvorum_api::{RowCachePolicy, WriteOrder};
 pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
 pub use splits::{Split, SplitOptions};
 

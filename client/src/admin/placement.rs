@@ -11,7 +11,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     NodeId, ShardId,
-    proto::{self, splits_client::SplitsClient},
+    live::{self as proto, splits_client::SplitsClient},
 };
 use std::{collections::BTreeMap, fmt};
 
@@ -312,7 +312,7 @@ impl Admin {
         if placement == PlacementOptions::default() {
             return self.create_keyspace_with(name, spec, options).await;
         }
-        let request = placement.into_request(options.into_request(name, spec));
+        let request = placement.into_request(self.change_request(name, spec, options).await?);
         let send = async |channel, budget| {
             SplitsClient::new(channel).create_placed(with_timeout(request.clone(), budget)).await
         };
@@ -333,7 +333,7 @@ impl Admin {
         if placement == PlacementOptions::default() {
             return self.alter_keyspace_with(name, spec, options).await;
         }
-        let request = placement.into_request(options.into_request(name, spec));
+        let request = placement.into_request(self.change_request(name, spec, options).await?);
         let send = async |channel, budget| {
             SplitsClient::new(channel).alter_placed(with_timeout(request.clone(), budget)).await
         };

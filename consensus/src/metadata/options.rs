@@ -1,12 +1,12 @@
 //! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! and history, indexes, the bound and the layout, which need version 5.
+//! history, indexes, the bound and the layout, which need version 5, and the write order, which needs version 6.
 
 use super::{
     BoundOptions, ClusterMap, ClusterVersion, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, bound::Part,
     codec::Meta, plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, Mode, RowCachePolicy, ShardId,
+    AdminError, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
     snapshot::HISTORY_BYTES_DEFAULT,
@@ -36,6 +36,9 @@ const IS_COLUMNAR: u8 = 2;
 const IS_RESTORING: u8 = 4;
 const HAS_BACKUP: u8 = 8;
 const HAS_LAYOUT: u8 = 16;
+const CLOCK_ORDER: u8 = 32;
+/// Only in a request: it is the default of a row.
+const QUORUM_ORDER: u8 = 64;
 
 /// The options of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,6 +51,8 @@ pub struct KeyspaceOptions {
     pub schema: String,
     /// How the row cache treats the keyspace.
     pub row_cache: RowCachePolicy,
+    /// What orders the writes of an AP keyspace that merges by `lww`.
+    pub write_order: WriteOrder,
     /// Whether a restore is filling the keyspace, under a temporary name.
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
@@ -140,6 +145,8 @@ pub struct OptionsSpec {
     pub schema: Option<String>,
     /// See [`KeyspaceOptions::row_cache`].
     pub row_cache: Option<RowCachePolicy>,
+    /// See [`KeyspaceOptions::write_order`].
+    pub write_order: Option<WriteOrder>,
     /// Sets [`KeyspaceOptions::is_restoring`].
     pub is_restoring: bool,
     /// See [`KeyspaceOptions::layout`].
@@ -148,8 +155,11 @@ pub struct OptionsSpec {
 
 impl KeyspaceOptions {
     /// These options after `spec` is applied to a keyspace of that mode. The planner applies the layout.
-    pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode) -> Result<Self, AdminError> {
+    pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode, merge: MergeRule) -> Result<Self, AdminError> {
         let options = &spec.options;
+        if options.write_order.is_some() && (mode == Mode::Cp || merge != MergeRule::Lww) {
+            return Err(invalid("write_order", "only an ap keyspace that merges by lww has one: leave it out"));
+        }
         if options.drop_changelog && mode == Mode::Cp {
             return Err(invalid("changes", "a cp keyspace always keeps a changelog: use keys for the smallest one"));
         }
@@ -169,14 +179,16 @@ impl KeyspaceOptions {
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
         let row_cache = options.row_cache.unwrap_or(self.row_cache);
         let is_restoring = self.is_restoring || options.is_restoring;
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..self.clone() })
+        let write_order = options.write_order.unwrap_or(self.write_order);
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, write_order, is_restoring, ..self.clone() })
     }
 }
 
 impl Field for KeyspaceOptions {
     fn put(&self, writer: &mut Writer) {
         let backup = flag(IS_RESTORING, self.is_restoring) | flag(HAS_BACKUP, self.backup_ms > 0);
-        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup);
+        let order = flag(CLOCK_ORDER, self.write_order == WriteOrder::Clock);
+        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup | order);
         self.row_cache.put(writer);
         self.schema.put(writer);
         if self.backup_ms > 0 {
@@ -185,13 +197,14 @@ impl Field for KeyspaceOptions {
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP)?;
+        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP | CLOCK_ORDER)?;
         let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
             columnar: flags & IS_COLUMNAR != 0,
             row_cache: Field::get(reader)?,
             schema: Field::get(reader)?,
             is_restoring: flags & IS_RESTORING != 0,
+            write_order: if flags & CLOCK_ORDER != 0 { WriteOrder::Clock } else { WriteOrder::Quorum },
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
             ..KeyspaceOptions::default()
         };
@@ -206,7 +219,9 @@ impl Field for OptionsSpec {
     fn put(&self, writer: &mut Writer) {
         let has_layout = self.layout != LayoutSpec::default();
         let flags = flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring);
-        writer.u8(flags | flag(HAS_LAYOUT, has_layout));
+        let order = flag(CLOCK_ORDER, self.write_order == Some(WriteOrder::Clock))
+            | flag(QUORUM_ORDER, self.write_order == Some(WriteOrder::Quorum));
+        writer.u8(flags | flag(HAS_LAYOUT, has_layout) | order);
         self.columnar.put(writer);
         self.row_cache.put(writer);
         self.schema.put(writer);
@@ -216,8 +231,15 @@ impl Field for OptionsSpec {
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT)?;
+        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT | CLOCK_ORDER | QUORUM_ORDER)?;
+        let write_order = match flags & (CLOCK_ORDER | QUORUM_ORDER) {
+            0 => None,
+            CLOCK_ORDER => Some(WriteOrder::Clock),
+            QUORUM_ORDER => Some(WriteOrder::Quorum),
+            _ => return Err(reader.format_error("two write orders")),
+        };
         let spec = OptionsSpec {
+            write_order,
             drop_changelog: flags & HAS_CHANGELOG != 0,
             is_restoring: flags & IS_RESTORING != 0,
             columnar: Field::get(reader)?,
@@ -250,6 +272,9 @@ impl Field<Meta> for RowCachePolicy {
 pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
     let options = &spec.options;
     super::plan::layout::check_version(map, &options.layout)?;
+    if options.write_order.is_some() {
+        require_version(map, ClusterVersion(WriteOrder::FEATURE_VERSION), "write_order")?;
+    }
     let set = [
         ("columnar", options.columnar.is_some()),
         ("schema", options.schema.is_some()),
@@ -277,4 +302,34 @@ pub(super) fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &
         needed.0, map.feature_version.0
     );
     Err(invalid(field, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_storage::{
+        codec::field::{decode, encode},
+        golden::golden,
+    };
+
+    #[test]
+    fn write_order_golden_bytes() {
+        let options = KeyspaceOptions { write_order: WriteOrder::Clock, ..KeyspaceOptions::default() };
+        assert_eq!(encode(1, &options), golden("1 32 1 u32:0"));
+        assert_eq!(decode("options", encode(1, &options), 1), Ok(options));
+        for (order, words) in [(WriteOrder::Clock, "1 32 0 0 0"), (WriteOrder::Quorum, "1 64 0 0 0")] {
+            let spec = OptionsSpec { write_order: Some(order), ..OptionsSpec::default() };
+            assert_eq!(encode(1, &spec), golden(words));
+            assert_eq!(decode("spec", encode(1, &spec), 1), Ok(spec));
+        }
+    }
+
+    #[test]
+    fn write_order_needs_feature_version_6() {
+        let options = OptionsSpec { write_order: Some(WriteOrder::Clock), ..OptionsSpec::default() };
+        let spec = KeyspaceSpec { options, ..KeyspaceSpec::default() };
+        let map = |version| ClusterMap { feature_version: ClusterVersion(version), ..ClusterMap::default() };
+        assert!(check_feature_version(&map(5), &spec, Mode::Ap).is_err());
+        assert!(check_feature_version(&map(6), &spec, Mode::Ap).is_ok());
+    }
 }

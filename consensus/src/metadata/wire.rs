@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 48] = [
+const FIELDS: [&str; 49] = [
     "name",
     "mode",
     "shard_by",
@@ -86,6 +86,7 @@ const FIELDS: [&str; 48] = [
     "sink",
     "dead_letter",
     "leaders",
+    "write_order",
 ];
 
 /// A request to a metadata replica.
@@ -451,6 +452,8 @@ mod tests {
                 drop_changelog: sharding == Some(true),
                 is_restoring: mode == Some(true),
                 columnar: mode,
+                write_order: mode
+                    .and_then(|is_clock| kvorum_api::WriteOrder::parse(if is_clock { "clock" } else { "quorum" })),
                 schema: shards.map(|shards| shards.to_string()),
                 row_cache: replicas.and_then(|number| kvorum_api::RowCachePolicy::from_number(number as u8 % 4)),
                 layout: crate::metadata::LayoutSpec {
@@ -814,6 +817,7 @@ mod tests {
             columnar: Some(true),
             schema: Some("s".into()),
             row_cache: Some(RowCachePolicy::WriteAround),
+            write_order: None,
             is_restoring: true,
             layout: Default::default(),
         };

@@ -352,7 +352,14 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
     let zones = row.replicas.iter().map(|row| (row.replica, zone(row.node))).collect();
     let interval = Duration::from_millis(keyspace.interval_ms.into());
     let changes = keyspace.options.ap_changelog.then_some(keyspace.images);
-    ApConfig { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
+    ApConfig {
+        rule: keyspace.merge,
+        write_order: keyspace.options.write_order,
+        value_bytes_max: keyspace.limits.value_bytes_max,
+        interval,
+        zones,
+        changes,
+    }
 }
 
 /// The map's assignment of one shard to `node`; `None` if its keyspace is missing.

@@ -3,7 +3,7 @@
 use super::fixture::{ApCluster, delete, with_ack};
 use crate::support::put;
 use futures::future::join_all;
-use kvorum_api::{Effect, ReadLevel, WriteAck, WriteError};
+use kvorum_api::{Effect, ReadLevel, WriteAck, WriteError, WriteOrder};
 use kvorum_consensus::{Replicator as _, RequestContext, metadata::ClusterVersion, net::peers::MessageKind};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -141,4 +141,18 @@ async fn write_does_not_wait_for_the_round_of_a_stronger_level() {
     };
     let (written, ()) = tokio::join!(cluster.put(1, "a", "v", WriteAck::All), weaker);
     written.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_in_clock_order_takes_one_round_trip() {
+    let mut cluster = ApCluster::empty();
+    for keyspace in cluster.map.lock().keyspaces.values_mut() {
+        keyspace.options.write_order = WriteOrder::Clock;
+    }
+    cluster.start_all().await;
+    sleep(Duration::from_secs(1)).await;
+    delay_requests_of_node_1(&cluster);
+    let began = Instant::now();
+    cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
+    assert!((1.0..1.2).contains(&began.elapsed().div_duration_f64(DELAY)), "{:?}", began.elapsed());
 }

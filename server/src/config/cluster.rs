@@ -192,6 +192,7 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
             options: kvorum_consensus::metadata::OptionsSpec {
                 columnar: entry.get("columnar").and_then(Value::as_bool),
                 row_cache: text("row_cache").and_then(kvorum_api::RowCachePolicy::parse),
+                write_order: text("write_order").and_then(kvorum_api::WriteOrder::parse),
                 ..Default::default()
             },
         },

@@ -58,6 +58,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     let changes = |images| images_name(images).to_owned();
     compare("changes", spec.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
     compare("columnar", spec.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
+    compare("write_order", spec.options.write_order.map(|it| it.to_string()), row.options.write_order.to_string());
     compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields

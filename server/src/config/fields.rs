@@ -117,6 +117,8 @@ pub const FIELDS: &[Field] = &[
         "keep a columnar mirror on each replica for queries; default off"),
     field("keyspaces", "row_cache", Kind::Word(&["write-through", "write-around", "off"]), None,
         "row cache policy; default `write-through`"),
+    field("keyspaces", "write_order", Kind::Word(&["quorum", "clock"]), None,
+        "ap with lww: what orders the writes; default `quorum`. `clock` saves a round trip"),
     field("keyspaces", "leases", Kind::Flag, None,
         "cp: serve linearizable reads under the leader lease, which saves a round trip but assumes that clocks run at \
          the same rate"),

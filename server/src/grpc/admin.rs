@@ -17,7 +17,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use kvorum_api::proto;
+use kvorum_api::live as proto;
 use std::sync::Arc;
 use tonic::{Request, Response};
 

@@ -22,7 +22,7 @@ use crate::{
     error::Error, frontend::Frontend, limits::REQUEST_BYTES_MAX, observability::metrics::Op, services::ServerContext,
 };
 use futures::stream::BoxStream;
-use kvorum_api::proto::{
+use kvorum_api::live::{
     admin_server::AdminServer, auth_server::AuthServer, backup_server::BackupServer, bounds_server::BoundsServer,
     collections_server::CollectionsServer, consumers_server::ConsumersServer, diagnostics_server::DiagnosticsServer,
     drops_server::DropsServer, gossip_server::GossipServer, history_server::HistoryServer,

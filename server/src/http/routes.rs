@@ -232,7 +232,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/consumers/{consumer}/drop", "Consumers/Delete", "name", "Drop a consumer and its backlog"),
     admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
-    admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),
+    admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror, row cache and write options"),
     admin("GET", "/v1/transactions", "Txn/ListTransactions", "", "List the transactions that hold locks"),
     admin("GET", "/v1/status", "Admin/NodeStatus", "", "This node's status"),
     admin("GET", "/v1/cluster", "Monitor/Sample", "", "The health, counters and resources of every node"),

@@ -119,6 +119,25 @@ fn released_protobuf_messages_and_methods_are_unchanged() {
     }
 }
 
+#[test]
+fn live_protocol_only_adds_to_the_released_one() {
+    let live = FileDescriptorSet::decode(kvorum_api::live::DESCRIPTORS).unwrap();
+    for old in FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file {
+        let new = live.file.iter().find(|new| new.name == old.name).unwrap();
+        assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
+        for old in &old.message_type {
+            let new = new.message_type.iter().find(|new| new.name == old.name).unwrap();
+            let keeps_types =
+                new.nested_type.starts_with(&old.nested_type) && new.enum_type.starts_with(&old.enum_type);
+            assert!(new.field.starts_with(&old.field) && keeps_types, "message {} has changed", old.name());
+        }
+        for old in &old.service {
+            let new = new.service.iter().find(|new| new.name == old.name).unwrap();
+            assert!(old.method.iter().all(|old| new.method.contains(old)), "service {} has changed", old.name());
+        }
+    }
+}
+
 #[tokio::test]
 async fn released_program_compiles_and_runs() {
     // Written out without `..` and `_`, as a program may: these stop compiling when a field or variant is added.

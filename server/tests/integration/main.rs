@@ -74,3 +74,4 @@ mod txn_cli;
 mod txn_large;
 mod txn_library;
 mod watch;
+mod write_order;

@@ -4,7 +4,8 @@
 //! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff).
 //!
 //! **Order.** An LWW write above `one` first waits for a `version_round`. It then gets one stamp, and is never written
-//! again: a newer entry that it meets on a replica is of a concurrent write.
+//! again: a newer entry that it meets on a replica is of a concurrent write. With `WriteOrder::Clock` there is no such
+//! round, and the clocks decide.
 //!
 //! **Membership changes.** An acknowledgement counts only if it carries the coordinator's epoch. If a replica reports a
 //! newer one, the round is counted again with the newer map.
@@ -37,7 +38,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
-    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError,
+    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError, WriteOrder,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
@@ -142,7 +143,8 @@ impl WriteCoordinator {
 
     fn needs_version_round(&self, ack: WriteAck) -> bool {
         let config = self.core.config.load();
-        let is_ordered_by_quorum = !self.has_crdts && ack != WriteAck::One;
+        let is_ordered_by_quorum =
+            !self.has_crdts && ack != WriteAck::One && config.ap.write_order == WriteOrder::Quorum;
         is_ordered_by_quorum && config.replicas.len() > 1 && !planted!("version-round-skipped")
     }
 
@@ -345,9 +347,10 @@ impl WriteCoordinator {
         let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
             let no_space = disk_space::rejection(&self.core, request.ack);
+            let has_asked_majority = request.needs_version_round && request.ack != WriteAck::LocalQuorum;
             let planned = request.commands.into_iter().map(|mut command| {
                 if let Some(why) = &time_doubt
-                    && self.needs_time(&command, request.ack, later_wall_ms.is_some())
+                    && self.needs_time(&command, has_asked_majority, later_wall_ms.is_some())
                 {
                     return Err(WriteError::ClockSuspect { why: why.clone() });
                 }
@@ -377,10 +380,10 @@ impl WriteCoordinator {
         (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
     }
 
-    /// Whether a time that is too early would undo the write: its key would expire early, or a delete that meets no
-    /// quorum would lose to a value that this replica has missed.
-    fn needs_time(&self, command: &WriteCommand, ack: WriteAck, has_ttl_start: bool) -> bool {
-        let is_ordered_by_clock = !matches!(ack, WriteAck::Quorum | WriteAck::All) && !self.core.others().is_empty();
+    /// Whether a time that is too early would undo the write: its key would expire early, or a delete that has not
+    /// asked a majority would lose to a value that this replica has missed.
+    fn needs_time(&self, command: &WriteCommand, has_asked_majority: bool, has_ttl_start: bool) -> bool {
+        let is_ordered_by_clock = !has_asked_majority && !self.core.others().is_empty();
         command.operations.iter().any(|operation| match operation {
             Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && !has_ttl_start,
             Operation::Delete { .. } => is_ordered_by_clock,

@@ -290,7 +290,7 @@ pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: 
     if *spec == KeyspaceSpec::default() {
         let settings = match row.mode {
             Mode::Cp => "replicas, read_level, value_bytes_max, changes, leases, columnar or row_cache",
-            Mode::Ap => "replicas, read_level, write_ack, value_bytes_max, changes, columnar or row_cache",
+            Mode::Ap => "replicas, read_level, write_ack, write_order, value_bytes_max, changes, columnar or row_cache",
         };
         return Err(invalid("wish", format!("nothing is asked for: give {settings}")));
     }

@@ -256,7 +256,7 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_values(spec, mode)?;
         self.check_mode(mode)?;
         super::check_feature_version(self.map, spec, mode)?;
-        let mut options = super::KeyspaceOptions::default().with(spec, mode)?;
+        let mut options = super::KeyspaceOptions::default().with(spec, mode, spec.merge.unwrap_or_default())?;
         options.layout = layout::merged(self.map, &LayoutOptions::default(), &spec.options.layout)?;
         if options.layout.split != SplitMode::Off {
             // A node cannot know the keyspace without knowing this.
@@ -373,7 +373,7 @@ impl<'a> PlanBuilder<'a> {
         };
         let mut altered = KeyspaceRow {
             replicas,
-            options: row.options.with(spec, row.mode)?,
+            options: row.options.with(spec, row.mode, row.merge)?,
             read_level: spec.read_level.unwrap_or(row.read_level),
             write_ack: spec.write_ack.unwrap_or(row.write_ack),
             limits: keyspace_spec::limits(spec, row.limits),

@@ -71,6 +71,9 @@ pub struct KeyspaceBackup {
     /// Whether it refuses drops.
     #[serde(default)]
     pub is_protected: bool,
+    /// Whether it has `--write-order clock`.
+    #[serde(default)]
+    pub is_ordered_by_clock: bool,
     /// The settings of its history, whose versions are not in the backup. 0 is the default.
     #[serde(default)]
     pub history_keep_ms: u64,

@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use kvorum_client::{
     ClientError, FailureKind,
-    admin::{Admin, Placement, SplitMode},
+    admin::{Admin, Placement, SplitMode, WriteOrder},
 };
 use prost::Message as _;
 use std::{
@@ -335,8 +335,8 @@ impl Run {
         Ok(())
     }
 
-    /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, history. The client
-    /// repeats each call until its timeout. A released server has none of these settings.
+    /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, write order, history. The
+    /// client repeats each call until its timeout. A released server has none of these settings.
     async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
         let drops = admin.drops().await?;
@@ -350,6 +350,7 @@ impl Run {
         consumers.retain(|consumer| !consumer.is_keyspace_dropped);
         let mut placements = admin.placements().await?;
         let bounds = admin.bounds().await?;
+        let options = admin.keyspace_options().await?;
         let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
             let placement = match placements.remove(&keyspace.name) {
@@ -366,6 +367,9 @@ impl Run {
             let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
             keyspace.max_bytes = bound.max_bytes;
             keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
+            if let Some(options) = options.get(&keyspace.name) {
+                keyspace.is_ordered_by_clock = options.write_order == Some(WriteOrder::Clock);
+            }
             keyspace.is_protected = drops.protected.contains(&keyspace.name);
             names.push(keyspace.name.as_str());
         }

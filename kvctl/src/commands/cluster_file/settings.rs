@@ -10,7 +10,7 @@ use crate::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
 use kvorum_client::{
-    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode},
+    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode, WriteOrder},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -163,6 +163,7 @@ impl Settings {
             ("replicas", json!(spec.replicas)),
             ("read-level", json!(level_text(spec))),
             ("write-ack", or(&spec.write_ack, "quorum")),
+            ("write-order", json!(options.write_order.unwrap_or_default().as_str())),
             ("value-bytes-max", json!(size_text(spec.value_bytes_max))),
             ("changes", or(&spec.changes, if spec.mode == "ap" { "off" } else { "keys" })),
             ("leases", json!(spec.leases.unwrap_or(false))),
@@ -190,6 +191,7 @@ impl Settings {
             "region" => self.placement.regions.is_some(),
             "leader-zone" => self.placement.leader_zone.is_some(),
             "leaders" => self.placement.leaders.is_some(),
+            "write-order" => self.options.write_order == Some(WriteOrder::Clock),
             "schema" => self.options.columnar == Some(true),
             "shards" => false,
             _ => true,

@@ -1,8 +1,8 @@
-//! The flags and the output for a keyspace's options: columnar mirror and row cache.
+//! The flags and the output for a keyspace's options: columnar mirror, row cache and write order.
 
 use crate::output::escaped;
 use clap::Args;
-use kvorum_client::admin::{Admin, KeyspaceOptions, RowCachePolicy};
+use kvorum_client::admin::{Admin, KeyspaceOptions, RowCachePolicy, WriteOrder};
 use serde_json::{Value, json};
 
 #[derive(Debug, Default, Args)]
@@ -16,6 +16,10 @@ pub struct OptionFlags {
     /// Policy of the nodes' row cache: write-through, write-around or off [default: write-through]
     #[arg(long, value_name = "POLICY", value_parser = row_cache_policy)]
     row_cache: Option<RowCachePolicy>,
+    /// What orders the writes (ap with lww): quorum, or clock, which saves a round trip but lets a write lose to an
+    /// earlier one through a node whose clock is ahead [default: quorum]
+    #[arg(long, value_name = "ORDER", value_parser = write_order)]
+    write_order: Option<WriteOrder>,
 }
 
 impl OptionFlags {
@@ -24,12 +28,17 @@ impl OptionFlags {
         options.columnar = self.columnar;
         options.schema = self.schema.clone();
         options.row_cache = self.row_cache;
+        options.write_order = self.write_order;
         options
     }
 }
 
 fn row_cache_policy(name: &str) -> Result<RowCachePolicy, &'static str> {
     RowCachePolicy::parse(name).ok_or("use write-through, write-around or off")
+}
+
+fn write_order(name: &str) -> Result<WriteOrder, &'static str> {
+    WriteOrder::parse(name).ok_or("use quorum or clock")
 }
 
 /// The options of one keyspace.
@@ -49,6 +58,9 @@ pub fn text(options: &KeyspaceOptions) -> String {
     if let Some(policy) = options.row_cache.filter(|policy| *policy != RowCachePolicy::default()) {
         text += &format!(", row cache {policy}");
     }
+    if options.write_order == Some(WriteOrder::Clock) {
+        text += ", write order clock";
+    }
     text
 }
 
@@ -59,6 +71,9 @@ pub fn add_to(mut keyspace: Value, options: &KeyspaceOptions) -> Value {
         "schema": declared_schema(options),
         "row_cache": options.row_cache.unwrap_or_default().as_str(),
     });
+    if let Some(order) = options.write_order {
+        keyspace["options"]["write_order"] = json!(order.as_str());
+    }
     keyspace
 }
 

@@ -13,7 +13,7 @@ fn invalid(field: &'static str, problem: String) -> AdminError {
 }
 
 /// Parses an enum field; an empty string is `None`.
-fn parse_name<T>(
+pub(super) fn parse_name<T>(
     field: &'static str,
     text: &str,
     read: impl Fn(&str) -> Option<T>,

@@ -6,7 +6,7 @@ use crate::{
     services::{describe, query::shard::check_merge_rule, row_cache},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, MergeRule, Refused, RowCachePolicy, proto};
+use kvorum_api::{AdminError, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -118,6 +118,9 @@ pub fn parsed(
     spec.options.columnar = options.columnar;
     spec.options.schema = options.schema;
     spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+    let write_order = options.write_order.unwrap_or_default();
+    spec.options.write_order =
+        keyspace_spec::parse_name("write_order", &write_order, WriteOrder::parse, "quorum or clock")?;
     Ok(spec)
 }
 
@@ -139,13 +142,15 @@ pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(),
     Err(AdminError::Invalid { field: "schema", problem })
 }
 
-/// The options of a keyspace, all set.
+/// The options of a keyspace. All that apply to it are set.
 #[must_use]
-pub fn options(KeyspaceRow { options, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
+pub fn options(KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
+    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww;
     proto::KeyspaceOptions {
         columnar: Some(options.columnar),
         schema: Some(options.schema.clone()),
         row_cache: Some(options.row_cache.to_string()),
+        write_order: if has_write_order { Some(options.write_order.to_string()) } else { None },
     }
 }
 

@@ -7,7 +7,7 @@ use crate::{
     services::{describe, snapshot::moment::refresh_map},
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, proto};
+use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, live as proto};
 use kvorum_consensus::metadata::{
     ClusterMap, KeyspaceRow, KeyspaceSpec, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, Origin, Region,
     SplitMode, SplitRequest, Task, check_split, plan::plan,

@@ -23,7 +23,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection,
+    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection, live,
     proto::{self, BackupPageFlag},
 };
 use kvorum_consensus::{
@@ -81,8 +81,10 @@ async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<Sh
 
 fn keyspace_entry(table: &RoutingTable, keyspace: &Keyspace) -> proto::BackupKeyspace {
     let row = &keyspace.row;
-    let settings =
-        proto::BackupSettings { spec: Some(describe::spec(keyspace)), options: Some(keyspaces::options(row)) };
+    let settings = proto::BackupSettings {
+        spec: Some(describe::spec(keyspace)),
+        options: Some(live::convert(&keyspaces::options(row))),
+    };
     proto::BackupKeyspace {
         id: row.id.0,
         name: row.name.clone(),
@@ -225,7 +227,7 @@ pub async fn begin_placed_restore(
     let name = temporary_name(&request.name);
     let settings = request.settings.unwrap_or_default();
     check_name(&request.name)?;
-    let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
+    let mut spec = keyspaces::parsed(settings.spec, settings.options.as_ref().map(live::convert), None)?;
     keyspaces::check_schema_version(&table.map, &spec)?;
     spec.options.is_restoring = true;
     if let Some(placement) = placement {

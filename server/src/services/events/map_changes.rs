@@ -186,7 +186,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> [String; 15] {
+fn settings(row: &KeyspaceRow) -> [String; 16] {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
     let layout = &options.layout;
@@ -202,6 +202,7 @@ fn settings(row: &KeyspaceRow) -> [String; 15] {
         format!("replicas {}", row.replicas),
         format!("read-level {}", row.read_level),
         format!("write-ack {}", row.write_ack),
+        format!("write-order {}", options.write_order),
         format!("value-bytes-max {}", text::size(row.limits.value_bytes_max as u64)),
         format!("changes {}", if has_changelog { images_name(row.images) } else { "off" }),
         format!("leases {}", state(row.has_leases)),

@@ -205,6 +205,10 @@ fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     one.json("POST", "/v1/keyspaces", json!({ "name": "hashed" })).fails(409, "EXISTS");
     one.json("PATCH", "/v1/keyspaces/hashed", json!({ "options": { "row_cache": "off" } })).is(200);
     assert_eq!(one.get("/v1/keyspace-options").json()["keyspaces"]["hashed"]["row_cache"], "off");
+    let by_clock = json!({ "name": "clocked", "spec": { "mode": "ap" }, "options": { "write_order": "clock" } });
+    one.json("POST", "/v1/keyspaces", by_clock).is(200);
+    assert_eq!(one.get("/v1/keyspace-options").json()["keyspaces"]["clocked"]["write_order"], "clock");
+    one.json("PATCH", "/v1/keyspaces/clocked", json!({ "options": { "write_order": "fast" } })).is(400);
     one.send("DELETE", "/v1/keyspaces/hashed").is(200);
     one.get("/v1/keyspaces/hashed/keys/k1").fails(404, "UNKNOWN_KEYSPACE");
 }

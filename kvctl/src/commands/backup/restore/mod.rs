@@ -39,7 +39,11 @@ use kvorum_api::{
     collection,
     proto::{self, KeyspaceDescription},
 };
-use kvorum_client::{ClientError, FailureKind, admin::BoundOptions, snapshot::HistoryOptions};
+use kvorum_client::{
+    ClientError, FailureKind,
+    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, WriteOrder},
+    snapshot::HistoryOptions,
+};
 use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
@@ -292,6 +296,12 @@ impl<'a> Restore<'a> {
                 && let Err(error) = admin.configure_history(name, options).await
             {
                 print_stderr(&format!("warning: keyspace {name} kept a history, and does not now: {error}"));
+            }
+            let by_clock = KeyspaceOptions::default().write_order(WriteOrder::Clock);
+            if backup.is_ordered_by_clock
+                && let Err(error) = admin.alter_keyspace_with(name, KeyspaceSpec::default(), by_clock).await
+            {
+                print_stderr(&format!("warning: keyspace {name} had --write-order clock, and has not now: {error}"));
             }
             self.set_bound(backup, name).await;
             self.create_indexes(backup, name).await;

@@ -101,7 +101,8 @@ impl FileKeyspace<'_> {
                     );
                     // These are invalid in one mode or the other, which would only repeat that problem.
                     setting.values = vec![mode.to_vec()];
-                    let of_mode = ["merge", "durability", "read-level", "write-ack", "changes", "leases"];
+                    let of_mode =
+                        ["merge", "durability", "read-level", "write-ack", "write-order", "changes", "leases"];
                     given.retain(|setting| !of_mode.contains(&setting.name) && !has_own_request(setting.name));
                 }
             }

@@ -67,6 +67,9 @@ impl Keyspace<'_> {
             "write-ack" if has_interval && !self.is("write-ack", &["quorum", "all"]) => {
                 "with an interval, a write could be in the memory of only one node or zone: use quorum or all"
             }
+            "write-order" if !is_ap || !self.is("merge", &["lww"]) => {
+                "only an ap keyspace that merges by lww has one: leave it out"
+            }
             "columnar" if is_columnar && self.is("merge", &["siblings", "set"]) => {
                 "a keyspace with several values for each key cannot be queried: merge by lww or counter"
             }
@@ -87,6 +90,7 @@ impl Keyspace<'_> {
             "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => 5,
             "leaders" if !self.is(setting, &["spread"]) => 5,
             "region" if self.wanted.placement.regions.is_some() => 5,
+            "write-order" => 6,
             _ => 0,
         }
     }
