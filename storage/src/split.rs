@@ -12,7 +12,7 @@
 //! operator, a shard applies a `Seal` or a `CancelSplit` that finds no seal, never both.
 
 use bytes::Bytes;
-use kvorum_api::{LogPosition, OperatorId, ShardId};
+use kvorum_api::{LogPosition, OperatorId, PlacementRange, ShardId};
 
 /// The first feature version with splits.
 pub const FEATURE_VERSION_MIN: u32 = 5;
@@ -37,6 +37,16 @@ pub struct SplitPlan {
     pub key: Bytes,
     /// In the order of their ranges.
     pub children: [ChildPlan; 2],
+}
+
+impl SplitPlan {
+    /// The ranges of the children, given the parent's.
+    pub(crate) fn ranges_in(&self, parent: &PlacementRange) -> [PlacementRange; 2] {
+        [
+            PlacementRange { start: parent.start.clone(), end: Some(self.key.clone()) },
+            PlacementRange { start: self.key.clone(), end: parent.end.clone() },
+        ]
+    }
 }
 
 /// The record of a shard that has split.

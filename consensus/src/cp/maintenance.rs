@@ -3,8 +3,9 @@
 //! Called by the node's periodic tasks. Decisions are pure functions of openraft's metrics.
 
 use super::{group::Group, state::GroupState, types::Metrics};
+use crate::context::NodeContext;
 use kvorum_api::NodeId;
-use kvorum_storage::StorageError;
+use kvorum_storage::{StorageError, planted};
 use openraft::async_runtime::{Instant as _, watch::WatchReceiver};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -25,10 +26,14 @@ const FLUSH_SHARE: u64 = 16;
 /// How long to wait for openraft to register a snapshot before leaving the purge to the next round.
 const SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+pub(crate) fn is_journal_over_limit(context: &NodeContext) -> bool {
+    context.env.journal.status().bytes > context.size_limits.journal_bytes_max
+}
+
 pub(super) async fn compact_log(group: &Group) -> Result<(), StorageError> {
     let store = &group.core.store;
     let budget = group.core.context.size_limits;
-    let is_over_limit = store.journal.status().bytes > budget.journal_bytes_max;
+    let is_over_limit = is_journal_over_limit(&group.core.context);
     let applied = group.shard().watch_applied().borrow().as_ref().copied();
     let mut flushed = store.flushed().await?;
     let index = flushed.map(|position| position.index);
@@ -103,11 +108,13 @@ pub(crate) async fn purge_log_for_new_replica(
     Ok(())
 }
 
-/// Purges the log of a sealed shard whose children are ready. Some of it goes even if a follower lacks it: a replica
-/// that was added after the split takes no entry until it has had a snapshot.
+/// Purges the log of a sealed shard whose children are ready, if the journal is over its limit. Otherwise the log stays
+/// for a member that missed the seal. Its start goes in any case: a replica that was added after the split takes no
+/// entry until it has had a snapshot.
 pub(crate) async fn purge_sealed_log(group: &Group) {
     let store = &group.core.store;
-    let needed_from = keep_from(&group.core).max(2);
+    let is_kept = !is_journal_over_limit(&group.core.context) && !planted!("late-node-erases-rows");
+    let needed_from = if is_kept { 2 } else { keep_from(&group.core).max(2) };
     let upto = store.cached_flushed_index().min(needed_from - 1).min(before_last_entry(group));
     if upto > 0 && store.with_bounds(|bounds| bounds.purged.is_none_or(|purged| purged.index < upto)) {
         purge(group, upto).await;

@@ -135,12 +135,13 @@ impl<'a> Participant<'a> {
         let reports = self.context.env.blocking.run(move || {
             let held = replicas.iter().map(|replica| {
                 let end = log_end(&*journal, replica.shard())?;
+                let state = replica.shard().kept_state()?.unwrap_or_else(|| replica.shard().state());
                 Ok(ReplicaReport {
                     shard: replica.shard_id(),
                     replica: replica.id(),
                     last: end.last,
                     committed: end.committed,
-                    written_ms: replica.shard().state().logged_time_ms,
+                    written_ms: state.logged_time_ms,
                     voters: end.voters,
                 })
             });

@@ -164,7 +164,11 @@ fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, Re
         Some((node, _)) => ShardRecoverability::MajorityLost(*node),
         // Not bootstrapped yet, and a majority of its initial members survives.
         None if is_creating && sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
-        None => ShardRecoverability::NoSurvivor,
+        // A replica that has a time but no log keeps the rows of an ancestor whose split it missed.
+        None => match survivors.iter().max_by_key(|(node, report)| (report.written_ms, Reverse(**node))) {
+            Some((node, report)) if report.written_ms > 0 => ShardRecoverability::MajorityLost(*node),
+            Some(_) | None => ShardRecoverability::NoSurvivor,
+        },
     };
     // In joint consensus, report the set with the most missing voters.
     let voters =

@@ -42,7 +42,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
-use kvorum_storage::{CpShard, StorageError, index::IndexSpec};
+use kvorum_storage::{CpShard, StorageError, cp_shard::kept_rows::RangePart, index::IndexSpec};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -535,9 +535,9 @@ impl CpReplica {
 
     /// Permanently stops a replica that the map dropped, fails its pending requests and erases its data. The erase is
     /// durable after the next flush.
-    pub(crate) async fn remove(&self, why: &str) -> Result<(), StorageError> {
+    pub(crate) async fn remove(&self, why: &str, parts: Vec<RangePart>) -> Result<(), StorageError> {
         self.retire(why).await;
-        erase(&self.context.env, self.shard.clone()).await
+        erase(&self.context.env, self.shard.clone(), parts).await
     }
 
     /// Permanently stops the replica and keeps its data.

@@ -61,7 +61,8 @@ impl ReplicaRegistry {
         let mut erased = Vec::new();
         for replica in leaving {
             self.expect_strays();
-            match replica.remove(drop_reason(map, replica.shard_id())).await {
+            let shard = replica.shard_id();
+            match replica.remove(drop_reason(map, shard), self.parts_of(map, shard)).await {
                 Ok(()) => erased.push(replica.group_id()),
                 Err(error) => first_failure = first_failure.and(Err(erase_error(replica.group_id(), &error))),
             }
@@ -118,7 +119,9 @@ impl ReplicaRegistry {
             let shard = ShardId::from(*group);
             tracing::info!(%shard, "erasing the leftovers of a removed replica");
             let keyspace = map.extent_of(shard).map_or(METADATA_KEYSPACE, |(keyspace, _)| keyspace);
-            let erased = destroy::erase_former_replica(&self.context.env, ShardSpec { shard, keyspace }).await;
+            let parts = self.parts_of(map, shard);
+            self.expect_strays();
+            let erased = destroy::erase_former_replica(&self.context.env, ShardSpec { shard, keyspace }, parts).await;
             erased.map_err(|error| erase_error(*group, &error))?;
         }
         self.queue_journal_removal(orphans);

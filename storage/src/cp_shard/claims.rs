@@ -33,13 +33,16 @@ pub struct Claim {
 /// # Errors
 /// An engine error or an unknown format.
 pub fn claims(engine: &dyn Engine) -> Result<Vec<Claim>, StorageError> {
-    let view = engine.view();
+    in_view(&*engine.view())
+}
+
+pub(super) fn in_view(view: &dyn View) -> Result<Vec<Claim>, StorageError> {
     let mut states = view.cursor(ColumnFamily::Meta, KeyRange::prefix([MetaKind::State as u8]), Direction::Forward);
     let mut claims = Vec::new();
     while let Some((key, record)) = states.next()? {
         let shard = keys::shard_of(&key);
         if let Some(range) = ShardState::of_record(record)?.range() {
-            claims.push(Claim { shard, keyspace: stored_keyspace(&*view, shard)?, range: range.clone() });
+            claims.push(Claim { shard, keyspace: stored_keyspace(view, shard)?, range: range.clone() });
         }
     }
     Ok(claims)

@@ -12,8 +12,13 @@
 //! The caller journals the removal first and repeats the call after a crash until it has succeeded and the engine is
 //! flushed. There is no flush here, because each one creates small files that the engine must soon compact.
 
-use super::{CpShard, consumers::ConsumerWriter, snapshot::receive::StagedSnapshot};
-use crate::{error::StorageError, txn::table::Records};
+use super::{
+    CpShard,
+    consumers::ConsumerWriter,
+    kept_rows::{self, RangePart},
+    snapshot::receive::StagedSnapshot,
+};
+use crate::{engine::Batch, error::StorageError, txn::table::Records};
 
 impl CpShard {
     /// Deletes the shard's rows, pages, history, changelog, replicated state and position, and the snapshot `stages`.
@@ -24,6 +29,20 @@ impl CpShard {
     /// # Errors
     /// An engine error; retry.
     pub fn remove(&self, open_install: Option<&StagedSnapshot>, stages: &[u64]) -> Result<(), StorageError> {
+        self.remove_keeping(&[], open_install, stages)
+    }
+
+    /// As [`CpShard::remove`], for a shard that has split into `parts`. If this replica missed that, they keep its
+    /// rows.
+    ///
+    /// # Errors
+    /// An engine error; retry.
+    pub fn remove_keeping(
+        &self,
+        parts: &[RangePart],
+        open_install: Option<&StagedSnapshot>,
+        stages: &[u64],
+    ) -> Result<(), StorageError> {
         let mut dedup = self.writer.lock();
         self.begin_installing();
         dedup.clear();
@@ -32,7 +51,16 @@ impl CpShard {
         if let Some(ring) = self.ring.get() {
             ring.close();
         }
-        self.remove_rows(open_install.and_then(|open_install| open_install.range.as_ref()))?;
+        match open_install.and_then(|open_install| open_install.range.as_ref()) {
+            // The install may have ingested only some of its files.
+            Some(range) => self.remove_rows(Some(range), &[])?,
+            None => self.remove_rows(None, parts)?,
+        }
+        let mut batch = Batch::new();
+        kept_rows::pass_on_placeholder(&*self.engine.view(), &mut batch, self.spec, parts)?;
+        if !batch.is_empty() {
+            self.engine.write(&batch)?;
+        }
         for stage in stages.iter() {
             self.engine.discard_stage(*stage)?;
         }

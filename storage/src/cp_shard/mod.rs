@@ -54,6 +54,7 @@ mod history_sweep;
 mod indexes;
 #[cfg(test)]
 mod isolation_tests;
+pub mod kept_rows;
 mod locks;
 pub mod orphans;
 mod pages;
@@ -221,6 +222,11 @@ impl CpShard {
         }
         if let Some(settings) = &state.settings {
             require_supported(settings)?;
+        }
+        if state.applied.position.is_none() && self.kept_state()?.is_some() {
+            // Only a shard that was restarted empty has a log from the start.
+            self.remove_rows(None, &[])?;
+            self.load()?;
         }
         let applied = self.apply_to(state, entries, first_awaited, &mut dedup);
         if applied.is_err() {
@@ -572,7 +578,10 @@ impl CpShard {
         let view = self.engine.view();
         let mut state = ShardState::in_view(&*view, self.spec)?;
         state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
-        self.txns.replace(Records::in_view(&*view, self.spec.shard)?);
+        self.txns.replace(match state.applied.position {
+            Some(_) => Records::in_view(&*view, self.spec.shard)?,
+            None => Records::default(),
+        });
         self.sweep_mark.load(&*view, self.spec.shard)?;
         self.indexes.load(&*view, self.spec.shard)?;
         self.consumers.load(&*view, self.spec.shard)?;

@@ -14,7 +14,7 @@
 //! The caller decides from the cluster map what was dropped. A shard that still has a replica is removed by
 //! [`CpShard::remove`](super::CpShard::remove), which also blocks access to it.
 
-use super::claims;
+use super::{claims, kept_rows::placeholder};
 use crate::{
     engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},
     error::StorageError,
@@ -42,6 +42,7 @@ impl Orphans {
         let mut batch = Batch::new();
         for shard in &self.shards {
             claims::delete_shard(&*view, &mut batch, *shard, None)?;
+            claims::delete_ranges(&*view, &mut batch, keys::own_ranges(placeholder(*shard)))?;
         }
         for column in [ColumnFamily::Data, ColumnFamily::History, ColumnFamily::Locks] {
             for keyspace in keyspaces(&*view, column)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {

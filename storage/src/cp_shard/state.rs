@@ -278,8 +278,14 @@ impl ShardState {
         Ok(state)
     }
 
-    /// Reads the state from a view, except for `next_expiry_ms`.
+    /// Reads the state from a view, except for `next_expiry_ms`. A shard without a position is empty.
     pub(super) fn in_view(view: &dyn View, spec: ShardSpec) -> Result<Self, StorageError> {
+        let state = Self::stored_in(view, spec)?;
+        Ok(if state.applied.position.is_some() { state } else { ShardState::default() })
+    }
+
+    /// As [`ShardState::in_view`], also for the state of kept rows or of an unfinished install.
+    pub(super) fn stored_in(view: &dyn View, spec: ShardSpec) -> Result<Self, StorageError> {
         let mut state = ShardState { applied: AppliedState::in_view(view, spec.shard)?, ..ShardState::default() };
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
             state.decode_replicated(bytes)?;

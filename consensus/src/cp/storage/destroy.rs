@@ -15,7 +15,7 @@ use kvorum_api::{GroupId, KeyspaceId, ReplicaId, ShardId};
 use kvorum_storage::{
     CpShard, StorageError,
     ap_shard::{ApShard, ApShardSpec},
-    cp_shard::{ShardSpec, StagedSnapshot, orphans::Orphans},
+    cp_shard::{ShardSpec, StagedSnapshot, kept_rows::RangePart, orphans::Orphans},
     journal::{Completion, MetaRecord},
 };
 use std::sync::Arc;
@@ -33,11 +33,11 @@ pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError
     write_durably(env, group, MetaRecord::Replica(NO_OWNER.0)).await
 }
 
-/// Erases a shard from the engine. Not durable until the engine is flushed.
+/// Erases a shard from the engine, except for the rows that `parts` keep. Not durable until the engine is flushed.
 ///
 /// # Errors
 /// Engine errors.
-pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageError> {
+pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>, parts: Vec<RangePart>) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     disown(env, group).await?;
     let installing =
@@ -46,7 +46,7 @@ pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageE
     let erased = env.blocking.run(move || {
         let stages = engine.stages()?;
         let own = ReplicaStore::own_stages(group, &stages).map(|counter| ReplicaStore::stage_id(group, counter));
-        shard.remove(installing.as_ref(), &own.collect::<Vec<_>>())
+        shard.remove_keeping(&parts, installing.as_ref(), &own.collect::<Vec<_>>())
     });
     erased.await
 }
@@ -56,7 +56,11 @@ pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageE
 ///
 /// # Errors
 /// Engine errors.
-pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
+pub(crate) async fn erase_former_replica(
+    env: &Env,
+    spec: ShardSpec,
+    parts: Vec<RangePart>,
+) -> Result<(), StorageError> {
     let engine = env.engine.clone();
     let id = spec.shard;
     // The stored rows determine the mode, since the map may describe a later incarnation of the shard.
@@ -67,7 +71,7 @@ pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(
     }
     let engine = env.engine.clone();
     let shard = env.blocking.run(move || CpShard::open(engine, spec)).await?;
-    erase(env, shard).await
+    erase(env, shard, parts).await
 }
 
 /// Erases the leftovers of unowned groups, and the rows of every keyspace for which `is_dropped` is true. Not durable

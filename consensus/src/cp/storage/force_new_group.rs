@@ -17,6 +17,7 @@ use crate::{
     cp::{
         codec::raft::{decode_entry, decode_log_id, decode_proposal, decode_stored_membership, encode_proposal},
         group::open_shard,
+        split::{CHILD_START, begin_child_log},
         types::{Entry, LogId, Member, Membership, Vote, position},
     },
     env::Env,
@@ -133,6 +134,9 @@ pub(crate) async fn force_new_group(
     let node = context.me();
     // Opening the shard finishes an interrupted snapshot install, after which the log continues.
     let shard = open_shard(env, config).await?;
+    let adopting = shard.clone();
+    env.blocking.maintenance().run(move || adopting.adopt_kept_rows(CHILD_START)).await?;
+    begin_child_log(&*env.journal, &shard)?;
     let history_reset = history_reset(context, config, &shard)?;
     let storage = NodeStorage::of(env);
     let health = health.clone();

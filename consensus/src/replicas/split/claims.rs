@@ -4,7 +4,7 @@
 //! is therefore claimed by:
 //!
 //! - an ancestor of which this node was a member before its split, until it is sealed here, even if it is empty;
-//! - a child's state that `Seal` wrote, until the child opens or the state is erased;
+//! - a child's state that `Seal` wrote, or that keeps an ancestor's rows, until the child opens or the state is erased;
 //! - a dropped replica, until its erase is flushed and the journal has removed it.
 //!
 //! **Invariant.** A node never opens a replica while another local replica claims an overlapping range.
@@ -23,7 +23,7 @@ use crate::{
 use kvorum_api::{GroupId, ShardId};
 use kvorum_storage::{
     StorageError,
-    cp_shard::{AppliedState, claims::claims},
+    cp_shard::{AppliedState, claims::claims, kept_rows::RangePart},
     engine::ColumnFamily,
     journal::GroupState,
     keys::{MetaKind, meta_key},
@@ -49,13 +49,36 @@ pub(super) async fn is_state_flushed(env: &Env, shard: ShardId) -> Result<bool, 
 impl ReplicaRegistry {
     /// An ancestor of `shard` that the map places here, and that has rows or may still get them.
     pub(super) fn claiming_ancestor(&self, map: &ClusterMap, shard: ShardId) -> Option<ShardId> {
-        let me = self.context.me();
         map.ancestors_of(shard).into_iter().find(|ancestor| {
-            let Some(row) = map.shards.get(ancestor) else { return false };
             let held = self.get(GroupId::from(*ancestor));
             let is_sealed = held.is_some_and(|replica| replica.handover.is_seal_seen.load(Ordering::Acquire));
-            map.replica_on(*ancestor, me).is_some() && !is_sealed && !Lineage::of(map, row, me).is_rowless
+            !is_sealed && self.may_store_rows(map, *ancestor)
         })
+    }
+
+    /// Whether the map places a replica of the shard here that may store rows.
+    fn may_store_rows(&self, map: &ClusterMap, shard: ShardId) -> bool {
+        let me = self.context.me();
+        let Some(row) = map.shards.get(&shard) else { return false };
+        map.replica_on(shard, me).is_some() && !Lineage::of(map, row, me).is_rowless
+    }
+
+    /// Divides the range of a shard that has split among its nearest descendants on this node. Empty for any other.
+    pub(in crate::replicas) fn parts_of(&self, map: &ClusterMap, shard: ShardId) -> Vec<RangePart> {
+        let mut parts = Vec::new();
+        let Some(split) = map.splits.get(&shard) else { return parts };
+        let mut unvisited = split.children.to_vec();
+        while let Some(next) = unvisited.pop() {
+            let Some((_, range)) = map.extent_of(next) else { return Vec::new() };
+            if self.may_store_rows(map, next) {
+                parts.push(RangePart { range: range.clone(), shard: Some(next) });
+            } else if let Some(split) = map.splits.get(&next) {
+                unvisited.extend(split.children);
+            } else {
+                parts.push(RangePart { range: range.clone(), shard: None });
+            }
+        }
+        parts
     }
 
     /// Makes all erases durable and final. Returns false if a dropped replica is not erased yet.
@@ -109,11 +132,7 @@ impl ReplicaRegistry {
             let is_in_journal = env.journal.group(group) != GroupState::default();
             if map.has_forgotten(shard) && claim.keyspace.is_some_and(|id| map.keyspaces.contains_key(&id)) {
                 unrecorded.insert(shard);
-            } else if !is_in_journal
-                && let Some(state) = stored_state(env, shard).await?
-                && state.position == Some(CHILD_START)
-                && !self.is_used_here(map, shard, &state)
-            {
+            } else if !is_in_journal && self.is_stray(map, shard).await? {
                 tracing::info!(%shard, "the state that a split left here belongs to no replica");
                 destroy::disown(env, group).await?;
             }
@@ -122,6 +141,15 @@ impl ReplicaRegistry {
         self.splits.may_have_strays.store(is_any_unopened, Ordering::Release);
         self.splits.is_search_pending.store(false, Ordering::Release);
         Ok(())
+    }
+
+    /// Whether a split has left the shard's state here, and no replica will use it.
+    async fn is_stray(&self, map: &ClusterMap, shard: ShardId) -> Result<bool, StorageError> {
+        Ok(match stored_state(&self.context.env, shard).await? {
+            Some(state) => state.position == Some(CHILD_START) && !self.is_used_here(map, shard, &state),
+            // It keeps an ancestor's rows.
+            None => !self.may_store_rows(map, shard),
+        })
     }
 
     /// Whether the map places a replica here that starts from the stored state: one of the state's members, or a

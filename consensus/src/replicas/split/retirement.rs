@@ -1,8 +1,9 @@
 //! The background task for shards that have split: reports seals, catches up replicas that missed one, purges sealed
 //! logs, and has retired shards removed from the map.
 //!
-//! **Invariant.** A retired shard keeps its log until a majority of each child has its state. It stays in the map
-//! while it has a commit record or a consumer, and while its changelog or a transaction that named it may be in use.
+//! **Invariant.** A retired shard keeps its log until a majority of each child has its state, and then while the
+//! journal is within its limit. It stays in the map while it has a commit record or a consumer, and while its changelog
+//! or a transaction that named it may be in use.
 
 use crate::{
     cp::{
@@ -82,10 +83,19 @@ fn has_expired(map: &ClusterMap, replica: &CpReplica) -> bool {
         && !replica.shard.has_consumers()
 }
 
+/// Whether the journal needs the room of the entries before the seal.
+fn must_purge_log(replica: &CpReplica, sealed: &Sealed) -> bool {
+    let purged = replica.context.env.journal.group(replica.group_id()).purged;
+    purged.is_none_or(|(index, _)| index + 1 < sealed.index) && maintenance::is_journal_over_limit(&replica.context)
+}
+
 async fn maintain_retired(map: &ClusterMap, replica: &Arc<CpReplica>) -> Result<(), WriteError> {
     let lineage = replica.assignment().lineage;
-    if replica.shard.sealed().is_some() {
+    if let Some(sealed) = replica.shard.sealed() {
         if lineage.has_ready_children {
+            if replica.is_hibernated() && must_purge_log(replica, &sealed) {
+                replica.wake_group();
+            }
             replica.run_if_active(async |group| maintenance::purge_sealed_log(&group).await).await;
         } else if replica.is_hibernated() {
             // After a restart. Another member may still need the log.

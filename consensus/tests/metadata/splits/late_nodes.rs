@@ -1,7 +1,9 @@
 //! Tests of a node that misses a split, and still holds the parent's rows when it returns.
 
 use super::{
-    check_rows, cluster_with_rows, create_with_rows, is_sealed, letters, move_replica, newest_map, split, write_all,
+    check_rows, cluster_with_rows, create_with_rows, is_sealed, letters, move_replica, newest_map,
+    recovery::{RECOVER_AFTER, recover_and_check},
+    split, write_all,
 };
 use crate::support::{Setup, TestCluster, wait_until};
 use kvorum_api::ShardId;
@@ -28,6 +30,8 @@ async fn bring_back(cluster: &mut TestCluster, has_new_map: bool) {
 async fn cluster_without_spare_log() -> (TestCluster, ShardId) {
     let cluster = TestCluster::bootstrapped_with(Setup::Metadata(3), |cluster| {
         cluster.limits.follower_log_bytes_max = 0;
+        cluster.limits.journal_bytes_max = 0;
+        cluster.limits.recover_after = RECOVER_AFTER;
         cluster.limits.change_age_max = Duration::from_secs(3_600);
     })
     .await;
@@ -102,7 +106,7 @@ async fn late_node_erases_what_was_moved_away_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn parent_leaves_the_map_after_the_retention_and_a_late_node_erases_it() {
+async fn parent_leaves_the_map_after_the_retention_and_a_late_node_catches_up() {
     for has_new_map in [false, true] {
         let (mut cluster, parent) = cluster_without_spare_log().await;
         cluster.stop(LATE).await;
@@ -128,5 +132,58 @@ async fn parent_leaves_the_map_after_the_retention_and_a_late_node_erases_it() {
         for id in 1..=3 {
             cluster.stop(id).await;
         }
+    }
+}
+
+/// No leader remembers that the node lags, because the others restart.
+#[tokio::test(start_paused = true)]
+async fn retired_parent_keeps_its_log_for_a_late_node() {
+    let (mut cluster, parent) = cluster_with_rows(3).await;
+    cluster.stop(LATE).await;
+    for id in [1, 2] {
+        cluster.stop(id).await;
+        cluster.start(id).await;
+    }
+    write_all(&cluster, &letters("missed")).await;
+    split(&cluster, parent, "m").await;
+    sleep(Duration::from_secs(10)).await;
+    bring_back(&mut cluster, false).await;
+    check_rows(&cluster, &letters("missed")).await;
+    assert_eq!(cluster.network.arrived(MessageKind::SnapshotBegin), 0);
+}
+
+/// Node 1 gives up the parent for a sealed snapshot, or because it has left the map. The others are lost before it has
+/// a snapshot of any child.
+#[tokio::test(start_paused = true)]
+async fn late_node_keeps_its_rows_for_a_recovery_until_it_has_newer_ones() {
+    for has_left_the_map in [false, true] {
+        let (mut cluster, parent) = cluster_without_spare_log().await;
+        check_rows(&cluster, &letters("old")).await;
+        cluster.stop(1).await;
+        write_all(&cluster, &letters("lost")).await;
+        let [low, high] = split(&cluster, parent, "m").await;
+        split(&cluster, low, "f").await;
+        if has_left_the_map {
+            cluster.stop(2).await;
+            cluster.stop(3).await;
+            sleep(Duration::from_secs(4_000)).await;
+            cluster.start(2).await;
+            cluster.start(3).await;
+        }
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(newest_map(&cluster).shards.contains_key(&parent), !has_left_the_map);
+        for id in [2, 3] {
+            cluster.network.delay(id, 1, Duration::from_millis(50));
+        }
+        let late = cluster.start(1).await;
+        wait_until("an empty child", || late.replica(high).is_some()).await;
+        cluster.network.cut(&[2, 3]);
+        assert_eq!(cluster.status(1, high).state.settings, None);
+        for id in 1..=3 {
+            cluster.crash(id).await;
+        }
+        cluster.start(1).await;
+        recover_and_check(&cluster, &letters("old")).await;
+        cluster.stop(1).await;
     }
 }

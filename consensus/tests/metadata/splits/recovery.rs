@@ -10,7 +10,7 @@ use kvorum_consensus::metadata::{ClusterMap, KeyspaceSpec, ShardStage};
 use std::time::Duration;
 use tokio::time::sleep;
 
-const RECOVER_AFTER: Duration = Duration::from_secs(5);
+pub(super) const RECOVER_AFTER: Duration = Duration::from_secs(5);
 
 async fn cluster_with(spec: KeyspaceSpec) -> (TestCluster, ShardId) {
     let cluster =
@@ -22,7 +22,7 @@ async fn cluster_with(spec: KeyspaceSpec) -> (TestCluster, ShardId) {
 }
 
 /// Recovers from the loss of nodes 2 and 3, which are down. The keyspace must then have `rows`, and take writes.
-async fn recover_and_check(cluster: &TestCluster, rows: &Rows) {
+pub(super) async fn recover_and_check(cluster: &TestCluster, rows: &Rows) {
     sleep(RECOVER_AFTER + Duration::from_secs(1)).await;
     let lost = [NodeId(2), NodeId(3)].into();
     cluster.nodes[&1].recover(&lost, false, Duration::from_secs(20)).await.expect("node 1 survives");

@@ -109,11 +109,7 @@ pub(super) fn seal(
     // The children also inherit what the earlier commands of this entry did.
     context.end_commands(proposal);
     let has_expiries = has_expiries(context)?;
-    let ranges = [
-        PlacementRange { start: settings.range.start.clone(), end: Some(plan.key.clone()) },
-        PlacementRange { start: plan.key.clone(), end: settings.range.end.clone() },
-    ];
-    for (child, range) in plan.children.iter().zip(ranges) {
+    for (child, range) in plan.children.iter().zip(plan.ranges_in(&settings.range)) {
         let rebuild = rebuild_of(context, &range, has_expiries);
         consumer::inherit(context, child.shard, &range);
         write_child(context, child, Settings { range, epoch: child.epoch, ..settings.clone() }, rebuild);

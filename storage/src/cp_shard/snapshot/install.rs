@@ -9,7 +9,8 @@
 //! It deletes both the replica's current range and the snapshot's. A replica without settings has only the rows of an
 //! interrupted install, and other shards of the keyspace must stay untouched.
 //!
-//! A sealed replica has no range, and neither has its snapshot.
+//! A sealed replica has no range, and neither has its snapshot. The rows of a replica that installs one are
+//! [kept](kept_rows) for the children.
 //!
 //! **Invariant.** The install is idempotent: a retry reaches the same state whatever an interrupted attempt left. The
 //! shard serves nothing until one succeeds. The caller journals `InstallBegin` before and `InstallDone` after.
@@ -17,7 +18,11 @@
 use super::receive::StagedSnapshot;
 use crate::{
     changelog::page::PageReader,
-    cp_shard::{CpShard, claims, state::ShardState},
+    cp_shard::{
+        CpShard, claims,
+        kept_rows::{self, RangePart},
+        state::ShardState,
+    },
     engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys::{self, MetaKind},
@@ -44,7 +49,13 @@ impl CpShard {
         }
         self.begin_installing();
         self.engine.verify_stage(&staged.manifest)?;
-        self.remove_rows(staged.range.as_ref())?;
+        let mut kept = Vec::new();
+        if staged.range.is_none()
+            && let Some(range) = ShardState::stored_in(&*self.engine.view(), self.spec)?.range()
+        {
+            kept.push(RangePart { range: range.clone(), shard: Some(kept_rows::placeholder(self.spec.shard)) });
+        }
+        self.remove_rows(staged.range.as_ref(), &kept)?;
         self.engine.ingest(&staged.manifest)?;
         self.write_local_records(staged)?;
         dedup.clear();
@@ -55,12 +66,12 @@ impl CpShard {
         Ok(())
     }
 
-    /// Deletes all of the shard's data, and the rows in `range`. One batch, so that the rows go together with the
-    /// settings that name their range. Durable with the next flush or ingest.
-    pub(crate) fn remove_rows(&self, range: Option<&PlacementRange>) -> Result<(), StorageError> {
+    /// Deletes all of the shard's data but the rows that `parts` keep, and the rows in `range`. One batch, so that the
+    /// rows go together with the settings that name their range. Durable with the next flush or ingest.
+    pub(crate) fn remove_rows(&self, range: Option<&PlacementRange>, parts: &[RangePart]) -> Result<(), StorageError> {
         let view = self.engine.view();
         let mut batch = Batch::new();
-        claims::delete_shard(&*view, &mut batch, self.spec.shard, Some(self.spec.keyspace))?;
+        kept_rows::pass_on(&*view, &mut batch, self.spec, parts)?;
         if let Some(range) = range
             && self.sealed().is_none()
         {
@@ -73,7 +84,7 @@ impl CpShard {
     /// proves that the install is complete.
     fn write_local_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         let view = self.engine.view();
-        let mut state = ShardState::in_view(&*view, self.spec)?;
+        let mut state = ShardState::stored_in(&*view, self.spec)?;
         state.applied = staged.applied.clone();
         // This replica's changelog is the pages that the snapshot carried for consumers, if any.
         state.change_oldest_seq = state.change_next_seq;
@@ -85,6 +96,7 @@ impl CpShard {
             state.change_oldest_seq = state.change_oldest_seq.min(first_seq);
         }
         let mut batch = Batch::new();
+        kept_rows::pass_on_placeholder(&*view, &mut batch, self.spec, &kept_rows::children_of(&state))?;
         batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::Position, self.spec.shard), state.applied.encode());
         state.put_changelog_bounds_into(&mut batch, self.spec.shard);
         self.engine.write(&batch)?;

@@ -43,7 +43,7 @@ pub(super) const CASES: &[Case] = &[
     ("pages_and_marks_are_counted_again", pages_and_marks_are_counted_again),
     ("inherited_history_is_kept_and_then_swept", inherited_history_is_kept_and_then_swept),
     ("sealed_parent_never_touches_the_rows", sealed_parent_never_touches_the_rows),
-    ("sealed_snapshot_erases_the_rows_of_a_late_replica", sealed_snapshot_erases_the_rows_of_a_late_replica),
+    ("sealed_snapshot_keeps_the_rows_of_a_late_replica", sealed_snapshot_keeps_the_rows_of_a_late_replica),
     ("split_point_halves_the_bytes_at_an_allowed_key", split_point_halves_the_bytes_at_an_allowed_key),
 ];
 
@@ -490,19 +490,43 @@ fn sealed_parent_never_touches_the_rows(fixture: &mut dyn Fixture) {
     assert_eq!(everything(&replica), []);
 }
 
-fn sealed_snapshot_erases_the_rows_of_a_late_replica(fixture: &mut dyn Fixture) {
+fn sealed_snapshot_keeps_the_rows_of_a_late_replica(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("a", "1"), put_ttl("z", "1", 100)]);
     replica.engine.flush().unwrap();
     let leader = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
     leader.apply(&replica.log).unwrap();
     apply_one(&leader, replica.time_ms, seal("m", LOW));
-    transfer(&leader, &replica.shard);
-    replica.lose_power();
+    let mut snapshot = leader.snapshot().unwrap();
+    let mut receiver = replica.shard.receive_snapshot(1).unwrap();
+    while let Some(chunk) = snapshot.next_chunk(200).unwrap() {
+        receiver.put_chunk(&chunk).unwrap();
+    }
+    let staged = receiver.finish().unwrap();
+    // The power fails after each step, and once more before the journal has recorded the end.
+    for steps in (0..5).chain([u64::MAX; 2]) {
+        let installed = CpShard::open(FaultyEngine::new(replica.engine.clone(), steps), SPEC).unwrap().install(&staged);
+        assert!(installed.is_ok() || steps < u64::MAX, "{installed:?}");
+        replica.engine.flush().unwrap();
+        replica.lose_power();
+        assert_eq!(rows_in(&replica, ColumnFamily::Data), 2, "after {steps} steps");
+    }
     assert_eq!(replica.shard.applied_hash(), leader.applied_hash());
     assert_eq!(replica.shard.sealed(), leader.sealed());
+    let claimants: Vec<u64> = claims::claims(&*replica.engine).unwrap().iter().map(|claim| claim.shard.0).collect();
+    assert_eq!(claimants, [LOW, HIGH]);
+
+    let high = open(&replica, HIGH);
+    assert_eq!(high.get(b"z").unwrap().entry, None, "kept rows are not served");
+    high.adopt_kept_rows(LogPosition { term: 0, index: 1 }).unwrap();
+    assert!(high.get(b"z").unwrap().entry.is_some());
+    // A log from the start belongs to a shard that was restarted empty.
+    open(&replica, LOW).apply(&replica.log[..1]).unwrap();
+    assert_eq!(rows_in(&replica, ColumnFamily::Data), 1);
+    for _rebuild_then_expiry in 0..3 {
+        apply_one(&high, replica.time_ms + 200, Command::Expire { up_to_ms: replica.time_ms + 200 });
+    }
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 0);
-    assert_eq!(claims::claims(&*replica.engine).unwrap(), []);
 }
 
 fn split_point_halves_the_bytes_at_an_allowed_key(fixture: &mut dyn Fixture) {

@@ -1,0 +1,155 @@
+//! Keeps the rows of a replica that missed a split, until Raft snapshots of the children replace them.
+//!
+//! Such a replica never applies `Seal`, so its rows are older than the start of any child's log. They may still be the
+//! last copy. When it gives up its range, it therefore stores for each child a state *without a position*. That state
+//! claims the rows, so the child's install or removal erases them as usual. The child itself opens empty. Only an
+//! unsafe recovery gives the state a position.
+//!
+//! A sealed snapshot names the children in its state, which overwrites the replica's own. So the install first moves
+//! the claim to a [`placeholder`] id, where a repeat after a crash finds it.
+//!
+//! **Invariant.** Kept rows are claimed by exactly one state, are never served, and no log is applied on top of them.
+
+use super::{AppliedState, CpShard, ShardSpec, ShardState, claims};
+use crate::{
+    codec::history::encode_undo_index,
+    command::Settings,
+    engine::{Batch, ColumnFamily, Direction, View},
+    error::StorageError,
+    keys::{self, MetaKind},
+    pages::PageCounts,
+    planted,
+    split::{FEATURE_VERSION_MIN, Rebuild},
+};
+use kvorum_api::{LogPosition, PlacementRange, ShardId};
+
+/// A part of the range that a replica gives up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangePart {
+    pub range: PlacementRange,
+    /// The shard that keeps its rows on this node; `None` erases them.
+    pub shard: Option<ShardId>,
+}
+
+/// The id that claims a shard's rows while it installs a sealed snapshot. No map allocates it.
+pub(super) fn placeholder(shard: ShardId) -> ShardId {
+    ShardId(shard.0 | 1 << 63)
+}
+
+/// Deletes a shard's state, and passes the rows that it claims on to `parts`, which cover its range. Without any, the
+/// rows are erased.
+pub(super) fn pass_on(
+    view: &dyn View,
+    batch: &mut Batch,
+    from: ShardSpec,
+    parts: &[RangePart],
+) -> Result<(), StorageError> {
+    let state = ShardState::stored_in(view, from)?;
+    let keeps_rows = state.sealed.is_none() && !parts.is_empty() && !planted!("late-node-erases-rows");
+    let Some(settings) = state.settings.as_ref().filter(|_| keeps_rows) else {
+        return claims::delete_shard(view, batch, from.shard, Some(from.keyspace));
+    };
+    for RangePart { range, shard } in parts {
+        let Some(shard) = *shard else {
+            claims::delete_ranges(view, batch, keys::placed_ranges(from.keyspace, range))?;
+            continue;
+        };
+        let kept =
+            ShardState { settings: Some(Settings { range: range.clone(), ..settings.clone() }), ..state.clone() };
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::State, shard), kept.encode_replicated());
+        claims::put_keyspace(batch, ShardSpec { shard, ..from });
+        let mut kinds = vec![MetaKind::Client, MetaKind::Outcome, MetaKind::ClientAge];
+        if range.start == settings.range.start {
+            kinds.push(MetaKind::Lease);
+        }
+        for kind in kinds {
+            let mut rows = view.cursor(ColumnFamily::Meta, keys::meta_range(kind, from.shard), Direction::Forward);
+            while let Some((key, value)) = rows.next()? {
+                batch.put(ColumnFamily::Meta, keys::with_shard(&key, shard), value);
+            }
+        }
+    }
+    claims::delete_ranges(view, batch, keys::own_ranges(from.shard))
+}
+
+/// As [`pass_on`], for the [`placeholder`] of a shard, if it has one.
+pub(super) fn pass_on_placeholder(
+    view: &dyn View,
+    batch: &mut Batch,
+    spec: ShardSpec,
+    parts: &[RangePart],
+) -> Result<(), StorageError> {
+    let from = ShardSpec { shard: placeholder(spec.shard), ..spec };
+    let state = ShardState::stored_in(view, from)?;
+    let Some(range) = state.range() else { return Ok(()) };
+    let is_rival = |claim: &claims::Claim| {
+        let overlaps = claim.range.contains(&range.start) || range.contains(&claim.range.start);
+        overlaps && claim.shard != from.shard && claim.keyspace == Some(spec.keyspace)
+    };
+    if claims::in_view(view)?.iter().any(is_rival) {
+        // An older release has finished the install, and the rows are no longer the placeholder's.
+        return claims::delete_ranges(view, batch, keys::own_ranges(from.shard));
+    }
+    pass_on(view, batch, from, parts)
+}
+
+/// The children of a sealed state; none for any other.
+pub(super) fn children_of(state: &ShardState) -> Vec<RangePart> {
+    let (Some(sealed), Some(settings)) = (&state.sealed, &state.settings) else { return Vec::new() };
+    let ranges = sealed.plan.ranges_in(&settings.range);
+    ranges.into_iter().zip(sealed.children()).map(|(range, shard)| RangePart { range, shard: Some(shard) }).collect()
+}
+
+impl CpShard {
+    /// The state of the ancestor whose rows this empty replica keeps, if it keeps any. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error or an unknown format.
+    pub fn kept_state(&self) -> Result<Option<ShardState>, StorageError> {
+        let state = self.state();
+        if state.applied.position.is_some() || state.is_installing {
+            return Ok(None);
+        }
+        let record = self.engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, self.spec.shard))?;
+        record.map(ShardState::of_record).transpose()
+    }
+
+    /// For an unsafe recovery: durably makes the kept rows the shard's state at `position`, with no members, history
+    /// or open transactions. Does nothing if it keeps none.
+    ///
+    /// # Errors
+    /// An engine error; retry.
+    pub fn adopt_kept_rows(&self, position: LogPosition) -> Result<(), StorageError> {
+        let _writer = self.writer.lock();
+        let Some(kept) = self.kept_state()? else { return Ok(()) };
+        let Some(mut settings) = kept.settings.clone() else { return Ok(()) };
+        settings.feature_version = settings.feature_version.max(FEATURE_VERSION_MIN);
+        let rebuild = Rebuild {
+            unindexed: Some(settings.range.start.clone()),
+            uncounted_page: Some(keys::pages_range(self.spec.keyspace, &settings.range).start.into()),
+        };
+        let state = ShardState {
+            applied: AppliedState { position: Some(position), ..AppliedState::default() },
+            settings: Some(settings),
+            history: None,
+            pages: PageCounts { pages: 0, marks: kept.pages.marks },
+            usage: kept.usage.as_ref().map(|usage| Box::new(usage.of_child(kept.bound_settings(), false))),
+            rebuild: Some(Box::new(rebuild)),
+            change_oldest_seq: kept.change_next_seq,
+            ..kept
+        };
+        let shard = self.spec.shard;
+        let mut batch = Batch::new();
+        // An index of the empty replica lacks the rows.
+        let indexes = (ColumnFamily::Meta, keys::meta_range(MetaKind::Index, shard));
+        claims::delete_ranges(&*self.engine.view(), &mut batch, [indexes])?;
+        state.put_into(&mut batch, shard);
+        // Has the ancestor's undo rows swept.
+        let undo_index = keys::undo_index_key(shard, state.last_version.stamp, 0);
+        batch.put(ColumnFamily::Meta, undo_index, encode_undo_index(&Vec::new()));
+        self.engine.write(&batch)?;
+        self.engine.flush()?;
+        self.publish(self.load()?);
+        Ok(())
+    }
+}
