@@ -233,7 +233,7 @@ impl TimeLimit {
         TimeLimit { started: Instant::now(), limit }
     }
 
-    fn deadline(self) -> Instant {
+    pub(crate) fn deadline(self) -> Instant {
         self.started + self.limit
     }
 }
@@ -401,19 +401,28 @@ pub(super) async fn propose_unlocked(
 
 /// A linearizable read of several rows at a moment when none has an intent; `read` returns `None` if one has. Unlike
 /// a read of one row, it cannot pass a newer intent: it might then show a write that followed that transaction.
+/// `first_expiry` gives the earliest time at which a row of the result may expire.
 pub(crate) async fn read_unlocked<T: Send + 'static>(
     group: &Group,
     footprint: Footprint,
     reservation: Option<TxnId>,
     context: &RequestContext,
     read: impl Fn(&CpShard) -> Result<Option<T>, StorageError> + Clone + Send + Sync + 'static,
+    first_expiry: impl Fn(&T) -> Option<u64> + Send + Sync,
 ) -> Result<(T, Option<Duration>), ReadError> {
     let shard = group.core.shard_id();
     let deadline = Instant::now() + context.timeout;
-    let look_up = || async {
+    let read_rows = || async {
         let store = group.shard().clone();
         let read = read.clone();
         group.core.context.env.blocking.run(move || read(&store)).await.map_err(|error| to_read_error(shard, error))
+    };
+    let look_up = || async {
+        let found = read_rows().await?;
+        let expires_ms = found.as_ref().and_then(&first_expiry);
+        let Some(time_ms) = group.reads.time_to_log(ReadLevel::Linearizable, expires_ms) else { return Ok(found) };
+        Box::pin(group.reads.log_time(time_ms, deadline)).await?;
+        read_rows().await
     };
     let mut place = None;
     loop {

@@ -149,6 +149,10 @@ async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, St
     results
 }
 
+fn expiry_of(result: &Result<GetResult, StorageError>) -> Option<u64> {
+    result.as_ref().ok()?.entry.as_ref()?.expires_ms
+}
+
 /// Reads several keys under one proof of the level.
 async fn read_batch(
     group: &Group,
@@ -162,7 +166,12 @@ async fn read_batch(
         for key in keys {
             is_current &= group.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
         }
-        Ok((look_up_keys(group, keys).await, is_current))
+        let mut results = look_up_keys(group, keys).await;
+        if let Some(time_ms) = group.reads.time_to_log(level, results.iter().filter_map(expiry_of).min()) {
+            Box::pin(group.reads.log_time(time_ms, time.deadline())).await?;
+            results = look_up_keys(group, keys).await;
+        }
+        Ok((results, is_current))
     };
     let ((results, is_current), staleness) = group.reads.read(level, context, look_up).await?;
     let position_of = |result: &Result<GetResult, _>| result.as_ref().ok().map(|it| it.position.unwrap_or_default());
@@ -229,7 +238,11 @@ impl Replicator for Group {
             let time = TimeLimit::starting_now(context.timeout);
             let look_up = || async {
                 let is_current = self.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
-                let result = look_up_key(self, key.clone()).await;
+                let mut result = look_up_key(self, key.clone()).await;
+                if let Some(time_ms) = self.reads.time_to_log(level, expiry_of(&result)) {
+                    Box::pin(self.reads.log_time(time_ms, time.deadline())).await?;
+                    result = look_up_key(self, key.clone()).await;
+                }
                 Ok((result.map_err(|error| to_read_error(self.core.shard_id(), error))?, is_current))
             };
             let ((GetResult { entry, position }, is_current), staleness) =
@@ -279,7 +292,10 @@ impl Replicator for Group {
                 let range = range.clone();
                 let keys = footprint();
                 let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone(), &keys);
-                read_unlocked(self, footprint(), None, &context, read).await?
+                // The shard may remove a due row just after the scan has pinned it.
+                let before = self.reads.first_expiry_ms();
+                let first_expiry = |_: &_| before.into_iter().chain(self.reads.first_expiry_ms()).min();
+                read_unlocked(self, footprint(), None, &context, read, first_expiry).await?
             } else {
                 let ((scan, is_current), staleness) = self.reads.read(level, &context, look_up).await?;
                 (scan, staleness.filter(|_| is_current))

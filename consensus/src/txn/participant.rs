@@ -14,7 +14,8 @@ use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
 use kvorum_storage::{
     CpShard, Outcome,
     codec::encode_outcomes,
-    txn::{Footprint, Hold, Part, Pending, TxnCommand, TxnId, TxnOutcome},
+    command::Previous,
+    txn::{Footprint, Hold, Part, Pending, Step, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -141,9 +142,18 @@ impl Participant {
                 let context = RequestContext { timeout: timeout.saturating_sub(now.elapsed()), ..Default::default() };
                 let footprint = Footprint::of_steps(&part.steps, Hold::Nothing);
                 let reservation = part.reservation;
+                let has_checks =
+                    part.steps.iter().any(|(_, step)| matches!(step, Step::Check(..) | Step::CheckSpan(..)));
+                let first_expiry = |(verdict, _): &(Verdict, LogPosition)| match verdict {
+                    Ok(results) if !has_checks => results.iter().filter_map(first_expiry_ms).min(),
+                    // A check does not return the rows that it has seen.
+                    Ok(_) | Err(_) => active.group.reads.first_expiry_ms(),
+                };
                 let part = part.clone();
                 let read = move |shard: &CpShard| shard.read_unless_locked(&part);
-                match lock_wait::read_unlocked(&active.group, footprint, reservation, &context, read).await {
+                match lock_wait::read_unlocked(&active.group, footprint, reservation, &context, read, first_expiry)
+                    .await
+                {
                     Ok(((verdict, position), _)) => {
                         Ok(Answer::Outcome(TxnOutcome::Prepared { stamp: Stamp::default(), verdict }, position))
                     }
@@ -171,6 +181,14 @@ impl Participant {
             parts.push((pending, timer.map_or(0, |it| it.first_seen.elapsed().as_millis() as u64)));
         }
         parts
+    }
+}
+
+/// When the first of the rows that a step returns expires.
+fn first_expiry_ms(result: &StepResult) -> Option<u64> {
+    match &result.found {
+        Previous::Found(entry) => entry.expires_ms,
+        _ => result.rows.iter().filter_map(|row| row.entry.expires_ms).min(),
     }
 }
 

@@ -117,17 +117,12 @@ async fn count_keys(
 ) -> Result<KeyCount, ClientError> {
     let keyspace = frontend.forwarder.client(&frontend.router.table())?.keyspace(keyspace);
     let mut entries = keyspace.scan().keys_only().await?;
-    let now_ms = super::expired_until_ms(frontend);
     let mut count = KeyCount::default();
     while let Some(entry) = entries.next().await? {
         consume_budget().await;
-        match entry.expires_ms {
-            Some(expires_ms) if expires_ms <= now_ms => continue,
-            Some(expires_ms) => {
-                count.expires += 1;
-                count.ttl_ms_sum += u128::from(expires_ms.saturating_sub(frontend.access.now_ms()));
-            }
-            None => {}
+        if let Some(expires_ms) = entry.expires_ms {
+            count.expires += 1;
+            count.ttl_ms_sum += u128::from(expires_ms.saturating_sub(frontend.access.now_ms()));
         }
         count.keys += 1;
         if count.keys.is_multiple_of(REPORT_KEYS) {

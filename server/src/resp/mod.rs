@@ -113,12 +113,6 @@ impl Server {
     }
 }
 
-/// The Unix milliseconds up to which entries count as expired. A CP shard drops an entry up to a second late, and
-/// Redis clients count on the millisecond. A node that does not know the time leaves expiry to the shard.
-fn expired_until_ms(frontend: &Frontend) -> u64 {
-    if frontend.node.time_doubt().is_none() { frontend.access.now_ms() } else { 0 }
-}
-
 /// Serves connections until `incoming` ends. Once `stop` is set, each finishes the commands that have arrived.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,

@@ -1,7 +1,7 @@
 //! One connection's reads and writes: maps database numbers to keyspaces, and chooses the call that serves a command.
 
 use super::{
-    Server, expired_until_ms,
+    Server,
     reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
     tracking::feed::Change,
     view::Key,
@@ -25,6 +25,7 @@ use kvorum_api::{
     proto::{self, operation_result::Status},
 };
 use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, yield_if_large};
+use kvorum_storage::planted;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -247,26 +248,19 @@ impl Store {
             }
             entries.extend(found);
         }
-        Ok(self.without_expired(entries))
+        if planted!("adapter-hides-due-rows") {
+            for slot in &mut entries {
+                slot.take_if(|entry| entry.expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms() as u64));
+            }
+        }
+        Ok(entries)
     }
 
     /// Reads keys of CP keyspaces at one point in time.
     pub async fn read_together(&mut self, keys: Vec<Key>) -> Result<Vec<Option<Entry>>> {
         let operations = keys.into_iter().map(|(db, key)| self.operation(db, Step::Get(key))).collect();
         let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await?;
-        let entries = reply.results.into_iter().map(|result| result.entry.map(from_proto::entry));
-        Ok(self.without_expired(entries.collect()))
-    }
-
-    fn without_expired(&self, mut entries: Vec<Option<Entry>>) -> Vec<Option<Entry>> {
-        for slot in &mut entries {
-            if let Some(Entry { expires_ms: Some(expires_ms), .. }) = slot
-                && *expires_ms <= expired_until_ms(&self.server.frontend)
-            {
-                *slot = None;
-            }
-        }
-        entries
+        Ok(reply.results.into_iter().map(|result| result.entry.map(from_proto::entry)).collect())
     }
 
     /// Applies the writes as a batch if they fit into one, and else as a transaction.

@@ -120,7 +120,7 @@ impl Session {
         if reply.receipt.as_ref().is_some_and(|receipt| receipt.node != self.frontend.id.0) {
             self.remote_shards.insert(shard);
         }
-        self.note_write(keyspace, &reply);
+        self.observe(keyspace, reply.receipt.as_ref());
         Ok(reply)
     }
 
@@ -140,7 +140,7 @@ impl Session {
         }
         let replies = futures::future::join_all(writes).await;
         for reply in replies.iter().flatten() {
-            self.note_write(keyspace, reply);
+            self.observe(keyspace, reply.receipt.as_ref());
         }
         replies
     }
@@ -172,8 +172,9 @@ impl Session {
         }
     }
 
-    fn note_write(&mut self, keyspace: &Keyspace, reply: &proto::WriteReply) {
-        if let Some(receipt) = &reply.receipt {
+    /// Adds what a reply has shown. A caller of [`Session::header`] passes every receipt that it gets.
+    pub fn observe(&mut self, keyspace: &Keyspace, receipt: Option<&proto::Receipt>) {
+        if let Some(receipt) = receipt {
             self.note_token(keyspace, &receipt.session_token);
         }
     }

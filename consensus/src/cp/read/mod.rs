@@ -1,7 +1,7 @@
 //! Read paths of a CP replica, one per consistency level.
 //!
 //! ```text
-//!   linearizable   leader: lease, else ReadIndex ─▶ applied ─▶ expire due keys ─▶ look up ─▶ lease still valid?
+//!   linearizable   leader: lease, else ReadIndex ─▶ applied ─▶ look up ─▶ lease still valid?
 //!   session        applied up to the session's position ─▶ look up
 //!   bounded        recent proof, else ReadIndex ─▶ applied ─▶ look up ─▶ still within the bound?
 //!   local          look up
@@ -10,6 +10,9 @@
 //! A proof is a time on this replica's monotonic clock such that the result includes every write acknowledged before
 //! it. The proof is taken before the lookup and converted to a staleness afterwards, so a process pause counts as
 //! staleness and fails a bound that it exceeds.
+//!
+//! Only the log expires a row. A linearizable read that finds one which is due by the leader's clock has that time
+//! logged, and looks again. A scan or a barrier cannot know its rows, so it does that if any row is due.
 //!
 //! **Invariant.** A level that this replica cannot prove is refused, never weakened. Staleness is never
 //! underestimated.
@@ -30,7 +33,7 @@ use crate::{
     replicator::{RequestContext, scan::to_read_error},
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, Stamp, error::LeaderHint};
+use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, Stamp, WriteError, error::LeaderHint};
 use kvorum_storage::{command::Command, planted, txn::Footprint};
 use read_index::{ReadIndex, ReadIndexResult};
 use std::{
@@ -38,9 +41,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
-
-/// If the logged time is older than this and a key is due, the leader advances it before a read.
-const LOGGED_TIME_AGE_MS_MAX: u64 = 1_000;
 
 /// How long a replica waits to catch up with a session before redirecting the read.
 const SESSION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ enum Recheck {
 pub(crate) struct ReadPath {
     pub(crate) core: Arc<GroupState>,
     pub(crate) read_index: ReadIndex,
-    /// Expires due keys before a linearizable read.
+    /// Logs the time for a read that meets a due row.
     pub(crate) writes: Arc<WritePath>,
 }
 
@@ -122,7 +122,11 @@ impl ReadPath {
         let keys = || context.keys.as_deref().cloned().unwrap_or_else(|| Footprint::of_scan(PlacementRange::all()));
         let time = TimeLimit::starting_now(context.timeout);
         if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
-            let (is_current, staleness) = self.read(level, context, || self.pass_intents(level, keys, time)).await?;
+            let pass = || async {
+                self.expire_any_due(level, time.deadline()).await?;
+                self.pass_intents(level, keys, time).await
+            };
+            let (is_current, staleness) = self.read(level, context, pass).await?;
             return Ok(staleness.filter(|_| is_current));
         }
         let shard = self.core.shard_id();
@@ -177,7 +181,7 @@ impl ReadPath {
                 Ok(Proof { since: Some(since), recheck: Recheck::Within(bound) })
             }
             ReadLevel::Linearizable => {
-                let proven = timeout_at(deadline, self.prove_linearizable(deadline, attempt)).await;
+                let proven = timeout_at(deadline, self.prove_linearizable(attempt)).await;
                 let shard = self.core.shard_id();
                 let deadline = context.timeout;
                 proven.unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline }))
@@ -285,7 +289,7 @@ impl ReadPath {
         }
         let fresh = async {
             if matches!(self.core.role(), RaftRole::Leader { .. }) {
-                let proof = self.prove_linearizable(deadline, attempt).await?;
+                let proof = self.prove_linearizable(attempt).await?;
                 return Ok(proof.since);
             }
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
@@ -309,7 +313,7 @@ impl ReadPath {
     }
 
     /// Ensures that every write acknowledged before the call is applied here. A retry does not use the lease.
-    async fn prove_linearizable(&self, deadline: Instant, attempt: u32) -> Result<Proof, ReadError> {
+    async fn prove_linearizable(&self, attempt: u32) -> Result<Proof, ReadError> {
         self.reject_if_degraded()?;
         let shard = self.core.shard_id();
         let term = match self.core.role() {
@@ -333,7 +337,6 @@ impl ReadPath {
             self.wait_for_applied(index).await?;
             Proof { since: Some(since), recheck: Recheck::NotNeeded }
         };
-        self.advance_logged_time(deadline).await?;
         Ok(proof)
     }
 
@@ -361,34 +364,46 @@ impl ReadPath {
         reached.map(|_| ()).map_err(closed)
     }
 
-    /// Expires keys that are due by the leader's clock before a read, including after an idle period.
-    async fn advance_logged_time(&self, deadline: Instant) -> Result<(), ReadError> {
-        use kvorum_api::WriteError;
-        if !self.is_time_overdue() {
-            return Ok(());
+    /// The time that a read must have logged before it answers, if it found a row that expires at `expires_ms`.
+    pub(crate) fn time_to_log(&self, level: ReadLevel, expires_ms: Option<u64>) -> Option<u64> {
+        let expires_ms = expires_ms.filter(|_| level == ReadLevel::Linearizable)?;
+        let now_ms = self.core.context.hlc.physical_ms();
+        if expires_ms <= now_ms { Some(now_ms) } else { None }
+    }
+
+    /// The earliest time at which a row of the shard may expire.
+    pub(crate) fn first_expiry_ms(&self) -> Option<u64> {
+        let state = self.core.store.shard.state();
+        // The child of a split does not know its next expiry until it has rebuilt the index.
+        if state.is_rebuilding() { Some(0) } else { state.next_expiry_ms }
+    }
+
+    /// Logs the time if any row of the shard may be due.
+    async fn expire_any_due(&self, level: ReadLevel, deadline: Instant) -> Result<(), ReadError> {
+        match self.time_to_log(level, self.first_expiry_ms()) {
+            Some(time_ms) => Box::pin(self.log_time(time_ms, deadline)).await,
+            None => Ok(()),
         }
-        let _guard = self.writes.expiring.lock().await;
-        if !self.is_time_overdue() {
+    }
+
+    /// Raises the logged time to at least `time_ms`. Concurrent reads share one entry.
+    pub(crate) async fn log_time(&self, time_ms: u64, deadline: Instant) -> Result<(), ReadError> {
+        let shard = self.core.shard_id();
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let timed_out = ReadError::DeadlineExceeded { shard, deadline: time_left() };
+        let _guard = timeout_at(deadline, self.writes.expiring.lock()).await.map_err(|_| timed_out)?;
+        if self.core.store.shard.state().logged_time_ms >= time_ms {
             return Ok(());
         }
         let up_to_ms = self.core.context.hlc.physical_ms();
-        let shard = self.core.shard_id();
-        let wait_limit = deadline.saturating_duration_since(Instant::now());
-        match self.writes.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
+        match self.writes.propose(Command::Expire { up_to_ms }, time_left(), Bytes::new()).await {
             Ok(_) => Ok(()),
             Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
+            Err(WriteError::ClockSuspect { why, .. }) => Err(ReadError::ClockSuspect { why }),
             Err(error) => {
                 Err(ReadError::NoQuorum { shard, why: format!("could not advance the logged time: {error}") })
             }
         }
-    }
-
-    fn is_time_overdue(&self) -> bool {
-        let state = self.core.store.shard.state();
-        let now_ms = self.core.context.hlc.physical_ms();
-        // The child of a split does not know its next expiry until it has rebuilt the index.
-        let may_be_due = state.is_rebuilding() || state.next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        may_be_due && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
     }
 
     /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.
@@ -396,8 +411,9 @@ impl ReadPath {
         decode_read_index_request(payload).map_err(RpcError::Decode)?;
         self.core.lazy_followers.on_catch_up_request(from);
         let deadline = Instant::now() + self.core.context.timing.election_min;
-        let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
+        let proven = timeout_at(deadline, self.prove_linearizable(0)).await;
         let proof = proven.map_err(|_| RpcError::NoMajority)??;
+        self.expire_any_due(ReadLevel::Linearizable, deadline).await?;
         let index = self.core.applied().index;
         // The lease may have expired during a pause. The follower retries.
         if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err(RpcError::LeaseExpired) }

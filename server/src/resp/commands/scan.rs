@@ -5,11 +5,11 @@
 use super::{integer, keys::type_name, keyword};
 use crate::{
     access::Need,
-    frontend::{KeyRange, ScanRequest},
+    frontend::{KeyRange, ScanRequest, router::Keyspace},
     resp::{
         client::Client,
         cursors::cursor_of,
-        expired_until_ms, glob,
+        glob,
         pipeline::{self, Answer, Write},
         reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
         store::{Store, level_of_deletes, shard_of},
@@ -25,7 +25,7 @@ use kvorum_api::{
     limits::TXN_OPERATIONS_MAX,
     proto,
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::task::coop::consume_budget;
 
 /// Opening a scan costs more than a hundred keys do.
@@ -89,7 +89,7 @@ impl<'a> Options<'a> {
 struct Keys {
     pages: ScanStream,
     page: std::vec::IntoIter<proto::Entry>,
-    now_ms: u64,
+    keyspace: Arc<Keyspace>,
     wanted_type: Option<&'static str>,
     /// How many rows it has read, and the last one's key; both count rows that it has left out.
     rows: u64,
@@ -116,32 +116,33 @@ impl Keys {
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
         let request = ScanRequest { header, range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
         let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
-        let now_ms = expired_until_ms(&store.server.frontend);
-        Ok(Keys { pages, page: Vec::new().into_iter(), now_ms, wanted_type, rows: 0, last: Bytes::new() })
+        Ok(Keys { pages, page: Vec::new().into_iter(), keyspace, wanted_type, rows: 0, last: Bytes::new() })
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>> {
+    async fn next(&mut self, store: &mut Store) -> Result<Option<Bytes>> {
         loop {
             consume_budget().await;
             let Some(entry) = self.page.next() else {
                 let Some(page) = self.pages.next().await else { return Ok(None) };
-                self.page = page?.entries.into_iter();
+                let page = page?;
+                store.session.observe(&self.keyspace, page.receipt.as_ref());
+                self.page = page.entries.into_iter();
                 continue;
             };
             self.rows += 1;
             let kind = Descriptor::of(&entry.value, &entry.values).map(|descriptor| descriptor.kind);
             let is_wanted = self.wanted_type.is_none_or(|wanted| wanted == type_name(kind));
             self.last = entry.key;
-            if is_wanted && entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
+            if is_wanted {
                 return Ok(Some(self.last.clone()));
             }
         }
     }
 
-    async fn matching(&mut self, pattern: &[u8]) -> Result<Vec<Reply>> {
+    async fn matching(&mut self, store: &mut Store, pattern: &[u8]) -> Result<Vec<Reply>> {
         let mut keys = Vec::new();
         let mut bytes = 0;
-        while let Some(key) = self.next().await? {
+        while let Some(key) = self.next(store).await? {
             if glob::matches(pattern, &key) {
                 bytes += ELEMENT_BYTES + key.len();
                 keys.push(Reply::Bulk(Bytes::copy_from_slice(&key)));
@@ -157,14 +158,14 @@ impl Keys {
 pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let cursor = parse_cursor(&args[1])?;
     let Options { pattern, count, wanted_type, .. } = Options::parse(&args[0], &args[2..])?;
-    let store = &client.store;
+    let store = &mut client.store;
     let mut next = 0;
     let mut found = Vec::new();
     if wanted_type != Some("stream") {
         let after = key_of_cursor(store, client.db, pattern, cursor).await?;
         let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
         let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
-        found = keys.matching(pattern).await?;
+        found = keys.matching(store, pattern).await?;
         if keys.rows == count {
             next = store.server.cursors.insert(&keys.last);
         }
@@ -174,7 +175,7 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
 
 /// Empty for the start. If no node remembers the cursor and its key is gone, the scan starts again, since `SCAN` may
 /// repeat keys.
-async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
+async fn key_of_cursor(store: &mut Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
     if cursor == 0 {
         return Ok(Bytes::new());
     }
@@ -182,7 +183,7 @@ async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) ->
         return Ok(key);
     }
     let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
-    while let Some(key) = keys.next().await? {
+    while let Some(key) = keys.next(store).await? {
         if cursor_of(&key) == cursor {
             return Ok(key);
         }
@@ -192,13 +193,13 @@ async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) ->
 
 pub async fn keys(client: &mut Client, args: &[Bytes]) -> Result {
     let mut keys = Keys::open(&client.store, client.db, &args[1], ScanRequest::default()).await?;
-    keys.matching(&args[1]).await.map(Reply::Array)
+    keys.matching(&mut client.store, &args[1]).await.map(Reply::Array)
 }
 
 pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
     let mut keys = Keys::open(&client.store, client.db, b"*", ScanRequest::default()).await?;
     let mut count = 0;
-    while keys.next().await?.is_some() {
+    while keys.next(&mut client.store).await?.is_some() {
         count += 1;
     }
     Ok(Reply::Integer(count))
@@ -207,7 +208,7 @@ pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
 pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
     let request = ScanRequest { limit: RANDOM_KEY_CANDIDATES, ..ScanRequest::default() };
     let mut keys = Keys::open(&client.store, client.db, b"*", request).await?;
-    let candidates = keys.matching(b"*").await?;
+    let candidates = keys.matching(&mut client.store, b"*").await?;
     let index = client.store.server.random() as usize % candidates.len().max(1);
     Ok(candidates.into_iter().nth(index).unwrap_or(Reply::Null))
 }
@@ -259,7 +260,7 @@ async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Res
 async fn delete_found(store: &mut Store, db: usize, level: Option<ReadLevel>, has_deleted: &mut bool) -> Result<()> {
     let keyspace = store.keyspace(db).await?;
     let mut keys = Keys::open(store, db, b"*", ScanRequest { level, ..ScanRequest::default() }).await?;
-    let mut next = keys.next().await?;
+    let mut next = keys.next(store).await?;
     while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
         // Within one shard, a batch needs no transaction.
         let mut operations = Vec::new();
@@ -267,7 +268,7 @@ async fn delete_found(store: &mut Store, db: usize, level: Option<ReadLevel>, ha
             && let Some(key) = next.take_if(|key| shard_of(&keyspace, key) == shard)
         {
             operations.push(Operation::Delete { key, condition: Condition::None, return_previous: false });
-            next = keys.next().await?;
+            next = keys.next(store).await?;
         }
         let write = Write { operations, answer: Answer::Fixed(OK) };
         if let Some(Reply::Error(error)) = pipeline::write(store, db, &[write]).await?.pop() {

@@ -81,7 +81,7 @@ fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<ExpiryC
     let expiry = match expiry {
         None | Some(ExpiryChange::Remove) => None,
         Some(ExpiryChange::Keep) => view.head(key).and_then(|head| head.expiry),
-        Some(ExpiryChange::Set(expiry)) => Some(expiry),
+        Some(ExpiryChange::Set(expiry)) => return view.put_expiring(key, bytes.clone(), expiry),
     };
     view.put(key, Value { bytes: bytes.clone(), expiry });
 }

@@ -6,7 +6,6 @@ use crate::{
     resp::{
         commands::{Command, Handler},
         evaluation::{Evaluation, run_pure, version_of},
-        expired_until_ms,
         reply::{Error, REPLY_BYTES_MAX, Result},
         store::Store,
         transaction::{fetch_each, needs_cp},
@@ -126,18 +125,6 @@ impl Reads {
         });
         self.is_snapshot |= self.wanted.len() <= 1;
     }
-
-    /// Drops the entries that have expired since they were fetched.
-    pub fn drop_expired(&mut self, store: &Store) {
-        drop_expired(store, &mut self.fetched.entries);
-    }
-}
-
-fn drop_expired(store: &Store, entries: &mut Entries) {
-    let now_ms = expired_until_ms(&store.server.frontend);
-    for slot in entries.values_mut() {
-        slot.take_if(|entry| entry.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms));
-    }
 }
 
 /// Reads at one point in time. Only a read of prefixes alone leaves its reservation in place.
@@ -166,10 +153,6 @@ async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Optio
                 fetched.listings.insert((db, prefix), Listing { keys, fingerprint });
             }
         }
-    }
-    drop_expired(store, &mut fetched.entries);
-    for ((db, _), listing) in &mut fetched.listings {
-        listing.keys.retain(|key| version_of(&fetched.entries, &(*db, key.clone())).is_some());
     }
     Ok(fetched)
 }

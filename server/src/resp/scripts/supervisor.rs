@@ -164,14 +164,11 @@ async fn run(
     let stop = StopOnDrop::default();
     let has_started = Arc::new(AtomicBool::new(false));
     let (sender, mut events) = mpsc::channel(1);
-    // In this order, so that no key has expired at the time that the script sees.
-    let now_ms = store.now_ms();
-    reads.drop_expired(store);
     let job = Job {
         commands: transaction.commands.to_vec(),
         db: transaction.db,
         databases: server.databases.len(),
-        now_ms,
+        now_ms: store.now_ms(),
         time_doubt: store.check_time(|| true).err(),
         is_tracking: store.is_tracking,
         user,

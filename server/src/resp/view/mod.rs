@@ -259,6 +259,11 @@ impl<'a> View<'a> {
         self.write((self.db, key.clone()), Item::new(Content::String(value.bytes), value.expiry));
     }
 
+    /// As [`View::put`], with a new expiry.
+    pub fn put_expiring(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) {
+        self.write_expiring((self.db, key.clone()), Item::new(Content::String(bytes), Some(expiry)));
+    }
+
     /// Stores a new collection in place of whatever the key holds.
     pub fn replace(&mut self, key: &Bytes, collection: Collection) {
         self.collection_kind.get_or_insert(collection.kind());
@@ -284,7 +289,7 @@ impl<'a> View<'a> {
     pub fn set_expiry(&mut self, key: &Bytes, expiry: Option<Expiry>) -> Result<()> {
         let key = (self.db, key.clone());
         if let Some(item) = self.find_item(&key)? {
-            self.write(key, Item { expiry, ..item });
+            self.write_expiring(key, Item { expiry, ..item });
         }
         Ok(())
     }
@@ -406,13 +411,18 @@ impl<'a> View<'a> {
         self.opened.insert(key, item);
     }
 
-    /// An item whose time has passed deletes the key.
     fn write(&mut self, key: Key, item: Item) {
+        self.save(&key);
+        self.writes.insert(key, Some(item));
+    }
+
+    /// Writes an item whose expiry the command gives. A time that has passed deletes the key. An expiry that a key
+    /// merely keeps is left to its shard.
+    fn write_expiring(&mut self, key: Key, item: Item) {
         if item.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
             self.delete(key);
         } else {
-            self.save(&key);
-            self.writes.insert(key, Some(item));
+            self.write(key, item);
         }
     }
 

@@ -277,3 +277,40 @@ async fn lone_replica_refuses_only_commands_that_need_the_time() {
     redis.expect("TTL old", "-TRYAGAIN clock_suspect");
     Redis::connect(&cluster.nodes[2], 0).expect("SET new 1", "-TRYAGAIN clock_suspect");
 }
+
+/// The keys are due by the clock of node 3 from the start, and by the other clocks a moment later.
+#[tokio::test]
+async fn key_that_a_node_with_a_fast_clock_finds_absent_stays_absent() {
+    let offset = |id| if id == 3 { "[fault]\nclock_offset = \"300ms\"\n" } else { "" };
+    let cluster = Cluster::start_with(3, |id| format!("{}{DATABASES}", offset(id))).await;
+    let mut exact = Redis::connect(&cluster.nodes[0], 1);
+    let mut fast = Redis::connect(&cluster.nodes[2], 1);
+    fast.wait_for("DBSIZE", ":0");
+    for key in 0..8 {
+        for command in ["DEL #", "EXISTS #", "EVAL return(redis.call('exists',KEYS[1])) 1 #"] {
+            exact.expect(&format!("SET {key} v PX 280"), "+OK");
+            let reply = fast.exec(&[command.replace('#', &key.to_string())]);
+            if reply == "*1 :0" || command.starts_with("DEL") {
+                exact.expect(&format!("EXPIRE {key} 3600"), ":0");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_command_finds_a_key_after_its_time() {
+    let cluster = start(1).await;
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    for (command, absent) in [
+        ("GET k", "$-1"),
+        ("MGET k other", "*2 $-1 $-1"),
+        ("PTTL k", ":-2"),
+        ("KEYS *", "*0"),
+        ("EVAL return(redis.call('keys','k*')) 0", "*0"),
+        ("PERSIST k", ":0"),
+    ] {
+        redis.expect("SET k v PX 5", "+OK");
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        redis.expect(command, absent);
+    }
+}
