@@ -34,7 +34,7 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
         Err(_) => Err("is not of a list of versions: pass the one of the previous page".to_owned()),
     };
     let page = VersionsRequest {
-        header: request.header(&request.session()?)?,
+        header: request.header()?,
         key: keys::key(request)?,
         limit: request.parse("limit", scan::parse_limit)?.unwrap_or(0) as u32,
         before: request.parse("continuation", read_continuation)?.unwrap_or(0),

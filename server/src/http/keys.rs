@@ -70,10 +70,9 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
-    let session = request.session()?;
     // HEAD shows no value.
     let accepts_collections = request.accepts_collections()? || request.route.method == "HEAD";
-    let get = GetRequest { header: request.header(&session)?, key: key(request)?, level: request.level(&session)? };
+    let get = GetRequest { header: request.header()?, key: key(request)?, level: request.level()? };
     let (reply, scope) = match request.at()? {
         None => (request.frontend().get(&request.caller, get).await?, None),
         Some(at) => {
@@ -86,7 +85,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     }
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
-    let mut headers = receipt::headers(request, session, &receipt);
+    let mut headers = receipt::headers(request, &receipt);
     if let Some(scope) = &scope {
         receipt::add_snapshot(&mut headers, scope);
     }
@@ -202,8 +201,7 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
         let ttls = TimesToLive::from([(0, ttl_ms)]);
         return apply_in_transaction(request, Step::Write { operation, lease: None }, &ttls).await;
     }
-    let session = request.session()?;
-    let header = request.header(&session)?;
+    let header = request.header()?;
     let ack = request.ack()?;
     let id = request.request_id(|| to_proto::operation(operation.clone()).encode_to_vec())?;
     let write = WriteRequest { id, ack, ..WriteRequest::new(header, vec![operation]) };
@@ -217,7 +215,7 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
         number: result.number,
         is_repeated: reply.repeated_request,
         rule: merge_rule(request, &receipt)?,
-        headers: receipt::headers(request, session, &receipt),
+        headers: receipt::headers(request, &receipt),
     })
 }
 
@@ -229,15 +227,17 @@ async fn apply_in_transaction(request: &Request<'_>, step: Step, ttls: &TimesToL
             "is for ap keyspaces, which take no lease and no ttl on an increment: leave it out",
         ));
     }
-    let session = request.session()?;
     let reply = txn::run(request, vec![TxnOperation { keyspace: request.keyspace()?, step }], ttls).await?;
+    for token in reply.session_tokens.values() {
+        request.observe(token);
+    }
     let mut outcome = Outcome {
         status: Status::Applied,
         version: reply.version,
         number: reply.results.first().and_then(|result| result.number),
         is_repeated: reply.repeated_request,
         rule: MergeRule::Lww,
-        headers: receipt::session_header(request, session, reply.session_tokens.values().map(|token| &token[..])),
+        headers: HeaderMap::new(),
     };
     if let Some(failure) = reply.failure {
         outcome.status = failure.status();

@@ -210,7 +210,7 @@ impl Server {
             frontend.node.wait_for_clock_check(frontend.limits.request_timeout_default).await;
         }
         // Only the most frequent routes are left unboxed, to keep this future small.
-        match request.route.handler {
+        let result = match request.route.handler {
             Handler::Get => keys::get(&request).await,
             Handler::Put | Handler::Delete | Handler::Increment | Handler::ChangeSet => {
                 keys::write(&request).boxed().await
@@ -231,6 +231,15 @@ impl Server {
             Handler::Watch => watch::open(&request).boxed().await,
             Handler::Admin { bound } => admin::call(&request, bound).boxed().await,
             Handler::OpenApi => Ok(body::response(body::JSON, openapi::text(), HeaderMap::new())),
+        };
+        // Also for an error: an absent key or a failed condition is something that the session has seen.
+        let session = receipt::session_header(&request);
+        match result {
+            Ok(mut response) => {
+                response.headers_mut().extend(session);
+                Ok(response)
+            }
+            Err(problem) => Err(problem.with_headers(session.into_iter().collect())),
         }
     }
 }

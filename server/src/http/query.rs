@@ -9,7 +9,7 @@ use super::{
 };
 use crate::services::query::SqlRequest;
 use futures::TryStreamExt as _;
-use hyper::StatusCode;
+use hyper::{HeaderMap, StatusCode};
 use kvorum_analytics::{LogicalType, result::text_of, value::Value as Cell};
 use kvorum_api::proto::{self, query_value::Kind};
 use serde_json::{Value, json};
@@ -58,10 +58,9 @@ fn warning(warning: proto::QueryWarning) -> Value {
 
 pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
-    let session = request.session()?;
     let query = SqlRequest {
-        header: request.header(&session)?,
-        level: request.level(&session)?,
+        header: request.header()?,
+        level: request.level()?,
         at: request.at()?,
         statement: document.require("sql", json::string)?,
         schema: document.take("schema", json::string)?.unwrap_or_default(),
@@ -101,11 +100,11 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
         }
     }
     let receipts: Vec<_> = summary.shards.into_iter().filter_map(|shard| shard.receipt).collect();
-    let (receipts, headers) = receipt::of_shards(request, session, &receipts);
+    let receipts = receipt::of_shards(request, &receipts);
     let mismatched: Value = summary.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
     let rest = json!({
         "columns": columns, "not_json": summary.not_json, "mismatched": mismatched, "estimates": summary.estimates,
         "receipts": receipts, "scope": receipt::scope(&scope), "column_types": column_types, "warnings": warnings,
     });
-    Ok(body::response(body::JSON, rows.into_member("rows", &rest), headers))
+    Ok(body::response(body::JSON, rows.into_member("rows", &rest), HeaderMap::new()))
 }

@@ -1,6 +1,6 @@
 //! Receipts and session tokens, as response headers and as JSON.
 
-use super::{request::Request, session::Session};
+use super::request::Request;
 use hyper::{
     HeaderMap,
     header::{HeaderName, HeaderValue},
@@ -47,15 +47,16 @@ fn guarantee(receipt: &Receipt) -> (&'static str, String) {
     }
 }
 
-/// The receipt as a dictionary (RFC 9651), and the session that follows from it.
-pub fn headers(request: &Request<'_>, session: Session, receipt: &Receipt) -> HeaderMap {
+/// The receipt as a dictionary (RFC 9651). It joins the request's session.
+pub fn headers(request: &Request<'_>, receipt: &Receipt) -> HeaderMap {
     let (name, word) = guarantee(receipt);
     let mut text = String::with_capacity(128);
     _ = write!(text, "mode={}, {name}={word}", receipt.mode);
     for (name, number) in numbers(receipt) {
         _ = write!(text, ", {name}={number}");
     }
-    let mut headers = session_header(request, session, [&receipt.session_token[..]]);
+    request.observe(&receipt.session_token);
+    let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
     headers.insert(RECEIPT, value(text));
     headers
 }
@@ -82,23 +83,13 @@ pub fn scope(scope: &ReadScope) -> Value {
 }
 
 /// The request's session, merged with the tokens of its replies.
-pub fn session_header<'a>(
-    request: &Request<'_>,
-    mut session: Session,
-    tokens: impl IntoIterator<Item = &'a [u8]>,
-) -> HeaderMap {
-    for token in tokens {
-        session.add(token);
-    }
-    let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
-    if let Some(text) = session.text(request.session_bytes_max()) {
-        headers.insert(SESSION, value(text));
-    }
-    headers
+pub fn session_header(request: &Request<'_>) -> Option<(HeaderName, HeaderValue)> {
+    let text = request.sessions.lock().of_response()?.text(request.session_bytes_max())?;
+    Some((SESSION, value(text)))
 }
 
-/// The receipts of several shards, and the headers of their response.
-pub fn of_shards(request: &Request<'_>, session: Session, receipts: &[Receipt]) -> (Value, HeaderMap) {
+/// The receipts of several shards. They join the request's session.
+pub fn of_shards(request: &Request<'_>, receipts: &[Receipt]) -> Value {
     let document = |receipt: &Receipt| {
         let (name, word) = guarantee(receipt);
         let mut document = json!({ "mode": receipt.mode, name: word });
@@ -107,6 +98,8 @@ pub fn of_shards(request: &Request<'_>, session: Session, receipts: &[Receipt]) 
         }
         document
     };
-    let headers = session_header(request, session, receipts.iter().map(|receipt| &receipt.session_token[..]));
-    (receipts.iter().map(document).collect(), headers)
+    for receipt in receipts {
+        request.observe(&receipt.session_token);
+    }
+    receipts.iter().map(document).collect()
 }

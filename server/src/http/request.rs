@@ -6,7 +6,7 @@ use super::{
     Server, admin, json,
     problem::{Problem, shown},
     routes::{Captures, Handler, Input, Route},
-    session::Session,
+    session::{Session, Sessions},
 };
 use crate::{
     access::{Caller, Denial},
@@ -23,6 +23,8 @@ use hyper::{
 };
 use kvorum_api::{ReadAt, ReadLevel, Stamp, WriteAck, limits};
 use kvorum_consensus::metadata::ClusterVersion;
+use kvorum_storage::planted;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::sync::OwnedSemaphorePermit;
@@ -44,6 +46,7 @@ pub struct Request<'a> {
     captures: Captures<'a>,
     pub parameters: Vec<(UrlPart<'a>, UrlPart<'a>)>,
     pub body: Bytes,
+    pub sessions: Mutex<Sessions>,
 }
 
 fn percent_decode<'a>(field: &str, text: &'a str) -> Result<UrlPart<'a>, Problem> {
@@ -101,6 +104,21 @@ async fn authenticate(caller: &mut Caller, head: &Parts) -> Result<(), Problem> 
     Ok(())
 }
 
+fn sessions_of(head: &Parts, route: &Route) -> Result<Sessions, Problem> {
+    const NAME: &str = "Kvorum-Session";
+    let is_transaction = route.handler == Handler::Transact;
+    let is_taken = head.headers.contains_key(NAME) && route.parameters().any(|name| name == NAME);
+    if !is_taken || is_transaction && planted!("transaction-drops-session") {
+        return Ok(Sessions::default());
+    }
+    let text = only(NAME, head.headers.get_all(NAME).iter().map(header::HeaderValue::as_bytes))?;
+    let sessions = convert(NAME, text, Sessions::parse)?.unwrap_or_default();
+    if sessions.sent().len() > 1 && !is_transaction {
+        return Err(Problem::malformed(NAME, "has several tokens: send only that of this keyspace"));
+    }
+    Ok(sessions)
+}
+
 impl<'a> Request<'a> {
     /// Checks the parameters and headers, and authenticates the caller.
     pub async fn new(
@@ -127,7 +145,9 @@ impl<'a> Request<'a> {
         if route.handler != Handler::OpenApi {
             authenticate(&mut caller, head).await?;
         }
-        Ok(Request { server, client, head, route, caller: Arc::new(caller), captures, parameters, body: Bytes::new() })
+        let caller = Arc::new(caller);
+        let sessions = Mutex::new(sessions_of(head, route)?);
+        Ok(Request { server, client, head, route, caller, captures, parameters, body: Bytes::new(), sessions })
     }
 
     /// Runs a long read, unless the caller loses its credentials or a grant first.
@@ -213,10 +233,11 @@ impl<'a> Request<'a> {
         Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
     }
 
-    /// The level of a read in `session`; `None` is the keyspace's default.
-    pub fn level(&self, session: &Session) -> Result<Option<ReadLevel>, Problem> {
+    /// The level of a read in the request's session; `None` is the keyspace's default.
+    pub fn level(&self) -> Result<Option<ReadLevel>, Problem> {
         let requested = self.parse("level", parse_level)?;
-        let Some(covering) = session.covering_level() else { return Ok(requested) };
+        let covering = self.sessions.lock().sent().first().and_then(Session::covering_level);
+        let Some(covering) = covering else { return Ok(requested) };
         if self.parameter("at")?.is_some() {
             return Ok(requested);
         }
@@ -230,8 +251,9 @@ impl<'a> Request<'a> {
         self.parse("at", parse_at)
     }
 
-    pub fn session(&self) -> Result<Session, Problem> {
-        Ok(self.parse_header("Kvorum-Session", Session::parse)?.unwrap_or_default())
+    /// Merges the token of a reply into the session that the response carries.
+    pub fn observe(&self, token: &[u8]) {
+        self.sessions.lock().observe(token);
     }
 
     /// Whether every node reads the short forms of session tokens and cursors.
@@ -260,12 +282,13 @@ impl<'a> Request<'a> {
     }
 
     /// The header of a request to the keyspace of the path.
-    pub fn header(&self, session: &Session) -> Result<RequestHeader, Problem> {
+    pub fn header(&self) -> Result<RequestHeader, Problem> {
+        let token = self.sessions.lock().sent().first().and_then(Session::whole_token);
         Ok(RequestHeader {
             // So that a write gets a higher version than anything that the session has seen.
-            stamp: session.token.as_ref().map_or(Stamp::default(), |token| token.stamp),
+            stamp: token.as_ref().map_or(Stamp::default(), |token| token.stamp),
             trace: self.trace().to_owned(),
-            session: session.whole_token().map(Arc::new),
+            session: token.map(Arc::new),
             timeout: self.timeout()?,
             ..RequestHeader::of(self.keyspace()?)
         })
@@ -342,7 +365,7 @@ mod tests {
             assert_eq!(percent_decode("path", &encoded).unwrap(), input);
             assert_eq!(query_decode(&encoded.replace("%20", "+")).unwrap(), input);
             let text = String::from_utf8_lossy(input);
-            drop((query_decode(&text), Session::parse(&text), parse_level(&format!("bounded:{text}"))));
+            drop((query_decode(&text), Sessions::parse(&text), parse_level(&format!("bounded:{text}"))));
         });
     }
 }

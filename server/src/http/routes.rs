@@ -158,7 +158,8 @@ pub static ROUTES: &[Route] = &[
                              timeout Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
-        .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX), "at collections timeout Idempotency-Key"),
+        .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX),
+               "at collections timeout Idempotency-Key Kvorum-Session"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Sql/Select", Handler::Query)
         .about("Run a SELECT over JSON values", &[(200, "Rows")])
         .takes(Input::Json("Query", 1 << 20), "level at timeout Kvorum-Session"),

@@ -16,6 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use hyper::HeaderMap;
 use kvorum_api::ReadAt;
 use serde_json::json;
 use std::time::Duration;
@@ -47,7 +48,6 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
 }
 
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
-    let session = request.session()?;
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
     let accepts_collections = request.accepts_collections()?;
     let prefix = request.bytes("prefix")?;
@@ -56,11 +56,11 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let range = range(prefix, request.bytes("start")?, request.bytes("end")?);
     let range = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
     let mut scan = ScanRequest {
-        header: request.header(&session)?,
+        header: request.header()?,
         range,
         // One more entry shows whether there is a next page.
         limit: limit + 1,
-        level: request.level(&session)?,
+        level: request.level()?,
         keys_only: request.flag("keys_only")?,
         reverse: request.flag("reverse")?,
         full_scan,
@@ -111,9 +111,9 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
         let snapshot = moment.map(|moment| moment.id);
         continuation = Some(Continuation { after: last, snapshot, held_until_ms }.encode(&scan));
     }
-    let (receipts, headers) = receipt::of_shards(request, session, &receipts);
+    let receipts = receipt::of_shards(request, &receipts);
     let rest = json!({ "continuation": continuation, "receipts": receipts, "scope": scope });
-    Ok(body::response(body::JSON, entries.into_member("entries", &rest), headers))
+    Ok(body::response(body::JSON, entries.into_member("entries", &rest), HeaderMap::new()))
 }
 
 /// The moment of a later page is that of the first. A caller may repeat `at` unchanged, also as `now` or an age.

@@ -6,11 +6,64 @@
 //! **Invariant.** A session read never returns less than the session has seen, whichever form its token has.
 
 use super::token;
-use kvorum_api::{Mode, ReadLevel, SessionToken};
+use kvorum_api::{KeyspaceId, Mode, ReadLevel, SessionToken};
+use std::collections::BTreeSet;
 
 /// Begin a summary.
 const CP_SUMMARY: char = 'c';
 const AP_SUMMARY: char = 'a';
+
+/// The tokens of one request.
+const SESSIONS_MAX: usize = 16;
+
+/// The sessions of one request, one for each keyspace: those that it sent, merged with the tokens of its replies.
+#[derive(Debug, Default)]
+pub struct Sessions {
+    /// Those that were sent come first.
+    sessions: Vec<Session>,
+    sent: usize,
+    /// The indexes of those that a reply has added to.
+    observed: BTreeSet<usize>,
+}
+
+impl Sessions {
+    /// Reads tokens that are separated by commas.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut sessions: Vec<Session> = Vec::new();
+        for text in text.split(',') {
+            let session = Session::parse(text.trim())?;
+            if sessions.len() == SESSIONS_MAX || sessions.iter().any(|other| other.keyspace() == session.keyspace()) {
+                return Err(format!("send one token for each keyspace, and at most {SESSIONS_MAX}"));
+            }
+            sessions.push(session);
+        }
+        Ok(Sessions { sent: sessions.len(), sessions, observed: BTreeSet::new() })
+    }
+
+    pub fn sent(&self) -> &[Session] {
+        &self.sessions[..self.sent]
+    }
+
+    /// Merges the token of a reply into the session of its keyspace, and returns that.
+    pub fn observe(&mut self, encoded: &[u8]) -> Option<&Session> {
+        let token = SessionToken::decode(encoded).ok()?;
+        let known = self.sessions.iter().position(|session| session.keyspace() == Some(token.keyspace));
+        let index = known.unwrap_or(self.sessions.len());
+        if known.is_none() {
+            self.sessions.push(Session::default());
+        }
+        self.sessions[index].add(token);
+        self.observed.insert(index);
+        Some(&self.sessions[index])
+    }
+
+    /// The session for the header of the response: that of the only keyspace that was used, or of the first that was
+    /// both sent and used.
+    pub fn of_response(&self) -> Option<&Session> {
+        let first = *self.observed.first()?;
+        if first < self.sent || self.observed.len() == 1 { self.sessions.get(first) } else { None }
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct Session {
@@ -30,6 +83,10 @@ impl Session {
         Ok(Session { token: Some(token), summary })
     }
 
+    fn keyspace(&self) -> Option<KeyspaceId> {
+        self.token.as_ref().map(|token| token.keyspace)
+    }
+
     /// The level that takes the place of `session`, if the token is a summary.
     pub fn covering_level(&self) -> Option<ReadLevel> {
         match self.summary? {
@@ -46,8 +103,7 @@ impl Session {
     }
 
     /// Adds the token of a reply, so that a client need only pass on the last header.
-    pub fn add(&mut self, encoded: &[u8]) {
-        let Ok(mut newer) = SessionToken::decode(encoded) else { return };
+    fn add(&mut self, mut newer: SessionToken) {
         if let Some(older) = &self.token {
             // Only a summary, or a forged token, has entries of another kind than its keyspace.
             if older.vectors.is_empty() == newer.vectors.is_empty() {
@@ -121,7 +177,7 @@ mod tests {
         for (mode, level) in [(Mode::Cp, ReadLevel::Linearizable), (Mode::Ap, ReadLevel::All)] {
             let mut session = Session::parse(&session_of(4_096, mode).text(TEXT_BYTES_MAX).unwrap()).unwrap();
             let reply = SessionToken { stamp: Stamp(3), ..session_of(1, mode).token.unwrap() };
-            session.add(&reply.encode());
+            session.add(reply);
             let next = Session::parse(&session.text(TEXT_BYTES_MAX).unwrap()).unwrap();
             assert_eq!(next.covering_level(), Some(level));
             assert_eq!(next.token.unwrap().stamp, Stamp(7));

@@ -7,9 +7,7 @@ use super::{
     problem::Problem,
     receipt,
     request::Request,
-    scan,
-    session::Session,
-    token,
+    scan, token,
 };
 use crate::{
     frontend::{KeyRange, convert::collection},
@@ -202,6 +200,11 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
             (reply.transact.unwrap_or_default(), reply.scope)
         }
     };
+    let mut sessions = Map::new();
+    for (keyspace, token) in &reply.session_tokens {
+        let text = request.sessions.lock().observe(token).and_then(|session| session.text(request.session_bytes_max()));
+        sessions.insert(keyspace.clone(), text.into());
+    }
     if !accepts_collections {
         let has_writes = operations.iter().any(|operation| matches!(operation.step, Step::Write { .. }));
         collection::screen_transaction(&mut reply, has_writes)?;
@@ -209,18 +212,15 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);
-        return Err(problem.with("current", current).with("repeated", reply.repeated_request));
+        return Err(problem
+            .with("current", current)
+            .with("repeated", reply.repeated_request)
+            .with("sessions", sessions));
     }
     let mut results = ArrayText::default();
     for (index, (operation, result)) in operations.iter().zip(reply.results).enumerate() {
         yield_now_and_then(index).await;
         results.push(&result_json(operation, result));
-    }
-    let mut sessions = Map::new();
-    for (keyspace, token) in reply.session_tokens {
-        let mut session = Session::default();
-        session.add(&token);
-        sessions.insert(keyspace, session.text(request.session_bytes_max()).into());
     }
     let version = reply.version.as_ref().map(json::version);
     let transaction = if version.is_some() { Some(reply.transaction) } else { None };

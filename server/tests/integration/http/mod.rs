@@ -11,6 +11,7 @@ mod drops;
 mod indexes;
 mod openapi;
 mod security;
+mod sessions;
 mod snapshots;
 mod splits;
 
