@@ -261,7 +261,11 @@ impl Replicator for CpReplica {
     }
 
     fn commit_age(&self) -> Option<CommitAge> {
-        Some(self.commit_timer.age())
+        Some(self.commit_timer.across_shards.age())
+    }
+
+    fn write_age(&self) -> Option<CommitAge> {
+        Some(self.commit_timer.any_write.age())
     }
 
     fn index_reader(&self) -> Option<IndexReader> {

@@ -184,7 +184,7 @@ pub struct PeerRepairStatus {
     pub failure: Option<String>,
 }
 
-/// How long ago a replica may last have applied a commit across shards.
+/// How long ago a replica may last have applied a commit of some kind: any write, or one across shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitAge {
     /// No such commit is younger.
@@ -230,6 +230,11 @@ pub trait Replicator: Send + Sync {
     /// How long ago this replica may last have applied a commit across shards; `None` if it does not know. Read it
     /// after pinning the rows.
     fn commit_age(&self) -> Option<CommitAge> {
+        None
+    }
+
+    /// As [`Replicator::commit_age`], for any write.
+    fn write_age(&self) -> Option<CommitAge> {
         None
     }
 

@@ -1,11 +1,15 @@
 //! Aggregates: each answer is the fold of the rows at the positions in its receipt.
 //!
 //! ```text
-//!   aggregate → {groups: {group: [count, sum]}, shards: {shard: {position} or {seen}}}
+//!   aggregate → {groups: {group: [count, sum]}, shards: {shard: {position} or {seen}}, across_shards}
 //! ```
 //!
 //! A key's group is its text before the last slash. A CP answer holds exactly the writes up to `position`; an AP answer
 //! holds at least those in the vector `seen`. Both hold every write that was acknowledged before the query began.
+//!
+//! An answer that claims `across_shards` must also be of one moment: at some time during the query, it holds
+//! every write that was acknowledged before, and none that began afterwards. Waiting only adds writes that it must
+//! hold, so the times worth trying are the start of the query and that of each write.
 
 use super::{
     coverage::Coverage,
@@ -14,7 +18,10 @@ use super::{
 };
 use crate::history::{History, Operation, Value};
 use kvorum_api::VersionVector;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 /// Possible totals of one group beyond which it is not judged. Each write of unknown outcome adds some.
 const TOTALS_MAX: usize = 200_000;
@@ -41,7 +48,6 @@ impl Point {
 }
 
 struct Answer<'a> {
-    operation: &'a Operation,
     groups: BTreeMap<&'a str, Totals>,
     shards: BTreeMap<&'a str, Point>,
 }
@@ -58,8 +64,11 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     }
     for operation in history.operations.iter().filter(|it| it.is_ok() && it.name == "aggregate") {
         let answer = Answer::of(operation).ok_or_else(|| unfit(operation, "has an unreadable result"))?;
+        let during = operation.invoked_ns..operation.ended_ns.unwrap_or(u64::MAX);
+        let found_before = findings.len();
         for group in groups.keys().chain(answer.groups.keys()).collect::<BTreeSet<_>>() {
-            let rows = groups.get(group).into_iter().flatten().map(|key| answer.possible_rows(&writes, key, &points));
+            let rows =
+                groups.get(group).into_iter().flatten().map(|key| answer.possible_rows(&writes, key, &points, &during));
             let rows: Vec<_> = rows.collect();
             let Some(possible) = possible_totals(&rows) else { continue };
             let (count, sum) = answer.groups.get(group).copied().unwrap_or_default();
@@ -68,6 +77,22 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
                 let what = format!("wrong total: {group} has count {count} and sum {sum}, but its rows are {rows:?}");
                 findings.push(Finding::new(None, what, &[operation.id]));
             }
+        }
+        if findings.len() > found_before || operation.result.field("across_shards") != Some(&Value::Bool(true)) {
+            continue;
+        }
+        let is_state_at = |time_ns: u64| {
+            groups.iter().all(|(group, keys)| {
+                let rows = keys.iter().map(|key| answer.possible_rows(&writes, key, &points, &(time_ns..time_ns + 1)));
+                let totals = answer.groups.get(group).copied().unwrap_or_default();
+                possible_totals(&rows.collect::<Vec<_>>()).is_none_or(|possible| possible.contains(&totals))
+            })
+        };
+        let meanwhile = history.operations[operation.id..].iter().take_while(|it| it.invoked_ns <= during.end);
+        if !meanwhile.clone().any(|it| is_state_at(it.invoked_ns)) {
+            let what =
+                "state that never was: the answer shows a write, and lacks one that was acknowledged before that";
+            findings.push(Finding::new(None, what.to_owned(), &meanwhile.map(|it| it.id).collect::<Vec<_>>()));
         }
     }
     Ok(Report::new("aggregate", Coverage::of(history, judged, "group of an aggregate"), findings, Vec::new()))
@@ -86,12 +111,18 @@ impl<'a> Answer<'a> {
         };
         let groups = groups.iter().map(|(group, value)| Some((group.as_str(), totals(value)?)));
         let shards = shards.iter().map(|(shard, value)| Some((shard.as_str(), Point::of(value)?)));
-        Some(Answer { operation, groups: groups.collect::<Option<_>>()?, shards: shards.collect::<Option<_>>()? })
+        Some(Answer { groups: groups.collect::<Option<_>>()?, shards: shards.collect::<Option<_>>()? })
     }
 
-    /// What a key may hold in this answer; `None` = nothing.
-    fn possible_rows(&self, writes: &Writes<'_>, key: &str, points: &[Option<Point>]) -> BTreeSet<Option<i64>> {
-        let writes = writes.begun(key, self.operation.ended_ns.unwrap_or(u64::MAX));
+    /// What a key may hold in this answer, if it was read `during` these times; `None` = nothing.
+    fn possible_rows(
+        &self,
+        writes: &Writes<'_>,
+        key: &str,
+        points: &[Option<Point>],
+        during: &Range<u64>,
+    ) -> BTreeSet<Option<i64>> {
+        let writes = writes.begun(key, during.end);
         let point_of = |write: &Write<'_>| self.shards.get(write.shard()?);
         let is_covered = |write: &Write<'_>| match (point_of(write), &points[write.operation.id]) {
             (Some(Point::Log(reached)), Some(Point::Log(position))) => position <= reached,
@@ -102,7 +133,7 @@ impl<'a> Answer<'a> {
             (Some(Point::Log(reached)), Some(position)) => position > *reached,
             _ => false,
         };
-        let is_included = |write: &&Write<'_>| write.is_acked_before(self.operation.invoked_ns) || is_covered(write);
+        let is_included = |write: &&Write<'_>| write.is_acked_before(during.start) || is_covered(write);
         let included: Vec<&Write<'_>> = writes.iter().rev().filter(is_included).collect();
         let is_possible =
             |write: &&Write<'_>| !is_excluded(write) && !included.iter().any(|newer| newer.supersedes(write));
@@ -123,6 +154,22 @@ fn possible_totals(rows: &[BTreeSet<Option<i64>>]) -> Option<BTreeSet<Totals>> {
 mod tests {
     use super::*;
     use crate::check::{Verdict, testing::history};
+
+    #[test]
+    fn answer_across_shards_must_be_of_one_moment() {
+        let writes = "3-4 c1 write:g/a 1 ok version=1 shard=s1\n5-6 c1 write:h/z 10 ok version=2 shard=s2";
+        for (groups, across_shards, expected) in [
+            ("", true, Verdict::Ok),
+            (r#""g":[1,1]"#, true, Verdict::Ok),
+            (r#""g":[1,1],"h":[1,10]"#, true, Verdict::Ok),
+            (r#""h":[1,10]"#, true, Verdict::Violation),
+            (r#""h":[1,10]"#, false, Verdict::Ok),
+        ] {
+            let answer = format!(r#"{{"groups":{{{groups}}},"shards":{{}},"across_shards":{across_shards}}}"#);
+            let lines = format!("1-9 c2 aggregate - {answer}\n{writes}");
+            assert_eq!(check(&history(&lines), &Options::default()).unwrap().verdict, expected, "{answer}");
+        }
+    }
 
     #[test]
     fn answer_must_match_the_position_in_its_receipt() {

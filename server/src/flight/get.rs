@@ -65,10 +65,10 @@ pub async fn get(
     let mut _keep_alive = None;
     let scope = match (planned, ticket.read.moment()?) {
         (_, None) if ticket.lookup => match Box::pin(lookup::read(&prepared)).await? {
-            Some(pages) => {
+            Some((pages, scope)) => {
                 looked_up = pages;
                 ids.clear();
-                Scope::Whole
+                scope
             }
             None => {
                 ids = prepared.shards(QueryDistribution::Affinity)?.routes().map(|route| route.row.shard).collect();
@@ -106,7 +106,7 @@ pub async fn get(
         sender,
     };
     send(&stream.sender, stream.layout.schema_message()).await;
-    if matches!(scope, Scope::Fallback(_)) {
+    if matches!(scope, Scope::Fallback(_)) || ticket.lookup && scope == Scope::PerShard {
         send(&stream.sender, stream.layout.scope_message(scope)).await;
     }
     for page in looked_up {
@@ -134,6 +134,7 @@ pub struct Page {
     pub resume_after: Option<Bytes>,
     pub receipt: Receipt,
     pub commit_age: Option<CommitAge>,
+    pub write_age: Option<CommitAge>,
     /// Of the rows that the filter was applied to.
     profile: Profile,
 }
@@ -143,7 +144,7 @@ pub async fn read_page(shards: &RoutedShards<'_>, index: usize, task: Task) -> R
     let Payload::Page(entries, resume_after) = payload else {
         return Err(QueryFailure::ShardUnavailable { shard: receipt.shard, why: "its reply has no rows".to_owned() });
     };
-    Ok(Page { entries, resume_after, receipt, commit_age: stats.commit_age, profile })
+    Ok(Page { entries, resume_after, receipt, commit_age: stats.commit_age, write_age: stats.write_age, profile })
 }
 
 /// The scope of a ticket whose read names no moment.

@@ -10,6 +10,7 @@ use crate::services::query::{
     QueryFailure,
     coordinator::Shards as _,
     dispatch::{PreparedQuery, RoutedShards},
+    isolation::Scope,
     shard::{Job, Task},
 };
 use bytes::Bytes;
@@ -28,8 +29,8 @@ const BYTES_MAX: usize = 32 << 20;
 const ATTEMPTS_MAX: usize = 3;
 const SHARDS_AT_ONCE: usize = 16;
 
-/// The pages of all shards; `None` if they are too large, or if writes or a split interfered.
-pub async fn read(prepared: &PreparedQuery) -> Result<Option<Vec<Page>>, QueryFailure> {
+/// The pages of all shards, and their scope; `None` if they are too large, or if writes or a split interfered.
+pub async fn read(prepared: &PreparedQuery) -> Result<Option<(Vec<Page>, Scope)>, QueryFailure> {
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
     for _ in 0..ATTEMPTS_MAX {
         let started = Instant::now();
@@ -42,7 +43,12 @@ pub async fn read(prepared: &PreparedQuery) -> Result<Option<Vec<Page>>, QueryFa
         let Some(pages) = outcomes.into_iter().collect::<Option<Vec<Vec<Page>>>>() else { continue };
         let commit_ages: Vec<_> = pages.iter().map(|pages| pages.last()?.commit_age).collect();
         if race_during(started.elapsed(), &commit_ages) == Race::None {
-            return Ok(Some(pages.into_iter().flatten().collect()));
+            let write_ages: Vec<_> = pages.iter().map(|pages| pages.last()?.write_age).collect();
+            let scope = match race_during(started.elapsed(), &write_ages) {
+                Race::None => Scope::Whole,
+                Race::Unknown | Race::Seen => Scope::PerShard,
+            };
+            return Ok(Some((pages.into_iter().flatten().collect(), scope)));
         }
     }
     Ok(None)

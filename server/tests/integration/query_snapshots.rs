@@ -91,7 +91,11 @@ async fn check_totals(cluster: &Cluster, client: &Client, source: &str) {
             seen.insert(sums(&answer));
             if let Some(snapshot) = answer.scope.snapshot.clone() {
                 has_used_snapshot |= answer.shards.iter().all(|shard| shard.source == source);
-                assert_eq!(sums(&data.aggregate(SUMS).at(snapshot).await.unwrap()), sums(&answer));
+                match data.aggregate(SUMS).at(snapshot).await {
+                    Ok(again) => assert_eq!(sums(&again), sums(&answer)),
+                    // The hold ends with its query.
+                    Err(error) => assert!(error.is_history_unavailable(), "{error}"),
+                }
             }
         };
         let by_tickets = async {
@@ -136,22 +140,22 @@ async fn totals_are_whole_during_transfers_by_aggregate_mirror_filter_and_flight
 }
 
 #[tokio::test]
-async fn aggregate_without_transactions_logs_nothing_and_a_weaker_level_holds_per_shard() {
+async fn aggregate_without_writes_logs_nothing_and_a_weaker_level_holds_per_shard() {
     let (cluster, client) = start(1).await;
     let data = client.keyspace("data");
     for account in 0..ACCOUNTS {
         client.transaction().increment("data", format!("account{account}"), 100).await.unwrap();
     }
-    // Opening a replica counts as a commit, which a slow query may be too close to.
-    wait_until("a query without a snapshot", || async {
-        data.aggregate(SUMS).await.unwrap().scope.snapshot.is_none().then_some(())
+    // The first query may be too close to the writes, and the end of its hold is logged too.
+    let positions = |answer: &Aggregated| answer.shards.iter().map(|shard| shard.receipt.position).collect::<Vec<_>>();
+    let second = wait_until("two queries without an entry between them", || async {
+        let first = data.aggregate(SUMS).await.unwrap();
+        let second = data.aggregate(SUMS).await.unwrap();
+        (positions(&first) == positions(&second)).then_some(second)
     })
     .await;
-    let positions = |answer: &Aggregated| answer.shards.iter().map(|shard| shard.receipt.position).collect::<Vec<_>>();
-    let first = data.aggregate(SUMS).await.unwrap();
-    let second = data.aggregate(SUMS).await.unwrap();
     assert!(second.scope.across_shards && second.scope.snapshot.is_none(), "{:?}", second.scope);
-    assert_eq!((sums(&second)[0], positions(&second)), (TOTAL, positions(&first)));
+    assert_eq!(sums(&second)[0], TOTAL);
 
     let local = data.aggregate(SUMS).level(ReadLevel::Local).await.unwrap();
     assert!(!local.scope.across_shards && local.scope.warning.is_none(), "{:?}", local.scope);
@@ -193,4 +197,42 @@ async fn only_a_default_snapshot_gives_way_to_the_present_and_the_stream_says_so
         let (total, warnings) = flight::sum(node(), &tickets).await.unwrap();
         assert_eq!((total, warnings.len()), (TOTAL + 5, tickets.len()), "{warnings:?}");
     }
+}
+
+/// One writer adds to a key, and then takes from another, so the sum is always 0 or 1.
+#[tokio::test]
+async fn aggregate_during_plain_writes_is_of_one_moment_and_a_lookup_says_if_it_is_not() {
+    let (_cluster, client) = start(3).await;
+    let data = client.keyspace("data");
+    data.put("a", "0").await.unwrap();
+    let is_done = AtomicBool::new(false);
+    let writes = async {
+        while !is_done.load(Relaxed) {
+            for (key, delta) in [("a", 1), ("b", -1), ("c", 1), ("d", -1)] {
+                data.increment(key, delta).await.unwrap();
+            }
+        }
+    };
+    let aggregate = || data.aggregate(SUMS).distribution(Distribution::RoundRobin);
+    let reads = async {
+        let mut snapshots = 0;
+        let mut unproven = 0;
+        for _ in 0..100 {
+            let answer = aggregate().await.unwrap();
+            assert!(answer.scope.across_shards && [0, 1].contains(&sums(&answer)[0]), "{answer:?}");
+            snapshots += usize::from(answer.scope.snapshot.is_some());
+            let lookup = aggregate().filter("_key IN ('a', 'b', 'c', 'd')").await.unwrap();
+            assert!(lookup.scope.snapshot.is_none() && lookup.scope.warning.is_none(), "{lookup:?}");
+            assert!(!lookup.scope.across_shards || [0, 1].contains(&sums(&lookup)[0]), "{lookup:?}");
+            unproven += usize::from(!lookup.scope.across_shards);
+        }
+        assert!(snapshots > 0 && unproven > 0, "no query met a write");
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(Box::pin(writes), Box::pin(reads));
+    wait_until("a query without a snapshot", || async {
+        let scope = aggregate().await.unwrap().scope;
+        (scope.across_shards && scope.snapshot.is_none()).then_some(())
+    })
+    .await;
 }

@@ -169,9 +169,7 @@ impl StateMachine {
         let apply = move |entries: &[LoggedEntry]| {
             let _guard = token.enter().ok_or(StorageError::Stopped)?;
             note_leases(&store, entries);
-            if entries.iter().any(LoggedEntry::has_cross_shard_commit) {
-                commit_timer.restart_for_commit();
-            }
+            commit_timer.restart_for(&store.shard, entries);
             store.shard.apply_awaited_from(entries, first_awaited)
         };
         if !is_small {

@@ -1,7 +1,8 @@
-//! Decides whether a query that read each shard at its own moment may have seen part of a transaction.
+//! Decides whether a query that read each shard at its own moment may show a state that never existed.
 //!
 //! A shard that was read without a transaction had no intent of it at its linearizable barrier, so the transaction
 //! committed after the query began. A shard that was read with it therefore applied a commit during the query.
+//! Likewise, if no shard applied any write during the query, all show what was committed when it began.
 //!
 //! **Invariant.** Only durations are compared, so the nodes' wall clocks do not matter.
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 /// Monotonic clocks may differ in rate by one part in this many.
 const DRIFT_PARTS: u32 = 10;
 
-/// Whether a transaction across shards committed while a query ran.
+/// Whether a commit of the kind in question was applied while a query ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Race {
     /// None did.
@@ -24,8 +25,8 @@ pub enum Race {
 }
 
 /// `query_time` covers all rounds and retries of the query. `commit_ages` has each shard's
-/// [`commit_age`](crate::Replicator::commit_age), read after its rows were pinned behind a linearizable barrier; `None`
-/// if its node did not report one.
+/// [`commit_age`](crate::Replicator::commit_age) or each one's [`write_age`](crate::Replicator::write_age), read after
+/// its rows were pinned behind a linearizable barrier; `None` if its node did not report one.
 #[must_use]
 pub fn race_during(query_time: Duration, commit_ages: &[Option<CommitAge>]) -> Race {
     if commit_ages.len() < 2 || planted!("commit-age-ignored") {

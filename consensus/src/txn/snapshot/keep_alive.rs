@@ -4,7 +4,6 @@
 //! that another node has just done so.
 
 use super::{
-    TRANSIENT_KEEP,
     moment::check_whole_id,
     shards::{live_shards, log_each},
 };
@@ -23,7 +22,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a hold is renewed in the time that it lasts.
+const RENEWALS_PER_KEEP: u32 = 3;
 
 /// A read that ends sooner logs nothing.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(500);
@@ -31,8 +31,8 @@ const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(500);
 /// Ends the renewals when it is dropped.
 type Stop = oneshot::Sender<()>;
 
-/// A stamp and its keyspaces.
-type MomentKey = (Stamp, Vec<KeyspaceId>);
+/// A stamp, its keyspaces, and how long each renewal lasts.
+type MomentKey = (Stamp, Vec<KeyspaceId>, Duration);
 
 /// Keeps a transient hold renewed until it is dropped.
 #[derive(Debug)]
@@ -46,11 +46,17 @@ pub(super) struct Renewals {
 }
 
 impl Renewals {
-    pub(super) fn join(&self, coordinator: &Arc<Coordinator>, id: &SnapshotId, is_held: bool) -> KeepAlive {
+    pub(super) fn join(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        id: &SnapshotId,
+        keep: Duration,
+        is_held: bool,
+    ) -> KeepAlive {
         if id.hold.is_some() || check_whole_id(&coordinator.router, id).is_err() {
             return KeepAlive { _stop: None };
         }
-        let key = (id.stamp, id.keyspaces.clone());
+        let key = (id.stamp, id.keyspaces.clone(), keep);
         let mut running = self.running.lock();
         if let Some(stop) = running.get(&key).and_then(Weak::upgrade) {
             return KeepAlive { _stop: Some(stop) };
@@ -59,8 +65,8 @@ impl Renewals {
         let stop = Arc::new(stop);
         running.retain(|_, stop| stop.strong_count() > 0);
         running.insert(key, Arc::downgrade(&stop));
-        let delay = if is_held { RENEW_INTERVAL } else { FIRST_RENEWAL_DELAY };
-        let renewals = renew_for_ever(coordinator.clone(), id.clone(), Instant::now() + delay);
+        let delay = if is_held { keep / RENEWALS_PER_KEEP } else { FIRST_RENEWAL_DELAY };
+        let renewals = renew_for_ever(coordinator.clone(), id.clone(), keep, Instant::now() + delay);
         coordinator.spawn(async move {
             tokio::select! {
                 biased;
@@ -73,20 +79,21 @@ impl Renewals {
 }
 
 /// A shard that refuses or does not answer keeps no other from being renewed.
-async fn renew_for_ever(coordinator: Arc<Coordinator>, id: SnapshotId, mut next: Instant) {
+async fn renew_for_ever(coordinator: Arc<Coordinator>, id: SnapshotId, keep: Duration, mut next: Instant) {
     let router = &coordinator.router;
-    let keep = HistoryCommand::Keep { at: Some(id.stamp), keep_ms: TRANSIENT_KEEP.as_millis() as u64, name: None };
+    let interval = keep / RENEWALS_PER_KEEP;
+    let renew = HistoryCommand::Keep { at: Some(id.stamp), keep_ms: keep.as_millis() as u64, name: None };
     loop {
         sleep_until(next).await;
-        next = Instant::now() + RENEW_INTERVAL;
+        next = Instant::now() + interval;
         let mut shards = live_shards(&router.map(), &id.keyspaces);
-        shards.retain(|shard| !is_held_past_next_round(router, *shard, id.stamp));
-        log_each(router, shards, &keep, next).count().await;
+        shards.retain(|shard| !is_held_past_next_round(router, *shard, id.stamp, interval));
+        log_each(router, shards, &renew, next).count().await;
     }
 }
 
-fn is_held_past_next_round(router: &Router, shard: ShardId, stamp: Stamp) -> bool {
-    let until_ms = router.context.hlc.physical_ms() + 2 * RENEW_INTERVAL.as_millis() as u64;
+fn is_held_past_next_round(router: &Router, shard: ShardId, stamp: Stamp, interval: Duration) -> bool {
+    let until_ms = router.context.hlc.physical_ms() + 2 * interval.as_millis() as u64;
     let history = router.participant.replica(shard).and_then(|replica| replica.shard.state().history);
     history.is_some_and(|history| history.transient_expiry_ms(stamp) >= Some(until_ms))
 }

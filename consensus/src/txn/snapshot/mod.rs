@@ -132,7 +132,23 @@ impl Snapshots {
     /// snapshot is left to its owner. If the hold is lost, reads are refused.
     #[must_use]
     pub fn keep_alive(&self, id: &SnapshotId, is_held: bool) -> KeepAlive {
-        self.renewals.join(&self.coordinator, id, is_held)
+        self.renewals.join(&self.coordinator, id, TRANSIENT_KEEP, is_held)
+    }
+
+    /// Opens a transient snapshot of the present, which ends about `keep` after the guard is dropped.
+    ///
+    /// # Errors
+    /// As [`Snapshots::open`].
+    pub async fn open_guarded(
+        &self,
+        keyspace: KeyspaceId,
+        keep: Duration,
+        time_limit: Duration,
+    ) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+        let request = OpenRequest { keyspaces: vec![keyspace], at: ReadAt::NewSnapshot, keep, owner: None };
+        let id = self.open(request, time_limit).await?.id;
+        let guard = self.renewals.join(&self.coordinator, &id, keep, true);
+        Ok((id, guard))
     }
 
     /// Ends a named snapshot, and returns whether it existed. Safe to repeat.

@@ -176,3 +176,21 @@ async fn only_a_commit_across_shards_restarts_the_commit_age() {
     sleep(Duration::from_secs(1)).await;
     assert!(ages().iter().all(|commit| commit.age < Duration::from_secs(2) && commit.is_seen));
 }
+
+#[tokio::test(start_paused = true)]
+async fn hold_of_a_query_counts_as_no_write_and_ends_soon_after_its_guard() {
+    let bank = Bank::new().await;
+    let replica = bank.cluster.replica(2, bank.low);
+    bank.put("a", "0").await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(replica.write_age().is_some_and(|write| write.is_seen && write.age <= Duration::from_millis(1_100)));
+    let keyspace = replica.shard().spec().keyspace;
+    let snapshots = bank.cluster.nodes[&1].snapshots();
+    let (id, guard) = snapshots.open_guarded(keyspace, Duration::from_secs(1), Duration::from_secs(5)).await.unwrap();
+    sleep(Duration::from_secs(20)).await;
+    assert!(replica.shard().state().history.is_some_and(|history| history.floor() <= id.stamp));
+    assert!(replica.write_age().unwrap().age >= Duration::from_secs(20));
+    drop(guard);
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(replica.shard().state().history, None);
+}

@@ -13,7 +13,7 @@ use kvorum_analytics::{
     keyspace::Plan,
     query::{Bindings, Clauses, Statement},
 };
-use kvorum_api::{NodeId, ReadAt, ReadLevel, ShardId, SnapshotId};
+use kvorum_api::{NodeId, ReadLevel, ShardId, SnapshotId};
 use kvorum_consensus::{
     Clock,
     txn::snapshot::{KeepAlive, SnapshotError},
@@ -22,7 +22,7 @@ use kvorum_server::{
     config::QueryConfig,
     services::query::{
         Budget, Pool, QueryFailure,
-        coordinator::{self, Shards},
+        coordinator::Shards,
         isolation::{self, Scope, SnapshotSource},
         mirror::{Mirror, MirrorEnv, MirrorSpec},
         shard::{Job, LocalShard, ShardOutput, ShardRunner, Task},
@@ -37,7 +37,7 @@ const MEMORY_BYTES_MAX: u64 = 1 << 30;
 /// Of a thousand shard tasks, those that may use the mirror.
 const MIRROR_PER_MILLE: u32 = 700;
 
-/// The longest that a shard task of the snapshot workload is on its way, so that transactions commit in between.
+/// The longest that a shard task is on its way, so that writes commit in between.
 const DISPATCH_MS_MAX: u64 = 30;
 
 /// The rows of the snapshot workload, as a query returned them.
@@ -75,14 +75,19 @@ impl Queries {
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<GroupTotals, CallError> {
         let task = task([AGGREGATES, FILTER, GROUP_BY], store.level(ReadLevel::Quorum)).map_err(failed)?;
         let shards = &store.shards();
-        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille: MIRROR_PER_MILLE, is_delayed: false };
-        let result = coordinator::aggregate(&self.runner, &dispatch, task).await.map_err(failed)?;
+        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille: MIRROR_PER_MILLE };
+        let (result, scope) =
+            Box::pin(isolation::aggregate(&self.runner, &dispatch, task, false)).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
             [Value::Text(name), Value::I64(count), Value::I64(sum)] => (name.to_string(), *count, *sum),
             row => (format!("{row:?}"), 1, 0),
         };
-        let receipts = result.shards.into_iter().map(|(receipt, ..)| receipt);
-        Ok((result.answer.rows().iter().map(group).collect(), receipts.collect()))
+        let receipts = match scope.snapshot() {
+            Some(_) => Vec::new(),
+            None => result.shards.into_iter().map(|(receipt, ..)| receipt).collect(),
+        };
+        let is_across_shards = matches!(scope, Scope::Whole | Scope::Snapshot(_));
+        Ok(GroupTotals { groups: result.answer.rows().iter().map(group).collect(), receipts, is_across_shards })
     }
 
     /// Sums the snapshot workload's values by key, as the server does by default or at a snapshot.
@@ -96,7 +101,7 @@ impl Queries {
         let task = Task { at, ..task(["sum(_value)", &filter, "_key"], ReadLevel::Linearizable)? };
         let mirror_per_mille = if uses_mirrors { 1_000 } else { 0 };
         let shards = &store.shards();
-        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille, is_delayed: true };
+        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille };
         let (result, scope) = isolation::aggregate(&self.runner, &dispatch, task, store.rng().hits(200)).await?;
         let mut rows = Rows::new();
         for row in result.answer.rows().iter() {
@@ -148,19 +153,15 @@ struct Dispatch<'a> {
     store: &'a SimStore,
     shards: &'a [ShardId],
     mirror_per_mille: u32,
-    is_delayed: bool,
 }
 
 impl SnapshotSource for Dispatch<'_> {
-    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+    async fn open_snapshot(&self, keep: Duration) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
         let store = self.store;
         let unavailable = || SnapshotError::Unavailable { why: "the node did not answer".to_owned() };
         let (id, node, boot) = store.any_node(&mut store.rng()).map_err(|_| unavailable())?;
-        let keyspaces = [store.keyspace.id];
-        let open = Box::pin(node.snapshots().resolve(&ReadAt::NewSnapshot, &keyspaces, context().timeout));
-        let snapshot = store.call(id, &boot, open).await.ok_or_else(unavailable)??;
-        let keep_alive = node.snapshots().keep_alive(&snapshot, true);
-        Ok((snapshot, keep_alive))
+        let open = Box::pin(node.snapshots().open_guarded(store.keyspace.id, keep, context().timeout));
+        store.call(id, &boot, open).await.ok_or_else(unavailable)?
     }
 }
 
@@ -170,14 +171,12 @@ impl Shards for Dispatch<'_> {
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let Dispatch { queries, store, shards, mirror_per_mille, is_delayed } = *self;
+        let Dispatch { queries, store, shards, mirror_per_mille } = *self;
         let id = shards[index];
         let mode = store.keyspace.mode;
         let sharding = store.keyspace.sharding;
         let mut rng = store.rng();
-        if is_delayed {
-            sleep(rng.millis(0..DISPATCH_MS_MAX)).await;
-        }
+        sleep(rng.millis(0..DISPATCH_MS_MAX)).await;
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
             let spec = MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() };

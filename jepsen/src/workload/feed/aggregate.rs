@@ -1,6 +1,6 @@
 //! Writes JSON rows, and counts and sums them by group.
 
-use super::{Store, map, point_of, retry_finally, write};
+use super::{GroupTotals, Store, map, point_of, retry_finally, write};
 use crate::{
     history::Value,
     workload::{Call, Caller, Workload},
@@ -29,11 +29,16 @@ impl<S: Store> Aggregates<S> {
     async fn query(&self, caller: &mut Caller) -> bool {
         let query = self.0.aggregate(caller);
         let made = async {
-            let (groups, receipts) = query.await?;
+            let GroupTotals { groups, receipts, is_across_shards } = query.await?;
             let groups =
                 groups.into_iter().map(|(name, count, sum)| (name, Value::List(vec![count.into(), sum.into()])));
             let shards = receipts.iter().map(|receipt| (format!("s{}", receipt.shard.0), point_of(receipt)));
-            Ok((map([("groups", Value::Map(groups.collect())), ("shards", Value::Map(shards.collect()))]), None))
+            let answer = map([
+                ("groups", Value::Map(groups.collect())),
+                ("shards", Value::Map(shards.collect())),
+                ("across_shards", Value::Bool(is_across_shards)),
+            ]);
+            Ok((answer, None))
         };
         caller.record_with(Call { operation: "aggregate", ..Call::default() }, made).await.is_some()
     }

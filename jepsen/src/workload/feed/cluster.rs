@@ -155,7 +155,11 @@ impl Store for ClusterStore {
             };
             // A row of another shape becomes a group that the check does not know.
             let groups = answer.rows.iter().map(|row| group(row).unwrap_or_else(|| (format!("{row:?}"), 1, 0)));
-            Ok((groups.collect(), answer.shards.into_iter().map(|shard| shard.receipt).collect()))
+            let receipts = match answer.scope.snapshot {
+                Some(_) => Vec::new(),
+                None => answer.shards.into_iter().map(|shard| shard.receipt).collect(),
+            };
+            Ok(GroupTotals { groups: groups.collect(), receipts, is_across_shards: answer.scope.across_shards })
         }
     }
 }

@@ -50,12 +50,15 @@ async fn look_up(caller: &mut Caller) -> Option<bool> {
         let answer = lookup.await?;
         is_from_index = answer.shards.iter().all(|shard| shard.source == "index");
         let groups = answer.rows.iter().map(|row| group_of(row));
-        let shards =
-            answer.shards.iter().map(|shard| (format!("s{}", shard.receipt.shard.0), point_of(&shard.receipt)));
-        Ok::<_, CallError>((
-            map([("groups", Value::Map(groups.collect())), ("shards", Value::Map(shards.collect()))]),
-            None,
-        ))
+        // The rows of a snapshot are older than the receipts' positions.
+        let shards = if answer.scope.snapshot.is_some() { &[] } else { &answer.shards[..] };
+        let shards = shards.iter().map(|shard| (format!("s{}", shard.receipt.shard.0), point_of(&shard.receipt)));
+        let result = map([
+            ("groups", Value::Map(groups.collect())),
+            ("shards", Value::Map(shards.collect())),
+            ("across_shards", Value::Bool(answer.scope.across_shards)),
+        ]);
+        Ok::<_, CallError>((result, None))
     };
     caller.record_with(Call { operation: "aggregate", ..Call::default() }, made).await?;
     Some(is_from_index)

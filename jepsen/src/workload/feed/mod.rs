@@ -79,8 +79,15 @@ pub trait Store: Send + Sync + 'static {
     fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<GroupTotals, CallError>> + Send + use<Self>;
 }
 
-/// The count and sum of each group, and the receipt of each shard.
-pub type GroupTotals = (Vec<(String, i64, i64)>, Vec<Receipt>);
+/// The answer to an aggregate.
+pub struct GroupTotals {
+    /// The count and sum of each group.
+    pub groups: Vec<(String, i64, i64)>,
+    /// The receipt of each shard. None at a snapshot, whose rows are older than the receipts' positions.
+    pub receipts: Vec<Receipt>,
+    /// Whether it claims to be of one moment.
+    pub is_across_shards: bool,
+}
 
 /// A running watch.
 pub trait Watch: Send + 'static {

@@ -298,7 +298,7 @@ async fn compute(
         prepared = PreparedQuery::with_bindings(queries.clone(), request.clone(), prepared.bindings.clone()).await?;
     };
     queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
-    // A query of few rows may miss the transactions that the next one meets.
+    // A query of few rows may miss the writes that the next one meets.
     let is_telling = result.race == Race::Seen || !prepared.task.plan.selects_rows();
     if snapshot.is_none() && scope != Scope::PerShard && is_telling {
         queries.races.remember(keyspace, result.race);

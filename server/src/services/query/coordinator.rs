@@ -22,6 +22,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
 use kvorum_consensus::txn::snapshot::{Race, race_during};
+use kvorum_storage::planted;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
@@ -80,8 +81,10 @@ pub struct AggregateResult {
     pub notices: Notices,
     /// The types of the plan's columns.
     pub kinds: Vec<ColumnType>,
-    /// Whether a cross-shard transaction committed while the shards were read.
+    /// Whether a shard was written while the shards were read.
     pub race: Race,
+    /// The same for cross-shard transactions alone.
+    pub transaction_race: Race,
     /// Accounts for the rows until they are sent.
     _memory: super::budget::Reservation,
 }
@@ -149,10 +152,14 @@ pub async fn aggregate(
             let is_heavy =
                 plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
             let commit_ages: Vec<_> = outputs.values().map(|output| output.stats.commit_age).collect();
-            let race = race_during(started.elapsed(), &commit_ages);
+            let write_ages: Vec<_> = outputs.values().map(|output| output.stats.write_age).collect();
+            let query_time = started.elapsed();
+            let transaction_race = race_during(query_time, &commit_ages);
+            let race =
+                if planted!("write-age-ignored") { transaction_race } else { race_during(query_time, &write_ages) };
             let merging = runner.clone();
             let job = move || merge(&merging, &plan, outputs, &profile, kinds);
-            return Ok(AggregateResult { race, ..runner.pool().run_if(is_heavy, job).await? });
+            return Ok(AggregateResult { race, transaction_race, ..runner.pool().run_if(is_heavy, job).await? });
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();
@@ -204,7 +211,16 @@ fn merge(
     let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
     let mut notices = Notices::new(plan, profile, &kinds);
     notices.warnings.extend(star_warnings);
-    Ok(AggregateResult { answer, estimates, shards, notices, kinds, race: Race::None, _memory: memory })
+    Ok(AggregateResult {
+        answer,
+        estimates,
+        shards,
+        notices,
+        kinds,
+        race: Race::None,
+        transaction_race: Race::None,
+        _memory: memory,
+    })
 }
 
 impl AggregateResult {
@@ -217,6 +233,7 @@ impl AggregateResult {
             notices: Notices::default(),
             kinds: Vec::new(),
             race: Race::None,
+            transaction_race: Race::None,
             _memory: runner.memory().reservation(),
         }
     }

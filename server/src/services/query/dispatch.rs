@@ -152,12 +152,11 @@ impl PreparedQuery {
         self.queries.runner.config().replica_timeout
     }
 
-    /// Whether the query will probably meet a cross-shard transaction.
+    /// Whether the query will probably meet a write.
     pub fn expects_race(&self) -> bool {
         let local = self.resolved.keyspace.shards().iter().filter(|route| route.is_local());
-        let commit_ages =
-            local.filter_map(|route| self.queries.frontend.node.replicator(route.row.shard)?.commit_age());
-        self.queries.races.expects_race(self.resolved.keyspace_id(), commit_ages)
+        let write_ages = local.filter_map(|route| self.queries.frontend.node.replicator(route.row.shard)?.write_age());
+        self.queries.races.expects_race(self.resolved.keyspace_id(), write_ages)
     }
 
     /// The rows that `task` reads of one shard.
@@ -413,13 +412,10 @@ impl RoutedShards<'_> {
 }
 
 impl SnapshotSource for RoutedShards<'_> {
-    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+    async fn open_snapshot(&self, keep: Duration) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
         let snapshots = self.prepared.queries.frontend.node.snapshots();
-        let keyspaces = [self.prepared.resolved.keyspace_id()];
         let time_limit = self.prepared.replica_timeout() / 2;
-        let id = Box::pin(snapshots.resolve(&ReadAt::NewSnapshot, &keyspaces, time_limit)).await?;
-        let keep_alive = snapshots.keep_alive(&id, true);
-        Ok((id, keep_alive))
+        Box::pin(snapshots.open_guarded(self.prepared.resolved.keyspace_id(), keep, time_limit)).await
     }
 }
 

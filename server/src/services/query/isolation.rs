@@ -1,15 +1,18 @@
-//! Keeps a linearizable aggregate from seeing part of a transaction, at no cost where none runs.
+//! Makes a linearizable aggregate show one moment, at no cost where nothing is written.
 //!
 //! ```text
-//!   each shard at its present ─▶ did one apply a cross-shard commit meanwhile? ── no ──▶ the answer
+//!   each shard at its present ─▶ did one apply a write meanwhile? ── no ──▶ the answer
 //!                                 └─ yes ─▶ open a snapshot ─▶ each shard at the snapshot ─▶ the answer
 //! ```
 //!
-//! A shard's barrier waits for the intents that it has. So a transaction that one shard shows and another lacks has
-//! committed after the query began, and the first of them reports a commit that is younger than the query. A replica
-//! that has just started cannot tell. The pass is then repeated at the present, whose receipts name exact positions.
+//! A shard's barrier waits for all that was acknowledged, and for the intents that it has. So if one shard shows a
+//! write and another lacks an earlier one, or part of the same transaction, the first reports a write that is younger
+//! than the query. A replica that has just started cannot tell. The pass is then repeated at the present, whose
+//! receipts name exact positions.
 //!
-//! **Invariant.** An answer that may show part of a transaction has the scope `PerShard` or `Fallback`.
+//! No index serves a snapshot, so a lookup takes one only if it may show part of a transaction.
+//!
+//! **Invariant.** An answer that may not be of one moment has the scope `PerShard` or `Fallback`.
 
 use super::{
     QueryFailure,
@@ -21,7 +24,7 @@ use crate::error::{Error, Reason};
 use kvorum_api::{KeyspaceId, ReadLevel, SnapshotId, proto};
 use kvorum_consensus::{
     replicator::CommitAge,
-    txn::snapshot::{KeepAlive, Race, SnapshotError},
+    txn::snapshot::{KeepAlive, Race, SnapshotError, TRANSIENT_KEEP},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -30,11 +33,15 @@ use tokio::time::Instant;
 /// Snapshots that one query tries. Between two of them every shard has answered, so the next is likely to open.
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
 
-/// Passes that are repeated at the present because a replica cannot tell whether a transaction committed, or
+/// How long the hold of a query outlasts its last renewal. Every write stores an undo row meanwhile. An election may
+/// take longer, so further attempts hold for [`TRANSIENT_KEEP`].
+const FIRST_KEEP: Duration = Duration::from_secs(1);
+
+/// Passes that are repeated at the present because a replica cannot tell whether it was written, or
 /// because the query is a lookup: that is cheaper than opening a snapshot, which no index serves.
 const PRESENT_REPEATS_MAX: u32 = 3;
 
-/// A keyspace whose last cross-shard commit is older than this is taken to have none running.
+/// A keyspace whose last write is older than this is taken to have none running.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
 
 /// Keyspaces whose last race a node remembers.
@@ -43,7 +50,7 @@ const RACES_MAX: usize = 1_024;
 /// What the level of a read holds for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Across shards, because no transaction across shards committed meanwhile.
+    /// Across shards, because none was written meanwhile.
     Whole,
     /// Across shards, at this snapshot.
     Snapshot(SnapshotId),
@@ -98,11 +105,14 @@ impl From<Scope> for proto::ReadScope {
 
 /// Opens snapshots of the keyspace of a query.
 pub trait SnapshotSource: Sync {
-    /// A transient snapshot of the present, which stays readable until the guard is dropped.
-    fn open_snapshot(&self) -> impl Future<Output = Result<(SnapshotId, KeepAlive), SnapshotError>> + Send;
+    /// A transient snapshot of the present, which stays readable until about `keep` after the guard is dropped.
+    fn open_snapshot(
+        &self,
+        keep: Duration,
+    ) -> impl Future<Output = Result<(SnapshotId, KeepAlive), SnapshotError>> + Send;
 }
 
-/// As [`coordinator::aggregate`], and at a snapshot if a transaction makes that necessary. `starts_with_snapshot`
+/// As [`coordinator::aggregate`], and at a snapshot if a write makes that necessary. `starts_with_snapshot`
 /// spares the first pass where that is likely.
 ///
 /// # Errors
@@ -124,7 +134,8 @@ pub async fn aggregate(
     loop {
         let mut fallback = None;
         if needs_snapshot {
-            let error = match shards.open_snapshot().await {
+            let keep = if attempts == 0 { FIRST_KEEP } else { TRANSIENT_KEEP };
+            let error = match shards.open_snapshot(keep).await {
                 Ok((id, _keep_alive)) => {
                     // Its memory may be what the next pass needs.
                     raced = None;
@@ -148,6 +159,9 @@ pub async fn aggregate(
         if result.race == Race::None {
             return Ok((result, Scope::Whole));
         }
+        if result.transaction_race == Race::None && is_lookup(&task.plan) {
+            return Ok((result, Scope::PerShard));
+        }
         let is_worth_repeating = result.race == Race::Unknown || is_lookup(&task.plan);
         if is_worth_repeating && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
             present_repeats += 1;
@@ -161,17 +175,17 @@ pub async fn aggregate(
     }
 }
 
-/// The keyspaces whose last aggregate on this node ran while a cross-shard transaction committed. Only a guess: a wrong
-/// one costs a pass or a snapshot.
+/// The keyspaces whose last aggregate on this node ran while a shard was written. Only a guess: a wrong one
+/// costs a pass or a snapshot.
 #[derive(Debug, Default)]
 pub struct RaceCache(Mutex<BTreeMap<KeyspaceId, Instant>>);
 
 impl RaceCache {
-    /// Whether the next aggregate will probably need a snapshot. `commit_ages` are those of the local replicas.
-    pub fn expects_race(&self, keyspace: KeyspaceId, mut commit_ages: impl Iterator<Item = CommitAge>) -> bool {
+    /// Whether the next aggregate will probably need a snapshot. `write_ages` are those of the local replicas.
+    pub fn expects_race(&self, keyspace: KeyspaceId, mut write_ages: impl Iterator<Item = CommitAge>) -> bool {
         let raced_at = self.0.lock().get(&keyspace).copied();
         let is_recent = |commit: CommitAge| commit.is_seen && commit.age < QUIET_AFTER;
-        raced_at.is_some_and(|at| at.elapsed() < QUIET_AFTER || commit_ages.any(is_recent))
+        raced_at.is_some_and(|at| at.elapsed() < QUIET_AFTER || write_ages.any(is_recent))
     }
 
     /// Remembers how an aggregate went.

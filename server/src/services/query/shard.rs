@@ -130,6 +130,8 @@ pub struct ShardStats {
     pub elapsed: Duration,
     /// How long ago the replica last applied a cross-shard commit, once the rows were read. `None` = unknown.
     pub commit_age: Option<CommitAge>,
+    /// The same for any write.
+    pub write_age: Option<CommitAge>,
     /// How often the coordinator queried the shard.
     pub rounds: u32,
 }
@@ -271,6 +273,7 @@ impl ShardRunner {
             output = Box::pin(self.run_behind(&Barrier::NeedsRepair, &shard, &task)).await?;
         }
         output.stats.commit_age = shard.replicator.commit_age();
+        output.stats.write_age = shard.replicator.write_age();
         output.stats.elapsed = started.elapsed();
         metrics::shard_answered(&output.stats);
         Ok(output)

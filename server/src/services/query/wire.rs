@@ -254,12 +254,23 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId, rules: Rule
         replies.push(proto::ShardTaskReply { shard, profile: Bytes::new() });
     }
     let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
-    let commit = output.stats.commit_age;
-    let commit_age_micros = commit.map(|commit| commit.age.as_micros().try_into().unwrap_or(u64::MAX));
-    let commit_seen = commit.is_some_and(|commit| commit.is_seen);
-    let shard = Some(proto::ShardQueryAtReply { query, commit_age_micros, commit_seen });
+    if output.stats.write_age.is_some() {
+        // An older coordinator reads only the first age, and expects the result last.
+        for age in [output.stats.commit_age, output.stats.write_age] {
+            replies.push(proto::ShardTaskReply { shard: Some(age_reply(age)), profile: Bytes::new() });
+        }
+    }
+    let shard = Some(proto::ShardQueryAtReply { query, ..age_reply(output.stats.commit_age) });
     replies.push(proto::ShardTaskReply { shard, profile });
     replies
+}
+
+fn age_reply(commit: Option<CommitAge>) -> proto::ShardQueryAtReply {
+    proto::ShardQueryAtReply {
+        query: None,
+        commit_age_micros: commit.map(|commit| commit.age.as_micros().try_into().unwrap_or(u64::MAX)),
+        commit_seen: commit.is_some_and(|commit| commit.is_seen),
+    }
 }
 
 /// The inverse of [`shard_replies`].
@@ -272,9 +283,11 @@ pub fn read_output(
     let malformed = || QueryFailure::ShardUnavailable { shard, why: "its reply is malformed".to_owned() };
     let encoded_profile = replies.iter().map(|reply| &reply.profile).find(|bytes| !bytes.is_empty()).cloned();
     let replies: Vec<proto::ShardQueryAtReply> = replies.into_iter().filter_map(|reply| reply.shard).collect();
-    let commit_age = replies.iter().find_map(|reply| {
+    let mut ages = replies.iter().filter_map(|reply| {
         Some(CommitAge { age: Duration::from_micros(reply.commit_age_micros?), is_seen: reply.commit_seen })
     });
+    let commit_age = ages.next();
+    let write_age = ages.next();
     let mut replies: Vec<proto::ShardQueryReply> = replies.into_iter().filter_map(|reply| reply.query).collect();
     let mut memory = runner.memory().reservation();
     runner.reserve(&mut memory, replies.iter().map(|reply| reply.partial.len()).sum())?;
@@ -312,6 +325,7 @@ pub fn read_output(
         fallbacks: report.fallbacks,
         elapsed: Duration::from_micros(report.micros),
         commit_age,
+        write_age,
         rounds: 0,
     };
     let kinds = kinds(&result.types).map_err(|_| malformed())?.into_iter().flatten().collect();

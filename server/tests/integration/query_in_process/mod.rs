@@ -95,12 +95,13 @@ impl Shards for RacedShards {
         let pass = self.passes.fetch_add(index, Relaxed);
         let mut output = self.fixture.run(0, task).await?;
         output.stats.commit_age = Some((self.commit_age)(pass));
+        output.stats.write_age = output.stats.commit_age;
         Ok(output)
     }
 }
 
 impl SnapshotSource for RacedShards {
-    async fn open_snapshot(&self) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
+    async fn open_snapshot(&self, _: Duration) -> Result<(SnapshotId, KeepAlive), SnapshotError> {
         let refusal = self.refusals.lock().pop();
         if let Some(refusal) = refusal {
             return Err(refusal);

@@ -17,6 +17,20 @@ pub struct LoggedEntry {
 }
 
 impl LoggedEntry {
+    /// Whether it may write a row. Barriers, holds and the passing of time do not count.
+    #[must_use]
+    pub fn may_write(&self) -> bool {
+        let LogPayload::Commands(proposal) = &self.payload else { return false };
+        proposal.commands.iter().any(|command| match command {
+            Command::Txn(command) => !matches!(
+                **command,
+                TxnCommand::History(_) | TxnCommand::Barrier | TxnCommand::Consumer(_) | TxnCommand::Forget { .. }
+            ),
+            Command::Write(_) => true,
+            Command::Expire { .. } | Command::Configure(_) => false,
+        })
+    }
+
     /// Whether it may show this shard's part of a transaction that also uses others.
     #[must_use]
     pub fn has_cross_shard_commit(&self) -> bool {
