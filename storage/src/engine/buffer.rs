@@ -28,7 +28,7 @@ use super::{
 };
 use crate::error::StorageError;
 use bytes::Bytes;
-use memtable::{Memtable, Memtables};
+use memtable::Memtables;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use writeback::WritebackThread;
@@ -148,24 +148,19 @@ impl Shared {
     }
 
     /// Writes edits that a memtable cannot hold (range deletes) straight to the engine, after everything buffered.
+    /// The engine may stall, so the memtables are not locked meanwhile. Batches that they take are ordered after it.
     fn write_through(&self, edits: &[Edit]) -> Result<(), StorageError> {
         let _guard = self.writeback_lock.lock();
         self.write_back_locked()?;
-        if self.engine.is_out_of_space() {
-            // Wait for space here, because the lock below blocks every read.
-            self.engine.flush()?;
-        }
         self.release_frozen();
-        let mut memtables = self.memtables.write();
-        if !memtables.active.is_empty() {
-            self.engine.write_rows(&memtables.active.sorted_rows())?;
-            self.rows.take_over(&memtables.active);
-            memtables.active = Memtable::default();
-        }
-        // Advance the generation so that reads that overlap the write do not fill the cache.
-        memtables.drop_frozen();
+        self.memtables.write().is_writing_through = true;
         self.rows.evict_edited(edits);
-        self.engine.write_edits(edits)
+        let written = self.engine.write_edits(edits);
+        let mut memtables = self.memtables.write();
+        memtables.is_writing_through = false;
+        // Advance the generation so that reads that overlapped the write do not fill the cache.
+        memtables.drop_frozen();
+        written
     }
 
     /// Drops the frozen memtable, which must be written back already, after updating the row cache from it.
@@ -235,7 +230,7 @@ impl Shared {
     fn fill_cache(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, generation: u64, reader: Reader<'_>) {
         count(reader, ReadSource::Engine);
         let memtables = self.memtables.read();
-        if memtables.generation == generation {
+        if memtables.generation == generation && !memtables.is_writing_through {
             self.rows.fill(column, key, value, reader);
         }
     }

@@ -19,6 +19,7 @@ pub struct FaultyEngine {
     engine: Arc<dyn Engine>,
     steps: AtomicU64,
     after_read: Mutex<Option<Hook>>,
+    before_write: Mutex<Option<Hook>>,
     after_write: Mutex<Option<Hook>>,
     while_ingesting: Mutex<Option<Hook>>,
 }
@@ -31,6 +32,7 @@ impl FaultyEngine {
             engine,
             steps: AtomicU64::new(steps),
             after_read: Mutex::new(None),
+            before_write: Mutex::new(None),
             after_write: Mutex::new(None),
             while_ingesting: Mutex::new(None),
         })
@@ -44,6 +46,11 @@ impl FaultyEngine {
     /// Runs `hook` once, after the next read has found its row and before it returns.
     pub fn after_read(&self, hook: impl FnOnce() + Send + 'static) {
         *self.after_read.lock() = Some(Box::new(hook));
+    }
+
+    /// Runs `hook` once, inside the next write and before its batch is visible.
+    pub fn before_write(&self, hook: impl FnOnce() + Send + 'static) {
+        *self.before_write.lock() = Some(Box::new(hook));
     }
 
     /// Runs `hook` once, after the next batch is visible and before the write returns.
@@ -94,6 +101,7 @@ impl Engine for FaultyEngine {
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         self.step()?;
+        Self::run_hook(&self.before_write);
         let written = self.engine.write_edits(edits);
         Self::run_hook(&self.after_write);
         written

@@ -154,6 +154,8 @@ pub(super) struct Memtables {
     frozen: Option<Arc<Memtable>>,
     /// Whether the frozen memtable is in the engine.
     pub(super) is_written_back: bool,
+    /// Whether a batch is on its way to the engine past the memtables. No read fills the row cache meanwhile.
+    pub(super) is_writing_through: bool,
     /// Incremented whenever the frozen memtable is replaced or dropped.
     pub(super) generation: u64,
 }

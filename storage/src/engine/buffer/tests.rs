@@ -409,3 +409,22 @@ fn row_cache_follows_the_policy_of_each_keyspace() {
         assert!(!buffer.row_cache().unwrap().usage_by_keyspace().contains_key(&id));
     }
 }
+
+#[test]
+fn stalled_range_delete_blocks_no_read_and_leaves_no_stale_row() {
+    let engine = FaultyEngine::new(MemEngine::fresh(), u64::MAX);
+    let buffer =
+        Arc::new(Buffer::inline(engine.clone(), BufferOptions { memtable_bytes: 1 << 20, row_bytes: 1 << 20 }));
+    let put = |key: &'static str| [Edit::Put(ColumnFamily::Data, key.into(), "value".into())];
+    buffer.write_edits(&put("deleted")).unwrap();
+    buffer.flush().unwrap();
+    let meanwhile = buffer.clone();
+    engine.before_write(move || {
+        assert!(!meanwhile.shared.memtables.is_locked());
+        assert!(meanwhile.get(ColumnFamily::Data, b"deleted").unwrap().is_some());
+        meanwhile.write_edits(&put("later")).unwrap();
+    });
+    buffer.write_edits(&[Edit::DeleteRange(ColumnFamily::Data, "a".into(), "z".into())]).unwrap();
+    assert_eq!(buffer.get(ColumnFamily::Data, b"deleted").unwrap(), None);
+    assert!(buffer.view().get(ColumnFamily::Data, b"later").unwrap().is_some());
+}
