@@ -56,9 +56,25 @@ impl StorageError {
     /// An I/O error with its context.
     #[must_use]
     pub fn io(operation: &'static str, path: impl Into<String>, why: &std::io::Error) -> Self {
-        if why.kind() == std::io::ErrorKind::StorageFull {
+        if is_out_of_space(why) {
             return StorageError::DiskFull(format!("{operation} of {}: {why}", path.into()));
         }
         StorageError::Io { operation, path: path.into(), why: why.to_string() }
+    }
+}
+
+/// Whether the file system is full, or the user's quota on it is used up.
+pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
+    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exhausted_quota_is_a_full_disk() {
+        let error = StorageError::io("prepare", "journal", &std::io::ErrorKind::QuotaExceeded.into());
+        assert!(matches!(error, StorageError::DiskFull(_)), "{error}");
     }
 }

@@ -189,7 +189,9 @@ impl DiskMonitor {
         });
         // If the space cannot be reserved, remove the file rather than keep a ballast that frees nothing.
         allocated.or_else(|error| match error.kind() {
-            io::ErrorKind::Unsupported | io::ErrorKind::StorageFull => fs::remove_file(path),
+            io::ErrorKind::Unsupported | io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                fs::remove_file(path)
+            }
             _ => Err(error),
         })
     }

@@ -16,7 +16,7 @@ use super::{
     scan::{ScanItem, SegmentScanner},
 };
 use crate::{
-    error::StorageError,
+    error::{StorageError, is_out_of_space},
     journal::{
         BatchNumber, JournalOptions,
         format::{
@@ -32,10 +32,7 @@ use crate::{
         },
     },
 };
-use std::{
-    io::{self, IoSlice},
-    sync::Arc,
-};
+use std::{io::IoSlice, sync::Arc};
 
 /// Bytes collected before they are written.
 const WRITE_BYTES: usize = 1 << 20;
@@ -159,7 +156,7 @@ impl Rewrite<'_> {
             fresh.abandon(self.fs);
             let directory = self.fs.path(".");
             let directory = directory.trim_end_matches("/.");
-            if failed.kind() != io::ErrorKind::StorageFull {
+            if !is_out_of_space(&failed) {
                 return Err(StorageError::io("prepare", directory, &failed));
             }
             let least = least()?;
