@@ -355,7 +355,8 @@ async fn torn_journal_tail_is_truncated_at_startup() {
     node.kill();
     let (file, _) = find_in_journal(node, "some value");
     let mut bytes = fs::read(&file).unwrap();
-    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    // The last block has the copy of the sync marker.
+    let end = bytes[..bytes.len() - 4_096].iter().rposition(|byte| *byte != 0).unwrap();
     // Write a partial record at the next 8-byte boundary, as a power loss would leave it.
     let next = (end + 8) & !7;
     bytes[next..next + 40].fill(0x5a);

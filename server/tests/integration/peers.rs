@@ -76,7 +76,7 @@ async fn node_restored_from_a_live_copy_is_fenced() {
     wait_for_catch_up(&cluster, 3).await;
     let image = cluster.root().join("image");
     let node = cluster.node(3);
-    copy_directory(&node.data(), &image);
+    node.copy_running(&image);
     for number in 0..20 {
         write(&cluster, &format!("later {number}")).await;
     }

@@ -160,3 +160,29 @@ fn corruption_in_the_last_synced_batch_is_detected() {
     assert!(matches!(refused, StorageError::Corrupt { .. }), "{refused}");
     assert!(model.matching(&snapshot(&*MemJournal::open(disk, tiny()).unwrap())).is_some());
 }
+
+/// The last block holds the last batches and their sync marker.
+#[test]
+fn loss_of_any_block_is_reported_or_harmless() {
+    const BLOCK_BYTES: usize = 4_096;
+    let options = || JournalOptions { segment_bytes: 4 * BLOCK_BYTES as u64, ..JournalOptions::small() };
+    let disk = MemDisk::new();
+    let journal = MemJournal::open(disk.clone(), options()).unwrap();
+    let mut model = Model::new();
+    for _ in 0..20 {
+        model.submit(&*journal, &Op::Append { group: 1, count: 1, bytes: 150 }).unwrap();
+    }
+    disk.kill();
+    let segment = segments(&disk).pop().unwrap();
+    let mut refused = Vec::new();
+    for block in 0..4 {
+        let damaged = disk.image();
+        damaged.damage(&segment, |bytes| bytes[block * BLOCK_BYTES..][..BLOCK_BYTES].fill(0));
+        match MemJournal::open(damaged, options()) {
+            Ok(journal) => assert_eq!(model.matching(&snapshot(&*journal)), Some(model.last()), "block {block}"),
+            Err(StorageError::Corrupt { .. }) => refused.push(block),
+            Err(other) => panic!("block {block}: {other}"),
+        }
+    }
+    assert_eq!(refused, [0, 1]);
+}

@@ -74,9 +74,11 @@ pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Segments are preallocated, so the data ends at the last non-zero byte.
+/// Segments are preallocated, so the data ends at the last non-zero byte before the copy of the sync marker.
 fn used_bytes(file: &Path) -> Result<u64> {
-    let bytes = fs::read(file)?;
+    const SYNC_MARKER_BYTES: usize = 48;
+    let mut bytes = fs::read(file)?;
+    bytes.truncate(bytes.len().saturating_sub(SYNC_MARKER_BYTES));
     Ok(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1))
 }
 

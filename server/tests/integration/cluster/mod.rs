@@ -158,6 +158,13 @@ impl Kvd {
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
+    /// Copies the data directory as of one moment: a running node is paused meanwhile.
+    pub fn copy_running(&self, to: &Path) {
+        self.signal(rustix::process::Signal::STOP);
+        copy_directory(&self.data(), to);
+        self.signal(rustix::process::Signal::CONT);
+    }
+
     /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(rustix::process::Signal::TERM);

@@ -9,8 +9,8 @@
 //! The last segment is rewritten because what a killed process wrote may be only in the page cache, and because a
 //! failed sync may leave unwritten pages marked clean. Older segments were synced before the next one began.
 //!
-//! **Invariant.** Truncated records were never reported durable. The one exception is corruption inside the last synced
-//! batch; the sync marker (an empty batch) written after it keeps that window short.
+//! **Invariant.** Truncated records were never reported durable. The one exception is damage that also takes every
+//! later header; the sync marker (an empty batch) and its copy at the end of the segment keep that window short.
 
 mod replay;
 mod rewrite;
@@ -261,7 +261,9 @@ impl<'a> Recovery<'a> {
         let next = self.segments.get(position + 1);
         let (corrupt, offset, why) = match next {
             // This segment ended cleanly, so the corruption is in the next one's header.
-            Some(next) if !here.is_found && self.header(next)?.is_none() => (next, 0, "the segment header is damaged"),
+            Some(next) if here.synced < scanned.expected && self.header(next)?.is_none() => {
+                (next, 0, "the segment header is damaged")
+            }
             _ => (segment, scanned.end, scanned.why),
         };
         let expected = scanned.expected.0;

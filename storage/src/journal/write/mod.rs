@@ -27,13 +27,16 @@ use super::{
     handle::{Shared, notify_waiters},
     state::{IndexUpdate, QueuedRecord, RESERVE_BYTES, WrittenRecord},
 };
-use crate::error::StorageError;
+use crate::{error::StorageError, planted};
 use prealloc::SegmentPool;
 use std::{
     collections::{BTreeSet, VecDeque},
     sync::{Arc, atomic::Ordering},
 };
 use tokio::time::Instant;
+
+/// The unit in which a disk loses data.
+const DISK_BLOCK_BYTES: u64 = 4_096;
 
 /// What a step did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +210,8 @@ impl Writer {
     }
 
     /// If no batch follows, writes an empty one whose header shows recovery that the last batch is synced. It is not
-    /// synced itself.
+    /// synced itself. A copy goes to the end of the segment, so that one lost block does not take both a batch and the
+    /// proof of its sync.
     fn write_sync_marker(&mut self) -> Result<(), StorageError> {
         let end = self.active.offset + BATCH_HEADER_BYTES as u64;
         if !std::mem::take(&mut self.needs_sync_marker) || self.active.offset == 0 || end > self.active.segment.length {
@@ -218,14 +222,22 @@ impl Writer {
         let synced = self.last_synced;
         let offset = self.active.offset;
         let header = BatchHeader { number, previous, synced, offset, records: 0, bytes: 0 };
-        self.buffer.clear();
-        self.buffer.put(&header.encode(self.active.segment.epoch));
-        let file = &self.active.segment.file;
-        file.write_at(offset, &mut self.buffer.slices()).map_err(|why| self.io("write", &why))?;
+        self.write_header(header)?;
+        let copy_offset = self.active.segment.length - RESERVE_BYTES;
+        if copy_offset >= end.next_multiple_of(DISK_BLOCK_BYTES) && !planted!("sync-marker-not-copied") {
+            self.write_header(BatchHeader { offset: copy_offset, ..header })?;
+        }
         self.active.offset = end;
         self.last_batch = number;
         self.shared.state.lock().space.active_free = self.active.free();
         Ok(())
+    }
+
+    fn write_header(&mut self, header: BatchHeader) -> Result<(), StorageError> {
+        self.buffer.clear();
+        self.buffer.put(&header.encode(self.active.segment.epoch));
+        let file = &self.active.segment.file;
+        file.write_at(header.offset, &mut self.buffer.slices()).map_err(|why| self.io("write", &why))
     }
 
     /// Switches to a spare segment. The rename is durable before its first record can be acknowledged.
