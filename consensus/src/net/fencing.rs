@@ -3,7 +3,9 @@
 //! Every message carries the sender's start count, boot nonce and last synced journal batch. Compared with what was
 //! seen before:
 //! - A lower start count is refused.
-//! - The same start count is accepted with the same nonce. Another nonce means two processes with one id.
+//! - The same start count is accepted with the same nonce. Another nonce means two processes with one id. Messages
+//!   overtake each other, so a lower batch proves nothing, except in the response to a request that was sent after the
+//!   higher one was seen: that machine was resumed from a snapshot of its memory.
 //! - A higher start count needs a handshake whose boot history contains the last boot seen, with at least the highest
 //!   batch seen. It is then persisted. A lower batch means an older copy; a missing boot means a wiped, restored or
 //!   cloned directory.
@@ -14,8 +16,8 @@
 //! boot is fixed at the next start.
 //!
 //! **Limits.** A node that booted more than [`PAST_BOOTS_MAX`] times without meeting a peer is refused by that peer.
-//! Restoring a copy goes undetected if the node reached no peer after the copy was made; writes that it alone
-//! acknowledged in that time are lost.
+//! Only a peer that met the node after a copy was made can detect that copy. If all such peers are down, the others
+//! admit it, and writes that it acknowledged in that time may be lost.
 //!
 //! **Invariant.** The check is a pure function, and the recorded values only grow.
 
@@ -44,6 +46,13 @@ pub struct BootId {
     pub boot_nonce: u64,
     /// The last journal batch known to be durable when the message was sent.
     pub last_synced: BatchNumber,
+}
+
+impl BootId {
+    /// Whether this is the same boot as `other`, with fewer batches.
+    pub(super) fn is_behind(self, other: BootId) -> bool {
+        self.start == other.start && self.boot_nonce == other.boot_nonce && self.last_synced < other.last_synced
+    }
 }
 
 /// How many past boots a data directory records.
@@ -109,6 +118,14 @@ fn removal_hint(node: NodeId) -> String {
     format!(
         "re-replicate its shards with `kvctl node forget {node}`: it may return as a new node, with an empty \
          directory, `--join` and `--cluster-key`"
+    )
+}
+
+/// The refusal of a node that has lost batches without a restart.
+pub(super) fn rolled_back_message(node: NodeId) -> String {
+    format!(
+        "node {node} has lost durable journal batches without a restart: its machine was resumed from a snapshot; {}",
+        restore_hint(node)
     )
 }
 

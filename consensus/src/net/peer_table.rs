@@ -5,13 +5,13 @@
 
 use super::{
     envelope::{Envelope, EnvelopeForm, Refusal},
-    fencing::{BootId, IdentityCheck, PastBoot, check_identity},
+    fencing::{BootId, IdentityCheck, PastBoot, check_identity, rolled_back_message},
     handshake::{Handshake, majority},
     message::CallError,
     peers::MessageKind,
 };
 use crate::health::Health;
-use kvorum_api::NodeId;
+use kvorum_api::{NodeId, StartCount};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -35,6 +35,8 @@ pub struct PeerState {
     pub hello: Option<(Handshake, Instant)>,
     /// Whether it has refused a connection since that response, so that its process has probably ended.
     pub has_exited: bool,
+    /// A boot that has answered with an older journal than it had shown before the request was sent.
+    pub(super) rolled_back: Option<StartCount>,
     /// Since when it has refused this node as not a member of its cluster.
     pub(super) rejects_us_since: Option<Instant>,
 }
@@ -140,7 +142,12 @@ impl PeerTable {
             true => RejectReason::Removed(removed_message(from)),
             false => RejectReason::Unknown(not_in_cluster_message(from)),
         })?;
-        match check_identity(envelope.from, peer.boot, envelope.boot, past.as_deref()) {
+        let check = if peer.rolled_back == Some(envelope.boot.start) {
+            IdentityCheck::Refused(rolled_back_message(from))
+        } else {
+            check_identity(from, peer.boot, envelope.boot, past.as_deref())
+        };
+        match check {
             IdentityCheck::Known(boot) => peer.boot = Some(boot),
             // A node may send refusals before its boot is durable, so it might not remember this boot later.
             IdentityCheck::NewBoot(_) if envelope.form == EnvelopeForm::Refusal => {}

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -54,6 +54,10 @@ tokio::task_local! {
 /// How long a refusal from an unverified peer keeps this node's identity in doubt. A real one is repeated with every
 /// handshake.
 const UNVERIFIED_REJECTION_TTL: Duration = Duration::from_secs(2);
+
+/// How long a starting node waits for all peers before a majority is enough. Only one of them may have seen the boot
+/// that an old copy of the data directory lacks.
+const ALL_PEERS_WAIT: Duration = Duration::from_secs(1);
 
 /// A request whose sender passed all checks.
 #[derive(Clone, Debug)]
@@ -93,6 +97,8 @@ pub struct Peers {
     wall: Clock,
     pub(crate) health: Arc<Health>,
     is_admitted: AtomicBool,
+    /// Since when this node has waited to be admitted.
+    waiting_since: OnceLock<Instant>,
     /// When and why a peer with an unverified boot last refused this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
     table: Mutex<PeerTable>,
@@ -119,6 +125,7 @@ impl Peers {
             wall: env.clock.clone(),
             health,
             is_admitted: AtomicBool::new(false),
+            waiting_since: OnceLock::new(),
             unverified_rejection: Mutex::default(),
             table: Mutex::new(PeerTable::new(&others, remembered)),
             coalescer: HeartbeatCoalescer::default(),
@@ -172,11 +179,12 @@ impl Peers {
         self.is_admitted.store(true, Ordering::Release);
     }
 
-    /// Lets the replicas take part once a majority has confirmed this node's identity.
+    /// Lets the replicas take part once all peers have confirmed this node's identity, or after a wait a majority.
     pub(crate) fn admit_if_known(&self) {
         let voting_peers = self.quorum_nodes();
         let responded = self.handshakes().keys().filter(|node| voting_peers.contains(node)).count();
-        if has_met_majority(voting_peers.len() + 1, responded) {
+        let has_waited = self.waiting_since.get_or_init(Instant::now).elapsed() >= ALL_PEERS_WAIT;
+        if responded == voting_peers.len() || has_waited && has_met_majority(voting_peers.len() + 1, responded) {
             self.admit();
         }
     }
@@ -317,9 +325,9 @@ impl Peers {
         if let Some(why) = self.send_block_reason(message.kind) {
             return Err(CallError::Unreachable(why));
         }
-        if !self.table.lock().peers.contains_key(&message.to) {
+        let Some(seen_before) = self.table.lock().peers.get(&message.to).map(|peer| peer.boot) else {
             return Err(CallError::Unreachable(not_in_cluster_message(message.to)));
-        }
+        };
         let mut trace = span::current();
         let mut span = Span::enter("peer.call", Kind::Client, &mut trace);
         if span.context().is_some() {
@@ -343,6 +351,9 @@ impl Peers {
             TransportError::Timeout { after, .. } => CallError::Timeout(after),
         })?;
         let response = Envelope::decode(&response).map_err(|error| CallError::Unreachable(error.to_string()))?;
+        if seen_before.is_some_and(|seen| response.boot.is_behind(seen)) {
+            self.table.lock().peers.entry(message.to).and_modify(|peer| peer.rolled_back = Some(response.boot.start));
+        }
         self.check_response(message.to, &response)?;
         Ok(response)
     }

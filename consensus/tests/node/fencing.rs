@@ -292,3 +292,40 @@ async fn node_takes_no_part_before_handshakes_with_majority() {
     let found = get(&cluster.nodes[&leader], "acknowledged", ReadLevel::Linearizable).await.unwrap();
     assert_eq!(found.as_deref(), Some(&b"yes"[..]));
 }
+
+/// Node 2 missed the boot that the copy lacks, and node 1 starts a moment later.
+#[tokio::test(start_paused = true)]
+async fn older_copy_waits_for_the_one_peer_that_can_refuse_it() {
+    let mut cluster = TestCluster::bootstrapped(Setup::Static).await;
+    cluster.stop(2).await;
+    cluster.stop(3).await;
+    let copy = cluster.machines[&3].image();
+    cluster.start(3).await;
+    cluster.put_anywhere(SHARD, "x", "new").await;
+    cluster.stop(1).await;
+    cluster.stop(3).await;
+    cluster.machines.insert(3, copy);
+    cluster.start(2).await;
+    cluster.start(3).await;
+    sleep(Duration::from_millis(500)).await;
+    cluster.start(1).await;
+    assert_refused(&cluster, 3, "started twice").await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    assert_eq!(cluster.get(leader, SHARD, "x", ReadLevel::Linearizable).await, Ok(Some("new".to_owned())));
+}
+
+/// It has the start count and the nonce that its peers know.
+#[tokio::test(start_paused = true)]
+async fn machine_that_is_resumed_from_a_snapshot_of_its_memory_is_refused() {
+    let mut cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let copy = cluster.machines[&3].image();
+    let config = NodeConfig { boot_nonce: cluster.nonces[&3], ..cluster.config(3) };
+    for _ in 0..30 {
+        cluster.put_anywhere(SHARD, "more", "x").await;
+        sleep(Duration::from_millis(200)).await;
+    }
+    cluster.crash(3).await;
+    cluster.machines.insert(3, copy);
+    cluster.start_as(3, config).await;
+    assert_refused(&cluster, 3, "resumed from a snapshot").await;
+}
