@@ -61,22 +61,18 @@ impl EncryptedTransport {
 #[tonic::async_trait]
 impl Transport for EncryptedTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let codec = UdpSocket::open(loopback).await?;
-        let plain = tokio::net::UdpSocket::bind(loopback).await.context("cannot bind on loopback")?;
-        // Once connected, the kernel drops datagrams from other sources.
-        plain.connect(codec.local_addr()?).await.context("cannot reach the codec")?;
-        Ok(Box::new(EncryptedSocket {
-            network: self.network.clone(),
-            cipher: self.cipher.clone(),
-            cut_by: self.cut_by.clone(),
-            plain_address: plain.local_addr()?,
-            plain,
-            codec,
-            decoding: None,
-            buffer: vec![0; DATAGRAM_BYTES_MAX],
-        }))
+        Ok(Box::new(EncryptedSocket::open(self).await?))
     }
+}
+
+/// The codec socket, and the plain socket that is connected to it.
+async fn open_loopback() -> anyhow::Result<(UdpSocket, tokio::net::UdpSocket)> {
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let codec = UdpSocket::open(loopback).await?;
+    let plain = tokio::net::UdpSocket::bind(loopback).await.context("cannot bind on loopback")?;
+    // Once connected, the kernel drops datagrams from other sources.
+    plain.connect(codec.local_addr()?).await.context("cannot reach the codec")?;
+    Ok((codec, plain))
 }
 
 struct EncryptedSocket {
@@ -92,6 +88,30 @@ struct EncryptedSocket {
 }
 
 impl EncryptedSocket {
+    async fn open(transport: &EncryptedTransport) -> anyhow::Result<Self> {
+        let (codec, plain) = open_loopback().await?;
+        Ok(EncryptedSocket {
+            network: transport.network.clone(),
+            cipher: transport.cipher.clone(),
+            cut_by: transport.cut_by.clone(),
+            plain_address: plain.local_addr()?,
+            plain,
+            codec,
+            decoding: None,
+            buffer: vec![0; DATAGRAM_BYTES_MAX],
+        })
+    }
+
+    /// Called when a datagram is overdue. If it arrived later, every message would be taken for its successor.
+    async fn reopen_loopback(&mut self) -> anyhow::Result<()> {
+        let (codec, plain) = open_loopback().await?;
+        self.plain_address = plain.local_addr()?;
+        self.plain = plain;
+        self.codec = codec;
+        self.decoding = None;
+        Ok(())
+    }
+
     fn is_cut(&self) -> bool {
         self.cut_by.as_deref().is_some_and(Path::exists)
     }
@@ -109,9 +129,11 @@ impl Socket for EncryptedSocket {
         }
         let bytes = self.codec.send(self.plain_address, envelope).await?.num_bytes_sent;
         let received = timeout(LOOPBACK_TIMEOUT, self.plain.recv(&mut self.buffer)).await;
-        let received = received.context("a message got lost on loopback")??;
-        anyhow::ensure!(received == bytes, "{received} bytes of {bytes} came over loopback");
-        let Some(encrypted) = self.cipher.encrypt(&self.buffer[..received]) else {
+        if !matches!(received, Ok(Ok(length)) if length == bytes) {
+            self.reopen_loopback().await?;
+            anyhow::bail!("a message of {bytes} bytes got lost on loopback");
+        }
+        let Some(encrypted) = self.cipher.encrypt(&self.buffer[..bytes]) else {
             anyhow::bail!("cannot encrypt a gossip message");
         };
         if encrypted.len() > DATAGRAM_BYTES_MAX {
@@ -135,7 +157,7 @@ impl Socket for EncryptedSocket {
                     Ok(Ok(_)) => metrics::gossip_dropped("unsealed"),
                     Ok(Err(error)) => return Err(error),
                     Err(_) => {
-                        self.decoding = None;
+                        self.reopen_loopback().await?;
                         metrics::gossip_dropped("unreadable");
                     }
                 }
@@ -161,4 +183,28 @@ impl Socket for EncryptedSocket {
 fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, OutOfMemory};
     matches!(error.kind(), ConnectionRefused | ConnectionReset | Interrupted | OutOfMemory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_key::ClusterKey;
+    use chitchat::{ChitchatMessage, ProtocolVersion};
+    use kvorum_api::ClusterId;
+
+    #[tokio::test]
+    async fn late_loopback_datagram_costs_one_message() {
+        let network = Arc::new(tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
+        let own = network.local_addr().unwrap();
+        let cipher = GossipCipher::new(ClusterKey::new([1; 32]).into(), ClusterId([1; 16]));
+        let mut socket = EncryptedSocket::open(&EncryptedTransport::new(network, cipher)).await.unwrap();
+        let message = |name: &str| ChitchatEnvelope {
+            version: ProtocolVersion::V0,
+            message: ChitchatMessage::Syn { cluster_id: name.to_owned(), digest: Default::default() },
+        };
+        socket.codec.send(socket.plain_address, message("late")).await.unwrap();
+        assert!(socket.send(own, message("first")).await.is_err());
+        socket.send(own, message("second")).await.unwrap();
+        assert_eq!(socket.recv().await.unwrap().from_addr, own);
+    }
 }
