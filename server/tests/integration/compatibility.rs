@@ -10,6 +10,7 @@ use crate::cluster::{
     program::{self, Run, kvctl},
     wait_until,
 };
+use crate::resp::{Redis, strings};
 use kvorum_api::proto;
 use kvorum_client::{FailureKind, Options, Transport};
 use prost::Message as _;
@@ -26,6 +27,8 @@ use std::{
 
 const FIRST: &str = "6dbf6f1";
 pub(crate) const SECOND: &str = "b1764067";
+const THIRD: &str = "79f1e03a";
+const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 fn released(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{release}.{extension}"))
@@ -37,8 +40,10 @@ fn released_text(release: &str, extension: &str) -> String {
 
 #[test]
 fn released_configuration_keys_are_known() {
-    let output = kvd().arg("--config").arg(released(SECOND, "toml")).arg("--print-config").output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    for release in [SECOND, THIRD] {
+        let output = kvd().arg("--config").arg(released(release, "toml")).arg("--print-config").output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
 }
 
 /// The file sets every key that the first release has.
@@ -59,7 +64,7 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
         program::kvctl_at(&[node.address()], &["-k", keyspace, "put", "boat", "blue"]).await.ok();
         program::kvctl_at(&[node.address()], &["-k", keyspace, "scan"]).await.ok();
     }
-    let names = released_text(FIRST, "metrics") + &released_text(SECOND, "metrics");
+    let names = RELEASES.map(|release| released_text(release, "metrics")).concat();
     let missing = || {
         let (_, page) = http(node.ports.admin, "/metrics").unwrap();
         names.lines().filter(|name| !page.contains(&format!("# TYPE {name}"))).collect::<Vec<_>>()
@@ -71,7 +76,7 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
 /// Each line of the file is a program with a command, a colon, and its flags.
 #[test]
 fn released_flags_are_known() {
-    let lines = released_text(FIRST, "flags") + &released_text(SECOND, "flags");
+    let lines = RELEASES.map(|release| released_text(release, "flags")).concat();
     for line in lines.lines() {
         let (command, flags) = line.split_once(':').unwrap();
         let (name, command) = command.split_once(' ').unwrap_or((command, ""));
@@ -102,7 +107,7 @@ async fn released_command_lines_work() {
 /// Generated Rust types are public and exhaustive, so a released message cannot even gain a field.
 #[test]
 fn released_protobuf_messages_and_methods_are_unchanged() {
-    let old_files = [FIRST, SECOND].map(|release| {
+    let old_files = RELEASES.map(|release| {
         FileDescriptorSet::decode(&fs::read(released(release, "descriptors")).unwrap()[..]).unwrap().file
     });
     let new = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
@@ -170,7 +175,11 @@ pub(crate) fn start_on_released_data(release: &str) -> Cluster {
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
         let is_encrypted = node.id == 2 && storage_key.exists();
-        let extra = if is_encrypted { format!("[encryption]\nkey_file = {storage_key:?}\n") } else { String::new() };
+        let mut extra =
+            if is_encrypted { format!("[encryption]\nkey_file = {storage_key:?}\n") } else { String::new() };
+        if release == THIRD {
+            extra.push_str("[redis]\ndatabases = [\"jobs\", \"cache\"]\n");
+        }
         node.configure(&cluster.configuration(&extra).replace(CLUSTER, id.trim()));
     }
     cluster.nodes.iter_mut().for_each(Kvd::start);
@@ -261,6 +270,82 @@ async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
         format!("1073741824\n{by_token}\noutside its prefix: {outside}\n{by_password}\n{restored}"),
         after_roles
     );
+}
+
+/// What `valkey-cli` prints of the third release's collections and bounded keyspace.
+fn print_redis_keys(node: &Kvd) -> String {
+    let mut printed = String::new();
+    for (database, command) in [
+        (0, "LRANGE queue 0 -1"),
+        (0, "ZRANGE ranking 0 -1 WITHSCORES"),
+        (0, "SMEMBERS members"),
+        (0, "HGETALL fields"),
+        (0, "LRANGE small-list 0 -1"),
+        (0, "HGET small-hash a"),
+        (0, "ZSCORE small-zset a"),
+        (0, "SMEMBERS small-set"),
+        (1, "GET page"),
+        (1, "CONFIG GET maxmemory"),
+    ] {
+        let reply = Redis::connect(node, database).call(command);
+        let is_hash = command.starts_with("HGETALL");
+        let per_line = if is_hash { 2 } else { 1 };
+        let mut lines: Vec<String> = strings(&reply).chunks(per_line).map(|words| words.join("\t") + "\n").collect();
+        if is_hash || command.starts_with("SMEMBERS") {
+            lines.sort();
+        }
+        printed.extend(lines);
+    }
+    printed
+}
+
+/// Adds a split shard with a history, an index and a consumer's backlog, collections, a bounded keyspace, backups from
+/// before and after the split, and an export.
+#[tokio::test]
+async fn released_data_of_feature_version_5_and_its_files_open_whole() {
+    /// A day before the history in the archive ends.
+    const HISTORY_END: Duration = Duration::from_secs(1_830_211_200);
+    let cluster = start_on_released_data(THIRD);
+    let file = |name: &str| cluster.root().join(name).display().to_string();
+    let expected = released_text(THIRD, "expected");
+    let mut expected: Vec<&str> = expected.lines().collect();
+    // The checksums of two copies of `jobs`, which are compared with the original instead.
+    expected.truncate(expected.len() - 2);
+
+    let mut printed = sorted(read(&cluster, "-k events export").await);
+    let overwritten = expected.remove(printed.lines().count());
+    if std::time::UNIX_EPOCH.elapsed().unwrap() < HISTORY_END {
+        let at = fs::read_to_string(file("before-overwrite")).unwrap();
+        assert_eq!(read(&cluster, &format!("-k events get e0001 -o raw --at {}", at.trim())).await.out, overwritten);
+    }
+    let query = "SELECT _key FROM events WHERE kind = 'k3' ORDER BY 1";
+    printed += &read_with(&cluster, &["query", query, "--as", "csv"]).await.out;
+    let mut events = Vec::new();
+    for line in read(&cluster, "consumer run mailer --count 403").await.out.lines() {
+        let event: Value = serde_json::from_str(line).unwrap();
+        let text = |name: &str| event[name].as_str().map_or_else(|| event[name].to_string(), str::to_owned);
+        events.push(["key", "kind", "value"].map(text).join(" ") + "\n");
+    }
+    events.sort();
+    printed.extend(events);
+    let jobs = sorted(read(&cluster, "-k jobs export").await);
+    read(&cluster, "-k cache scan").await;
+    printed += &print_redis_keys(&cluster.nodes[0]);
+    printed += &(read(&cluster, "-k likes get article -o raw --level all").await.out + "\n");
+    for (keyspace, copy) in [("events", "events-restored"), ("jobs", "jobs-restored")] {
+        read_with(&cluster, &["backup", "restore", &file("backup"), "-k", keyspace, "--as", copy]).await;
+    }
+    printed += &sorted(read(&cluster, "-k events-restored export").await);
+    for (number, (printed, expected)) in printed.lines().zip(&expected).enumerate() {
+        assert_eq!(printed, *expected, "line {number}");
+    }
+    assert_eq!(printed.lines().count(), expected.len());
+
+    read(&cluster, "keyspace create imported").await;
+    read_with(&cluster, &["-k", "imported", "import", &file("jobs.jsonl")]).await;
+    for copy in ["jobs-restored", "imported"] {
+        assert!(sorted(read(&cluster, &format!("-k {copy} export")).await) == jobs, "{copy}");
+    }
 }
 
 /// Until then a node of the release may hold a shard, and would plan the same text differently.
