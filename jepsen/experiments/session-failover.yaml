@@ -7,6 +7,10 @@ seconds: 60
 workloads:
   - workload: sessions
     rate: 150
+  - workload: http-sessions
+    rate: 100
+  - workload: redis-sessions
+    rate: 60
   - workload: bounded
     rate: 150
 faults:

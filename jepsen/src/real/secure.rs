@@ -12,7 +12,7 @@ use super::{
     node::Node,
 };
 use crate::workload::{
-    BOUNDED_CACHE,
+    BOUNDED_CACHE, REDIS_SESSIONS,
     expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, CONSUMED, FEED, HOOKED, INDEXED},
     progress::{AP_PROGRESS, PROGRESS},
@@ -197,6 +197,7 @@ impl Secure {
             EXPIRY,
             AP_EXPIRY,
             BOUNDED_CACHE,
+            REDIS_SESSIONS,
         ];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;

@@ -54,7 +54,7 @@ enum Request {
 }
 
 /// The bytes of a successful reply, or the error that the node reported.
-type Reply = Result<Option<Vec<u8>>, CallError>;
+pub(super) type Reply = Result<Option<Vec<u8>>, CallError>;
 
 /// Registers or counters, used through one protocol.
 pub struct ViaAdapter {
@@ -159,6 +159,11 @@ impl Route {
     pub(super) fn of(caller: &Caller, protocol: Protocol) -> Self {
         let adapters = caller.adapters().clone();
         Route { adapters, protocol, caller: caller.number, database: 0, deadline: caller.deadline() }
+    }
+
+    /// Goes to the node with this index, over a connection of its own.
+    pub(super) fn through(self, node: usize) -> Self {
+        Route { caller: self.caller * self.adapters.addresses.len() as u64 + node as u64, ..self }
     }
 
     pub(super) fn in_database(self, database: u8) -> Self {
@@ -275,13 +280,27 @@ impl Connection {
     }
 
     async fn http(&mut self, target: &str, body: &str) -> io::Result<Reply> {
+        self.http_in_session(target, body, &mut String::new()).await
+    }
+
+    /// Sends the session token unless it is empty, and replaces it by that of the response.
+    pub(super) async fn http_in_session(&mut self, target: &str, body: &str, token: &mut String) -> io::Result<Reply> {
+        let mut headers = self.headers.clone();
+        if !token.is_empty() {
+            headers = format!("{headers}kvorum-session: {token}\r\n");
+        }
+        if body.starts_with('{') {
+            headers.push_str("content-type: application/json\r\n");
+        }
         let length = body.len();
-        self.write(&format!("{target} HTTP/1.1\r\n{}content-length: {length}\r\n\r\n{body}", self.headers)).await?;
+        self.write(&format!("{target} HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n{body}")).await?;
         let status = self.line().await?;
         let mut body = Vec::new();
         while let Some((name, value)) = self.line().await?.split_once(": ") {
             if name.eq_ignore_ascii_case("content-length") {
                 body.resize(value.parse().map_err(io::Error::other)?, 0);
+            } else if name.eq_ignore_ascii_case("kvorum-session") {
+                value.clone_into(token);
             }
         }
         self.socket.read_exact(&mut body).await?;

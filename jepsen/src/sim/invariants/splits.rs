@@ -2,6 +2,7 @@
 //!
 //! - In every map, the serving shards of a keyspace cover each key once.
 //! - No node has two open replicas that claim the same rows, or a child open while an ancestor claims them.
+//! - A node that had the rows of a shard has them, or newer ones, in each child of which it is an initial member.
 //! - Replicas agree on the seal, nothing is written after it, and the map never retires a shard in another way.
 //! - In the end the replicas of a shard store the same rows, and will expire each that has a time to live.
 //! - Removing the retired shards changes no read.
@@ -20,7 +21,11 @@ use kvorum_consensus::{
 use kvorum_storage::{
     ColumnFamily, Engine, Entry, StorageError, cp_shard::ShardState, engine::Direction, keys, split::Sealed,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 /// A retired shard stays for the ten minutes of a request id.
@@ -30,6 +35,8 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 #[derive(Default)]
 pub struct SplitChecker {
     seals: BTreeMap<ShardId, Arc<Sealed>>,
+    /// The shards whose rows each node has had since it started.
+    had_rows: BTreeMap<NodeId, BTreeSet<ShardId>>,
 }
 
 impl SplitChecker {
@@ -53,6 +60,42 @@ impl SplitChecker {
                     let shard = replica.shard;
                     found.push(format!("node {id} has shard {} open while shard {shard} claims its rows", other.shard));
                 }
+            }
+        }
+        found
+    }
+
+    /// Rows that were not flushed go with the power.
+    pub fn on_crash(&mut self, id: NodeId) {
+        self.had_rows.remove(&id);
+    }
+
+    /// Finds the empty children of a node that has erased their rows.
+    pub fn check_kept_rows(
+        &mut self,
+        id: NodeId,
+        node: &Node,
+        replicas: &[ReplicaStatus],
+        map: &ClusterMap,
+    ) -> Vec<String> {
+        let mut found = Vec::new();
+        let had_rows = self.had_rows.entry(id).or_default();
+        for ReplicaStatus { shard, replica, state, .. } in replicas {
+            if state.range().is_some() {
+                had_rows.insert(*shard);
+            }
+            // A recovery may restart a child without the rows.
+            if state.settings.is_some() || state.is_installing || !map.recoveries.is_empty() {
+                continue;
+            }
+            let Some(split) = map.parent_of(*shard).and_then(|parent| map.splits.get(&parent)) else { continue };
+            match node.replica(*shard).map(|replica| replica.shard().kept_state()) {
+                Some(Ok(Some(_))) => drop(had_rows.insert(*shard)),
+                Some(Ok(None)) if *replica < split.next_replica && had_rows.contains(&split.shard) => {
+                    let parent = split.shard;
+                    found.push(format!("node {id} erased the rows of shard {parent} before it had those of {shard}"));
+                }
+                _ => {}
             }
         }
         found
