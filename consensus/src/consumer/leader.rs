@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     context::NodeContext,
-    cp::Group,
+    cp::{Group, hibernate::last_leader},
     feed::check_majority,
     metadata::{ClusterMap, ConsumerRow, MetadataService},
     replicas::{
@@ -252,7 +252,7 @@ impl Leader {
         consumer: &ConsumerRow,
         deadline: Instant,
     ) -> Result<Option<ConsumerPosition>, ShardError> {
-        let term = confirm_leadership(replica, deadline).await?;
+        let term = replica.hibernation.tenure_start(confirm_leadership(replica, deadline).await?);
         let Some(row) = row_of(replica, consumer.id, consumer.run) else { return Ok(None) };
         if row.lost.is_some() {
             return Err(ShardError::Lost);
@@ -364,7 +364,7 @@ impl Leader {
     }
 
     async fn log_position(&self, replica: &CpReplica, id: ConsumerId, run: u64) -> Result<(), ShardError> {
-        // First the wake: it may start a new term, in which the cursor's position must not be logged.
+        // First the wake: if another replica has led since, the cursor's position must not be logged.
         let active = replica.acquire_group(RequiredRole::Leader, ACK_TIMEOUT).await;
         let position = self.with_cursor(replica, id, run, |cursor| {
             cursor.logging_since = None;
@@ -401,11 +401,11 @@ fn is_waiting(row: &ShardRow) -> bool {
     row.waits_for_parent && !planted!("child-delivers-early")
 }
 
+/// The term that a valid cursor has. Wakes from hibernation do not change it.
 fn term_of(replica: &CpReplica) -> u64 {
-    match replica.group() {
-        Some(group) => group.core.known_leader().0,
-        None => replica.hibernation.term_and_leader().0,
-    }
+    let running = replica.group().and_then(|group| group.core.saved_term());
+    let term = running.unwrap_or_else(|| last_leader(&*replica.context.env.journal, replica.group_id()).0);
+    replica.hibernation.tenure_start(term)
 }
 
 /// Whether the replica leads, or is the one that wakes its hibernated group when there is work.

@@ -426,3 +426,19 @@ async fn deposed_leader_does_not_extend_a_lease() {
     cluster.network.heal();
     assert_eq!(deposed.consumers().extend(&batch.token, WAIT_TIMEOUT, TIMEOUT).await, Ok(false));
 }
+
+#[tokio::test(start_paused = true)]
+async fn lease_and_acknowledgement_outlast_hibernation() {
+    let (cluster, shard) = start_cluster(|cluster| cluster.timing.hibernate_after = 2 * SECOND).await;
+    let id = create(&cluster, "worker", |_| {}).await;
+    write(&cluster, "a", "1").await;
+    let node = follower(&cluster, shard).await;
+    let batch = fetch(node, id, 2, SECOND).await.unwrap();
+    assert!(node.consumers().extend(&batch.token, 120 * SECOND, TIMEOUT).await.unwrap());
+    cluster.wait_hibernated(shard).await;
+    write(&cluster, "a", "2").await;
+    assert_eq!(fetch(node, id, 2, SECOND).await, None, "the first batch is still leased");
+    cluster.wait_hibernated(shard).await;
+    assert!(ack(node, &batch).await);
+    assert_eq!(texts(&drain(&cluster, id).await), ["a=2"]);
+}

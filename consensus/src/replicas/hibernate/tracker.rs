@@ -1,12 +1,13 @@
 //! A replica's hibernation state: what it remembers of its group, and the timers that decide when it hibernates and
 //! when it stops waiting for another replica to wake the group.
 //!
-//! **Invariant.** Each method takes one lock and releases it before it returns.
+//! **Invariant.** No method holds two locks at once, or returns with one.
 
 use super::policy::{HibernatedState, WakeMode};
 use kvorum_api::ReplicaId;
 use parking_lot::Mutex;
 use std::{
+    ops::RangeInclusive,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -36,6 +37,8 @@ pub(crate) struct HibernationTracker {
     redirects: Mutex<Option<Redirects>>,
     /// When its last hibernate request was refused.
     refused_at: Mutex<Option<Instant>>,
+    /// The latest series of terms in which each after the first began with this replica's wake as the leader.
+    tenure: Mutex<RangeInclusive<u64>>,
 }
 
 impl HibernationTracker {
@@ -46,6 +49,7 @@ impl HibernationTracker {
             is_awaiting_leader: AtomicBool::new(false),
             redirects: Mutex::default(),
             refused_at: Mutex::default(),
+            tenure: Mutex::new(0..=0),
         }
     }
 
@@ -81,6 +85,18 @@ impl HibernationTracker {
         self.touch();
         *self.redirects.lock() = None;
         self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
+        if mode == WakeMode::ResumeLeading {
+            let (term, _) = self.term_and_leader();
+            let first_term = self.tenure_start(term);
+            *self.tenure.lock() = first_term..=term + 1;
+        }
+    }
+
+    /// The term since which this replica has led without another leader between, if it leads `term`. A wake starts a
+    /// new term, but what a leader keeps in memory stays valid across it.
+    pub(crate) fn tenure_start(&self, term: u64) -> u64 {
+        let tenure = self.tenure.lock();
+        if tenure.contains(&term) { *tenure.start() } else { term }
     }
 
     pub(crate) fn is_awaiting_leader(&self) -> bool {
