@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const STALL_TIMEOUTS: u32 = 2;
 
 /// The id of no replica.
-const NO_CANDIDATE: u64 = u64::MAX;
+pub(super) const NO_CANDIDATE: u64 = u64::MAX;
 
 /// Why a leader resigns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

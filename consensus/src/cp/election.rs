@@ -9,6 +9,7 @@
 //! that can win. Only a node that is poisoned or stopping does not campaign.
 
 use super::{
+    check_quorum::NO_CANDIDATE,
     group::{Group, OpenOptions},
     state::{GroupState, RaftRole},
     storage::{VoteWrite, state_machine::StateMachine},
@@ -90,8 +91,11 @@ impl ElectionTimer {
     /// The time of the next campaign if nothing happens before; `None` while a vote is being synced.
     pub(super) fn deadline(&self, core: &GroupState) -> Option<Instant> {
         let (term, _) = core.known_leader();
+        // A resignation, which other replicas may adopt, is no election to wait for.
+        let is_resignation = core.saved_vote().is_some_and(|vote| vote.leader_id.voted_for == NO_CANDIDATE);
         let mut deadline = match core.store.vote_write() {
             VoteWrite::Syncing => return None,
+            VoteWrite::SyncedAt(_) if is_resignation => self.started_at,
             VoteWrite::SyncedAt(voted_at) => voted_at + backoff_factor(core, term) * self.timeout,
             VoteWrite::NotYet if core.is_sole_voter() => self.started_at,
             VoteWrite::NotYet => self.started_at + self.timeout,

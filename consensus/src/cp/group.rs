@@ -388,8 +388,7 @@ fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
     let timing = context.node.timing;
     Config {
         cluster_name: format!("shard {}", GroupId::from(context.config.shard)),
-        // openraft uses this as the heartbeat RPC timeout, so it must exceed the round trip. The ticker sends the
-        // heartbeats.
+        // The ticker sends the heartbeats. openraft warns of one that takes longer than this.
         heartbeat_interval: timing.heartbeat.max(timing.election_min / 2).as_millis() as u64,
         election_timeout_min: timing.election_min.as_millis() as u64,
         election_timeout_max: timing.election_max.as_millis() as u64,

@@ -103,7 +103,9 @@ pub(crate) fn membership_view(
             .heartbeat
             .iter()
             .flatten()
-            .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() < response_age_max));
+            .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() < response_age_max))
+            // A replica whose disk hangs still answers heartbeats.
+            .filter(|(replica, _)| !group.core.progress.is_failing(**replica, metrics.current_term));
         let facts = MembershipView {
             me,
             voters: membership.get_joint_config().iter().map(set).collect(),

@@ -367,7 +367,6 @@ impl GroupState {
     /// Records that a snapshot up to index `last` is being sent to `target`, which will need the log after it.
     pub(crate) fn snapshot_started(&self, target: u64, last: u64) {
         self.snapshots.lock().insert(target, last);
-        self.progress.clear_failure(target);
     }
 
     pub(crate) fn snapshot_failed(&self, target: u64) {

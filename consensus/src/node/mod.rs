@@ -218,6 +218,9 @@ impl Node {
         self.clock.check();
         self.wait_for_clock().await;
         self.hard_state.persist_if_due(&self.context.hlc, &self.context.peers).await?;
+        // A sole voter leads as soon as it opens, so it must know by then whether its clock is in doubt.
+        self.eligibility.check(&self.clock);
+        self.eligibility.apply(&self.replicas).await;
         self.reconciler.open(&self.static_shards).await?;
         self.clock.mark_open();
         self.context.peers.admit_if_known();

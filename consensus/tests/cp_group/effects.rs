@@ -36,14 +36,9 @@ async fn leader_without_majority_rejects_before_appending() {
 async fn leader_with_expired_lease_reconfirms_and_writes() {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
-    // No other replica campaigns, so the leader stays while its lease expires.
-    for node in 1..=3 {
-        if node != leader {
-            cluster.group(node).set_electable(false).await;
-        }
-    }
     cluster.net.isolate(leader);
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    // Long enough for its lease to expire, and too short for an election.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.net.heal();
     let term = cluster.group(leader).status().term;
     cluster.put(leader, "k", "v").await.unwrap();

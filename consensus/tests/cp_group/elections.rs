@@ -32,6 +32,16 @@ async fn idle_group_keeps_its_leader_and_term() {
     assert_eq!(cluster.net.departed(MessageKind::PreVote), pre_votes);
 }
 
+#[tokio::test(start_paused = true)]
+async fn idle_leader_with_a_long_round_trip_does_not_resign() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let term = cluster.group(leader).status().term;
+    cluster.net.delay_replies(MessageKind::Append, Duration::from_millis(700));
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(cluster.group(leader).status().term, term);
+}
+
 /// Its heartbeats still arrive, and keep the followers from voting.
 #[tokio::test(start_paused = true)]
 async fn leader_that_gets_no_replies_resigns() {

@@ -112,22 +112,37 @@ async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
     let cluster = TestCluster::bootstrapped(Setup::Static).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let group_of = |id: &u64| cluster.replica(*id, SHARD).group().unwrap();
     for id in &followers {
-        cluster.machines[id].journal.stall(true);
+        group_of(id).set_electable(false).await;
     }
-    // A follower that cannot sync does not campaign, but still answers heartbeats.
-    let is_ineligible =
-        |id: &u64| cluster.nodes[id].status().degraded.iter().any(|why| why.starts_with("sync_overdue"));
-    let _undecided = put(&cluster.nodes[&leader], "k", "v").await;
-    wait_until("the followers are ineligible", || followers.iter().all(is_ineligible)).await;
+    sleep(Duration::from_secs(1)).await;
     cluster.nodes[&leader].set_disk_full(Some("no room".to_owned()));
     sleep(Duration::from_secs(10)).await;
     assert_eq!(role(&cluster.nodes[&leader]), Role::Leader, "no follower can take over");
     for id in &followers {
+        group_of(id).set_electable(true).await;
+    }
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+}
+
+/// Followers that cannot sync still answer heartbeats.
+#[tokio::test(start_paused = true)]
+async fn leader_resigns_while_its_followers_disks_hang_and_writes_resume_afterwards() {
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    for id in &followers {
+        cluster.machines[id].journal.stall(true);
+    }
+    assert!(put(&cluster.nodes[&leader], "k", "v").await.is_err());
+    wait_until("the leader resigns", || role(&cluster.nodes[&leader]) != Role::Leader).await;
+    sleep(Duration::from_secs(30)).await;
+    for id in &followers {
         cluster.machines[id].journal.stall(false);
         cluster.journals[id].run();
     }
-    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+    cluster.put_anywhere(SHARD, "k", "after").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -158,9 +158,10 @@ async fn followers_acking_batches_get_no_heartbeats() {
         let counting = async {
             // Heartbeats are skipped only once every follower has acknowledged a batch.
             sleep(Timing::default().heartbeat / 2).await;
-            let before = *cluster.network.on_control_lane.lock();
+            let sent = || *cluster.network.on_control_lane.lock() - cluster.network.departed(MessageKind::Handshake);
+            let before = sent();
             sleep(Timing::default().heartbeat).await;
-            *cluster.network.on_control_lane.lock() - before
+            sent() - before
         };
         heartbeats.push(tokio::join!(counting, run_load(&cluster)).0);
     }

@@ -18,6 +18,8 @@ async fn set_leases(cluster: &TestCluster, has_leases: bool) {
     cluster.change(|map| map.keyspaces.values_mut().for_each(|row| row.has_leases = has_leases)).await;
     let is_applied = |id| cluster.status(id, SHARD).state.settings.is_some_and(|it| it.has_leases == has_leases);
     wait_until("the setting is applied", || (1..=3).all(is_applied)).await;
+    // The followers state their promises in their next replies.
+    sleep(cluster.timing.heartbeat).await;
 }
 
 async fn time_until_write(cluster: &TestCluster, followers: [u64; 2]) -> Duration {

@@ -107,7 +107,8 @@ async fn partitioned_follower_does_not_depose_hibernated_leader() {
     cluster.network.cut(&[]);
     sleep(Duration::from_secs(20)).await;
     cluster.wait_hibernated(SHARD).await;
-    assert_eq!((cluster.last_leader(SHARD), cluster.status(leader, SHARD).term), (leader, term));
+    // The leader has woken once.
+    assert_eq!((cluster.last_leader(SHARD), cluster.status(leader, SHARD).term), (leader, term + 1));
 }
 
 /// A replica redirects to a silent leader for only one election timeout.

@@ -12,21 +12,21 @@ use kvorum_consensus::{Replicator as _, RequestContext, net::peers::MessageKind,
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// This process hibernated the group cleanly, so the leader resumes its term.
+/// This process hibernated the group cleanly, so the leader wins the next term at once.
 #[tokio::test(start_paused = true)]
-async fn first_write_wakes_group_without_an_election() {
+async fn first_write_wakes_group_without_an_election_timeout() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let term = cluster.status(leader, SHARD).term;
     let start = Instant::now();
     cluster.put(leader, SHARD, "k", "v").await.unwrap();
     assert!(start.elapsed() <= Duration::from_millis(10), "{:?} in simulated time", start.elapsed());
-    assert_eq!((cluster.leader(SHARD), cluster.status(leader, SHARD).term), (Some(leader), term));
+    assert_eq!((cluster.leader(SHARD), cluster.status(leader, SHARD).term), (Some(leader), term + 1));
     cluster.wait_hibernated(SHARD).await;
     let start = Instant::now();
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));
     assert!(start.elapsed() <= Duration::from_millis(10), "{:?} in simulated time", start.elapsed());
-    assert_eq!(cluster.status(leader, SHARD).term, term);
+    assert_eq!(cluster.status(leader, SHARD).term, term + 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,12 +98,12 @@ async fn sixteen_groups_woken_together_keep_their_leaders() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(16)).await;
     let shards: Vec<ShardId> = (1..=16).map(ShardId).collect();
     for _ in 0..3 {
-        let mut before = Vec::new();
+        let mut expected = Vec::new();
         for shard in &shards {
             let leader = cluster.wait_hibernated(*shard).await;
-            before.push((leader, cluster.status(leader, *shard).term));
+            expected.push((leader, cluster.status(leader, *shard).term + 1));
         }
-        let writes = shards.iter().zip(&before).map(|(shard, (leader, _))| cluster.put(*leader, *shard, "k", "v"));
+        let writes = shards.iter().zip(&expected).map(|(shard, (leader, _))| cluster.put(*leader, *shard, "k", "v"));
         for written in join_all(writes).await {
             written.unwrap();
         }
@@ -115,7 +115,7 @@ async fn sixteen_groups_woken_together_keep_their_leaders() {
                 (leader, cluster.status(leader, *shard).term)
             })
             .collect();
-        assert_eq!(before, after);
+        assert_eq!(after, expected);
     }
 }
 

@@ -163,23 +163,10 @@ impl Route {
         })
     }
 
-    /// Entries may have to wait for a slow sync, but a heartbeat that late is useless.
-    fn append_timeout(&self, request: &AppendEntriesRequest<Types>, option: &RPCOption) -> Duration {
-        if request.entries.is_empty() {
-            option.hard_ttl()
-        } else {
-            option.hard_ttl().max(self.core.context.timing.election_min)
-        }
-    }
-
-    async fn append(
-        self,
-        request: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Result<AppendReply, RPCError<Types>> {
+    async fn append(self, request: AppendEntriesRequest<Types>) -> Result<AppendReply, RPCError<Types>> {
         self.core.commit_sent.fetch_max(request.leader_commit.map_or(0, |commit| commit.index), Ordering::SeqCst);
         let payload = encode_append(&request, &self.extras(&request));
-        let timeout = self.append_timeout(&request, &option);
+        let timeout = self.core.context.timing.election_min;
         let message = self.message(self.append_lane, MessageKind::Append, payload, timeout);
         let peers = &self.core.context.peers;
         let sent = Instant::now();
@@ -236,17 +223,17 @@ impl RaftNetworkV2<Types> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        to_append_result(self.route.clone().append(request, option).await?, prev, last)
+        to_append_result(self.route.clone().append(request).await?, prev, last)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
@@ -256,7 +243,7 @@ impl RaftNetworkV2<Types> for Link {
         let batcher = route.core.batcher.clone();
         let lazy_stream = (route.append_lane == Lane::Data)
             .then(|| route.core.lazy_followers.stream(route.target, delay_max, batcher));
-        let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };
+        let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request)) };
         let results: BoxStream<'s, _> =
             Box::pin(Pipeline::new(input, &mut self.is_responsive, send).with_lazy_stream(lazy_stream).results());
         Box::pin(async move { Ok(results) })

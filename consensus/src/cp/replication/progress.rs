@@ -1,11 +1,11 @@
-//! Replication progress that openraft's metrics lack: which followers fail to take entries, and an earlier commit index.
+//! Replication progress that openraft's metrics lack: which followers take no entries, and an earlier commit index.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// The replicas to which the last append of entries failed, with its term.
+    /// The replicas to which the last transfer of entries or a snapshot failed, with its term.
     failing: Mutex<BTreeMap<u64, u64>>,
     commits: Mutex<CommitSamples>,
 }
@@ -17,14 +17,14 @@ struct CommitSamples {
 }
 
 impl Progress {
-    /// Records that an append of entries to `replica` timed out or was refused.
+    /// Records that entries or a snapshot for `replica` timed out or were refused.
     pub(crate) fn record_failure(&self, replica: u64, term: u64) {
         let mut failing = self.failing.lock();
         let failed_in = failing.entry(replica).or_default();
         *failed_in = term.max(*failed_in);
     }
 
-    /// Records that `replica` answered on the lane for entries, or is sent a snapshot instead.
+    /// Records that `replica` answered on the lane for entries, or took a chunk of a snapshot.
     pub(crate) fn clear_failure(&self, replica: u64) {
         self.failing.lock().remove(&replica);
     }

@@ -29,9 +29,9 @@ const SLOTS: u64 = 5;
 /// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
 
-/// How many maximum election timeouts a leader whose entries did not arrive leaves to the others. It has the longest
-/// log and its votes do arrive, so it would win again.
-const RESIGNED_TIMEOUTS: u32 = 4;
+/// How many maximum election timeouts a leader leaves to the others, if it resigned while unfit or because its entries
+/// did not arrive. It has the longest log, and would win again. This gives even an unfit follower two campaigns.
+const RESIGNED_TIMEOUTS: u32 = 6;
 
 /// Pauses a leader's heartbeats while its hibernation requests are in flight.
 #[derive(Default)]
@@ -88,15 +88,11 @@ pub(in crate::cp) async fn run_ticker(
                 core.progress.sample_commit(core.committed_index());
                 if let Some(why) = quorum_check.check(&core, term) {
                     resign(&core, &raft, term, why).await;
-                    match why {
-                        ResignReason::NoAnswer => {}
-                        ResignReason::NoReplication => timer.defer(RESIGNED_TIMEOUTS * timing.election_max),
-                        ResignReason::TransferFailed => {
-                            core.record_failed_transfer();
-                            if core.is_electable.load(Ordering::Relaxed) {
-                                campaign(&core, &raft).await;
-                            }
-                        }
+                    if why == ResignReason::TransferFailed {
+                        core.record_failed_transfer();
+                    }
+                    if why == ResignReason::NoReplication || !core.is_electable.load(Ordering::Relaxed) {
+                        timer.defer(RESIGNED_TIMEOUTS * timing.election_max);
                     }
                 } else if !is_heartbeat_redundant(&core, term)
                     && core.heartbeats.try_send()

@@ -87,8 +87,9 @@ impl<'link> SnapshotSender<'link> {
         let target = self.target();
         core.snapshot_started(target, snapshot.meta.last_log_id.map_or(0, |last| last.index));
         let begin = SnapshotBegin { session: self.session, vote, meta: snapshot.meta };
-        let mut guard = FailureGuard(Some((core, target)));
-        let sent = self.stream(begin, view).await?;
+        let mut guard = FailureGuard(Some((core.clone(), target)));
+        let sent = self.stream(begin, view).await;
+        let sent = sent.inspect_err(|_| core.progress.record_failure(target, vote.leader_id.term))?;
         if sent == vote {
             guard.0 = None;
         }
@@ -117,6 +118,7 @@ impl<'link> SnapshotSender<'link> {
                 StepResult::Next(next) => return Err(unexpected_chunk(next, number + 1)),
                 StepResult::Outvoted(vote) => return Ok(vote),
             }
+            self.link.core().progress.clear_failure(self.target());
         }
         let finish = SnapshotFinish { session: self.session, chunks: number }.encode();
         match self.with_step_timeout(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {
