@@ -7,7 +7,7 @@ use crate::{
     config::Timing,
     cp::{
         check_quorum::{QuorumCheck, ResignReason, resign},
-        election::{ElectionTimer, campaign},
+        election::{ElectionTimer, backoff_factor, campaign},
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{Metrics, Types},
@@ -30,8 +30,9 @@ const SLOTS: u64 = 5;
 const PROCESSING_DIVISOR: u32 = 8;
 
 /// How many maximum election timeouts a leader leaves to the others, if it resigned while unfit or because its entries
-/// did not arrive. It has the longest log, and would win again. This gives even an unfit follower two campaigns.
-const RESIGNED_TIMEOUTS: u32 = 6;
+/// did not arrive. It has the longest log, and would win again. With the time of one election added, even an unfit
+/// follower gets two campaigns.
+const RESIGNED_TIMEOUTS: u32 = 5;
 
 /// Pauses a leader's heartbeats while its hibernation requests are in flight.
 #[derive(Default)]
@@ -92,7 +93,7 @@ pub(in crate::cp) async fn run_ticker(
                         core.record_failed_transfer();
                     }
                     if why == ResignReason::NoReplication || !core.is_electable.load(Ordering::Relaxed) {
-                        timer.defer(RESIGNED_TIMEOUTS * timing.election_max);
+                        timer.defer((RESIGNED_TIMEOUTS + backoff_factor(&core, term)) * timing.election_max);
                     }
                 } else if !is_heartbeat_redundant(&core, term)
                     && core.heartbeats.try_send()
