@@ -214,7 +214,8 @@ impl MetadataService {
     /// Attaches the local metadata replica, or detaches it with `None`.
     pub(crate) async fn set_local_replica(&self, local_replica: Option<(Arc<dyn Replicator>, Arc<CpShard>)>) {
         // Wait for the current reader, and discard its position in the old replica.
-        *self.map_reader.lock().await = None;
+        let mut map_reader = self.map_reader.lock().await;
+        *map_reader = None;
         self.local_replica.store(local_replica.map(|(replicator, shard)| Arc::new(LocalReplica { replicator, shard })));
     }
 

@@ -75,9 +75,9 @@ impl MetadataService {
     /// One step of the sync task: applies new changes, or waits briefly for some.
     pub(crate) async fn sync_step(&self) -> Result<(), MetadataError> {
         let result = match self.local_replica.load_full() {
-            Some(local) if local.is_current() => self.sync_from_local(&local).await,
+            Some(local) if local.is_current() => self.sync_from_local().await,
             // The replica may have been removed from the group without learning of it.
-            Some(local) => self.sync_from_both(&local).await,
+            Some(_) => self.sync_from_both().await,
             None => self.sync_from_peer().await,
         };
         if result.is_err() {
@@ -88,11 +88,11 @@ impl MetadataService {
 
     /// Syncs from a peer and the local changelog at once: after a loss of quorum, the local replica may resume before
     /// any peer has news. A local step without changes does not cancel the peer request, which runs to its own timeout.
-    async fn sync_from_both(&self, local: &LocalReplica) -> Result<(), MetadataError> {
+    async fn sync_from_both(&self) -> Result<(), MetadataError> {
         let mut remote = pin!(self.sync_from_peer());
         loop {
             let known = self.map().revision;
-            match select(pin!(self.sync_from_local(local)), remote.as_mut()).await {
+            match select(pin!(self.sync_from_local()), remote.as_mut()).await {
                 Either::Left(_) if self.map().revision > known => return Ok(()),
                 Either::Left((Ok(()), _)) => {}
                 Either::Left((Err(_), _)) => sleep(RETRY_DELAY).await,
@@ -101,8 +101,10 @@ impl MetadataService {
         }
     }
 
-    async fn sync_from_local(&self, local: &LocalReplica) -> Result<(), MetadataError> {
+    async fn sync_from_local(&self) -> Result<(), MetadataError> {
         let mut slot = self.map_reader.lock().await;
+        // Under the lock, or the reader could stay on a replica that a recovery has just replaced.
+        let local = self.local_replica.load_full().ok_or(MetadataError::NoLocalReplica)?;
         if let Some(map_reader) = slot.as_mut() {
             // A timeout is not a failure; the step ends so that the worker shows progress.
             let _ = timeout(CHANGELOG_WAIT_TIMEOUT, map_reader.reader.wait()).await;
