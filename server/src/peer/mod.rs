@@ -2,6 +2,7 @@
 
 pub mod acceptor;
 mod addresses;
+pub mod backlog;
 pub mod inbound;
 pub mod join;
 mod multiplex;

@@ -12,7 +12,10 @@
 //! **Invariant.** Every waiting caller gets a response or a connection error. A dropped call leaves no state behind,
 //! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are refused.
 
-use super::inbound::{ENVELOPES_BYTES_PER_FRAME, fits_frame};
+use super::{
+    backlog::CALL_OVERHEAD_BYTES,
+    inbound::{ENVELOPES_BYTES_PER_FRAME, fits_frame},
+};
 use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics};
 use bytes::Bytes;
 use futures::Stream;
@@ -32,9 +35,6 @@ use tokio::{
 
 /// Maximum bytes queued for one peer on one lane. The largest envelope fits.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
-
-/// Accounting overhead of a call in addition to its envelope.
-const CALL_OVERHEAD_BYTES: usize = 128;
 
 /// Why a call to a peer got no response.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,8 +64,6 @@ struct State {
     last_id: u64,
     queued: BTreeMap<u64, Bytes>,
     queued_bytes: usize,
-    /// Bytes of all outstanding calls, sent or not.
-    unanswered_bytes: usize,
     waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
     /// Generation of the current connection. The frame stream of an older one ends.
     connection: u64,
@@ -99,8 +97,6 @@ impl CallQueue {
         state.last_id += 1;
         let id = state.last_id;
         state.queued_bytes += bytes;
-        state.unanswered_bytes += bytes;
-        let backlog_bytes = state.unanswered_bytes;
         state.queued.insert(id, envelope);
         state.waiting.insert(id, sender);
         let waker = state.waker.take();
@@ -109,7 +105,7 @@ impl CallQueue {
             Some(waker) => waker.wake(),
             None => self.has_queued.notify_one(),
         }
-        Ok(Call { calls: Arc::clone(self), id, response, bytes, backlog_bytes })
+        Ok(Call { calls: Arc::clone(self), id, response })
     }
 
     /// Waits until a call is queued.
@@ -159,9 +155,8 @@ impl CallQueue {
         }
     }
 
-    fn remove(&self, id: u64, bytes: usize) {
+    fn remove(&self, id: u64) {
         let mut state = self.state.lock();
-        state.unanswered_bytes -= bytes;
         state.waiting.remove(&id);
         if let Some(envelope) = state.queued.remove(&id) {
             state.queued_bytes -= envelope.len() + CALL_OVERHEAD_BYTES;
@@ -174,9 +169,6 @@ pub(super) struct Call {
     calls: Arc<CallQueue>,
     id: u64,
     response: oneshot::Receiver<CallResult>,
-    bytes: usize,
-    /// Bytes that may have to be sent before it is answered: its own and those of earlier calls.
-    pub(super) backlog_bytes: usize,
 }
 
 impl Call {
@@ -189,7 +181,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.calls.remove(self.id, self.bytes);
+        self.calls.remove(self.id);
     }
 }
 

@@ -10,6 +10,7 @@
 
 use super::{
     addresses::{AddressBook, Resolver},
+    backlog::{Backlog, CallTimer},
     inbound::{FRAME_BYTES_MAX, is_sent_by},
     multiplex::{Call, CallError, CallQueue},
     tcp,
@@ -59,6 +60,7 @@ pub(super) struct Dialler {
 /// An outbound connection to one peer on one lane.
 pub(super) struct PeerConnection {
     calls: Arc<CallQueue>,
+    backlog: Backlog,
     /// Connects and receives responses; aborted on drop.
     _task: JoinSet<()>,
 }
@@ -69,12 +71,13 @@ impl PeerConnection {
         let calls = Arc::new(CallQueue::new(lane != Lane::Control));
         let mut task = JoinSet::new();
         task.spawn(run(Arc::clone(&calls), node, address, dialler, lane));
-        PeerConnection { calls, _task: task }
+        PeerConnection { calls, backlog: Backlog::default(), _task: task }
     }
 
     /// Queues one envelope.
-    pub(super) fn call(&self, envelope: Bytes) -> Result<Call, CallError> {
-        self.calls.add(envelope)
+    pub(super) fn call(&self, envelope: Bytes, time_limit: Duration) -> Result<(Call, CallTimer), CallError> {
+        let timer = self.backlog.add(envelope.len(), time_limit);
+        Ok((self.calls.add(envelope)?, timer))
     }
 }
 

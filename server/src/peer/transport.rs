@@ -26,7 +26,6 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 /// Well below an election timeout.
@@ -78,18 +77,12 @@ impl Transport for TcpTransport {
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         // Queue before the future is polled, so that calls are sent in the order they were made.
         let queued = match self.peers.read().get(&to) {
-            Some(peer) => peer.lanes[&lane].call(envelope),
+            Some(peer) => peer.lanes[&lane].call(envelope, time_limit),
             None => Err(super::multiplex::CallError::UnknownPeer),
         };
         Box::pin(async move {
             let result = match queued {
-                Ok(mut call) => {
-                    // Extend the timeout by the backlog: on a slow link, a retry would only queue behind its own first
-                    // attempt.
-                    let time_limit = time_limit + kvorum_api::limits::transfer_time(call.backlog_bytes);
-                    let waited = timeout(time_limit, call.response()).await;
-                    waited.map_err(|_| TransportError::Timeout { node: to, after: time_limit })?
-                }
+                Ok((mut call, timer)) => timer.wait(to, call.response()).await?,
                 Err(why) => Err(why),
             };
             result.map_err(|why| TransportError::Unreachable { node: to, why: why.to_string() })

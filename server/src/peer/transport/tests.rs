@@ -30,7 +30,7 @@ use tokio::{
     net::TcpListener,
     runtime::Runtime,
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
