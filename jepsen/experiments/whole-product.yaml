@@ -8,6 +8,9 @@ seconds: 60
 warm_up: 3s
 quiet: 3s
 hibernate_after: 2s
+settings:
+  - {node: 2, key: raft.election_min, value: 800ms}
+  - {node: 3, key: raft.election_max, value: 1700ms}
 draw: 5
 workloads:
   - {workload: progress, rate: 30, always: true}
@@ -17,6 +20,7 @@ workloads:
   - {workload: index, clients: 3, rate: 15, always: true}
   - {workload: consumer, clients: 4, rate: 24, always: true}
   - {workload: webhook, clients: 2, rate: 16, always: true}
+  - {workload: large-register, clients: 2, rate: 2}
   - {workload: retry, clients: 3, rate: 15}
   - {workload: scan, clients: 2, rate: 10}
   - {workload: sessions, clients: 3, rate: 15}
@@ -46,6 +50,8 @@ faults:
   - {fault: kill, target: leader, every: 3s, hold: 1s..6s}
   - {fault: pause, target: one, every: 2s, hold: 7s..9s}
   - {fault: partition, target: one, every: 2s, hold: 5s..9s}
+  - {fault: hold-lane, target: one, every: 2s, hold: 1s..3s}
+  - {fault: hold-lane, target: deposed-leader, every: 2s, hold: 2s..3s}
   - {fault: low-disk, target: one, every: 2s, hold: 9s..11s}
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}

@@ -15,6 +15,7 @@ use kvorum_jepsen::{
     sim::{
         command as simulation,
         replay::{self, Options},
+        scenario::features::Feature,
     },
 };
 use kvorum_storage::planted::{self, COMPILED_IN};
@@ -89,6 +90,9 @@ struct CampaignArguments {
     /// Duration of each simulation's fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Give every simulated seed this feature, besides those that it draws.
+    #[arg(long, value_enum)]
+    scenario: Option<Feature>,
     /// Number of seeds to run in parallel (default: the number of CPUs).
     #[arg(long)]
     jobs: Option<usize>,
@@ -139,6 +143,9 @@ struct Planted {
     /// Duration of each simulation's fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Give every simulated seed this feature, besides those that it draws.
+    #[arg(long, value_enum)]
+    scenario: Option<Feature>,
     /// Number of seeds to run in parallel (default: the number of CPUs).
     #[arg(long)]
     jobs: Option<usize>,
@@ -209,6 +216,9 @@ struct Sim {
     /// Duration of the fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Give every simulated seed this feature, besides those that it draws.
+    #[arg(long, value_enum)]
+    scenario: Option<Feature>,
     /// Run each seed once, instead of twice to check determinism.
     #[arg(long)]
     once: bool,
@@ -308,7 +318,8 @@ fn run_on_real_nodes(run: Run) -> ExitCode {
 
 /// Runs `jepsen campaign`. If any run has no verdict, all results are printed and the exit code is 2.
 fn campaign(arguments: CampaignArguments) -> ExitCode {
-    let options = Options { length: Duration::from_secs(arguments.seconds), prints: false };
+    let options =
+        Options { length: Duration::from_secs(arguments.seconds), prints: false, scenario: arguments.scenario };
     let campaign = Campaign {
         seeds: arguments.seeds.0,
         simulation: simulation::Request { options, is_once: true, out: None },
@@ -342,7 +353,8 @@ fn campaign(arguments: CampaignArguments) -> ExitCode {
 
 /// Runs `jepsen planted`. A bug that is not found is a failure of the harness.
 fn find_planted_bugs(arguments: Planted) -> ExitCode {
-    let options = Options { length: Duration::from_secs(arguments.seconds), prints: false };
+    let options =
+        Options { length: Duration::from_secs(arguments.seconds), prints: false, scenario: arguments.scenario };
     let request = planting::Request {
         bugs: arguments.bugs,
         ranges: arguments.ranges,
@@ -361,7 +373,7 @@ fn simulate(sim: &Sim) -> Result<ExitCode> {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time().init();
     }
-    let options = Options { length: Duration::from_secs(sim.seconds), prints: sim.trace };
+    let options = Options { length: Duration::from_secs(sim.seconds), prints: sim.trace, scenario: sim.scenario };
     let seeds = match (sim.seed, &sim.seeds) {
         (Some(seed), _) => Seeds::One(seed),
         (None, Some(seeds)) => Seeds::Many(seeds.clone()),

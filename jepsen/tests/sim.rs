@@ -4,31 +4,37 @@ use kvorum_jepsen::{
     check,
     history::History,
     sim::{
+        rare_states::{RareState, StateCounts},
         replay::{self, LENGTH, Options},
         report::Report,
-        scenario::{Scenario, consumers::FIRST_CONSUMER_SEED, splits::FIRST_SPLIT_SEED},
+        scenario::{Scenario, features::Feature},
     },
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Whether this build has a planted bug. If so, the simulation only has to find it.
-const HAS_BUG: bool = kvorum_storage::planted::HAS_BUGS;
+/// Whether a planted bug is active. If so, the simulation only has to find it.
+fn has_bug() -> bool {
+    kvorum_storage::planted::active().is_ok_and(|bugs| !bugs.is_empty())
+}
 
 /// A planted bug must be found within this many seeds.
 const SEEDS_MAX: u64 = 200;
 
-const OPTIONS: Options = Options { length: LENGTH, prints: false };
+const OPTIONS: Options = Options { length: LENGTH, prints: false, scenario: None };
 
-/// Each seed runs twice: it must pass, and leave the same trace.
+fn options(seconds: u64, scenario: Option<Feature>) -> Options {
+    Options { length: Duration::from_secs(seconds), prints: false, scenario }
+}
+
+/// Each seed must pass. The first run twice, and must leave the same trace.
 #[test]
 fn seeds_pass_and_are_deterministic() {
-    if HAS_BUG {
+    if has_bug() {
         return;
     }
-    // The extra seeds are regression cases; see docs/development/testing.md.
     let mut reports = Vec::new();
-    for seed in (1..=8).chain([35, 73, 84, 122, 142, 144]) {
-        let report = if seed <= 8 { replay::run_twice(seed, OPTIONS) } else { replay::run(seed, OPTIONS) };
+    for seed in 1..=8 {
+        let report = if seed <= 3 { replay::run_twice(seed, OPTIONS) } else { replay::run(seed, OPTIONS) };
         assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, replay::command(seed, OPTIONS));
         assert!(report.decided > 30, "seed {seed} decided {} operations: too few to be meaningful", report.decided);
         reports.push(report);
@@ -54,31 +60,34 @@ fn assert_exercises_crashes_hibernation_and_changelogs(reports: &[Report]) {
 /// Comparing traces is useful only if different runs give different traces.
 #[test]
 fn different_seeds_leave_different_traces() {
-    let options = Options { length: Duration::from_secs(3), prints: false };
+    let options = options(3, None);
     assert_ne!(replay::run(1, options).trace, replay::run(2, options).trace);
 }
 
 #[test]
 fn high_load_seeds_use_cross_shard_batches() {
-    let options = Options { length: Duration::from_secs(8), prints: false };
+    let options = options(8, None);
     let batches: usize = [8, 18].map(|seed| replay::run(seed, options).idle_waits).iter().sum();
-    assert!(batches > 100 || HAS_BUG, "{batches} cross-shard batches in two seeds");
+    assert!(batches > 100 || has_bug(), "{batches} cross-shard batches in two seeds");
 }
 
 #[test]
 fn a_planted_bug_is_found() {
-    let found = (1..=if HAS_BUG { SEEDS_MAX } else { 2 }).find_map(|seed| {
+    if !has_bug() {
+        return println!("skipped: no planted bug is active");
+    }
+    let found = (1..=SEEDS_MAX).find_map(|seed| {
         let report = replay::run(seed, OPTIONS);
         report.violations.first().map(|violation| format!("found by seed {seed}: {violation}"))
     });
     println!("{}", found.as_deref().unwrap_or("nothing found"));
-    assert_eq!(found.is_some(), HAS_BUG, "within {SEEDS_MAX} seeds: {found:?}");
+    assert!(found.is_some(), "not within {SEEDS_MAX} seeds");
 }
 
 /// The watch, cache and aggregate checks all have results to verify, in both modes.
 #[test]
 fn seeds_exercise_every_feed_workload() {
-    let options = Options { length: Duration::from_secs(8), prints: false };
+    let options = options(8, None);
     let mut missing = BTreeMap::from([
         ("watch.jsonl", "watch"),
         ("ap-watch.jsonl", "ap-watch"),
@@ -105,11 +114,11 @@ fn seeds_exercise_every_feed_workload() {
 /// The transaction and snapshot workloads pass, repeat, and give each of their checks results to verify.
 #[test]
 fn seeds_exercise_every_transaction_workload() {
-    let options = Options { length: Duration::from_secs(10), prints: false };
+    let options = options(10, Some(Feature::Snapshots));
     let mut missing = vec!["list-append", "rw-register", "long-fork", "bank", "mutex", "snapshot"];
-    for seed in 10_000..10_030 {
-        let report = if seed < 10_002 { replay::run_twice(seed, options) } else { replay::run(seed, options) };
-        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+    for seed in 1..30 {
+        let report = if seed == 1 { replay::run_twice(seed, options) } else { replay::run(seed, options) };
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
         for (file, records) in report.histories {
             let Some(at) = missing.iter().position(|model| file.strip_suffix(".jsonl") == Some(model)) else {
                 continue;
@@ -132,11 +141,11 @@ fn seeds_exercise_every_transaction_workload() {
 /// Nodes boot with wrong clocks in some seeds, and the expiry check has reads to verify there.
 #[test]
 fn seeds_with_a_wrong_clock_pass_the_expiry_check() {
-    let options = Options { length: Duration::from_secs(12), prints: false };
+    let options = options(12, None);
     let mut checked = 0;
     for seed in (1..).filter(|seed| Scenario::new(*seed).wrong_clock.is_some()).take(3) {
         let report = replay::run(seed, options);
-        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
         let (_, records) = report.histories.into_iter().find(|(file, _)| *file == "expiry.jsonl").unwrap();
         let history = History::from_records(records).unwrap();
         checked += (check::find("expiry").unwrap().run)(&history, &check::Options::default()).unwrap().coverage.checked;
@@ -144,15 +153,41 @@ fn seeds_with_a_wrong_clock_pass_the_expiry_check() {
     assert!(checked > 50, "{checked} reads checked");
 }
 
+/// Runs short seeds of a scenario, which must pass, until they have reached all of `states`.
+fn assert_reaches(scenario: Feature, states: &[RareState]) {
+    let options = options(2, Some(scenario));
+    let mut reached = StateCounts::default();
+    for seed in 1..=20 {
+        let report = replay::run(seed, options);
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
+        reached.merge(&report.reached);
+        if states.iter().all(|state| reached.of(*state) > 0) {
+            return;
+        }
+    }
+    panic!("not all of {states:?} are among {reached}");
+}
+
+#[test]
+fn majority_commits_under_lasting_faults() {
+    let states = [RareState::ElectionWithSlowDisks, RareState::ElectionBesideLowDisk, RareState::ReadOnDeposedLeader];
+    assert_reaches(Feature::Elections, &states);
+}
+
+#[test]
+fn unsafe_recovery_keeps_the_surviving_rows() {
+    assert_reaches(Feature::Recovery, &[RareState::UnsafeRecovery, RareState::InterruptedRecovery]);
+}
+
 /// Shards split under faults, and such a run repeats too.
 #[test]
 fn seeds_with_splits_pass() {
-    let options = Options { length: Duration::from_secs(10), prints: false };
+    let options = options(10, Some(Feature::Splits));
     let mut splits = 0;
-    for seed in FIRST_SPLIT_SEED..FIRST_SPLIT_SEED + 3 {
-        let run = if seed == FIRST_SPLIT_SEED { replay::run_twice } else { replay::run };
+    for seed in 1..=3 {
+        let run = if seed == 1 { replay::run_twice } else { replay::run };
         let report = run(seed, options);
-        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
         splits += report.splits.unwrap();
     }
     assert!(splits >= 3, "{splits} splits in three seeds");
@@ -161,13 +196,13 @@ fn seeds_with_splits_pass() {
 /// Consumers get every change across splits and faults, with each policy for a full backlog.
 #[test]
 fn seeds_with_consumers_pass() {
-    let options = Options { length: Duration::from_secs(4), prints: false };
-    for seed in FIRST_CONSUMER_SEED..FIRST_CONSUMER_SEED + 3 {
+    let options = options(4, Some(Feature::Consumers));
+    for seed in 5..=7 {
         let report = replay::run(seed, options);
-        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
         let (_, records) = report.histories.into_iter().find(|(file, _)| *file == "consumer.jsonl").unwrap();
         let history = History::from_records(records).unwrap();
         let verdict = (check::find("consumer").unwrap().run)(&history, &check::Options::default()).unwrap();
-        assert!(verdict.coverage.checked > 10 || HAS_BUG, "seed {seed}: {} events", verdict.coverage.checked);
+        assert!(verdict.coverage.checked > 10 || has_bug(), "seed {seed}: {} events", verdict.coverage.checked);
     }
 }

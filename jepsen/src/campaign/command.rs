@@ -1,6 +1,6 @@
 //! The `jepsen campaign` and `jepsen ledger` commands.
 //!
-//! A campaign's result is the worst verdict of any seed or run.
+//! A campaign's result is the worst verdict of any seed or run. A large one that never reaches a rare state is vacuous.
 
 use super::{
     ledger::{self, Line, LineKind, Sweep, Totals},
@@ -80,6 +80,8 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
                 last,
                 seconds,
                 failed: sweep.failed,
+                scenario: campaign.simulation.options.scenario.map(|feature| feature.to_string()),
+                reached: sweep.reached,
                 took_s: sweep.took.as_secs(),
             }))?;
         }
@@ -158,7 +160,7 @@ fn result_of(directory: &Path) -> Result<Run> {
 
 /// The worst verdict; `None` if one is missing and there is no violation.
 fn worst(lines: &[Line]) -> Option<Verdict> {
-    let verdicts: Vec<&str> = lines
+    let mut verdicts: Vec<&str> = lines
         .iter()
         .map(|line| match &line.what {
             LineKind::Simulated(sweep) if sweep.failed.is_empty() => "ok",
@@ -166,6 +168,9 @@ fn worst(lines: &[Line]) -> Option<Verdict> {
             LineKind::Real(run) => run.verdict.as_str(),
         })
         .collect();
+    if Totals::of(lines).misses_rare_state() {
+        verdicts.push(Verdict::Vacuous.as_str());
+    }
     let has = |verdict: Verdict| verdicts.contains(&verdict.as_str());
     if has(Verdict::Violation) {
         return Some(Verdict::Violation);
@@ -235,10 +240,12 @@ fn built_unix_s(program: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sim::rare_states::RareState;
+    use clap::ValueEnum as _;
 
     fn lines(verdicts: &[&str], failed: &[u64]) -> Vec<Line> {
         let here = Checkout { commit: "c".into(), is_clean: true, processors: 1 };
-        let sweep = Sweep { first: 1, last: 9, seconds: 60, failed: failed.to_vec(), took_s: 1 };
+        let sweep = Sweep { first: 1, last: 9, seconds: 60, failed: failed.to_vec(), ..Sweep::default() };
         let runs =
             verdicts.iter().map(|verdict| LineKind::Real(Run { verdict: (*verdict).to_owned(), ..Run::default() }));
         runs.chain([LineKind::Simulated(sweep)]).map(|what| here.line(what)).collect()
@@ -251,6 +258,22 @@ mod tests {
         assert_eq!(worst(&lines(&["ok", "none", "unknown"], &[])), None);
         assert_eq!(worst(&lines(&["ok", "none", "violation"], &[])), Some(Verdict::Violation));
         assert_eq!(worst(&lines(&["ok"], &[4])), Some(Verdict::Violation));
+    }
+
+    #[test]
+    fn large_campaign_that_misses_a_rare_state_is_vacuous() {
+        let here = Checkout { commit: "c".into(), is_clean: true, processors: 1 };
+        let verdict = |last, states: &[RareState]| {
+            let mut sweep = Sweep { first: 1, last, seconds: 20, ..Sweep::default() };
+            for state in states {
+                sweep.reached.add(*state, 1);
+            }
+            worst(&[here.line(LineKind::Simulated(sweep))])
+        };
+        let all = RareState::value_variants();
+        assert_eq!(verdict(200, all), Some(Verdict::Ok));
+        assert_eq!(verdict(200, &all[1..]), Some(Verdict::Vacuous));
+        assert_eq!(verdict(199, &all[1..]), Some(Verdict::Ok));
     }
 
     #[test]

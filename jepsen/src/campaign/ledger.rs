@@ -3,6 +3,7 @@
 //! **Invariant.** Only lines from clean checkouts count towards a commit's totals.
 
 use super::tally::Run;
+use crate::sim::{rare_states::StateCounts, replay::LENGTH};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -12,6 +13,9 @@ use std::{
     io::Write as _,
     path::Path,
 };
+
+/// From this many seeds on, a campaign must reach every rare state.
+const COVERAGE_SEEDS_MIN: u64 = 200;
 
 /// One line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,7 +42,7 @@ pub enum LineKind {
 }
 
 /// A range of simulated seeds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sweep {
     pub first: u64,
     /// Inclusive.
@@ -47,6 +51,12 @@ pub struct Sweep {
     pub seconds: u64,
     /// Seeds that failed.
     pub failed: Vec<u64>,
+    /// The value of `--scenario`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scenario: Option<String>,
+    /// How many seeds reached each rare state.
+    #[serde(default, skip_serializing_if = "StateCounts::is_empty")]
+    pub reached: StateCounts,
     /// Total wall-clock time.
     pub took_s: u64,
 }
@@ -91,6 +101,7 @@ pub struct Totals {
     seeds: u64,
     simulated_s: u64,
     failed_seeds: Vec<u64>,
+    reached: StateCounts,
     verdicts: BTreeMap<String, u64>,
     experiments: BTreeMap<String, u64>,
     real_s: u64,
@@ -111,12 +122,20 @@ impl Totals {
                     totals.seeds += sweep.seeds();
                     totals.simulated_s += sweep.seeds() * sweep.seconds;
                     totals.failed_seeds.extend(&sweep.failed);
+                    totals.reached.merge(&sweep.reached);
                 }
                 LineKind::Real(run) => totals.add(run),
             }
         }
         totals.recoveries_ms.sort_unstable();
         totals
+    }
+
+    /// Whether a rare state was never reached, although enough was simulated to expect each many times.
+    #[must_use]
+    pub fn misses_rare_state(&self) -> bool {
+        let has_full_length = self.simulated_s >= self.seeds * LENGTH.as_secs();
+        self.seeds >= COVERAGE_SEEDS_MIN && has_full_length && !self.reached.missing().is_empty()
     }
 
     fn add(&mut self, run: &Run) {
@@ -146,6 +165,13 @@ impl fmt::Display for Totals {
         writeln!(f, "  simulated: {} seeds, {hours:.1} h, {} failed", self.seeds, self.failed_seeds.len())?;
         if !self.failed_seeds.is_empty() {
             writeln!(f, "    failed: {:?}", self.failed_seeds)?;
+        }
+        if !self.reached.is_empty() {
+            writeln!(f, "    seeds that reached a rare state: {}", self.reached)?;
+            let missing = self.reached.missing();
+            if !missing.is_empty() {
+                writeln!(f, "    never reached: {}", missing.join(", "))?;
+            }
         }
         let runs: u64 = self.verdicts.values().sum();
         writeln!(f, "  real nodes: {runs} runs, {} s of faults: {}", self.real_s, list(&self.verdicts))?;
@@ -190,7 +216,7 @@ mod tests {
     }
 
     fn sweep(first: u64, last: u64, failed: &[u64]) -> LineKind {
-        LineKind::Simulated(Sweep { first, last, seconds: 60, failed: failed.to_vec(), took_s: 9 })
+        LineKind::Simulated(Sweep { first, last, seconds: 60, failed: failed.to_vec(), ..Sweep::default() })
     }
 
     fn run(verdict: &str, recoveries: &[Option<u64>]) -> LineKind {

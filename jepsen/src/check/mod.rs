@@ -4,6 +4,7 @@
 //! - `linearizable` looks for one order per key that explains every result.
 //! - `set`, `counter`, `unique_ids`, `monotonic`, `sessions`, `hashes`, `versions`, `receipts` and the changelog
 //!   checker take one pass each.
+//! - `session_values` looks for a cycle in the orders in which sessions saw the values of a key.
 //! - `watch`, `cache` and `aggregate` compare results with the history's writes.
 //! - `txn` looks for cycles among transactions; `bank` and `mutex` check the invariants of transfers and locks.
 //! - `snapshot` checks reads of one moment by the stamps of the writes.
@@ -29,6 +30,7 @@ pub mod command;
 mod consumer;
 mod counter;
 mod coverage;
+mod cp_sessions;
 mod expiry;
 mod hashes;
 mod linearizable;
@@ -41,6 +43,7 @@ mod receipts;
 mod registry;
 mod report;
 mod search;
+mod session_values;
 mod sessions;
 mod set;
 mod shrink;

@@ -1,11 +1,11 @@
 //! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
-    aggregate, bank, cache, changelog, consumer, counter, expiry, hashes,
+    aggregate, bank, cache, changelog, consumer, counter, cp_sessions, expiry, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, mutex, progress, pubsub, queue, receipts,
     report::{InvalidHistory, Options, Report},
-    sessions, set, snapshot, txn, unique_ids, versions, watch,
+    session_values, sessions, set, snapshot, txn, unique_ids, versions, watch,
 };
 use crate::{
     history::{Function, History, Step, Value},
@@ -59,6 +59,12 @@ pub const REGISTRY: &[Check] = &[
         about: "read your writes, monotonic reads and writes, writes follow reads",
         run: sessions::check,
     },
+    Check { name: "session-values", about: "the same by unique values, without receipts", run: session_values::check },
+    Check {
+        name: "cp-sessions",
+        about: "no session of a CP keyspace goes back, by unique values",
+        run: cp_sessions::check,
+    },
     Check {
         name: "changelog",
         about: "changelog (read-changes): no gaps, versions increase, readers agree",
@@ -86,7 +92,7 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "cache", about: "cached reads keep their bound; flushed writes are stored", run: cache::check },
     Check {
         name: "aggregate",
-        about: "totals are those of the rows at the receipt's positions",
+        about: "totals are those of the rows at the receipt's positions, and of one moment",
         run: aggregate::check,
     },
     Check { name: "list-append", about: "transactions on lists: no anomaly of Adya or Elle", run: txn::list_append },

@@ -1,7 +1,7 @@
 //! The YAML of an experiment file: its keys, and errors that name the line and the fix.
 
 use super::probe::ClaimSpec;
-use crate::real::{names, nemesis::NemesisSpec};
+use crate::real::{names, nemesis::NemesisSpec, node::NodeSetting};
 use anyhow::{Result, anyhow};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_saphyr::{Error, MessageFormatter as _, Spanned, UserMessageFormatter};
@@ -34,6 +34,8 @@ pub struct File {
     #[serde(default)]
     pub forward: bool,
     pub hibernate_after: Option<String>,
+    #[serde(default)]
+    pub settings: Vec<NodeSetting>,
     pub draw: Option<usize>,
     pub workloads: Vec<WorkloadSpec>,
     #[serde(default)]
@@ -142,6 +144,7 @@ impl fmt::Display for Place {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Entries {
+    settings: Vec<Spanned<IgnoredAny>>,
     workloads: Vec<Spanned<IgnoredAny>>,
     faults: Vec<Spanned<IgnoredAny>>,
     steady_state: Vec<Spanned<IgnoredAny>>,
@@ -165,6 +168,7 @@ impl Place {
                 let entries: Entries = serde_saphyr::from_str(text).ok()?;
                 let list = match key {
                     "workloads" => entries.workloads,
+                    "settings" => entries.settings,
                     "faults" => entries.faults,
                     "steady_state" => entries.steady_state,
                     _ => entries.hypothesis,
@@ -201,6 +205,7 @@ mod tests {
             ("faults: kill\n", 6, "write a list"),
             ("faults: [kill]\n", 6, "write keys with values"),
             ("faults:\n  - {fault: kill, hold: 1s}\n", 7, "the key every is missing"),
+            ("settings:\n- {node: 4, key: raft.heartbeat, value: 1s}\n", 7, "write 1 to 3"),
             ("quiet: [2s]\n", 6, "write a single value"),
             ("quiet: a: b\n", 6, "put quotes around text that has a colon"),
             ("\nquiet: 2\n", 7, "write 250ms, 2s or 1m"),

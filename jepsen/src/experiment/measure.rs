@@ -13,6 +13,8 @@ pub struct Window {
     /// Times from each leader fault to the next acknowledged write on one of its shards, ascending. Infinite if there
     /// was none.
     pub recoveries_ms: Vec<f64>,
+    /// The longest time for which a leader that was cut off went on leading, up to the end of its partition.
+    pub step_down_max_ms: Option<f64>,
 }
 
 impl Window {
@@ -20,7 +22,7 @@ impl Window {
     #[must_use]
     pub fn of(samples: &[Sample], from_ns: u64, until_ns: u64) -> Self {
         let within = samples.iter().filter(|sample| (from_ns..until_ns).contains(&sample.ended_ns));
-        Window { from_ns, until_ns, samples: within.copied().collect(), recoveries_ms: Vec::new() }
+        Window { from_ns, until_ns, samples: within.copied().collect(), ..Window::default() }
     }
 
     /// Number of operations with this outcome.

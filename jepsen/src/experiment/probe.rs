@@ -30,10 +30,12 @@ pub enum Probe {
     RecoveryMaxMs,
     /// The median of those times.
     RecoveryMedianMs,
+    /// Longest time for which a leader went on leading in a partition that cut it off.
+    StepDownMaxMs,
 }
 
 impl Probe {
-    pub const ALL: [Probe; 10] = [
+    pub const ALL: [Probe; 11] = [
         Probe::P50Ms,
         Probe::P99Ms,
         Probe::WriteP99Ms,
@@ -44,6 +46,7 @@ impl Probe {
         Probe::AvailabilityPercent,
         Probe::RecoveryMaxMs,
         Probe::RecoveryMedianMs,
+        Probe::StepDownMaxMs,
     ];
 
     /// Its name in experiments.
@@ -60,13 +63,14 @@ impl Probe {
             Probe::AvailabilityPercent => "availability_percent",
             Probe::RecoveryMaxMs => "recovery_max_ms",
             Probe::RecoveryMedianMs => "recovery_median_ms",
+            Probe::StepDownMaxMs => "step_down_max_ms",
         }
     }
 
     /// Whether it can only be measured during faults.
     #[must_use]
     pub const fn needs_faults(self) -> bool {
-        matches!(self, Probe::RecoveryMaxMs | Probe::RecoveryMedianMs)
+        matches!(self, Probe::RecoveryMaxMs | Probe::RecoveryMedianMs | Probe::StepDownMaxMs)
     }
 
     #[must_use]
@@ -82,6 +86,7 @@ impl Probe {
             Probe::AvailabilityPercent => window.availability_percent(),
             Probe::RecoveryMaxMs => window.recoveries_ms.last().copied(),
             Probe::RecoveryMedianMs => window.recoveries_ms.get(window.recoveries_ms.len() / 2).copied(),
+            Probe::StepDownMaxMs => window.step_down_max_ms,
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     real::{
         cluster::{Cluster, ClusterSize, Features, NODE_TIMEOUT},
         directory::RunDirectory,
-        nemesis::Requirement,
+        nemesis::{LED_FOR_MS, Requirement},
         network::{self, CreatedNetwork, NetworkKind},
         node::Crash,
         observer::{Observer, ReplicaHash},
@@ -224,6 +224,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     let mut phases = [(begun_ns, faults_from_ns), (faults_from_ns, healed_ns), (quiet_ns, ended_ns)]
         .map(|(from_ns, until_ns)| Window::of(&samples, from_ns, until_ns));
     phases[1].recoveries_ms = recoveries(&samples, &attempts);
+    phases[1].step_down_max_ms = attempts.iter().filter_map(step_down_ms).max_by(f64::total_cmp);
     let path = cluster.path().to_owned();
     Ok(RunData {
         network,
@@ -260,6 +261,7 @@ fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
         has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
         hibernate_after: experiment.hibernate_after,
         zones: &[],
+        settings: experiment.settings.clone(),
     }
 }
 
@@ -309,6 +311,14 @@ fn recoveries(samples: &[Sample], attempts: &[FaultAttempt]) -> Vec<f64> {
         stopped.map(|fault| recovery_ms(samples, fault.effective_ns, &fault.shards).unwrap_or(f64::INFINITY)).collect();
     recoveries.sort_by(f64::total_cmp);
     recoveries
+}
+
+/// `None` unless the fault cut a leader off.
+fn step_down_ms(attempt: &FaultAttempt) -> Option<f64> {
+    match attempt.seen.field(LED_FOR_MS).filter(|_| attempt.is_installed())? {
+        Value::Int(time_ms) => Some(*time_ms as f64),
+        _ => Some(attempt.until_ns.saturating_sub(attempt.from_ns) as f64 / 1e6),
+    }
 }
 
 /// Writes the observed rolling hashes as a history of completions without invocations.

@@ -11,6 +11,7 @@ use crate::{
     real::{
         names,
         nemesis::{FaultPlan, NemesisSpec},
+        node::NodeSetting,
         schedule::RecurringFault,
         units,
     },
@@ -95,6 +96,8 @@ pub struct Experiment {
     pub routing: Routing,
     /// Idle time before a shard hibernates; zero = never.
     pub hibernate_after: Duration,
+    /// Configuration that differs between nodes.
+    pub settings: Vec<NodeSetting>,
     /// How many workloads a seed draws. The faults of such an experiment are drawn too, and come one at a time.
     pub draw: Option<usize>,
     pub loads: Vec<Load>,
@@ -137,6 +140,7 @@ impl Experiment {
             has_leases: file.leases,
             routing: if file.forward { Routing::Endpoints } else { Routing::Auto },
             hibernate_after: duration("hibernate_after", file.hibernate_after.as_deref().unwrap_or("0s"))?,
+            settings: file.settings,
             draw: file.draw,
             loads: entries("workloads", &file.workloads, load)?,
             faults: entries("faults", &file.faults, recurring)?,
@@ -165,6 +169,11 @@ impl Experiment {
             && let Some(index) = self.faults.iter().position(|fault| fault.plan.target == "ring")
         {
             return Err(Place::Entry("faults", index).error(format!("a ring partition needs 5 nodes, not {nodes}")));
+        }
+        let machines = nodes + self.joiners;
+        if let Some(index) = self.settings.iter().position(|setting| !(1..=machines).contains(&setting.node)) {
+            let problem = format!("node: {}: write 1 to {machines}", self.settings[index].node);
+            return Err(Place::Entry("settings", index).error(problem));
         }
         self.nodes = nodes;
         Ok(())

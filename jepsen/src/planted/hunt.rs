@@ -64,8 +64,8 @@ fn parse_verdict(output: &Output) -> Result<Verdict> {
         return Ok(Verdict::Ok);
     }
     if printed.contains("VIOLATION") {
-        // The summary, the scenario and any notes that the run was vacuous precede the violations.
-        let is_note = |line: &&str| line.split(": ").take(2).any(|label| label.trim() == "vacuous");
+        // The summary, the scenario, the rare states and any notes of a vacuous run precede the violations.
+        let is_note = |line: &&str| line.split(": ").take(2).any(|label| matches!(label.trim(), "vacuous" | "reached"));
         let first = printed.lines().skip(2).find(|line| !is_note(line)).unwrap_or("a violation without words");
         return Ok(Verdict::Violation(strip_registry_path(first.trim())));
     }

@@ -12,14 +12,14 @@ use super::{
     fault_error::FaultError,
     fault_locks::FaultLock,
     network::Network,
-    node::{MemberState, Node, Readiness},
+    node::{MemberState, Node, NodeSetting, Readiness},
     observer::Observer,
     pending_ops::{PendingOps, count_outcomes},
     secure::{Rotations, Secure},
     shim::Preload,
     webhook::Webhook,
 };
-use crate::workload::{Adapters, BOUNDED_CACHE};
+use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
 use anyhow::{Context, Result, bail};
 use std::{
     net::SocketAddr,
@@ -61,7 +61,7 @@ pub const TAGS: &str = "tags";
 pub const LIKES: &str = "likes";
 
 /// What a cluster has switched on.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Features {
     pub has_leases: bool,
     pub is_secure: bool,
@@ -75,6 +75,7 @@ pub struct Features {
     pub hibernate_after: Duration,
     /// The zone of each node, by its number from 1; empty = none.
     pub zones: &'static [&'static str],
+    pub settings: Vec<NodeSetting>,
 }
 
 /// The nodes of one run and their network.
@@ -127,8 +128,9 @@ impl Cluster {
         let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
         for node in nodes.iter_mut() {
             node.preload(preload)?;
+            node.settings = features.settings.iter().filter(|setting| setting.node == node.number).cloned().collect();
         }
-        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, features);
+        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, &features);
         let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
         for node in nodes[initial_members as usize..].iter_mut() {
             node.join_via(seeds.clone());
@@ -402,7 +404,7 @@ impl Cluster {
 
 /// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, and
 /// replaces a lost node within the experiment.
-fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, String) {
+fn configurations(nodes: &[Node], key: &Path, features: &Features) -> (String, String) {
     let has_leases = features.has_leases;
     let hibernate_after_ms = features.hibernate_after.as_millis();
     // Unique among concurrent runs.
@@ -436,7 +438,7 @@ fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, St
 fn adapters_config(node: &Node) -> String {
     let http = node.addresses.listen_http;
     let redis = node.addresses.listen_redis;
-    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\"]");
+    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\", \"{REDIS_SESSIONS}\"]");
     format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\n{databases}\n\n")
 }
 

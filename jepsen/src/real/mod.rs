@@ -2,6 +2,7 @@
 //!
 //! - Cluster and node: start, kill, pause and monitor the processes.
 //! - Network: faults per directed link, through network namespaces or, less realistically, loopback proxies.
+//! - Flows: holds on one direction of one connection.
 //! - Shim and power: per-process disk and clock faults, and simulated power loss.
 //! - Nemesis and schedule: the faults, and when a seed injects them. Fault locks keep conflicting faults apart.
 //! - Observer: tracks shard leaders.
@@ -21,6 +22,7 @@ pub mod cluster;
 pub mod directory;
 pub mod fault_error;
 pub mod fault_locks;
+pub mod flows;
 pub mod loopback;
 pub mod names;
 pub mod namespace;

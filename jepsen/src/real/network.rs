@@ -5,6 +5,7 @@
 //! Processes are managed by [`super::cluster`].
 
 use super::{
+    flows::Flows,
     loopback::LoopbackProxies,
     namespace::{Host, Namespaces},
 };
@@ -185,7 +186,10 @@ pub trait Network: Send + Sync {
     /// Sets the faults of a link.
     fn degrade(&self, link: Link, faults: LinkFaults);
 
-    /// Removes all cuts and faults.
+    /// The connections between nodes.
+    fn flows(&self) -> &Flows;
+
+    /// Removes all cuts, holds and faults.
     fn heal(&self);
 
     /// The current counters of every link.

@@ -86,9 +86,21 @@ pub enum MemberState {
     Gone,
 }
 
+/// A configuration key in which one node differs from the others.
+#[derive(Clone, Debug, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeSetting {
+    pub node: u64,
+    /// Such as `raft.election_min`.
+    pub key: String,
+    pub value: String,
+}
+
 pub struct Node {
     /// Overrides the cluster's `kvd` binary.
     pub program: Option<PathBuf>,
+    /// Configuration keys with values that override its file.
+    pub settings: Vec<NodeSetting>,
     pub number: u64,
     pub addresses: Addresses,
     directory: PathBuf,
@@ -124,6 +136,7 @@ impl Node {
         let shim = Err("the experiment was started without the shim".to_owned());
         Ok(Node {
             program: None,
+            settings: Vec::new(),
             number,
             addresses,
             directory,
@@ -256,6 +269,9 @@ impl Node {
         let mut command = network.command(self.number, kvd);
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV__")) {
             command.env_remove(name);
+        }
+        for setting in &self.settings {
+            command.env(format!("KV__{}", setting.key.replace('.', "__").to_uppercase()), &setting.value);
         }
         if self.directory.join(FREE_SPACE).exists() {
             command.env("KV__FAULT__DISK_FREE_FROM", self.directory.join(FREE_SPACE));

@@ -37,6 +37,8 @@ struct Observations {
     /// The first child of each shard that has split.
     retired: BTreeMap<u64, u64>,
     changes: Vec<LeaderChange>,
+    /// By node and shard: since when the replica has reported another role than leader.
+    not_leading_since: BTreeMap<(u64, u64), Instant>,
     hashes: BTreeSet<ReplicaHash>,
 }
 
@@ -96,6 +98,12 @@ impl Observer {
         self.seen.lock().changes.iter().filter(|change| change.at >= moment).cloned().collect()
     }
 
+    /// When, from `moment` on, a node stopped calling itself the leader of a shard; `None` if it still does.
+    #[must_use]
+    pub fn step_down_since(&self, node: u64, shard: u64, moment: Instant) -> Option<Instant> {
+        self.seen.lock().not_leading_since.get(&(node, shard)).map(|since| moment.max(*since))
+    }
+
     /// Every hash seen so far.
     #[must_use]
     pub fn hashes(&self) -> Vec<ReplicaHash> {
@@ -127,8 +135,10 @@ impl Observations {
                 });
             }
             if replica.role != "leader" {
+                self.not_leading_since.entry((status.node, replica.shard)).or_insert(at);
                 continue;
             }
+            self.not_leading_since.remove(&(status.node, replica.shard));
             let (term, _) = self.leaders.get(&replica.shard).copied().unwrap_or_default();
             if replica.term > term {
                 self.leaders.insert(replica.shard, (replica.term, status.node));

@@ -6,6 +6,7 @@
 //! **Invariant.** Whatever kills a seed's process (panic, signal, memory limit, hang) fails that seed only.
 
 use super::{
+    rare_states::StateCounts,
     replay::{self, Options},
     report::Report,
 };
@@ -109,6 +110,8 @@ fn write(directory: &Path, report: &Report) -> Result<()> {
 pub struct SweepResult {
     /// Failed seeds, ascending.
     pub failed: Vec<u64>,
+    /// How many seeds reached each rare state.
+    pub reached: StateCounts,
     /// Total wall time.
     pub took: Duration,
 }
@@ -128,6 +131,7 @@ pub fn run_seeds(
     let count = seeds.end() - seeds.start() + 1;
     let next = AtomicU64::new(*seeds.start());
     let failed = Mutex::new(Vec::new());
+    let reached = Mutex::new(StateCounts::default());
     let spawn_error = Mutex::new(None);
     let work = || {
         loop {
@@ -141,7 +145,9 @@ pub fn run_seeds(
                     if !output.status.success() {
                         failed.lock().push(seed);
                     }
-                    print(&describe_output(seed, &output));
+                    let report = describe_output(seed, &output);
+                    reached.lock().add_report(&report);
+                    print(&report);
                 }
             }
         }
@@ -156,6 +162,8 @@ pub fn run_seeds(
     }
     let mut failed = failed.into_inner();
     failed.sort_unstable();
+    let reached = reached.into_inner();
+    print(&format!("seeds that reached a rare state: {reached}"));
     for seed in &failed {
         print(&format!("replay: {}", replay::command(*seed, request.options)));
     }
@@ -170,7 +178,7 @@ pub fn run_seeds(
         jobs.max(1),
         simulated.as_secs_f64() / took.as_secs_f64().max(0.001),
     ));
-    Ok(SweepResult { failed, took })
+    Ok(SweepResult { failed, reached, took })
 }
 
 /// The command that runs one seed in a child process.
@@ -178,6 +186,9 @@ pub(crate) fn child(program: &Path, seed: u64, request: &Request, limits: Limits
     let mut command = Command::new(program);
     command.args(["sim", "--seed", &seed.to_string(), "--cpu-seconds-max", &limits.cpu_s_max.to_string()]);
     command.args(["--seconds", &request.options.length.as_secs().to_string()]);
+    if let Some(feature) = request.options.scenario {
+        command.args(["--scenario", &feature.to_string()]);
+    }
     if request.is_once {
         command.arg("--once");
     }
@@ -227,7 +238,7 @@ mod tests {
     #[test]
     fn written_history_can_be_loaded() {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options { length: Duration::from_secs(5), prints: false };
+        let options = Options { length: Duration::from_secs(5), prints: false, scenario: None };
         let request = Request { options, is_once: true, out: Some(directory.path().to_owned()) };
         assert!(run_seed(3, &request, None, &|_| {}).unwrap());
         let history = crate::history::load(&directory.path().join("history.jsonl"), crate::history::Format::Jsonl);

@@ -23,6 +23,8 @@ pub mod feed;
 pub mod history;
 pub mod invariants;
 pub mod panics;
+pub mod rare_states;
+mod recovery;
 pub mod replay;
 pub mod report;
 pub mod scenario;

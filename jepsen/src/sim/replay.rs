@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A failure prints the command that reproduces it.
 
-use super::{panics, report::Report, world::World};
+use super::{panics, report::Report, scenario::features::Feature, world::World};
 use std::time::Duration;
 use tokio::{
     runtime::{Builder, RngSeed},
@@ -16,6 +16,8 @@ pub struct Options {
     pub length: Duration,
     /// Whether to print every event to stderr.
     pub prints: bool,
+    /// The feature that the run has, whatever its seed draws.
+    pub scenario: Option<Feature>,
 }
 
 /// Default length of a run.
@@ -36,7 +38,7 @@ pub fn run(seed: u64, options: Options) -> Report {
         .build()
         .expect("a runtime without I/O can always be built");
     let began = Instant::now();
-    let mut report = runtime.block_on(async move { World::new(seed, options.prints).run(options.length).await });
+    let mut report = runtime.block_on(async move { World::new(seed, options).run(options.length).await });
     report.violations.extend(panics::take());
     report.took = began.elapsed();
     report
@@ -61,5 +63,6 @@ pub fn run_twice(seed: u64, options: Options) -> Report {
 #[must_use]
 pub fn command(seed: u64, options: Options) -> String {
     let seconds = options.length.as_secs();
-    format!("cargo run -q -p kvorum-jepsen --bin jepsen -- sim --seed {seed} --seconds {seconds} --trace")
+    let scenario = options.scenario.map(|feature| format!(" --scenario {feature}")).unwrap_or_default();
+    format!("cargo run -q -p kvorum-jepsen --bin jepsen -- sim --seed {seed} --seconds {seconds}{scenario} --trace")
 }

@@ -2,7 +2,13 @@
 //!
 //! A run that exercised too little is marked as vacuous.
 
-use super::{expiry, feed, snapshot, trace::TraceHash, txn};
+use super::{
+    expiry, feed,
+    rare_states::{LINE_PREFIX, StateCounts},
+    snapshot,
+    trace::TraceHash,
+    txn,
+};
 use crate::history::{Record, RecordKind};
 use std::{fmt, time::Duration};
 
@@ -36,6 +42,8 @@ pub struct Report {
     pub index_lookups: usize,
     /// Shards that were split; `None` if the scenario has no splits.
     pub splits: Option<usize>,
+    /// How often each rare state occurred.
+    pub reached: StateCounts,
     /// Description of the scenario and the fault schedule.
     pub scenario: String,
     /// Client histories, by file name.
@@ -83,6 +91,9 @@ impl fmt::Display for Report {
         let simulated = self.simulated.as_secs();
         let took = self.took.as_millis();
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
+        if !self.reached.is_empty() {
+            write!(f, "\n{LINE_PREFIX}{}", self.reached)?;
+        }
         if self.decided == 0 {
             write!(f, "\n  vacuous: no operation of a client was decided")?;
         }
@@ -121,6 +132,7 @@ mod tests {
             idle_waits: 0,
             index_lookups: 0,
             splits: None,
+            reached: StateCounts::default(),
             scenario: "3 nodes".to_owned(),
             histories: Vec::new(),
             simulated: Duration::ZERO,

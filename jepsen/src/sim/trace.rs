@@ -3,6 +3,7 @@
 //! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are exactly the hashed
 //! ones, so two listings can be diffed.
 
+use super::rare_states::{RareState, StateCounts};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, fmt, sync::Arc};
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ struct TraceState {
     hash: Xxh3,
     events: u64,
     newest: VecDeque<String>,
+    reached: StateCounts,
 }
 
 /// Digest of a whole run.
@@ -49,7 +51,8 @@ impl fmt::Debug for TraceHash {
 impl EventTrace {
     /// Starts an empty trace. With `prints`, every event also goes to stderr.
     pub fn new(prints: bool) -> Self {
-        let trace = TraceState { hash: Xxh3::new(), events: 0, newest: VecDeque::new() };
+        let trace =
+            TraceState { hash: Xxh3::new(), events: 0, newest: VecDeque::new(), reached: StateCounts::default() };
         EventTrace { state: Arc::new(Mutex::new(trace)), began: Instant::now(), prints }
     }
 
@@ -68,6 +71,17 @@ impl EventTrace {
             trace.newest.pop_front();
         }
         trace.newest.push_back(line);
+    }
+
+    /// Records and counts a rare state.
+    pub fn reach(&self, state: RareState) {
+        self.event(format_args!("reached {state}"));
+        self.state.lock().reached.add(state, 1);
+    }
+
+    /// The rare states so far.
+    pub fn reached(&self) -> StateCounts {
+        self.state.lock().reached.clone()
     }
 
     /// The hash so far.

@@ -1,7 +1,8 @@
 //! One simulation run: its machines, its fault injection and its main loop.
 //!
-//! A run bootstraps the cluster, runs the clients while it injects the scheduled faults, heals, waits for the clients
-//! and runs the final checks. It uses one thread and paused time.
+//! A run bootstraps the cluster, runs the clients while it injects the scheduled faults, checks progress under those
+//! that remain, heals, waits for the clients and runs the final checks. Lasting faults follow, and in some runs an
+//! unsafe recovery. It uses one thread and paused time.
 //!
 //! **Invariant.** Nothing depends on the real environment, so a seed always gives the same run. RocksDB, sockets and
 //! files are tested elsewhere.
@@ -31,12 +32,16 @@ use super::{
         ObservedNode, Observer,
         ap_history::ApOpRecord,
         changelog::{self, ChangelogRead},
+        read_proof,
     },
+    rare_states::RareState,
+    replay::Options,
     report::Report,
     scenario::{
         Scenario,
         fault_schedule::{FaultSchedule, schedule_faults},
         faults::{Fault, around_leader},
+        features::Feature,
         high_load,
         membership::MembershipScenario,
     },
@@ -70,8 +75,14 @@ pub(super) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Base time of start counts: the beginning of 2027.
 const START_TIME_MS: u64 = 1_798_761_600_000;
 
+/// What a follower below the low-water mark may write to catch up with deletes.
+const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
 /// Interval between invariant checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Share of runs that keep reads open on leaders. In the others, groups also hibernate while links are faulty.
+const PENDING_READS_PER_MILLE: u32 = 600;
 
 /// The state of one run.
 pub struct World {
@@ -101,10 +112,10 @@ pub struct World {
 
 impl World {
     /// Creates the machines without starting them.
-    pub fn new(seed: u64, prints: bool) -> Self {
-        let trace = EventTrace::new(prints);
+    pub fn new(seed: u64, options: Options) -> Self {
+        let trace = EventTrace::new(options.prints);
         let began = Instant::now();
-        let scenario = Arc::new(Scenario::new(seed));
+        let scenario = Arc::new(Scenario::with_feature(seed, options.scenario));
         let ids: Vec<NodeId> = (1..=scenario.nodes).map(NodeId).collect();
         let rows = ids.iter().map(|id| NodeRow { zone: scenario.zone(*id).to_owned(), ..node_row(*id) }).collect();
         let bootstrap = BootstrapConfig { nodes: rows, keyspaces: scenario.keyspaces.clone() };
@@ -137,7 +148,7 @@ impl World {
         let membership = self.scenario.membership.as_ref();
         let nodes: Vec<NodeId> =
             (1..=membership.map_or(self.scenario.nodes, MembershipScenario::total_nodes)).map(NodeId).collect();
-        let schedule = schedule_faults(self.seed, membership, self.scenario.wrong_clock, &nodes, length);
+        let schedule = schedule_faults(self.seed, &self.scenario, &nodes, length);
         self.trace.event(format_args!("seed {} for {length:?}: {}; {schedule}", self.seed, self.scenario));
         let scenario = format!("{}; {schedule}", self.scenario);
         for (at, fault) in &schedule.steps {
@@ -152,6 +163,12 @@ impl World {
             let ctx = self.workload_context(length, &history, &changelog_reads);
             self.run_workload(&ctx, schedule).await;
             self.run_final_checks(&ctx).await;
+            if self.violations.lock().is_empty() {
+                self.run_lasting_faults(&ctx).await;
+            }
+            if self.violations.lock().is_empty() && self.scenario.has(Feature::Recovery) {
+                Box::pin(self.run_recovery(&ctx)).await;
+            }
         } else {
             self.report_violation(format!(
                 "{} healthy nodes did not bootstrap within {CONVERGE_TIMEOUT:?}",
@@ -173,7 +190,11 @@ impl World {
         histories.push(("diary.jsonl", changelog::to_history(&changelog_reads)));
         histories.append(&mut self.feed_histories);
         let unknown = history.iter().filter(|record| record.result == Completion::Unknown).count();
+        let mut reached = self.trace.reached();
+        reached.add(RareState::ChangelogResync, resyncs as u64);
+        reached.add(RareState::CrossShardBatch, self.observer.idle_waits.load(Ordering::Relaxed) as u64);
         Report {
+            reached,
             seed: self.seed,
             trace: self.trace.hash(),
             violations: self.violations.lock().clone(),
@@ -220,6 +241,8 @@ impl World {
             change_metadata: Arc::default(),
             began: now,
             until: now + length,
+            healed_at: Arc::default(),
+            next_large_put: Arc::new(Mutex::new(now)),
         }
     }
 
@@ -247,11 +270,21 @@ impl World {
         self.expiry = ExpiryWorkload::start(&mut clients, self.seed, ctx);
         let began = Instant::now();
         self.network.stall_transactions(self.scenario.txn.as_ref().map_or(0, |txn| txn.stalled_per_mille));
-        for (at, fault) in schedule.steps {
+        let mut readers = JoinSet::new();
+        if SimRng::new(self.seed, "pending reads").hits(PENDING_READS_PER_MILLE) {
+            readers.spawn(read_proof::keep_reads_pending(ctx.clone()));
+        }
+        let mut steps = schedule.steps.into_iter().peekable();
+        while let Some((at, fault)) = steps.next_if(|(at, _)| began + *at < ctx.until) {
             self.check_until(began + at).await;
             self.inject(fault, ctx);
         }
+        self.check_until(ctx.until).await;
         self.network.stall_transactions(0);
+        self.disarm_fault();
+        self.check_progress(ctx).await;
+        self.inject_all(steps.map(|(_, fault)| fault), ctx);
+        ctx.healed_at.get_or_init(Instant::now);
         while !clients.is_empty() {
             self.check_invariants();
             let pause = Instant::now() + CHECK_INTERVAL;
@@ -263,7 +296,13 @@ impl World {
         }
     }
 
-    fn inject(&mut self, fault: Fault, ctx: &WorkloadContext) {
+    pub(super) fn inject_all(&mut self, faults: impl IntoIterator<Item = Fault>, ctx: &WorkloadContext) {
+        for fault in faults {
+            self.inject(fault, ctx);
+        }
+    }
+
+    pub(super) fn inject(&mut self, fault: Fault, ctx: &WorkloadContext) {
         // First handle any power failure that has just happened.
         self.check_invariants();
         if fault.node().is_some_and(|node| !self.machines.contains_key(&node)) {
@@ -286,6 +325,9 @@ impl World {
                     self.network.cut(cut, links);
                 }
             }
+            Fault::Hold(cut, pairs, traffic) => self.network.hold(cut, pairs, traffic),
+            Fault::Release(cut, draw) => self.network.release(cut, draw),
+            Fault::Throttle(cut, links, bytes_per_second) => self.network.throttle(cut, links, bytes_per_second),
             Fault::Heal(cut) => {
                 self.disarm_fault();
                 self.network.heal(cut);
@@ -315,6 +357,7 @@ impl World {
                 }
             }
             Fault::DiskFull(node, is_full) => self.machine(node).disk.set_full(is_full),
+            Fault::LowDisk(node, is_low) => self.machine(node).set_low_on_disk(is_low),
             Fault::CorruptJournal(node, draw) => {
                 self.crash(node);
                 let corrupted = self.machine(node).disk.corrupt_journal(&mut SimRng::new(draw, "rot"));
@@ -322,6 +365,7 @@ impl World {
             }
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
+            Fault::TransferShard(shard, to) => self.transfer_shard(shard, to),
             Fault::Resign(node) => self.resign(node),
             Fault::LeadConsumed(node) => self.lead_consumed(node),
             Fault::Split(draw) => self.request_split(draw, ctx),
@@ -357,10 +401,17 @@ impl World {
         let boot_nonce = self.rng.any();
         let seed = self.rng.any();
         let boot = Boot::begin();
-        let link = Link { from: id, boot: boot.clone(), network: Arc::clone(&self.network) };
+        let link = Link::new(id, boot.clone(), Arc::clone(&self.network));
         let has_lost_data = self.members.has_lost_data(id);
         let Some(opened) = self.open_disk(id, &boot, seed) else { return };
         let machine = self.machines.get_mut(&id).expect("the fault schedule names existing machines");
+        if let (Some(known), Some(newest)) = (machine.last_map(), self.observer.newest_map())
+            && known
+                .serving_shards()
+                .any(|row| newest.was_split(row.shard) && known.replica_on(row.shard, id).is_some())
+        {
+            self.trace.reach(RareState::MissedSplit);
+        }
         let engine = opened.engine;
         let journal = opened.journal;
         self.background.spawn(Arc::clone(&journal).run(id, Arc::clone(&self.network)));
@@ -375,13 +426,14 @@ impl World {
         };
         let mut config = node_config(id, opened.start, boot_nonce, machine.bootstrap.clone());
         config.map = machine.cached_map(&mut self.rng);
-        config.timing = self.scenario.timing(id, config.timing);
+        config.timing = self.scenario.timing(id);
         let log_bytes = self.scenario.log_bytes;
         config.limits = SizeLimits {
             journal_bytes_max: log_bytes,
             follower_log_bytes_max: log_bytes,
             joining_log_bytes_max: log_bytes / 4,
             snapshot_chunk_bytes: 4 << 10,
+            scan_page_rows: 3,
             ..self.scenario.size_limits()
         };
         let found = config.map.as_ref().map_or(0, |map| map.revision);
@@ -390,12 +442,14 @@ impl World {
             Ok(node) => node,
             Err(error) => return self.report_violation(format!("honest node {id} does not start: {error}")),
         };
+        node.set_disk_reserve(DISK_RESERVE_BYTES);
         node.set_indexing(indexer::indexing(seed));
         let has_exited = Arc::new(AtomicBool::new(false));
         let node_ = Arc::clone(&node);
         let boot_ = boot.clone();
         machine.running =
             Some(Running { node: node_, boot: boot_, engine, journal, has_exited: Arc::clone(&has_exited) });
+        machine.set_low_on_disk(machine.is_low_on_disk);
         self.network.connect(id, Arc::clone(&node), boot.clone());
         let trace = self.trace.clone();
         let violations = Arc::clone(&self.violations);
@@ -413,7 +467,7 @@ impl World {
                         trace.event(format_args!("node {id} ends, for its disk is full: {why}"));
                         has_exited.store(true, Ordering::SeqCst);
                     }
-                    Err(error) if may_fail() || has_lost_data => {
+                    Err(error) if may_fail() || has_lost_data || has_exited.load(Ordering::SeqCst) => {
                         trace.event(format_args!("node {id} does not start: {error}"));
                     }
                     Err(error)
@@ -469,6 +523,9 @@ impl World {
         }
         self.observer.on_crash(id);
         let Some(Running { node, boot, journal, .. }) = running else { return };
+        if node.status().replicas.iter().any(|replica| replica.state.is_installing) {
+            self.trace.reach(RareState::PowerLossInInstall);
+        }
         let machine = self.machine(id);
         machine.cache_map(&node.map());
         boot.end();
@@ -483,14 +540,16 @@ impl World {
 
     /// Stops a node gracefully.
     async fn stop(&mut self, id: NodeId) {
-        if let Some(Running { node, boot, .. }) = self.machine(id).running.take() {
+        self.network.set_paused(id, false);
+        if let Some(Running { node, boot, has_exited, .. }) = self.machine(id).running.take() {
+            has_exited.store(true, Ordering::SeqCst);
             node.stop().await;
             boot.end();
             self.network.disconnect(id);
         }
     }
 
-    async fn check_until(&mut self, moment: Instant) {
+    pub(super) async fn check_until(&mut self, moment: Instant) {
         while Instant::now() < moment {
             self.check_invariants();
             sleep_until(moment.min(Instant::now() + CHECK_INTERVAL)).await;
@@ -520,7 +579,7 @@ impl World {
             let has_lost_data = self.members.has_lost_data(*id);
             Some(ObservedNode { id: *id, node, journal, has_failed, has_lost_data })
         });
-        for violation in self.observer.check(observed) {
+        for violation in self.observer.check(observed, &self.network, &self.trace) {
             self.report_violation(violation);
         }
     }
@@ -551,7 +610,7 @@ impl World {
 }
 
 /// Records a violation once: a persistent one is found at every check.
-fn report_violation(trace: &EventTrace, violations: &Mutex<Vec<String>>, violation: String) {
+pub(super) fn report_violation(trace: &EventTrace, violations: &Mutex<Vec<String>>, violation: String) {
     let mut violations = violations.lock();
     if !violations.contains(&violation) {
         trace.event(format_args!("VIOLATION: {violation}"));

@@ -32,6 +32,7 @@ pub use adapter::Adapters;
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
 pub use redis::BOUNDED_CACHE;
+pub use sessions::REDIS_SESSIONS;
 
 use adapter::{Protocol, ViaAdapter};
 use anyhow::Result;
@@ -85,6 +86,13 @@ pub const KINDS: &[WorkloadKind] = &[
         make: || Box::new(register::Register::default()),
     },
     WorkloadKind {
+        name: "large-register",
+        about: "the same with values of up to 1 MiB; give it a low rate",
+        checks: &["register", "versions", "receipts"],
+        clients: 3,
+        make: || Box::new(register::Register::large()),
+    },
+    WorkloadKind {
         name: "cas-register",
         about: "reads, writes and compare-and-set on few values",
         checks: &["cas-register"],
@@ -129,7 +137,7 @@ pub const KINDS: &[WorkloadKind] = &[
     WorkloadKind {
         name: "sessions",
         about: "sessions that go from node to node with their token, at level session",
-        checks: &["sessions", "versions", "receipts"],
+        checks: &["sessions", "session-values", "cp-sessions", "versions", "receipts"],
         clients: 5,
         make: || Box::new(sessions::Sessions::default()),
     },
@@ -148,6 +156,13 @@ pub const KINDS: &[WorkloadKind] = &[
         make: || Box::new(ap::ApRegisters::default()),
     },
     WorkloadKind {
+        name: "ap-shared-register",
+        about: "ap: registers that all clients write and read at quorum, which must be linearizable",
+        checks: &["register"],
+        clients: 8,
+        make: || Box::new(ap::ApSharedRegisters::default()),
+    },
+    WorkloadKind {
         name: "ap-set",
         about: "ap: adds to sets that one replica acknowledges; in the end every node has them all",
         checks: &["set"],
@@ -164,7 +179,7 @@ pub const KINDS: &[WorkloadKind] = &[
     WorkloadKind {
         name: "ap-sessions",
         about: "ap: sessions that go from node to node with their token",
-        checks: &["sessions"],
+        checks: &["sessions", "session-values"],
         clients: 5,
         make: || Box::new(ap::ApSessions::default()),
     },
@@ -293,6 +308,20 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["register"],
         clients: 6,
         make: || Box::new(ViaAdapter::registers(Protocol::Http)),
+    },
+    WorkloadKind {
+        name: "http-sessions",
+        about: "sessions that go from node to node with their last HTTP header, and also run transactions",
+        checks: &["session-values", "cp-sessions"],
+        clients: 5,
+        make: || Box::new(sessions::HttpSessions::default()),
+    },
+    WorkloadKind {
+        name: "redis-sessions",
+        about: "Redis connections that read at level session, and also run transactions",
+        checks: &["session-values", "cp-sessions"],
+        clients: 6,
+        make: || Box::new(sessions::RedisSessions::default()),
     },
     WorkloadKind {
         name: "http-increment",

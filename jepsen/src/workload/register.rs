@@ -1,4 +1,4 @@
-//! The `register` workload: linearizable reads and writes of unique values.
+//! The `register` and `large-register` workloads: linearizable reads and writes of unique values.
 
 use super::{
     Call, Caller, Workload,
@@ -12,11 +12,20 @@ use rand::Rng as _;
 
 pub struct Register {
     keys: KeyRing,
+    /// A value gets up to this many leading zeros, which the history leaves out.
+    padding_bytes_max: usize,
+}
+
+impl Register {
+    /// With values of up to almost 1 MiB, the default limit.
+    pub fn large() -> Self {
+        Register { keys: KeyRing::new("large-register/", 2, 300), padding_bytes_max: 1_000 << 10 }
+    }
 }
 
 impl Default for Register {
     fn default() -> Self {
-        Register { keys: KeyRing::new("register/", 8, 300) }
+        Register { keys: KeyRing::new("register/", 8, 300), padding_bytes_max: 0 }
     }
 }
 
@@ -30,7 +39,8 @@ impl Workload for Register {
                 return;
             }
             let value = caller.unique();
-            let put = keyspace.put(key.as_str(), value.to_string());
+            let padding = "0".repeat(caller.rng.random_range(0..=self.padding_bytes_max));
+            let put = keyspace.put(key.as_str(), format!("{padding}{value}"));
             let result = caller.record(Call::write("write", key.as_str(), value), run_write(put)).await;
             self.keys.record_result(&key, result.as_ref());
         })

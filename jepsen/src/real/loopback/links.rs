@@ -2,7 +2,10 @@
 //!
 //! **Invariant.** Every change wakes the tasks that wait for a link, so healing takes effect at once.
 
-use crate::real::network::{End, Link, LinkFaults, LinkStats, NetworkStats};
+use crate::real::{
+    flows::Flows,
+    network::{End, Link, LinkFaults, LinkStats, NetworkStats},
+};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
@@ -39,6 +42,7 @@ pub enum Delivery {
 
 /// All links.
 pub struct Links {
+    pub flows: Flows,
     states: BTreeMap<Link, watch::Sender<State>>,
     stats: Mutex<NetworkStats>,
     /// When each bandwidth-limited link finishes sending its queue.
@@ -55,6 +59,7 @@ impl Links {
         Links {
             states: links.iter().map(|link| (*link, watch::Sender::new(State::default()))).collect(),
             stats: Mutex::new(links.iter().map(|link| (*link, LinkStats::default())).collect()),
+            flows: Flows::default(),
             busy_until: Mutex::default(),
             rng: Mutex::new(SmallRng::seed_from_u64(seed)),
         }

@@ -16,7 +16,10 @@ mod links;
 mod ports;
 mod pump;
 
-use super::network::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats};
+use super::{
+    flows::{Flow, Flows},
+    network::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats},
+};
 use anyhow::{Context, Result};
 use links::{Links, State};
 use parking_lot::Mutex;
@@ -121,7 +124,12 @@ impl Network for LoopbackProxies {
         self.links.change(link, |state| state.faults = faults);
     }
 
+    fn flows(&self) -> &Flows {
+        &self.links.flows
+    }
+
     fn heal(&self) {
+        self.links.flows.release_all();
         self.links.change_all(|state| *state = State::default());
     }
 
@@ -172,7 +180,9 @@ async fn connection(stream: TcpStream, from: End, node: u64, target: SocketAddr,
         links.count(forward, |stats: &mut LinkStats| stats.resets += 1);
         return;
     };
-    pump::join(stream, upstream, forward, back, &links).await;
+    let Ok(dialler) = stream.peer_addr() else { return };
+    let requests = Flow { link: forward, port: dialler.port(), is_replies: false };
+    pump::join(stream, upstream, requests, &links).await;
 }
 
 #[cfg(test)]

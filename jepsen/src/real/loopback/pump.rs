@@ -6,7 +6,7 @@
 //! **Invariant.** Bytes stay in order, and a chunk is written only while its link is not cut.
 
 use super::links::{Delivery, Links};
-use crate::real::network::Link;
+use crate::real::flows::Flow;
 use std::io;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -26,7 +26,7 @@ struct Chunk {
 }
 
 /// Forwards both directions until one side closes or a fault resets the connection.
-pub async fn join(dialler: TcpStream, node: TcpStream, forward: Link, back: Link, links: &Links) {
+pub async fn join(dialler: TcpStream, node: TcpStream, requests: Flow, links: &Links) {
     // Disable Nagle's algorithm, which would delay small messages.
     let _ = (dialler.set_nodelay(true), node.set_nodelay(true));
     let (from_dialler, to_dialler) = dialler.into_split();
@@ -34,17 +34,19 @@ pub async fn join(dialler: TcpStream, node: TcpStream, forward: Link, back: Link
     // The first direction to end closes both: a half-closed HTTP/2 connection is useless.
     tokio::select! {
         biased;
-        _ = carry(from_dialler, to_node, forward, links) => {}
-        _ = carry(from_node, to_dialler, back, links) => {}
+        _ = carry(from_dialler, to_node, requests, links) => {}
+        _ = carry(from_node, to_dialler, requests.reversed(), links) => {}
     }
 }
 
 async fn carry(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    link: Link,
+    flow: Flow,
     links: &Links,
 ) -> io::Result<()> {
+    let link = flow.link;
+    let mut held = links.flows.watch_held();
     let (queue, mut chunks) = mpsc::channel::<Chunk>(CHUNKS_MAX);
     let reading = async {
         let mut due = Instant::now();
@@ -56,6 +58,7 @@ async fn carry(
                 drop(queue);
                 return io::Result::Ok(());
             }
+            links.flows.count(flow, length);
             links.send(link, length).await;
             let Delivery::Arrives(wait) = links.draw_delivery(link) else {
                 links.count(link, |stats| {
@@ -79,6 +82,7 @@ async fn carry(
             if chunk.due > Instant::now() {
                 sleep_until(chunk.due).await;
             }
+            held.wait_for(|held| !held.contains(&flow)).await.map_err(io::Error::other)?;
             let length = chunk.bytes.len() as u64;
             if links.state(link).is_cut() {
                 links.count(link, |stats| stats.held_bytes += length);

@@ -44,6 +44,19 @@ async fn setup() -> (LoopbackProxies, JoinSet<()>) {
 }
 
 #[tokio::test]
+async fn hold_delays_one_direction_of_one_connection() {
+    let (network, _nodes) = setup().await;
+    let mut held = TcpStream::connect(network.addresses(2).peer).await.unwrap();
+    let mut other = TcpStream::connect(network.addresses(2).peer).await.unwrap();
+    let replies = Flow { link: Link::between(2, 1), port: held.local_addr().unwrap().port(), is_replies: true };
+    network.flows().hold(replies);
+    assert_eq!(round_trip(&mut held, b"late", SHORT).await, None);
+    assert_eq!(round_trip(&mut other, b"open", LONG).await.as_ref(), Some(b"open"));
+    network.flows().release(replies);
+    assert_eq!(round_trip(&mut held, b"next", LONG).await.as_ref(), Some(b"late"));
+}
+
+#[tokio::test]
 async fn cut_blocks_one_direction_until_restored() {
     let (network, _nodes) = setup().await;
     let forward = Link::between(1, 2);

@@ -19,6 +19,7 @@ mod packet;
 mod subnets;
 mod switch;
 
+use super::flows::Flows;
 use super::{
     directory::ProcessIdentity,
     network::{Addresses, End, Link, LinkFaults, Network, NetworkStats},
@@ -57,6 +58,7 @@ const REDIS_PORT: u16 = 7_501;
 pub struct Namespaces {
     subnets: Subnets,
     switch: Arc<Mutex<Switch>>,
+    flows: Arc<Flows>,
     // Declared before `resources`, so that devices close before their namespaces are deleted.
     _carrier: JoinSet<()>,
     resources: HostResources,
@@ -104,7 +106,14 @@ impl Namespaces {
             devices.insert(end, device);
         }
         let switch = Arc::new(Mutex::new(Switch::new(subnets, nodes, seed)));
-        Ok(Namespaces { subnets, _carrier: carrier::carry(devices, switch.clone()), switch, resources })
+        let flows = Arc::new(Flows::default());
+        Ok(Namespaces {
+            subnets,
+            _carrier: carrier::carry(devices, switch.clone(), flows.clone()),
+            switch,
+            flows,
+            resources,
+        })
     }
 }
 
@@ -210,7 +219,12 @@ impl Network for Namespaces {
         self.switch.lock().degrade(link, faults);
     }
 
+    fn flows(&self) -> &Flows {
+        &self.flows
+    }
+
     fn heal(&self) {
+        self.flows.release_all();
         self.switch.lock().heal();
     }
 

@@ -1,4 +1,4 @@
-//! Parses the addresses and the TCP reset flag of an IPv4 packet.
+//! Parses the addresses of an IPv4 packet, and the parts of its TCP header that faults need.
 //!
 //! Any input is safe: what is not an IPv4 packet gives `None`.
 
@@ -32,6 +32,28 @@ impl PacketHeader {
             from: Ipv4Addr::new(header[12], header[13], header[14], header[15]),
             to: Ipv4Addr::new(header[16], header[17], header[18], header[19]),
             is_reset: flags.is_some_and(|flags| flags & RESET != 0),
+        })
+    }
+}
+
+/// The ports of a TCP packet, and how much data it carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Segment {
+    pub from_port: u16,
+    pub to_port: u16,
+    pub data_bytes: usize,
+}
+
+impl Segment {
+    /// `packet` must be IPv4. TCP avoids fragments, so they are not told apart.
+    pub fn parse(packet: &[u8]) -> Option<Self> {
+        let header = packet.first_chunk::<20>().filter(|header| header[9] == TCP)?;
+        let segment = packet.get(usize::from(header[0] & 0x0f) * 4..)?;
+        let tcp = segment.first_chunk::<20>()?;
+        Some(Segment {
+            from_port: u16::from_be_bytes([tcp[0], tcp[1]]),
+            to_port: u16::from_be_bytes([tcp[2], tcp[3]]),
+            data_bytes: segment.len().checked_sub(usize::from(tcp[12] >> 4) * 4)?,
         })
     }
 }
@@ -70,9 +92,10 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn arbitrary_bytes_parse_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-            prop_assert!(PacketHeader::parse(&bytes).is_none_or(|header| header.to.octets() == bytes[16..20]));
+            #[test]
+            fn arbitrary_bytes_parse_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    prop_assert!(Segment::parse(&bytes).is_none_or(|segment| segment.data_bytes <= bytes.len()));
+                prop_assert!(PacketHeader::parse(&bytes).is_none_or(|header| header.to.octets() == bytes[16..20]));
+            }
         }
-    }
 }

@@ -141,7 +141,7 @@ impl Switch {
 
     /// The subnet, destination and reset flag of a packet, if it is between two of our ends and its source address
     /// matches `from`.
-    fn destination(&self, from: End, packet: &[u8]) -> Option<(Plane, End, bool)> {
+    pub fn destination(&self, from: End, packet: &[u8]) -> Option<(Plane, End, bool)> {
         let header = PacketHeader::parse(packet)?;
         let (plane, to) = self.subnets.end(header.to)?;
         (self.subnets.end(header.from) == Some((plane, from)) && to != from).then_some((plane, to, header.is_reset))

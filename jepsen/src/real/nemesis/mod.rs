@@ -11,6 +11,7 @@ mod clock_boot;
 mod corrupt_engine;
 mod corrupt_journal;
 mod disk;
+mod hold_lane;
 mod idle;
 mod kill;
 mod leaders;
@@ -38,6 +39,9 @@ use members::{Action, MembershipChange};
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use serde::Deserialize;
 use std::collections::BTreeMap;
+
+/// The field of an observation that says how long a leader without a majority went on leading; nil if to the end.
+pub const LED_FOR_MS: &str = "led_for_ms";
 
 /// The result of starting a fault.
 #[derive(Clone, Debug, PartialEq)]
@@ -170,6 +174,15 @@ pub const KINDS: &[FaultKind] = &[
         fields: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
         needs: Requirement::Nothing,
         build: |spec, target, rng| Ok(Box::new(netem::DegradeLinks::new(spec, target, rng)?)),
+    },
+    FaultKind {
+        name: "hold-lane",
+        about: "stalls connections between nodes in one direction, and delivers their data late: one connection, the \
+             requests of one node, the replies to the leader's entries, or those and then all its traffic",
+        targets: &["one", "requests", "leader", "deposed-leader"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(hold_lane::HoldLane::new(target, rng))),
     },
     FaultKind {
         name: "kill",

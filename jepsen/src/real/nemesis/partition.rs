@@ -10,7 +10,7 @@
 //! **Invariant.** Except with `unreachable`, clients still reach every node, so a node in the minority must reject
 //! requests by itself.
 
-use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
+use super::{Cluster, LED_FOR_MS, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{
     history::Value,
     real::{
@@ -191,12 +191,16 @@ impl Nemesis for Partition {
             let new_leader = election
                 .map(|change| count(u64::try_from((change.at - self.since).as_millis()).unwrap_or(u64::MAX)))
                 .unwrap_or_default();
-            let seen = [
+            let mut seen = vec![
                 ("passed_bytes", count(stats.passed_bytes)),
                 ("held_bytes", count(stats.held_bytes)),
                 ("dropped_bytes", count(stats.dropped_bytes)),
                 ("new_leader_after_ms", new_leader),
             ];
+            if let Some(leader) = self.leader.filter(|leader| self.isolated.contains(leader)) {
+                let led_for = cluster.observer.step_down_since(leader, 1, self.since).map(|at| at - self.since);
+                seen.push((LED_FOR_MS, led_for.map(|time| count(time.as_millis() as u64)).unwrap_or_default()));
+            }
             Ok(Observation { value: details(&self.isolated, seen), inconclusive })
         })
     }

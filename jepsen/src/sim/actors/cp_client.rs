@@ -13,6 +13,7 @@ use crate::sim::{
     invariants::{ap_history::ApOpRecord, changelog::ChangelogRead, crdt_history::CrdtOpRecord},
     scenario::{LETTERS, Scenario, high_load},
     trace::EventTrace,
+    world::report_violation,
 };
 use crate::workload::feed::CONSUMED;
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -71,6 +72,10 @@ pub struct WorkloadContext {
     pub began: Instant,
     /// After this, clients start no new operations.
     pub until: Instant,
+    /// When the scheduled faults ended, which is after `until`.
+    pub healed_at: Arc<OnceLock<Instant>>,
+    /// No put is padded to a large value before this.
+    pub next_large_put: Arc<Mutex<Instant>>,
 }
 
 impl WorkloadContext {
@@ -79,13 +84,17 @@ impl WorkloadContext {
         self.logical_clock.fetch_add(1, Ordering::SeqCst)
     }
 
+    /// When every operation of the workload must have ended. It moves on while the faults last.
+    fn settle_deadline(&self) -> Instant {
+        self.healed_at.get().copied().unwrap_or_else(Instant::now) + SETTLE_TIMEOUT
+    }
+
     pub fn nodes(&self) -> Vec<NodeId> {
         self.members.lock().clone()
     }
 
     pub fn report_violation(&self, violation: String) {
-        self.trace.event(format_args!("VIOLATION: {violation}"));
-        self.violations.lock().push(violation);
+        report_violation(&self.trace, &self.violations, violation);
     }
 
     /// In scenarios with splits, loses a write's reply now and then, and delays the retry so that a split can come
@@ -330,7 +339,7 @@ impl Client {
             }
             if Instant::now() >= self.ctx.until {
                 // After healing, a timeout is a violation.
-                timeout = self.ctx.until.duration_since(began) + SETTLE_TIMEOUT;
+                timeout = self.ctx.settle_deadline().max(began + SETTLE_TIMEOUT) - began;
             }
             if began.elapsed() >= timeout || self.ctx.is_dropping(key.keyspace) {
                 self.report_if_stuck(&key, &op);
@@ -383,7 +392,7 @@ impl Client {
     }
 
     fn report_if_stuck(&self, key: &Key, op: &Invocation) {
-        if Instant::now() >= self.ctx.until + SETTLE_TIMEOUT && !self.ctx.is_dropping(key.keyspace) {
+        if Instant::now() >= self.ctx.settle_deadline() && !self.ctx.is_dropping(key.keyspace) {
             self.ctx.report_violation(format!(
                 "client {} got no outcome of {op:?} of {key} within {SETTLE_TIMEOUT:?}",
                 self.id

@@ -38,11 +38,15 @@ impl World {
         let Some(map) = self.observer.newest_map().cloned() else { return };
         let Some(keyspace) = map.keyspace(CONSUMED) else { return };
         for row in map.shards.values().filter(|row| row.keyspace == keyspace.id) {
-            let Some(leader) = self.leader_of(row.shard) else { continue };
-            let Some((node, boot)) = self.network.node(leader) else { continue };
-            if let Some(replica) = node.replica(row.shard) {
-                self.spawn_transfer(replica, boot, Some(to));
-            }
+            self.transfer_shard(row.shard, to);
+        }
+    }
+
+    /// Transfers the leadership of a shard to a node.
+    pub(crate) fn transfer_shard(&mut self, shard: ShardId, to: NodeId) {
+        let Some((node, boot)) = self.leader_of(shard).and_then(|leader| self.network.node(leader)) else { return };
+        if let Some(replica) = node.replica(shard) {
+            self.spawn_transfer(replica, boot, Some(to));
         }
     }
 

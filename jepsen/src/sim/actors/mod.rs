@@ -11,6 +11,7 @@ pub mod indexer;
 pub mod keyspace_admin;
 mod leader_transfer;
 pub(crate) mod membership;
+pub(crate) mod probe;
 pub(crate) mod repeater;
 pub mod request;
 mod splitter;

@@ -6,6 +6,8 @@ use super::cp_client::{Client, Session};
 use crate::sim::{
     env::network::Boot,
     history::{Completion, Invocation, Key},
+    invariants::read_proof::OpenRead,
+    scenario::features::Feature,
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, Stamp, WriteError};
@@ -22,6 +24,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// TTL of the values written by `Lend`.
 const TTL_MS: u64 = 1_500;
+
+/// Fills a large value.
+const PADDING: u8 = b'~';
 
 /// Outcome of one attempt.
 pub enum Attempt {
@@ -51,7 +56,12 @@ impl Client {
             return Attempt::NotApplied;
         };
         let stamp = context.stamp;
-        let operation = operation(placement, op);
+        let mut operation = operation(placement, op);
+        if let Operation::Put { value, .. } = &mut operation
+            && matches!(op, Invocation::Put(_))
+        {
+            self.pad(value);
+        }
         if self.first_sent == Stamp::default() {
             self.first_sent = stamp;
         }
@@ -93,6 +103,19 @@ impl Client {
         }
     }
 
+    /// In scenarios with large values, makes one large now and then. Reads strip the padding, so histories stay small.
+    fn pad(&mut self, value: &mut Bytes) {
+        let now = Instant::now();
+        let mut next_large_put = self.ctx.next_large_put.lock();
+        if !self.ctx.scenario.has(Feature::LargeValues) || now < *next_large_put || now >= self.ctx.until {
+            return;
+        }
+        *next_large_put = now + self.rng.millis(100..1_500);
+        let mut padded = vec![PADDING; *self.rng.pick(&[64 << 10, 300 << 10, 1_000 << 10])];
+        padded[..value.len()].copy_from_slice(value);
+        *value = padded.into();
+    }
+
     fn on_written(&mut self, key: &Key, written: WriteResult) -> Attempt {
         self.apply_receipt(key, &written.receipt);
         match written.outcome {
@@ -117,11 +140,17 @@ impl Client {
         else {
             return (Attempt::NotApplied, None);
         };
+        let read = needs_leader.then(|| OpenRead::begin(&self.ctx, node, replicator.status().shard));
         let outcome = tokio::select! {
             biased;
             () = boot.ended() => return (Attempt::NotApplied, None),
             outcome = replicator.get(placement, level, context) => outcome,
         };
+        if let Some(read) = read
+            && outcome.is_ok()
+        {
+            read.check_proof(&self.ctx);
+        }
         if !self.response_arrives(node, &boot).await {
             return (Attempt::NotApplied, None);
         }
@@ -132,7 +161,7 @@ impl Client {
                     self.ctx.report_violation(format!("a read at {level} was answered at {:?}", found.receipt.level));
                 }
                 let within = found.receipt.staleness.filter(|_| !needs_leader);
-                let entry = found.entry.and_then(|entry| Some((entry.version, entry.value?)));
+                let entry = found.entry.and_then(|entry| Some((entry.version, without_padding(&entry.value?))));
                 (Attempt::Decided(Completion::Found(entry), Box::new(found.receipt)), within)
             }
             Err(error) => {
@@ -243,6 +272,11 @@ fn token_for(session: &Session, map: &ClusterMap, row: &ShardRow) -> SessionToke
         token.raise_floor(Stamp(u64::MAX));
     }
     token
+}
+
+fn without_padding(value: &Bytes) -> Bytes {
+    let length = value.iter().position(|byte| *byte == PADDING).unwrap_or(value.len());
+    Bytes::copy_from_slice(&value[..length])
 }
 
 fn operation(key: Bytes, op: &Invocation) -> Operation {

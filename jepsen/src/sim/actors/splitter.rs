@@ -1,8 +1,9 @@
 //! Requests the splits of the fault schedule, cancels some of them at once, and races their seals with writes.
 //!
-//! A refusal is no violation: the shard may be busy, or the node's map old.
+//! A refusal is no violation: the shard may be busy, or the node's map old. The request is then repeated, so that
+//! shards split under heavy faults too.
 
-use super::cp_client::WorkloadContext;
+use super::{cp_client::WorkloadContext, probe};
 use crate::{
     sim::{
         env::{network::Boot, rng::SimRng},
@@ -23,8 +24,8 @@ use tokio::time::{Instant, sleep};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Shards that are tried until one accepts the split.
-const ATTEMPTS_MAX: usize = 3;
+/// How long nodes and shards are tried until one accepts the split.
+const RETRY_TIME: Duration = Duration::from_secs(5);
 
 const CANCELLED_PER_MILLE: u32 = 150;
 
@@ -42,49 +43,49 @@ const RACE_TIME: Duration = Duration::from_secs(1);
 const RACING_WRITES_MAX: usize = 6;
 
 impl World {
-    /// Asks a random node for a split. `draw` seeds its choices.
+    /// Asks random nodes for a split. `draw` seeds its choices.
     pub(crate) fn request_split(&mut self, draw: u64, ctx: &WorkloadContext) {
         let mut rng = SimRng::new(draw, "splitter");
-        let running: Vec<_> = ctx.nodes().into_iter().filter_map(|id| self.network.node(id)).collect();
-        if running.is_empty() {
-            return;
-        }
-        let (node, boot) = rng.pick(&running).clone();
         let ctx = ctx.clone();
+        let until = ctx.until.min(Instant::now() + RETRY_TIME);
         self.background.spawn(async move {
-            tokio::select! {
-                biased;
-                () = boot.ended() => {}
-                () = split(&node, &mut rng, &ctx) => {}
+            while Instant::now() < until {
+                if let Some((node, boot)) = ctx.network.node(*rng.pick(&ctx.nodes()))
+                    && boot.run(split(&node, &mut rng, &ctx)).await == Some(true)
+                {
+                    return;
+                }
+                sleep(rng.millis(0..300)).await;
             }
         });
     }
 }
 
-async fn split(node: &Node, rng: &mut SimRng, ctx: &WorkloadContext) {
-    for _ in 0..ATTEMPTS_MAX {
-        let Some(request) = draw_request(&node.map(), rng, ctx) else { continue };
-        ctx.trace.event(format_args!("the splitter requests {request:?}"));
-        let shard = request.shard;
-        let result = node.metadata().split_shard(request, COMMAND_TIMEOUT).await;
-        ctx.trace.event(format_args!("the splitter gets {result:?}"));
-        let Ok(reply) = result else { continue };
-        let Some(operator) = reply.operator else {
-            return ctx.report_violation("a split was planned, but the reply does not name its operator".to_owned());
-        };
-        if rng.hits(CANCELLED_PER_MILLE) {
-            sleep(rng.millis(0..20)).await;
-            let result = node.change_metadata(MetadataCommand::CancelOperator { operator }, COMMAND_TIMEOUT).await;
-            ctx.trace.event(format_args!("the splitter cancels operator {operator}: {result:?}"));
-        }
-        return race_seal(node, shard, ctx).await;
+/// Returns whether the split was accepted.
+async fn split(node: &Node, rng: &mut SimRng, ctx: &WorkloadContext) -> bool {
+    let Some(request) = draw_request(&node.map(), rng, ctx) else { return false };
+    ctx.trace.event(format_args!("the splitter requests {request:?}"));
+    let shard = request.shard;
+    let result = node.metadata().split_shard(request, COMMAND_TIMEOUT).await;
+    ctx.trace.event(format_args!("the splitter gets {result:?}"));
+    let Ok(reply) = result else { return false };
+    let Some(operator) = reply.operator else {
+        ctx.report_violation("a split was planned, but the reply does not name its operator".to_owned());
+        return true;
+    };
+    if rng.hits(CANCELLED_PER_MILLE) {
+        sleep(rng.millis(0..20)).await;
+        let result = node.change_metadata(MetadataCommand::CancelOperator { operator }, COMMAND_TIMEOUT).await;
+        ctx.trace.event(format_args!("the splitter cancels operator {operator}: {result:?}"));
     }
+    race_seal(node, shard, ctx).await;
+    true
 }
 
 /// Writes to a shard whenever its leader has an entry in flight, until the split has ended. A write then follows the
 /// seal in the log, which other clients achieve only by luck. The invariants of splits check that it has no effect.
 async fn race_seal(node: &Node, shard: ShardId, ctx: &WorkloadContext) {
-    let Some(key) = placement_key_in(&node.map(), shard) else { return };
+    let Some(key) = probe::unused_key(&node.map(), shard) else { return };
     let until = Instant::now() + RACE_TIME;
     let mut writes = 0;
     while writes < RACING_WRITES_MAX && Instant::now() < until && node.map().operator_of(shard).is_some() {
@@ -120,24 +121,6 @@ fn busy_leader(shard: ShardId, ctx: &WorkloadContext) -> Option<(Arc<dyn Replica
         let applied = status.state.applied.position.map_or(0, |position| position.index);
         if status.role == Role::Leader && status.last_log_index > applied {
             return Some((replicator, boot));
-        }
-    }
-    None
-}
-
-/// A key of the shard that no workload uses.
-fn placement_key_in(map: &ClusterMap, shard: ShardId) -> Option<Bytes> {
-    let row = map.shards.get(&shard)?;
-    let sharding = map.keyspaces.get(&row.keyspace)?.sharding;
-    let prefix = match sharding {
-        Sharding::Range => String::from_utf8_lossy(&row.range.start).into_owned(),
-        Sharding::Hash => String::new(),
-    };
-    for number in 0..1_000 {
-        let name = Bytes::from(format!("{prefix}!race{number}"));
-        let key = sharding.placement_key(&name);
-        if row.range.contains(&key) {
-            return Some(key);
         }
     }
     None

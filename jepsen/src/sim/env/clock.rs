@@ -49,6 +49,12 @@ impl SimClock {
         *error = ClockError { ahead_ms: error.ahead_ms(), since: Instant::now(), drift_per_mille };
     }
 
+    /// Whether the clock is within `error_ms_max` of true time, and stays so.
+    pub fn is_within(&self, error_ms_max: u64) -> bool {
+        let error = self.error.lock();
+        error.drift_per_mille == 0 && error.ahead_ms.unsigned_abs() <= error_ms_max
+    }
+
     pub fn as_clock(&self) -> Clock {
         let this = self.clone();
         Clock::new(move || {

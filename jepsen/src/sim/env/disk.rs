@@ -119,6 +119,10 @@ impl SimDisk {
         *self = SimDisk::new(self.options.clone());
     }
 
+    pub fn sync_ms(&self) -> u64 {
+        self.sync_ms.load(Ordering::SeqCst)
+    }
+
     pub fn set_sync_ms(&self, sync_ms: u64) {
         self.sync_ms.store(sync_ms, Ordering::SeqCst);
     }

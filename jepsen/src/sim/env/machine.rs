@@ -33,6 +33,8 @@ const MAPS_KEPT: usize = 20;
 pub struct Machine {
     pub clock: SimClock,
     pub disk: SimDisk,
+    /// Whether free space is below the low-water mark.
+    pub is_low_on_disk: bool,
     /// `None` while the node is down.
     pub running: Option<Running>,
     /// The node's bootstrap configuration.
@@ -66,7 +68,7 @@ pub struct Running {
     pub boot: Boot,
     pub engine: Arc<dyn Engine>,
     pub journal: Arc<SlowJournal>,
-    /// Whether the process has exited on its own.
+    /// Whether the process has exited on its own, or is stopping.
     pub has_exited: Arc<AtomicBool>,
 }
 
@@ -75,12 +77,20 @@ impl Machine {
     pub fn new(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig) -> Self {
         let clock = SimClock::new(began);
         let disk = SimDisk::new(journal);
-        Machine { clock, disk, running: None, bootstrap, maps: Vec::new(), maps_min: 0 }
+        Machine { clock, disk, is_low_on_disk: false, running: None, bootstrap, maps: Vec::new(), maps_min: 0 }
     }
 
     /// A fresh machine for a node that has joined and received `map`.
     pub fn joined(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig, map: Arc<ClusterMap>) -> Self {
         Machine { maps: vec![map], maps_min: 1, ..Machine::new(began, journal, bootstrap) }
+    }
+
+    /// Sets whether free space is below the low-water mark, and notifies the node as its server would.
+    pub fn set_low_on_disk(&mut self, is_low: bool) {
+        self.is_low_on_disk = is_low;
+        if let Some(running) = &self.running {
+            running.node.set_disk_full(is_low.then(|| "free space is below the low-water mark".to_owned()));
+        }
     }
 
     /// Takes an image of the machine.
@@ -110,6 +120,16 @@ impl Machine {
             let surplus = self.maps.len().saturating_sub(MAPS_KEPT);
             self.maps.drain(..surplus);
         }
+    }
+
+    /// Lets the maps so far survive every crash.
+    pub fn persist_maps(&mut self) {
+        self.maps_min = self.maps.len();
+    }
+
+    /// The last map that the node had.
+    pub fn last_map(&self) -> Option<&Arc<ClusterMap>> {
+        self.maps.last()
     }
 
     /// The cached map that a new boot finds: usually the latest, sometimes an older one or none.

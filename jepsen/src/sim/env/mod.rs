@@ -1,7 +1,9 @@
 //! The simulated environment: random streams, clocks, disks, network and machines.
 
+pub mod answers;
 pub mod clock;
 pub mod disk;
+pub mod holds;
 pub mod journal;
 pub mod machine;
 pub mod network;

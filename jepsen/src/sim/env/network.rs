@@ -1,10 +1,11 @@
-//! Simulated network with message loss, delay, duplication and partitions.
+//! Simulated network with message loss, delay, duplication, partitions, held lanes and bandwidth limits.
 //!
 //! Each message is handled in its own task, so a caller that times out does not cancel the handler. A link belongs to
 //! one boot of a node: once that boot ends, its requests and responses are no longer delivered.
 //!
 //! Messages on one lane arrive in order, as on a connection, except for late ones, which are overtaken as if by a new
 //! connection. Connections are not modelled otherwise: faults hit each message independently, which is harsher.
+//! Calls time out by the code of the real transport.
 //!
 //! Half of the crashes and a quarter of the cuts are reported to the other side as a refused connection, as after a
 //! killed process or behind a firewall that rejects.
@@ -12,14 +13,19 @@
 //! **Invariant.** The outcome of every message is drawn from the seed, in send order. A transaction message is never
 //! duplicated: the real transport delivers a request at most once, and coordinators rely on that.
 
-use super::rng::SimRng;
+use super::{
+    answers::{Answer, Answers, SendTime},
+    holds::{Direction, Flow, Holds, Traffic},
+    rng::SimRng,
+};
 use crate::sim::{
+    rare_states::RareState,
     scenario::faults::{CutId, Links},
     trace::EventTrace,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{NodeId, StartCount};
+use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_consensus::{
     Lane, Node, Transport, TransportError,
     metadata::METADATA_SHARD,
@@ -29,18 +35,23 @@ use kvorum_consensus::{
         transport::RefusalListener,
     },
 };
+use kvorum_server::peer::backlog::Backlog;
 use kvorum_storage::journal::BatchNumber;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::pending,
     sync::Arc,
     time::Duration,
 };
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep},
 };
+
+/// A limited link sends this much at a time, so that a large message notices the end of the limit.
+const PIECE_BYTES: usize = 16 << 10;
 
 /// Rates of message faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,10 +113,32 @@ struct State {
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
     /// A link works unless one of these cuts contains it.
     cuts: BTreeMap<CutId, Links>,
+    holds: Holds,
+    /// Links with their bytes per second. Each flow on a link gets the whole rate.
+    bandwidths: BTreeMap<CutId, (Links, u64)>,
+    /// Locked by the message that a flow is sending under a bandwidth limit.
+    transmitters: BTreeMap<Flow, Arc<tokio::sync::Mutex<()>>>,
+    requests: u64,
+    answers: Answers,
+    /// Requests for a leader transfer that the invariants have not seen yet.
+    transfers: Vec<(Instant, Envelope)>,
+    /// Replicas that still act as leaders although a successor has committed.
+    deposed: BTreeSet<(NodeId, GroupId)>,
     /// Arrival time of the last message on each lane; later messages do not overtake it.
     arrivals: BTreeMap<(NodeId, NodeId, Lane), Instant>,
     /// The latest progress of each node that a peer has seen.
     seen_progress: BTreeMap<NodeId, Progress>,
+}
+
+impl State {
+    fn is_cut(&self, link: (NodeId, NodeId)) -> bool {
+        self.cuts.values().any(|links| links.contains(&link))
+    }
+
+    /// Bytes per second; `None` is unlimited.
+    fn bandwidth(&self, link: (NodeId, NodeId)) -> Option<u64> {
+        self.bandwidths.values().filter(|(links, _)| links.contains(&link)).map(|(_, rate)| *rate).min()
+    }
 }
 
 /// A node's start count and the last batch it is known to have synced.
@@ -126,6 +159,15 @@ impl Boot {
 
     pub fn is_running(&self) -> bool {
         *self.0.borrow()
+    }
+
+    /// Runs `work`; `None` if the boot ends first.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.ended() => None,
+            done = work => self.is_running().then_some(done),
+        }
     }
 
     /// Waits until the boot ends.
@@ -157,6 +199,13 @@ impl Network {
                 stalled_per_mille: 0,
                 nodes: BTreeMap::new(),
                 cuts: BTreeMap::new(),
+                holds: Holds::default(),
+                bandwidths: BTreeMap::new(),
+                transmitters: BTreeMap::new(),
+                requests: 0,
+                answers: Answers::default(),
+                transfers: Vec::new(),
+                deposed: BTreeSet::new(),
                 arrivals: BTreeMap::new(),
                 seen_progress: BTreeMap::new(),
             }),
@@ -200,13 +249,82 @@ impl Network {
         }
     }
 
-    /// Removes one cut. A link stays down if another cut contains it.
-    pub fn heal(&self, cut: CutId) {
-        self.state.lock().cuts.remove(&cut);
+    /// Holds traffic on the connections of these (caller, callee) pairs until it is released or healed.
+    pub fn hold(&self, id: CutId, pairs: Links, traffic: Traffic) {
+        self.state.lock().holds.begin(id, pairs, traffic);
+    }
+
+    /// See [`Holds::release`].
+    pub fn release(&self, id: CutId, draw: u64) {
+        self.state.lock().holds.release(id, draw);
+    }
+
+    /// Limits the bandwidth of these directed links until they are healed.
+    pub fn throttle(&self, id: CutId, links: Links, bytes_per_second: u64) {
+        self.state.lock().bandwidths.insert(id, (links, bytes_per_second));
+    }
+
+    /// Ends the cut, hold or bandwidth limit with this id. Others on the same links stay.
+    pub fn heal(&self, id: CutId) {
+        let mut state = self.state.lock();
+        state.cuts.remove(&id);
+        state.holds.end(id);
+        state.bandwidths.remove(&id);
     }
 
     pub fn heal_all(&self) {
-        self.state.lock().cuts.clear();
+        let mut state = self.state.lock();
+        state.cuts.clear();
+        state.holds = Holds::default();
+        state.bandwidths.clear();
+    }
+
+    /// Whether any link is cut, held or limited.
+    pub fn has_faulty_link(&self) -> bool {
+        let state = self.state.lock();
+        !(state.cuts.is_empty() && state.holds.is_empty() && state.bandwidths.is_empty())
+    }
+
+    /// Whether nothing between two nodes is cut, held or limited, in either direction.
+    pub fn connects(&self, one: NodeId, other: NodeId) -> bool {
+        let state = self.state.lock();
+        [(one, other), (other, one)]
+            .into_iter()
+            .all(|link| !state.is_cut(link) && !state.holds.affects(link.0, link.1) && state.bandwidth(link).is_none())
+    }
+
+    pub fn link_faults(&self) -> LinkFaults {
+        self.state.lock().link_faults
+    }
+
+    /// A time after that of every request so far, and before that of every later one.
+    pub fn next_send_time(&self) -> SendTime {
+        let mut state = self.state.lock();
+        state.requests += 1;
+        SendTime { number: state.requests, at: Instant::now() }
+    }
+
+    /// The last request of the node `leader` that a replica has answered.
+    pub fn last_answer(&self, leader: NodeId, group: GroupId, replica: ReplicaId) -> Option<Answer> {
+        self.state.lock().answers.last(leader, group, replica)
+    }
+
+    /// The requests for a leader transfer since the last call, with their send times.
+    pub fn take_transfers(&self) -> Vec<(Instant, Envelope)> {
+        std::mem::take(&mut self.state.lock().transfers)
+    }
+
+    /// Names the replicas that still act as leaders although a successor has committed.
+    pub fn set_deposed(&self, deposed: BTreeSet<(NodeId, GroupId)>) {
+        self.state.lock().deposed = deposed;
+    }
+
+    pub fn is_deposed(&self, node: NodeId, group: GroupId) -> bool {
+        self.state.lock().deposed.contains(&(node, group))
+    }
+
+    pub fn is_paused(&self, id: NodeId) -> bool {
+        self.paused.borrow().contains(&id)
     }
 
     /// Pauses or resumes a machine.
@@ -265,7 +383,7 @@ impl Network {
     fn draw_delivery(&self, from: NodeId, to: NodeId) -> Delivery {
         let mut state = self.state.lock();
         let link_faults = state.link_faults;
-        let is_cut = state.cuts.values().any(|links| links.contains(&(from, to)));
+        let is_cut = state.is_cut((from, to));
         let is_lost = state.rng.hits(link_faults.lost_per_mille);
         let is_duplicated = state.rng.hits(link_faults.duplicated_per_mille);
         let is_late = state.rng.hits(link_faults.late_per_mille);
@@ -306,9 +424,83 @@ impl Network {
         in_flight.spawn(work);
     }
 
+    /// Waits until a message has passed its link's bandwidth limit. False if the caller gave up before its turn.
+    async fn transmit(&self, flow: Flow, mut bytes: usize, respond: &oneshot::Sender<Bytes>) -> bool {
+        let transmitter = Arc::clone(self.state.lock().transmitters.entry(flow).or_default());
+        let queued_at = Instant::now();
+        let _turn = transmitter.lock().await;
+        if respond.is_closed() && !queued_at.elapsed().is_zero() {
+            return false;
+        }
+        while bytes > 0 {
+            let Some(rate) = self.state.lock().bandwidth(flow.link()) else { break };
+            let piece = bytes.min(PIECE_BYTES);
+            sleep(Duration::from_millis(piece as u64 * 1_000 / rate)).await;
+            bytes -= piece;
+        }
+        true
+    }
+
+    /// Waits until every hold on its way has released a message.
+    async fn pass_holds(&self, flow: Flow) {
+        let mut first = 0;
+        loop {
+            let Some((id, released)) = self.state.lock().holds.enter(flow, first) else { return };
+            let _ = released.await;
+            first = id + 1;
+        }
+    }
+
+    /// Sends a request and waits for its response, for ever if either is lost.
+    async fn exchange(self: Arc<Self>, route: Route) -> Result<Bytes, TransportError> {
+        self.wait_unpaused(route.from).await;
+        if self.state.lock().filter.stops(&route) {
+            sleep(Duration::from_millis(1)).await;
+            return Err(TransportError::Unreachable { node: route.to, why: "the connection broke".to_owned() });
+        }
+        let (delivery, loses_reply) = self.draw_request(&route);
+        if !route.sender.is_running() || delivery.is_lost {
+            return pending().await;
+        }
+        let delay = if delivery.is_late { delivery.delay } else { self.in_order(&route, delivery.delay) };
+        let (respond, response) = oneshot::channel();
+        self.spawn(Arc::clone(&self).deliver(route.clone(), delay, respond));
+        if delivery.is_duplicated {
+            // The response to the duplicate is discarded.
+            let (discard, _) = oneshot::channel();
+            self.spawn(Arc::clone(&self).deliver(route.clone(), delivery.delay * 3, discard));
+        }
+        match response.await {
+            Ok(response) if !loses_reply => Ok(response),
+            _ => pending().await,
+        }
+    }
+
+    /// Records a reply that its caller was still waiting for.
+    fn record_reply(&self, route: &Route, reply: &Envelope) {
+        let Ok(request) = Envelope::decode(&route.envelope) else { return };
+        self.record_progress(reply);
+        self.state.lock().answers.record(&request, reply, route.sent);
+        if route.sent.at.elapsed() > route.timeout {
+            self.trace.reach(RareState::ReplyInExtendedTimeout);
+        }
+        if request.kind == MessageKind::Append as u8 && self.is_deposed(route.from, request.group) {
+            self.trace.reach(RareState::ReplyToDeposedLeader);
+        }
+        if request.kind == MessageKind::SnapshotFinish as u8 {
+            self.trace.reach(RareState::SnapshotInstall);
+        }
+    }
+
     /// Delivers one copy of a message and sends the response to `respond`.
-    async fn deliver(self: Arc<Self>, route: Route, delay: Duration, respond: oneshot::Sender<Bytes>) {
+    async fn deliver(self: Arc<Self>, route: Route, delay: Duration, mut respond: oneshot::Sender<Bytes>) {
+        let requests = Flow { caller: route.from, callee: route.to, lane: route.lane, direction: Direction::Requests };
+        let replies = Flow { direction: Direction::Replies, ..requests };
         sleep(delay).await;
+        if !self.transmit(requests, route.envelope.len(), &respond).await {
+            return;
+        }
+        self.pass_holds(requests).await;
         self.wait_unpaused(route.to).await;
         let Some((node, boot)) = self.node(route.to) else { return };
         self.trace.event(route.arrow("▶"));
@@ -324,14 +516,20 @@ impl Network {
             return;
         }
         sleep(delivery.delay).await;
+        if !self.transmit(replies, response.len(), &respond).await {
+            return;
+        }
+        tokio::select! {
+            biased;
+            () = respond.closed() => return,
+            () = self.pass_holds(replies) => {}
+        }
         self.wait_unpaused(route.from).await;
-        if route.sender.is_running() {
+        if route.sender.is_running() && respond.send(response).is_ok() {
             self.trace.event(route.arrow("◀"));
             if let Some(reply) = &reply {
-                self.record_progress(reply);
+                self.record_reply(&route, reply);
             }
-            // The caller may have timed out.
-            let _ = respond.send(response);
         }
     }
 }
@@ -344,6 +542,9 @@ struct Route {
     lane: Lane,
     envelope: Bytes,
     sender: Boot,
+    sent: SendTime,
+    /// As the caller gave it, without the time for the backlog.
+    timeout: Duration,
 }
 
 impl Route {
@@ -355,9 +556,16 @@ impl Route {
 
 /// The transport of one boot of a node.
 pub struct Link {
-    pub from: NodeId,
-    pub boot: Boot,
-    pub network: Arc<Network>,
+    from: NodeId,
+    boot: Boot,
+    network: Arc<Network>,
+    backlogs: Mutex<BTreeMap<(NodeId, Lane), Backlog>>,
+}
+
+impl Link {
+    pub fn new(from: NodeId, boot: Boot, network: Arc<Network>) -> Self {
+        Link { from, boot, network, backlogs: Mutex::default() }
+    }
 }
 
 impl Transport for Link {
@@ -368,38 +576,17 @@ impl Transport for Link {
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let route = Route { from: self.from, to, lane, envelope, sender: self.boot.clone() };
-        let network = Arc::clone(&self.network);
-        Box::pin(async move {
-            let deadline = Instant::now() + timeout;
-            let lost = Err(TransportError::Timeout { node: to, after: timeout });
-            if timeout_at(deadline, network.wait_unpaused(route.from)).await.is_err() {
-                return lost;
-            }
-            if network.state.lock().filter.stops(&route) {
-                sleep(Duration::from_millis(1)).await;
-                return Err(TransportError::Unreachable { node: to, why: "the connection broke".to_owned() });
-            }
-            let (delivery, loses_reply) = network.draw_request(&route);
-            if !route.sender.is_running() || delivery.is_lost {
-                sleep_until(deadline).await;
-                return lost;
-            }
-            let delay = if delivery.is_late { delivery.delay } else { network.in_order(&route, delivery.delay) };
-            let (respond, response) = oneshot::channel();
-            network.spawn(Arc::clone(&network).deliver(route.clone(), delay, respond));
-            if delivery.is_duplicated {
-                // The response to the duplicate is discarded.
-                let (discard, _) = oneshot::channel();
-                network.spawn(Arc::clone(&network).deliver(route.clone(), delivery.delay * 3, discard));
-            }
-            if !loses_reply && let Ok(Ok(response)) = timeout_at(deadline, response).await {
-                return Ok(response);
-            }
-            // The message was lost or the node is down: wait for the timeout, as on a real network.
-            sleep_until(deadline).await;
-            lost
-        })
+        let timer = self.backlogs.lock().entry((to, lane)).or_default().add(envelope.len(), timeout);
+        let sent = self.network.next_send_time();
+        if let Ok(request) = Envelope::decode(&envelope)
+            && request.kind == MessageKind::TransferLeader as u8
+            && self.boot.is_running()
+        {
+            self.network.state.lock().transfers.push((sent.at, request));
+        }
+        let route = Route { from: self.from, to, lane, envelope, sender: self.boot.clone(), sent, timeout };
+        let response = Arc::clone(&self.network).exchange(route);
+        Box::pin(async move { timer.wait(to, response).await? })
     }
 
     fn set_peers(&self, _peers: &BTreeMap<NodeId, String>) {}
@@ -408,5 +595,22 @@ impl Transport for Link {
         if self.boot.is_running() {
             self.network.state.lock().refusal_listeners.insert(self.from, listener);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_grows_with_the_backlog_of_its_lane() {
+        let link = Link::new(NodeId(1), Boot::begin(), Network::new(1, EventTrace::new(false)));
+        let call = |lane, bytes| link.call(NodeId(2), lane, vec![0; bytes].into(), Duration::from_secs(1));
+        let after = |seconds| Err(TransportError::Timeout { node: NodeId(2), after: Duration::from_secs(seconds) });
+        let large = call(Lane::Data, 1 << 20);
+        assert_eq!(call(Lane::Data, 1).await, after(3));
+        assert_eq!(call(Lane::Control, 1).await, after(1));
+        drop(large);
+        assert_eq!(call(Lane::Data, 1).await, after(1));
     }
 }

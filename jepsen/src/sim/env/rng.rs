@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Streams are independent: an extra client request does not change which node crashes next.
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom as _};
 use std::{ops::Range, time::Duration};
 
 /// One random stream.
@@ -31,6 +31,10 @@ impl SimRng {
 
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.0.random_range(0..choices.len())]
+    }
+
+    pub fn shuffle<T>(&mut self, items: &mut [T]) {
+        items.shuffle(&mut self.0);
     }
 
     pub fn any(&mut self) -> u64 {

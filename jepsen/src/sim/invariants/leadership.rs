@@ -7,9 +7,9 @@
 //!
 //! All replicas are sampled at the same instant, so their states can be compared.
 
-use kvorum_api::{NodeId, ReplicaId, ShardId};
+use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
 use kvorum_consensus::replicator::{ReplicaStatus, Role};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A sample of one replica.
 pub struct ReplicaSample {
@@ -82,6 +82,11 @@ impl LeadershipChecker {
         self.led.retain(|(node, ..), _| *node != id);
     }
 
+    /// The highest term of a shard.
+    pub fn term(&self, shard: ShardId) -> u64 {
+        self.terms.get(&shard).copied().unwrap_or(0)
+    }
+
     /// The highest index of a shard known to be committed.
     pub fn committed_index(&self, shard: ShardId) -> u64 {
         self.committed.get(&shard).copied().unwrap_or(0)
@@ -125,6 +130,18 @@ impl LeadershipChecker {
         let committed = self.committed.entry(shard).or_default();
         *committed = (*committed).max(applied);
     }
+}
+
+/// The replicas that act as leaders although an entry of a later term has been applied.
+pub fn deposed(all: &[ReplicaSample]) -> BTreeSet<(NodeId, GroupId)> {
+    let mut deposed = BTreeSet::new();
+    for ReplicaSample { node, status, .. } in all.iter().filter(|sample| sample.status.role == Role::Leader) {
+        let peers = all.iter().filter(|other| other.status.shard == status.shard);
+        if peers.filter_map(|peer| peer.status.state.applied.position).any(|applied| applied.term > status.term) {
+            deposed.insert((*node, status.shard.into()));
+        }
+    }
+    deposed
 }
 
 #[cfg(test)]

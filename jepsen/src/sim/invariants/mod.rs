@@ -8,18 +8,23 @@ mod ap_convergence;
 pub mod ap_dots;
 pub mod ap_handoff;
 pub mod ap_history;
+pub(crate) mod ap_values;
 pub mod changelog;
 pub mod convergence;
 pub mod crdt_history;
 pub mod leadership;
 pub mod leaked_data;
 pub mod log_matching;
+mod progress;
 mod quiescence;
+pub(crate) mod read_proof;
 mod read_quorum;
 mod splits;
 pub mod staleness;
 mod transactions;
+mod transfers;
 
+use super::{env::network::Network, rare_states::RareState, trace::EventTrace};
 use ap_dots::DotChecker;
 use ap_handoff::Handoff;
 use kvorum_api::{KeyspaceId, LogPosition, MergeRule, Mode, NodeId, ReplicaId, ShardId};
@@ -39,6 +44,7 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 use transactions::LockTableChecker;
+use transfers::TransferChecker;
 
 /// A running node, as the observer sees it.
 pub struct ObservedNode<'a> {
@@ -58,6 +64,7 @@ pub struct Observer {
     dots: DotChecker,
     handoff: Handoff,
     lock_tables: LockTableChecker,
+    transfers: TransferChecker,
     pub(super) splits: SplitChecker,
     /// Every AP shard that was ever on a map.
     pub leaderless: BTreeSet<ShardId>,
@@ -93,6 +100,7 @@ impl Default for Observer {
             dots: DotChecker::default(),
             handoff: Handoff::default(),
             lock_tables: LockTableChecker::default(),
+            transfers: TransferChecker::default(),
             splits: SplitChecker::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
@@ -112,7 +120,12 @@ impl Default for Observer {
 
 impl Observer {
     /// Checks all running nodes at one instant and returns the violations.
-    pub fn check<'a>(&mut self, nodes: impl Iterator<Item = ObservedNode<'a>>) -> Vec<String> {
+    pub fn check<'a>(
+        &mut self,
+        nodes: impl Iterator<Item = ObservedNode<'a>>,
+        network: &Network,
+        trace: &EventTrace,
+    ) -> Vec<String> {
         let mut found = Vec::new();
         let mut seen = Vec::new();
         let mut durable = BTreeMap::new();
@@ -151,6 +164,14 @@ impl Observer {
         found.extend(self.leadership.check(&seen));
         groups.retain(|group| !self.is_dropped(group.shard));
         found.extend(read_quorum::check(&groups));
+        if groups.iter().any(|it| it.leader_term.is_some() && it.group.voter_sets().len() > 1) {
+            trace.reach(RareState::JointConsensus);
+        }
+        self.transfers.observe(&seen);
+        for (sent_at, request) in network.take_transfers() {
+            found.extend(self.transfers.check(sent_at, &request, trace));
+        }
+        network.set_deposed(leadership::deposed(&seen));
         found
     }
 
@@ -180,6 +201,7 @@ impl Observer {
             && !observed.has_lost_data
         {
             found.extend(self.splits.check(id, &status.replicas, &map));
+            found.extend(self.splits.check_kept_rows(id, node, &status.replicas, &map));
         }
         seen.extend(status.replicas.into_iter().map(|status| {
             let leads = status.role == Role::Leader;
@@ -192,11 +214,23 @@ impl Observer {
     /// Resets the per-boot state of a node.
     pub fn on_crash(&mut self, id: NodeId) {
         self.revisions.remove(&id);
+        self.splits.on_crash(id);
         self.leadership.on_crash(id);
         self.logs.on_crash(id);
         self.dots.on_crash(id);
         self.handoff.forget_run(id);
         self.hibernated.retain(|(node, _), _| *node != id);
+    }
+
+    /// Forgets the terms, logs and maps so far, which an unsafe recovery need not continue.
+    pub fn on_recovery(&mut self) {
+        self.leadership = LeadershipChecker::default();
+        self.logs = LogMatchingChecker::default();
+        self.lock_tables = LockTableChecker::default();
+        self.handoff = Handoff::default();
+        self.hashes.clear();
+        self.maps.clear();
+        self.revisions.clear();
     }
 
     /// Resets the state of a machine that lost its data.

@@ -1,6 +1,4 @@
 //! Scenario parameters for consumers: their keyspace, who reads it, its backlog limit, and the faults aimed at it.
-//!
-//! **Invariant.** Only seeds from [`FIRST_CONSUMER_SEED`] on have consumers, so the runs of all others are unaffected.
 
 use super::faults::Fault;
 use crate::{
@@ -14,9 +12,6 @@ use kvorum_api::{
 use kvorum_consensus::metadata::{KeyspaceSpec, SplitMode};
 use kvorum_storage::command::ChangeImages;
 use std::{fmt, time::Duration};
-
-/// Every seed from this one on runs consumers.
-pub const FIRST_CONSUMER_SEED: u64 = 30_000;
 
 /// A limit that some tens of changes fill.
 const SMALL_BACKLOG_BYTES: u64 = 2 << 10;
@@ -35,12 +30,8 @@ pub struct ConsumerScenario {
 }
 
 impl ConsumerScenario {
-    /// `None` if the seed has no consumers.
     #[must_use]
-    pub fn new(seed: u64) -> Option<Self> {
-        if seed < FIRST_CONSUMER_SEED {
-            return None;
-        }
+    pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "consumers");
         let on_full = match seed % 5 {
             1 => Some(BacklogPolicy::Lose),
@@ -48,7 +39,7 @@ impl ConsumerScenario {
             _ => None,
         };
         let sharding = *rng.pick(&[Sharding::Range, Sharding::Hash]);
-        Some(ConsumerScenario { sharding, has_neglected: seed % 4 != 2, on_full })
+        ConsumerScenario { sharding, has_neglected: seed % 4 != 2, on_full }
     }
 
     /// The size of the retained log, if the scenario needs a small one.
@@ -123,16 +114,5 @@ impl fmt::Display for ConsumerScenario {
             Some(policy) => write!(f, ", policy {policy} at {SMALL_BACKLOG_BYTES} bytes"),
             None => Ok(()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_dedicated_seeds_have_consumers() {
-        assert!((0..FIRST_CONSUMER_SEED).all(|seed| ConsumerScenario::new(seed).is_none()));
-        assert!((FIRST_CONSUMER_SEED..FIRST_CONSUMER_SEED + 50).all(|seed| ConsumerScenario::new(seed).is_some()));
     }
 }

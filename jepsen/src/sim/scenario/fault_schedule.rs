@@ -1,24 +1,24 @@
 //! The fault schedule of a run.
 //!
 //! A seed first selects a subset of fault kinds, because a run with few kinds reaches states that a run with all of
-//! them hides. Faults may overlap.
+//! them hides. Faults may overlap, begin together, or stay to the end.
 //!
 //! **Invariant.** The schedule is a pure function of the seed and is printed before the run. It ends by healing every
 //! fault, so the cluster must recover.
 
 use super::{
-    consumers::ConsumerScenario,
-    faults::{CutId, Fault, Links, around, between},
-    membership::MembershipScenario,
-    splits::SplitScenario,
-    wrong_clock::WrongClock,
+    Scenario,
+    faults::{CutId, Fault, Links, around, between, healing, outbound},
+    features::Feature,
 };
 use crate::sim::env::{
     disk::{DiskOp, Store},
+    holds::{Direction, Traffic},
     network::LinkFaults,
     rng::SimRng,
 };
 use kvorum_api::NodeId;
+use kvorum_consensus::Lane;
 use std::{fmt, time::Duration};
 
 /// When each fault is injected.
@@ -60,9 +60,13 @@ enum Kind {
     Pause,
     Move,
     CrashMetadataLeader,
+    HoldLane,
+    LateReplies,
+    SlowLink,
+    LowDisk,
 }
 
-const KINDS: [Kind; 18] = [
+const KINDS: [Kind; 22] = [
     Kind::CrashOne,
     Kind::CrashAll,
     Kind::Isolate,
@@ -81,10 +85,20 @@ const KINDS: [Kind; 18] = [
     Kind::Pause,
     Kind::Move,
     Kind::CrashMetadataLeader,
+    Kind::HoldLane,
+    Kind::LateReplies,
+    Kind::SlowLink,
+    Kind::LowDisk,
 ];
 
 /// Share of faults that last for several election timeouts.
 const LONG_PER_MILLE: u32 = 300;
+
+/// Share of faults that begin together with a second one.
+const PAIRED_PER_MILLE: u32 = 150;
+
+/// Share of faults in the second half of a run that stay until progress has been checked.
+const LASTING_PER_MILLE: u32 = 150;
 
 /// Share of runs with power failures during snapshot installs.
 const FAILING_INSTALLATIONS_PER_MILLE: u32 = 300;
@@ -97,35 +111,33 @@ const TRANSFER_CUT: CutId = 3_000_000;
 
 /// Generates the schedule of `seed` for a run of `length`.
 #[must_use]
-pub fn schedule_faults(
-    seed: u64,
-    membership: Option<&MembershipScenario>,
-    wrong_clock: Option<WrongClock>,
-    nodes: &[NodeId],
-    length: Duration,
-) -> FaultSchedule {
+pub fn schedule_faults(seed: u64, scenario: &Scenario, nodes: &[NodeId], length: Duration) -> FaultSchedule {
     let mut rng = SimRng::new(seed, "faults");
     let share = *rng.pick(&[150, 300, 500]);
     let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.hits(share)).collect();
-    if wrong_clock.is_some() {
+    if scenario.wrong_clock.is_some() {
         kinds.retain(|kind| !matches!(kind, Kind::Clock | Kind::ClockDrift));
+    }
+    if scenario.has(Feature::LargeValues) {
+        kinds.extend([Kind::LateReplies, Kind::SlowLink]);
     }
     if kinds.is_empty() {
         kinds.push(Kind::CrashOne);
     }
-    let splits = SplitScenario::new(seed);
-    let mut interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
-    if splits.is_some_and(|splits| splits.has_few_other_faults) {
-        interval_ms_max = 30_000;
-    }
+    let interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
     let mut builder = ScheduleBuilder { steps: Vec::new(), nodes, rng, cuts: 0 };
     let mut at = builder.rng.millis(1_000..3_000);
     while at < length {
         let is_long = builder.rng.hits(LONG_PER_MILLE);
         let lasts = builder.rng.millis(if is_long { 3_000..10_000 } else { 200..5_000 });
-        let end = (at + lasts).min(length);
+        let is_lasting = at > length / 2 && builder.rng.hits(LASTING_PER_MILLE);
+        let end = if is_lasting { length } else { (at + lasts).min(length) };
         let kind = *builder.rng.pick(&kinds);
         builder.add(kind, at, end);
+        if builder.rng.hits(PAIRED_PER_MILLE) {
+            let second = *builder.rng.pick(&kinds);
+            builder.add(second, at, end);
+        }
         // The next fault may begin before this one ends.
         at += builder.rng.millis(200..interval_ms_max);
     }
@@ -133,14 +145,14 @@ pub fn schedule_faults(
     builder.steps.extend(failing_transfers(seed, nodes, length));
     builder
         .steps
-        .extend(membership.into_iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
-    if let Some(wrong_clock) = wrong_clock {
+        .extend(scenario.membership.iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
+    if let Some(wrong_clock) = scenario.wrong_clock {
         builder.steps.extend(wrong_clock.steps(seed, nodes, length));
     }
-    if let Some(splits) = splits {
+    if let Some(splits) = scenario.splits {
         builder.steps.extend(splits.steps(seed, nodes, length));
     }
-    if let Some(consumers) = ConsumerScenario::new(seed) {
+    if let Some(consumers) = scenario.consumers {
         builder.steps.extend(consumers.steps(seed, nodes, length));
     }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
@@ -185,6 +197,14 @@ fn failing_transfers(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Dura
     steps
 }
 
+/// Draws one direction of one lane.
+pub(super) fn one_lane(rng: &mut SimRng) -> Traffic {
+    Traffic {
+        lane: Some(*rng.pick(&[Lane::Control, Lane::Control, Lane::Data, Lane::Data, Lane::Bulk])),
+        direction: Some(*rng.pick(&[Direction::Requests, Direction::Replies])),
+    }
+}
+
 /// A schedule under construction.
 struct ScheduleBuilder<'a> {
     steps: Vec<(Duration, Fault)>,
@@ -208,6 +228,26 @@ impl ScheduleBuilder<'_> {
                 let cut = self.cut();
                 (Fault::CutLeader(cut, self.rng.any() >> 32), Fault::Heal(cut))
             }
+            Kind::HoldLane => {
+                let pairs = self.links(Kind::OneWay, node);
+                let traffic = one_lane(&mut self.rng);
+                return self.hold(pairs, traffic, at, end);
+            }
+            Kind::LateReplies => {
+                // The replies that are under way when a node is cut off reach it later.
+                let replies = Traffic { lane: None, direction: Some(Direction::Replies) };
+                self.hold(outbound(node, self.nodes), replies, at, end);
+                let cut_at = end.min(at + self.rng.millis(0..800));
+                let cut = self.cut();
+                self.steps.push((cut_at, Fault::Cut(cut, around(node, self.nodes))));
+                return self.steps.push((end, Fault::Heal(cut)));
+            }
+            Kind::SlowLink => {
+                let links = self.links(Kind::OneWay, node);
+                let cut = self.cut();
+                (Fault::Throttle(cut, links, *self.rng.pick(&[32 << 10, 512 << 10, 2 << 20])), Fault::Heal(cut))
+            }
+            Kind::LowDisk => (Fault::LowDisk(node, true), Fault::LowDisk(node, false)),
             Kind::Move => {
                 let transferee = *self.rng.pick(self.nodes);
                 (
@@ -253,6 +293,18 @@ impl ScheduleBuilder<'_> {
         };
         self.steps.push((at, fault));
         self.steps.push((end, undo));
+    }
+
+    /// Holds traffic, and from a random moment on releases it piece by piece.
+    fn hold(&mut self, pairs: Links, traffic: Traffic, at: Duration, end: Duration) {
+        let cut = self.cut();
+        self.steps.push((at, Fault::Hold(cut, pairs, traffic)));
+        let mut release_at = at + self.rng.millis(100..4_000);
+        while release_at < end {
+            self.steps.push((release_at, Fault::Release(cut, self.rng.any() >> 32)));
+            release_at += self.rng.millis(10..300);
+        }
+        self.steps.push((end, Fault::Heal(cut)));
     }
 
     /// Fails the power at a random durable operation, possibly also during the restart.
@@ -353,15 +405,7 @@ impl ScheduleBuilder<'_> {
         let ScheduleBuilder { mut steps, nodes, .. } = self;
         // No fault may follow the healing.
         steps.retain(|(at, _)| *at < length);
-        let mut healing = vec![Fault::HealAll, Fault::SetLinkFaults(LinkFaults::NONE)];
-        for node in nodes.iter().copied() {
-            healing.extend([Fault::Clock(node, 0), Fault::SlowDisk(node, 1), Fault::DiskFull(node, false)]);
-            healing.extend([Fault::Pause(node, false), Fault::CancelPowerFailure(node)]);
-            healing.extend([Fault::ReplaceDisk(node), Fault::Restart(node)]);
-        }
-        // Also restarts replacement machines, which are not in `nodes`.
-        healing.push(Fault::RestartAll);
-        steps.extend(healing.into_iter().map(|fault| (length, fault)));
+        steps.extend(healing(nodes).into_iter().map(|fault| (length, fault)));
         steps.sort_by_key(|(at, _)| *at);
         steps
     }
@@ -374,12 +418,16 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
+    fn plain(seed: u64) -> Scenario {
+        Scenario { membership: None, wrong_clock: None, ..Scenario::new(seed) }
+    }
+
     #[test]
     fn schedule_is_repeatable_and_heals_all_faults() {
         for seed in 0..50 {
             let length = Duration::from_secs(20);
-            let first = schedule_faults(seed, None, None, &NODES, length);
-            assert_eq!(first, schedule_faults(seed, None, None, &NODES, length));
+            let first = schedule_faults(seed, &plain(seed), &NODES, length);
+            assert_eq!(first, schedule_faults(seed, &plain(seed), &NODES, length));
             for node in NODES {
                 let newest = first.steps.iter().rev().find_map(|(_, fault)| match fault {
                     Fault::Crash(crashed) if *crashed == node => Some(false),
@@ -401,7 +449,7 @@ mod tests {
     #[test]
     fn every_partition_shape_is_generated() {
         let schedules: Vec<FaultSchedule> =
-            (0..50).map(|seed| schedule_faults(seed, None, None, &NODES, Duration::from_secs(20))).collect();
+            (0..50).map(|seed| schedule_faults(seed, &plain(seed), &NODES, Duration::from_secs(20))).collect();
         let faults = || schedules.iter().flat_map(|schedule| &schedule.steps).map(|(_, fault)| fault);
         let cuts: Vec<&Links> =
             faults().filter_map(|fault| if let Fault::Cut(_, links) = fault { Some(links) } else { None }).collect();
@@ -416,7 +464,7 @@ mod tests {
     fn every_five_node_partition_shape_is_generated() {
         let nodes: Vec<NodeId> = (1..=5).map(NodeId).collect();
         let schedules: Vec<FaultSchedule> =
-            (0..100).map(|seed| schedule_faults(seed, None, None, &nodes, Duration::from_secs(20))).collect();
+            (0..100).map(|seed| schedule_faults(seed, &plain(seed), &nodes, Duration::from_secs(20))).collect();
         let cuts = schedules.iter().flat_map(|schedule| &schedule.steps).filter_map(|(_, fault)| match fault {
             Fault::Cut(_, links) => Some(links),
             _ => None,

@@ -5,15 +5,16 @@
 use super::membership::Loss;
 use crate::sim::env::{
     disk::{DiskOp, Store},
+    holds::Traffic,
     network::LinkFaults,
 };
-use kvorum_api::NodeId;
+use kvorum_api::{NodeId, ShardId};
 use std::{collections::BTreeSet, fmt};
 
 /// A set of directed links, as (from, to).
 pub type Links = BTreeSet<(NodeId, NodeId)>;
 
-/// Identifies one of several simultaneous partitions.
+/// Identifies one of several simultaneous cuts, holds and bandwidth limits.
 pub type CutId = u32;
 
 /// One fault, or the end of one.
@@ -27,9 +28,15 @@ pub enum Fault {
     Cut(CutId, Links),
     /// Isolates a shard leader from its peers but not from clients. The number selects the shard.
     CutLeader(CutId, u64),
-    /// Heals one cut.
+    /// Holds traffic on the connections of these (caller, callee) pairs until it is released or healed.
+    Hold(CutId, Links, Traffic),
+    /// Lets some held messages pass. The number selects them.
+    Release(CutId, u64),
+    /// Limits these directed links to this many bytes per second, until healed.
+    Throttle(CutId, Links, u64),
+    /// Heals one cut, hold or bandwidth limit.
     Heal(CutId),
-    /// Heals all cuts.
+    /// Heals all of them.
     HealAll,
     /// Sets message loss, duplication and delay.
     SetLinkFaults(LinkFaults),
@@ -47,6 +54,8 @@ pub enum Fault {
     ReplaceDisk(NodeId),
     /// Sets whether the disk is too full for another segment.
     DiskFull(NodeId, bool),
+    /// Sets whether free space is below the low-water mark, so that the node is unfit to lead.
+    LowDisk(NodeId, bool),
     /// Crashes the machine and flips a bit in its journal. The number seeds the position.
     CorruptJournal(NodeId, u64),
     /// Pauses or resumes the machine.
@@ -55,6 +64,8 @@ pub enum Fault {
     SlowDisk(NodeId, u64),
     /// Transfers a shard's leadership to this node. The number selects the shard.
     TransferLeader(u64, NodeId),
+    /// Transfers this shard's leadership to this node.
+    TransferShard(ShardId, NodeId),
     /// The node begins to transfer every leadership that it has.
     Resign(NodeId),
     /// Transfers the leadership of every shard of the consumers' keyspace to this node.
@@ -95,6 +106,7 @@ impl Fault {
             | Fault::FailDisk(node, _)
             | Fault::ReplaceDisk(node)
             | Fault::DiskFull(node, _)
+            | Fault::LowDisk(node, _)
             | Fault::CorruptJournal(node, _)
             | Fault::Pause(node, _)
             | Fault::SlowDisk(node, _)
@@ -104,10 +116,14 @@ impl Fault {
             | Fault::LoseData(node, _) => Some(*node),
             Fault::Cut(..)
             | Fault::CutLeader(..)
+            | Fault::Hold(..)
+            | Fault::Release(..)
+            | Fault::Throttle(..)
             | Fault::Heal(_)
             | Fault::HealAll
             | Fault::SetLinkFaults(_)
             | Fault::TransferLeader(..)
+            | Fault::TransferShard(..)
             | Fault::ChangeMetadata
             | Fault::CrashMetadataLeader
             | Fault::RestartAll
@@ -125,10 +141,12 @@ impl fmt::Display for Fault {
         match self {
             Fault::Crash(node) => write!(f, "node {node} loses power"),
             Fault::Restart(node) => write!(f, "node {node} starts again"),
-            Fault::Cut(cut, links) => {
-                let links: Vec<String> = links.iter().map(|(from, to)| format!("{from}▶{to}")).collect();
-                write!(f, "cut {cut}: {}", links.join(" "))
-            }
+            Fault::Cut(cut, links) => write!(f, "cut {cut}: {}", arrows(links)),
+            Fault::Hold(cut, pairs, traffic) => write!(f, "cut {cut} holds {traffic:?} of calls {}", arrows(pairs)),
+            Fault::Release(cut, draw) => write!(f, "cut {cut} releases messages {draw}"),
+            Fault::Throttle(cut, links, rate) => write!(f, "cut {cut} limits {} to {rate} bytes/s", arrows(links)),
+            Fault::LowDisk(node, true) => write!(f, "node {node} is below its low-water mark"),
+            Fault::LowDisk(node, false) => write!(f, "node {node} is above its low-water mark"),
             Fault::CutLeader(cut, draw) => write!(f, "cut {cut}: leader {draw} from its peers"),
             Fault::Heal(cut) => write!(f, "cut {cut} is mended"),
             Fault::HealAll => write!(f, "all links are whole"),
@@ -155,6 +173,7 @@ impl fmt::Display for Fault {
             Fault::Pause(node, false) => write!(f, "node {node} resumes"),
             Fault::SlowDisk(node, sync_ms) => write!(f, "a sync on node {node} takes {sync_ms} ms"),
             Fault::TransferLeader(draw, node) => write!(f, "an operator moves leader {draw} to node {node}"),
+            Fault::TransferShard(shard, node) => write!(f, "an operator lets node {node} lead shard {shard}"),
             Fault::Resign(node) => write!(f, "an operator moves all leaders away from node {node}"),
             Fault::LeadConsumed(node) => write!(f, "an operator moves the consumers' leaders to node {node}"),
             Fault::ChangeMetadata => write!(f, "the metadata is changed"),
@@ -173,6 +192,28 @@ impl fmt::Display for Fault {
             Fault::Split(draw) => write!(f, "an operator splits shard {draw}"),
         }
     }
+}
+
+fn arrows(links: &Links) -> String {
+    links.iter().map(|(from, to)| format!("{from}▶{to}")).collect::<Vec<_>>().join(" ")
+}
+
+/// The links from a node to all others.
+pub fn outbound(node: NodeId, nodes: &[NodeId]) -> Links {
+    around(node, nodes).into_iter().filter(|(from, _)| *from == node).collect()
+}
+
+/// The steps that end every fault on these nodes.
+pub fn healing(nodes: &[NodeId]) -> Vec<Fault> {
+    let mut steps = vec![Fault::HealAll, Fault::SetLinkFaults(LinkFaults::NONE)];
+    for node in nodes.iter().copied() {
+        steps.extend([Fault::Clock(node, 0), Fault::SlowDisk(node, 1), Fault::DiskFull(node, false)]);
+        steps.extend([Fault::LowDisk(node, false), Fault::Pause(node, false), Fault::CancelPowerFailure(node)]);
+        steps.extend([Fault::ReplaceDisk(node), Fault::Restart(node)]);
+    }
+    // Also restarts replacement machines, which may not be in `nodes`.
+    steps.push(Fault::RestartAll);
+    steps
 }
 
 /// The links, in both directions, between a node and all others.

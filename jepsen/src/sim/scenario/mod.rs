@@ -8,8 +8,11 @@ pub mod consumers;
 pub mod crdt;
 pub mod fault_schedule;
 pub mod faults;
+pub mod features;
 pub mod high_load;
+mod lasting_faults;
 pub mod membership;
+mod settings;
 pub mod splits;
 pub mod wrong_clock;
 
@@ -21,6 +24,7 @@ use super::{
 use ap::ApScenario;
 use bytes::Bytes;
 use consumers::ConsumerScenario;
+use features::Feature;
 use high_load::HighLoad;
 use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
@@ -29,8 +33,9 @@ use kvorum_consensus::{
 };
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use membership::MembershipScenario;
+use settings::NodeSettings;
 use splits::SplitScenario;
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 use wrong_clock::WrongClock;
 
 /// First letters of keys. Range split points lie between them.
@@ -45,9 +50,15 @@ const LARGE_PER_MILLE: u32 = 250;
 /// Number of clients, except under high load.
 const CLIENTS: u64 = 5;
 
+/// How long nodes must be silent before an unsafe recovery may declare them lost.
+pub(super) const RECOVER_AFTER: Duration = Duration::from_secs(3);
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
+    features: BTreeSet<Feature>,
+    /// By node; empty if all have the defaults.
+    settings: Vec<NodeSettings>,
     /// Number of initial members.
     pub nodes: u64,
     /// Membership changes, if any.
@@ -96,7 +107,21 @@ pub struct Scenario {
 impl Scenario {
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let membership = MembershipScenario::new(seed);
+        Scenario::with_feature(seed, None)
+    }
+
+    /// The scenario of a seed, with the selected feature besides those that it draws.
+    #[must_use]
+    pub fn with_feature(seed: u64, selected: Option<Feature>) -> Self {
+        let features = features::draw(seed, selected);
+        let has = |feature| features.contains(&feature);
+        let mut membership = MembershipScenario::new(seed);
+        if let Some(membership) = &mut membership
+            && has(Feature::LargeValues)
+        {
+            // A move then takes about as long as with small values.
+            membership.move_bytes_per_second *= 64;
+        }
         let (nodes, replicas) = size(seed, membership.as_ref());
         let mut changelog_rng = SimRng::new(seed, "diaries");
         let mut rng = SimRng::new(seed, "drawn");
@@ -110,13 +135,13 @@ impl Scenario {
         let orders = hashed_keyspace(&mut rng);
         let shards = high_load.map(|high_load| high_load.shards).or(orders.shards);
         let mut orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
-        let splits = SplitScenario::new(seed);
+        let splits = has(Feature::Splits).then(|| SplitScenario::new(seed));
         if splits.is_some_and(|splits| splits.is_allowed_at_creation) {
             flights.options.layout.split = Some(SplitMode::Manual);
             orders.options.layout.split = Some(SplitMode::Manual);
         }
         let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);
-        let consumers = ConsumerScenario::new(seed);
+        let consumers = has(Feature::Consumers).then(|| ConsumerScenario::new(seed));
         let mut keyspaces = vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)];
         keyspaces.extend(consumers.map(|consumers| consumers.keyspace(replicas[0])));
         // Only trimming shows whether a consumer's changes are kept.
@@ -128,12 +153,11 @@ impl Scenario {
             clients: high_load.map_or(CLIENTS, |_| high_load::CLIENTS),
             registers: high_load.map_or(2, |_| high_load::REGISTERS),
             feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
-            txn: TxnScenario::new(seed),
-            snapshot: snapshot::draw(seed),
+            txn: has(Feature::Transactions).then(|| TxnScenario::new(seed)),
+            snapshot: has(Feature::Snapshots).then_some(&snapshot::SPECS[0]),
             splits,
             consumers,
-            wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes)
-                .filter(|_| !splits.is_some_and(|splits| splits.has_few_other_faults)),
+            wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
             leaderless,
             membership,
             changelog_readers: changelog_rng.within(1..4),
@@ -144,12 +168,14 @@ impl Scenario {
             think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),
             phase_ms: *rng.pick(&[2_000, 4_000, 8_000]),
             readers: *rng.pick(&[0, 0, 2, 3]),
-            journal: journal_options(&mut rng),
+            journal: journal_options(&mut rng, has(Feature::LargeValues)),
             rates_per_mille: if rng.hits(300) {
                 (0..nodes).map(|_| 900 + rng.within(0..200) as u32).collect()
             } else {
                 vec![1_000; nodes as usize]
             },
+            settings: if has(Feature::MixedSettings) { NodeSettings::draw(seed, nodes) } else { Vec::new() },
+            features,
         }
     }
 }
@@ -170,6 +196,11 @@ fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32
 }
 
 impl Scenario {
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
     /// The workloads that also run on real nodes.
     pub fn workloads(&self) -> impl Iterator<Item = &'static feed::Spec> {
         let drawn = self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied();
@@ -196,7 +227,7 @@ impl Scenario {
     /// A node's limits for moving replicas and keeping changes.
     #[must_use]
     pub fn size_limits(&self) -> SizeLimits {
-        let mut limits = SizeLimits::default();
+        let mut limits = SizeLimits { recover_after: RECOVER_AFTER, ..SizeLimits::default() };
         if self.splits.is_some_and(|splits| splits.awaits_removal) {
             limits.change_age_max = Duration::from_secs(300);
         }
@@ -212,10 +243,16 @@ impl Scenario {
 
     /// A node's timeouts, scaled by its clock rate.
     #[must_use]
-    pub fn timing(&self, id: NodeId, timing: Timing) -> Timing {
+    pub fn timing(&self, id: NodeId) -> Timing {
+        let timing = Timing::default();
         let rate = self.rates_per_mille[(id.0 - 1) as usize % self.rates_per_mille.len()];
         let gc_delay = self.leaderless.as_ref().map_or(timing.gc_grace, |gc_delay| gc_delay.gc_delay);
-        Timing { hibernate_after: self.hibernate_after, gc_grace: gc_delay, ..timing_at(rate, timing) }
+        let mut timing =
+            Timing { hibernate_after: self.hibernate_after, gc_grace: gc_delay, ..timing_at(rate, timing) };
+        if let Some(settings) = self.settings.get(id.0 as usize - 1) {
+            settings.apply(&mut timing);
+        }
+        timing
     }
 }
 
@@ -233,6 +270,12 @@ impl fmt::Display for Scenario {
         match self.changelog_bytes {
             None => write!(f, "not trimmed")?,
             Some(bytes) => write!(f, "trimmed to {bytes} bytes")?,
+        }
+        for feature in &self.features {
+            write!(f, ", scenario {feature}")?;
+        }
+        for (node, settings) in (1..).zip(&self.settings) {
+            write!(f, ", node {node} has {settings}")?;
         }
         if let Some(high_load) = &self.high_load {
             write!(f, ", {high_load}")?;
@@ -268,8 +311,9 @@ impl fmt::Display for Scenario {
     }
 }
 
-fn journal_options(rng: &mut SimRng) -> JournalOptions {
+fn journal_options(rng: &mut SimRng, has_large_values: bool) -> JournalOptions {
     let segment_bytes = *rng.pick(&[16 << 10, 64 << 10, 4 << 20]);
+    let segment_bytes = if has_large_values { 4 << 20 } else { segment_bytes };
     JournalOptions {
         segment_bytes,
         bytes_max: 4 * segment_bytes,

@@ -1,14 +1,9 @@
 //! Scenario parameters and fault steps for shard splits: when they happen, who misses them, and what interrupts them.
-//!
-//! **Invariant.** Only seeds from [`FIRST_SPLIT_SEED`] on split, so the runs of all others are unaffected.
 
 use super::faults::{CutId, Fault, around};
 use crate::sim::env::{disk::Store, rng::SimRng};
 use kvorum_api::NodeId;
 use std::{fmt, time::Duration};
-
-/// Every seed from this one on splits shards.
-pub const FIRST_SPLIT_SEED: u64 = 20_000;
 
 /// Above the ids of all other cuts.
 const FIRST_CUT: CutId = 4_000_000;
@@ -27,28 +22,21 @@ pub struct SplitScenario {
     interrupted_per_mille: u32,
     /// Whether the keyspaces allow splits from their creation, rather than from their first split.
     pub is_allowed_at_creation: bool,
-    /// Whether other faults are rare and no node boots with a wrong clock. Under many faults few splits are accepted.
-    pub has_few_other_faults: bool,
     /// Whether the run goes on until the retired shards have left the map, which takes over ten simulated minutes.
     pub awaits_removal: bool,
 }
 
 impl SplitScenario {
-    /// `None` if the seed has no splits.
     #[must_use]
-    pub fn new(seed: u64) -> Option<Self> {
-        if seed < FIRST_SPLIT_SEED {
-            return None;
-        }
+    pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "splits");
-        Some(SplitScenario {
+        SplitScenario {
             interval_ms_max: *rng.pick(&[800, 1_600, 3_000]),
             missed_per_mille: *rng.pick(&[0, 400, 800]),
             interrupted_per_mille: *rng.pick(&[0, 400, 800]),
             is_allowed_at_creation: rng.hits(900),
-            has_few_other_faults: rng.hits(750),
-            awaits_removal: seed % 10 == 3,
-        })
+            awaits_removal: rng.hits(100),
+        }
     }
 
     /// The splits of the fault schedule, and the faults that are aimed at them.
@@ -116,11 +104,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_dedicated_seeds_split_and_each_does() {
-        assert!((0..FIRST_SPLIT_SEED).all(|seed| SplitScenario::new(seed).is_none()));
+    fn every_schedule_has_several_splits() {
         let nodes = [NodeId(1), NodeId(2), NodeId(3)];
-        for seed in FIRST_SPLIT_SEED..FIRST_SPLIT_SEED + 50 {
-            let steps = SplitScenario::new(seed).unwrap().steps(seed, &nodes, Duration::from_secs(20));
+        for seed in 0..50 {
+            let steps = SplitScenario::new(seed).steps(seed, &nodes, Duration::from_secs(20));
             assert!(steps.iter().filter(|(_, fault)| matches!(fault, Fault::Split(_))).count() >= 4, "seed {seed}");
         }
     }

@@ -9,7 +9,7 @@ mod watch;
 use super::{
     env::rng::SimRng,
     feed::{Spec, spec, store::SimStore},
-    txn::{FIRST_DEDICATED_SEED, SimCluster, pause_between_bursts},
+    txn::{SimCluster, pause_between_bursts},
 };
 use crate::workload::{
     Workload,
@@ -18,7 +18,7 @@ use crate::workload::{
 use kvorum_api::Mode;
 use std::{sync::Arc, time::Duration};
 
-/// The workload's pace does not vary, because it runs beside the others in every seed.
+/// The workload's pace does not vary, because it runs beside the others.
 const THINK_MS: u64 = 800;
 
 /// Many, so that some get on while others wait for a lock or a leader.
@@ -31,12 +31,6 @@ pub(super) static SPECS: [Spec; 1] = [Spec {
     records_clock_faults: true,
     ..spec("snapshot", Mode::Cp, "snapshot.jsonl", "snapshot")
 }];
-
-/// The workload of a seed, if it has one.
-#[must_use]
-pub fn draw(seed: u64) -> Option<&'static Spec> {
-    if seed >= FIRST_DEDICATED_SEED { Some(&SPECS[0]) } else { None }
-}
 
 fn workload(store: SimStore) -> Arc<dyn Workload> {
     let settings = settings(&mut store.rng());

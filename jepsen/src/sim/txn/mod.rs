@@ -15,9 +15,6 @@ pub(super) use client::SimCluster;
 use kvorum_api::Mode;
 use std::{sync::Arc, time::Duration};
 
-/// Every seed from this one on runs transactions and snapshots.
-pub(super) const FIRST_DEDICATED_SEED: u64 = 10_000;
-
 /// Of a thousand seeds with transactions, those that run a given workload.
 const WORKLOAD_PER_MILLE: u32 = 300;
 
@@ -55,18 +52,14 @@ pub struct TxnScenario {
 }
 
 impl TxnScenario {
-    /// `Some` for seeds that end in 0 or 9, and for all from 10,000 on. The others include every regression seed.
     #[must_use]
-    pub fn new(seed: u64) -> Option<Self> {
-        if !matches!(seed % 10, 0 | 9) && seed < FIRST_DEDICATED_SEED {
-            return None;
-        }
+    pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "transactions");
         let mut workloads: Vec<&Spec> = SPECS.iter().filter(|_| rng.hits(WORKLOAD_PER_MILLE)).collect();
         if workloads.is_empty() {
             workloads.push(&SPECS[0]);
         }
-        Some(TxnScenario { workloads, stalled_per_mille: *rng.pick(&[0, 2, 5, 15]) })
+        TxnScenario { workloads, stalled_per_mille: *rng.pick(&[0, 2, 5, 15]) }
     }
 }
 
@@ -74,16 +67,4 @@ impl TxnScenario {
 pub(super) fn pause_between_bursts(rng: &mut SimRng, elapsed: Duration, think_ms: u64) -> Duration {
     let left_ms = PERIOD_MS - elapsed.as_millis() as u64 % PERIOD_MS;
     Duration::from_millis(if left_ms <= REST_MS { left_ms } else { 0 }) + rng.millis(1..think_ms / 5)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn regression_seeds_run_no_transactions() {
-        assert!((1..=8).chain([18, 35, 73, 84, 122, 142, 144, 294]).all(|seed| TxnScenario::new(seed).is_none()));
-        assert_eq!((1..=200).filter_map(TxnScenario::new).count(), 40);
-        assert_eq!((10_000..10_100).filter_map(TxnScenario::new).count(), 100);
-    }
 }

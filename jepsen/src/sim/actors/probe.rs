@@ -1,0 +1,84 @@
+//! Requests that the checks send straight to one replica, on keys that no workload uses.
+
+use super::cp_client::WorkloadContext;
+use crate::{sim::scenario::Scenario, workload::feed::CONSUMED};
+use bytes::Bytes;
+use kvorum_api::{Mode, NodeId, Receipt, ShardId, Sharding};
+use kvorum_consensus::{
+    RequestContext,
+    metadata::{ClusterMap, ShardStage},
+};
+use kvorum_storage::{Condition, Operation, WriteCommand};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Long enough for a commit behind several slow syncs.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A key of the shard that no workload uses.
+pub fn unused_key(map: &ClusterMap, shard: ShardId) -> Option<Bytes> {
+    let row = map.shards.get(&shard)?;
+    let sharding = map.keyspaces.get(&row.keyspace)?.sharding;
+    let prefix = match sharding {
+        Sharding::Range => String::from_utf8_lossy(&row.range.start).into_owned(),
+        Sharding::Hash => String::new(),
+    };
+    for number in 0..1_000 {
+        let name = Bytes::from(format!("{prefix}!race{number}"));
+        let key = sharding.placement_key(&name);
+        if row.range.contains(&key) {
+            return Some(key);
+        }
+    }
+    None
+}
+
+/// The CP shards that serve, except those that a consumer's backlog may close to writes.
+pub fn writable_shards(map: &ClusterMap, scenario: &Scenario) -> Vec<ShardId> {
+    let may_be_full = scenario.consumers.is_some_and(|consumers| consumers.refuses_writes());
+    let mut shards = Vec::new();
+    for row in map.shards.values().filter(|row| row.stage == ShardStage::Ready) {
+        let Some(keyspace) = map.keyspaces.get(&row.keyspace) else { continue };
+        if keyspace.mode == Mode::Cp && !(may_be_full && keyspace.name == CONSUMED) {
+            shards.push(row.shard);
+        }
+    }
+    shards
+}
+
+/// Writes to a shard through one node until that is acknowledged. The write is a delete, which a full disk takes too.
+pub async fn commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Receipt {
+    loop {
+        ctx.network.wait_unpaused(id).await;
+        if let Some(receipt) = try_commit(ctx, id, shard).await {
+            return receipt;
+        }
+        sleep(WRITE_INTERVAL).await;
+    }
+}
+
+async fn try_commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Option<Receipt> {
+    let (node, boot) = ctx.network.node(id)?;
+    let replica = node.replicator(shard)?;
+    let key = unused_key(&node.map(), shard)?;
+    let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
+    let command = WriteCommand { request: None, principal: None, operations: vec![delete] };
+    let context = RequestContext { timeout: WRITE_TIMEOUT, ..RequestContext::default() };
+    match boot.run(replica.write(command, context)).await? {
+        Ok(written) => Some(written.receipt),
+        Err(error) => {
+            ctx.trace.event(format_args!("the probe of shard {shard} on node {id} fails: {error}"));
+            None
+        }
+    }
+}
+
+/// Writes to a shard through one node until dropped.
+pub async fn keep_writing(ctx: WorkloadContext, id: NodeId, shard: ShardId) {
+    loop {
+        commit(&ctx, id, shard).await;
+        sleep(WRITE_INTERVAL).await;
+    }
+}
