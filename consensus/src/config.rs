@@ -177,6 +177,8 @@ pub struct SizeLimits {
     pub queue_bytes_max: usize,
     /// Bytes of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
+    /// Rows that an AP quorum scan confirms per round trip.
+    pub scan_page_rows: usize,
     /// Bytes of changelog retained.
     pub change_bytes_max: u64,
     /// How long changelog records are retained.
@@ -209,6 +211,7 @@ impl Default for SizeLimits {
             proposals_in_flight_max: 2,
             queue_bytes_max: 64 << 20,
             snapshot_chunk_bytes: 128 << 10,
+            scan_page_rows: 512,
             change_bytes_max: 1 << 30,
             change_age_max: Duration::from_secs(24 * 3_600),
             change_ring_bytes_max: 64 << 20,

@@ -7,6 +7,7 @@ seconds: 90
 overlap: true
 workloads:
   - {workload: ap-register, clients: 6, rate: 80}
+  - {workload: ap-shared-register, clients: 4, rate: 40}
   - {workload: ap-set, clients: 3, rate: 30}
   - {workload: ap-counter, clients: 3, rate: 40}
   - {workload: ap-sessions, clients: 3, rate: 40}

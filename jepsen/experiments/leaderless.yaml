@@ -6,6 +6,7 @@ nodes: 3
 seconds: 60
 workloads:
   - {workload: ap-register, clients: 6, rate: 120}
+  - {workload: ap-shared-register, clients: 4, rate: 40}
   - {workload: ap-set, clients: 3, rate: 40}
   - {workload: ap-counter, clients: 3, rate: 60}
   - {workload: ap-sessions, clients: 3, rate: 60}

@@ -36,9 +36,6 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 
-/// Rows confirmed per round trip.
-const PAGE_ROWS: usize = 512;
-
 /// Limit on concurrent reads of keys that differ.
 const CONCURRENT_READS_MAX: usize = 32;
 
@@ -126,7 +123,8 @@ async fn try_confirm_page(
     let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
     let request = rest.clone();
     let reverse = options.reverse;
-    let own = reads.core.blocking(move |shard| shard.scan_page(&request, reverse, PAGE_ROWS)).await;
+    let page_rows = reads.core.node.size_limits.scan_page_rows;
+    let own = reads.core.blocking(move |shard| shard.scan_page(&request, reverse, page_rows)).await;
     let own = own.map_err(|error| reads.read_error(error))?;
     let mut shows = VersionVector::clone(&reads.core.shard.seen());
     let header = reads.core.local_header();

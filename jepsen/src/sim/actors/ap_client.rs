@@ -1,4 +1,5 @@
 //! Simulated clients of the LWW keyspace. They write, delete and read through any node, and never retry a write.
+//! Some use every level, in sessions. The others share registers that they use only at `quorum` and `all`.
 //!
 //! **Invariant.** A client that drops its stamp starts a new session, because its writes are no longer guaranteed to
 //! supersede its earlier ones.
@@ -14,6 +15,7 @@ use crate::sim::{
     invariants::{
         ap_acks::Epochs,
         ap_history::{ApCompletion, ApInvocation, ApOpRecord},
+        ap_values::REGISTER_PREFIX,
     },
     scenario::{
         ap::{ApScenario, NAME},
@@ -21,10 +23,13 @@ use crate::sim::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, KeyspaceId, ReadLevel, ShardId, Version, WriteAck, WriteError};
-use kvorum_consensus::{RequestContext, replicator::WriteResult};
-use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
-use std::time::Duration;
+use kvorum_api::{Effect, KeyspaceId, ReadError, ReadLevel, ShardId, Version, WriteAck, WriteError};
+use kvorum_consensus::{
+    Replicator, RequestContext,
+    replicator::{ReadResult, WriteResult},
+};
+use kvorum_storage::{Condition, Operation, Outcome, WriteCommand, cp_shard::ScanRange};
+use std::{ops::Range, time::Duration};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -32,6 +37,12 @@ use tokio::{
 
 /// Id of the first AP client; CP clients have lower ids.
 const FIRST_ID: u64 = 101;
+
+/// The numbers of the clients that use the registers.
+const REGISTER_CLIENTS: Range<u64> = 50..53;
+
+/// A register with deletes takes a search to check, so it is used only for this long.
+const REGISTER_SECONDS: u64 = 4;
 
 /// Share of operations that start a new session.
 const NEW_SESSIONS_PER_MILLE: u32 = 20;
@@ -52,7 +63,10 @@ pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) 
     }
     let numbers = 0..ctx.scenario.leaderless.as_ref().map_or(0, |scenario| scenario.clients);
     for actor in numbers.filter_map(|number| ApClient::new(number, seed, ctx)) {
-        tasks.spawn(actor.run());
+        tasks.spawn(actor.run(ApClient::next_op));
+    }
+    for actor in REGISTER_CLIENTS.filter_map(|number| ApClient::new(number, seed, ctx)) {
+        tasks.spawn(actor.run(ApClient::next_register_op));
     }
 }
 
@@ -65,9 +79,9 @@ impl ApClient {
         Some(ApClient { client: Client::new(FIRST_ID + number, seed, ctx.clone()), keyspace, shard, scenario })
     }
 
-    async fn run(mut self) {
+    async fn run(mut self, next_op: fn(&mut Self) -> (Bytes, ApInvocation)) {
         while Instant::now() < self.client.ctx.until {
-            let (name, op) = self.next_op();
+            let (name, op) = next_op(&mut self);
             self.perform(name, op).await;
             sleep(self.client.rng.millis(0..self.scenario.think_ms_max)).await;
         }
@@ -103,6 +117,22 @@ impl ApClient {
             _ => ApInvocation::Read(ReadLevel::One),
         };
         (name, op)
+    }
+
+    fn next_register_op(&mut self) -> (Bytes, ApInvocation) {
+        let client = &mut self.client;
+        // Its stamp would order its writes, and so hide a coordinator that fails to.
+        client.stamp = None;
+        let has_deletes = client.rng.hits(400);
+        let number = if has_deletes { 1 + client.ctx.began.elapsed().as_secs() / REGISTER_SECONDS } else { 0 };
+        let (ack, level) =
+            if client.rng.hits(100) { (WriteAck::All, ReadLevel::All) } else { (WriteAck::Quorum, ReadLevel::Quorum) };
+        let op = match client.rng.within(0..10) {
+            0 if has_deletes => ApInvocation::Delete(ack),
+            0..=3 => ApInvocation::Put(Bytes::from(format!("g{}-{}", client.id, client.sequence)), ack),
+            _ => ApInvocation::Read(level),
+        };
+        (Bytes::from(format!("{REGISTER_PREFIX}{number}")), op)
     }
 
     async fn perform(&mut self, name: Bytes, op: ApInvocation) -> ApCompletion {
@@ -146,14 +176,7 @@ impl ApClient {
         let context = RequestContext { timeout: client.rng.millis(300..5_000), ..context };
         let (operation, ack) = match op {
             ApInvocation::Read(level) => {
-                // Every other read uses the multi-get path.
-                let is_single_get = client.sequence.is_multiple_of(2);
-                let read = async {
-                    match is_single_get {
-                        true => replicator.get(placement, *level, context).await,
-                        false => replicator.get_many(vec![placement], *level, context).await.into_per_key().remove(0),
-                    }
-                };
+                let read = read(&*replicator, client.sequence, placement, *level, context);
                 let found = tokio::select! {
                     biased;
                     () = boot.ended() => return ApCompletion::Nothing,
@@ -223,6 +246,41 @@ impl ApClient {
                 }
             }
         }
+    }
+}
+
+/// Reads a key in each of the ways that promise `level`, by turns.
+async fn read(
+    replicator: &dyn Replicator,
+    turn: u64,
+    key: Bytes,
+    level: ReadLevel,
+    context: RequestContext,
+) -> Result<ReadResult, ReadError> {
+    let asks_peers = matches!(level, ReadLevel::Quorum | ReadLevel::All);
+    match turn % 6 {
+        0 if asks_peers => {
+            let range = ScanRange { end: Some([&key[..], b"\0"].concat().into()), ..ScanRange::default() };
+            let mut rows = replicator.scan(range, level, context).await?;
+            let mut entry = None;
+            while let Some(last) = rows.next(usize::MAX, usize::MAX).await?.pop() {
+                if last.key == key {
+                    entry = Some(last.entry);
+                }
+            }
+            Ok(ReadResult { entry, receipt: rows.receipt().clone() })
+        }
+        // As a query does.
+        1 if asks_peers => {
+            replicator.read_barrier(level, context.clone()).await?;
+            let found = replicator.get(key.clone(), ReadLevel::One, context.clone()).await?;
+            if replicator.confirm_local_reads(level, context.timeout).await {
+                return Ok(found);
+            }
+            replicator.get(key, level, context).await
+        }
+        0 | 2 | 4 => replicator.get(key, level, context).await,
+        _ => replicator.get_many(vec![key], level, context).await.into_per_key().remove(0),
     }
 }
 

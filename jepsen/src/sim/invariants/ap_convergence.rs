@@ -4,7 +4,7 @@
 
 use super::{
     ap_history::{ApCompletion, ApOpRecord, ReplicaHistory, violations},
-    crdt_history,
+    ap_values, crdt_history,
 };
 use crate::sim::{
     actors::{
@@ -71,7 +71,10 @@ impl World {
             }
             false => replicas,
         };
-        for violation in violations(&records, replicas, &held) {
+        let mut found = violations(&records, replicas, &held);
+        ap_values::check_sessions(&records, &mut found);
+        ap_values::check_registers(records.iter().filter(|it| !self.may_miss_unsynced_write(it, ctx)), &mut found);
+        for violation in found {
             self.report_violation(violation);
         }
         let rule = crdt::rule_of(self.seed);
@@ -81,6 +84,13 @@ impl World {
         for violation in crdt_history::violations(rule, &ctx.crdt_history.lock(), &elements, had_replica_loss) {
             self.report_violation(violation);
         }
+    }
+
+    /// Whether this is a read after two nodes have lost power, and with it writes that they acknowledged from memory.
+    fn may_miss_unsynced_write(&self, record: &ApOpRecord, ctx: &WorkloadContext) -> bool {
+        let crashed = self.crashes.iter().filter(|(_, at)| *at <= ctx.began + record.times.1).map(|(node, _)| node);
+        let is_read = matches!(record.result, ApCompletion::Found(_));
+        self.scenario.has_ap_interval() && is_read && crashed.collect::<BTreeSet<_>>().len() > 1
     }
 
     /// Weakens a record to what interval durability guarantees: nothing if two nodes lost power before it was durable,

@@ -163,9 +163,10 @@ pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTree
     found
 }
 
-/// A version identifies one write of one key, and a refused write is never visible.
+/// A version identifies one write of one key, a write has one version, and a refused write is never visible.
 fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
     let mut writes: BTreeMap<Version, (&Bytes, Option<&Bytes>)> = BTreeMap::new();
+    let mut versions: BTreeMap<&Bytes, Version> = BTreeMap::new();
     let refused = |record: &&ApOpRecord| record.result == ApCompletion::Nothing;
     let refused: Vec<&Bytes> = records.iter().filter(refused).filter_map(ApOpRecord::value).collect();
     for record in records {
@@ -173,6 +174,9 @@ fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
         let known = *writes.entry(version).or_insert((&record.name, value));
         if known != (&record.name, value) {
             found.push(format!("version {version:?} is {known:?}, too: {record}"));
+        }
+        if let Some(other) = value.and_then(|value| versions.insert(value, version)).filter(|it| *it != version) {
+            found.push(format!("one put took effect twice, also as {other:?}: {record}"));
         }
         if value.is_some_and(|value| refused.contains(&value)) {
             found.push(format!("refused with proof, and there: {record}"));

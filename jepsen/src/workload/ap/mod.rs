@@ -7,8 +7,10 @@ mod counter;
 mod register;
 mod session;
 mod set;
+mod shared_register;
 
 pub use counter::ApCounters;
 pub use register::ApRegisters;
 pub use session::ApSessions;
 pub use set::ApSets;
+pub use shared_register::ApSharedRegisters;
