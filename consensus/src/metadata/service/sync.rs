@@ -95,6 +95,8 @@ impl MetadataService {
             match select(pin!(self.sync_from_local()), remote.as_mut()).await {
                 Either::Left(_) if self.map().revision > known => return Ok(()),
                 Either::Left((Ok(()), _)) => {}
+                // The replica was removed, and the next step syncs from a peer alone.
+                Either::Left((Err(MetadataError::NoLocalReplica), _)) => return Ok(()),
                 Either::Left((Err(_), _)) => sleep(RETRY_DELAY).await,
                 Either::Right((remote, own)) => return own.await.and(remote),
             }
