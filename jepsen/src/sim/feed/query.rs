@@ -84,7 +84,12 @@ impl Queries {
         };
         let receipts = match scope.snapshot() {
             Some(_) => Vec::new(),
-            None => result.shards.into_iter().map(|(receipt, ..)| receipt).collect(),
+            None => result
+                .shards
+                .into_iter()
+                .filter(|(_, stats, ..)| crate::workload::feed::is_of_one_point(&stats.source_reason))
+                .map(|(receipt, ..)| receipt)
+                .collect(),
         };
         let is_across_shards = matches!(scope, Scope::Whole | Scope::Snapshot(_));
         Ok(GroupTotals { groups: result.answer.rows().iter().map(group).collect(), receipts, is_across_shards })

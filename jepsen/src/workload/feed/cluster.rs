@@ -157,7 +157,12 @@ impl Store for ClusterStore {
             let groups = answer.rows.iter().map(|row| group(row).unwrap_or_else(|| (format!("{row:?}"), 1, 0)));
             let receipts = match answer.scope.snapshot {
                 Some(_) => Vec::new(),
-                None => answer.shards.into_iter().map(|shard| shard.receipt).collect(),
+                None => answer
+                    .shards
+                    .into_iter()
+                    .filter(|shard| super::is_of_one_point(&shard.source_reason))
+                    .map(|shard| shard.receipt)
+                    .collect(),
             };
             Ok(GroupTotals { groups: groups.collect(), receipts, is_across_shards: answer.scope.across_shards })
         }

@@ -128,6 +128,12 @@ fn version_value(Version { stamp, actor }: Version) -> Value {
     Value::List([stamp.0, actor.node.0, actor.start.0].map(|number| Value::Int(number.cast_signed())).into())
 }
 
+/// Whether a shard's receipt names the state that a query read. A scan with read repair reads each page at another
+/// moment, so its vector covers what it shows, and may name writes that earlier pages lack.
+pub(crate) fn is_of_one_point(source_reason: &str) -> bool {
+    !source_reason.contains("read repair")
+}
+
 /// A receipt's log position or version vector, as the checks read it.
 fn point_of(receipt: &Receipt) -> Value {
     if receipt.mode == Mode::Cp {

@@ -222,6 +222,7 @@ impl Paths<'_> {
                     return Ok(None);
                 }
                 receipt.position = result.receipt.position;
+                receipt.seen.join(&result.receipt.seen);
                 if let Some(entry) = result.entry.filter(|entry| !entry.is_deleted()) {
                     rows.push(Row { key, entry });
                 }
@@ -312,10 +313,8 @@ impl Paths<'_> {
                 Ok(Source { rows: Rows::Pinned(pager), receipt, path })
             }
             Barrier::NeedsRepair => {
-                // The scan's own vector is an upper bound, which may name writes that its rows lack.
-                let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
                 let rows = shard.replicator.scan(hull, self.task.level, shard.context.clone()).await?;
-                let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
+                let receipt = rows.receipt().clone();
                 let path = if path == AccessPath::Key { AccessPath::Range } else { path };
                 Ok(Source { rows: Rows::Repairing(rows), receipt, path })
             }

@@ -371,6 +371,8 @@ impl ShardRunner {
                 let is_done;
                 (is_done, sink) = self.pool.run(move || (sink.accept(rows), sink)).await;
                 if is_done? {
+                    // The session token must cover every page.
+                    let receipt = pages.receipt().clone();
                     break self.pool.run(move || sink.finish(receipt)).await?;
                 }
             },
