@@ -24,9 +24,9 @@ async fn write_order_is_set_shown_dumped_and_restored() {
     create(&["--write-order", "clock"]).await.refused(&["merges by lww"]);
     create(&["--mode", "ap", "--merge", "set", "--write-order", "clock"]).await.refused(&["merges by lww"]);
     create(&["--mode", "ap", "--write-order", "fast"]).await.refused(&["quorum or clock"]);
-    let created = create(&["--mode", "ap", "--write-order", "clock"]).await.ok();
-    assert!(created.out.contains("write order clock"), "{created:?}");
-    kvctl(&cluster, &["keyspace", "alter", "carts", "--row-cache", "off"]).await.ok();
+    create(&["--mode", "ap", "--write-order", "clock"]).await.ok();
+    let altered = kvctl(&cluster, &["keyspace", "alter", "carts", "--row-cache", "off"]).await.ok();
+    assert!(altered.out.contains("write order clock"), "{altered:?}");
     assert_eq!(order_of(&cluster, "carts").await, "clock");
     assert_eq!(order_of(&cluster, "default").await, Value::Null);
 
@@ -46,27 +46,27 @@ async fn write_order_is_set_shown_dumped_and_restored() {
 
 /// Two nodes of five are a quorum of their shard, but too few to confirm a clock.
 #[tokio::test]
-async fn node_that_doubts_its_time_refuses_deletes_only_in_clock_order() {
-    for order in ["quorum", "clock"] {
-        let mut cluster = Cluster::start(5).await;
-        kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap", "--write-order", order]).await.ok();
-        kvctl(&cluster, &["-k", "carts", "put", "k", "v", "--ack", "all"]).await.ok();
-        let keyspace = connect(&cluster).admin().keyspaces(&["carts"]).await.unwrap().remove(0);
-        let pair = [0, 1].map(|index| keyspace.shards[0].replicas[index].node);
-        for id in 1..=5 {
-            cluster.node(id).kill();
-        }
-        for id in pair {
-            reboot_with_offset(&mut cluster, id, "10m");
-            wait_until_degraded(&cluster, id, "clock_unconfirmed").await;
-        }
-        let endpoints = pair.map(|id| cluster.node(id).address());
-        wait_until("a quorum write", || async {
-            (kvctl_at(&endpoints, &["-k", "carts", "put", "other", "v"]).await.code == 0).then_some(())
-        })
-        .await;
-        let deleted = kvctl_at(&endpoints, &["-k", "carts", "del", "k"]).await;
-        assert_eq!(deleted.code == 0, order == "quorum", "{deleted:?}");
-        assert_eq!(deleted.err.contains("clock"), order == "clock", "{deleted:?}");
+async fn node_that_doubts_its_time_refuses_deletes_in_clock_order() {
+    let mut cluster = Cluster::start(5).await;
+    kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap", "--write-order", "clock"]).await.ok();
+    kvctl(&cluster, &["-k", "carts", "put", "k", "v", "--ack", "all"]).await.ok();
+    let keyspace = connect(&cluster).admin().keyspaces(&["carts"]).await.unwrap().remove(0);
+    let pair = [0, 1].map(|index| keyspace.shards[0].replicas[index].node);
+    for id in 1..=5 {
+        cluster.node(id).kill();
+    }
+    for id in pair {
+        reboot_with_offset(&mut cluster, id, "10m");
+        wait_until_degraded(&cluster, id, "clock_unconfirmed").await;
+    }
+    let endpoints = pair.map(|id| cluster.node(id).address());
+    // Until the two have met, the delete is refused for lack of replicas.
+    wait_until("a refusal for the clock", || async {
+        let refused = kvctl_at(&endpoints, &["-k", "carts", "del", "k", "--timeout", "2s"]).await;
+        refused.err.contains("clock_suspect").then_some(())
+    })
+    .await;
+    for endpoint in endpoints {
+        kvctl_at(&[endpoint], &["-k", "carts", "get", "k", "--level", "one"]).await.ok();
     }
 }

@@ -168,7 +168,14 @@ pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Res
     let table = call.context.frontend.router.table();
     let authorizer = call.caller.authorizer()?;
     let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| authorizer.lists(&row.name));
-    let keyspaces = rows.map(|row| (row.name.clone(), options(row)));
+    let keyspaces = rows.map(|row| {
+        let mut options = options(row);
+        // What is listed can be passed back.
+        if table.map.feature_version.0 < WriteOrder::FEATURE_VERSION {
+            options.write_order = None;
+        }
+        (row.name.clone(), options)
+    });
     Ok(proto::ListOptionsReply { keyspaces: keyspaces.collect() })
 }
 
