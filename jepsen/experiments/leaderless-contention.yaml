@@ -10,7 +10,7 @@ workloads:
   - {workload: ap-shared-register, clients: 15, rate: 400}
   - {workload: ap-sessions, clients: 4, rate: 60}
 faults:
-  - {fault: hold-lane, target: requests, every: 500ms, hold: 200ms..500ms}
+  - {fault: hold-lane, target: requests, every: 300ms, hold: 900ms..1300ms}
   - {fault: degrade-links, target: all, delay: 1ms, jitter: 40ms, every: 12s, hold: 2s..4s}
   - {fault: slow-sync, target: one, delay: 20ms..100ms, every: 12s, hold: 2s..4s}
   - {fault: clock-offset, target: one, offset: 100ms..400ms, every: 6s, hold: 3s..8s}
