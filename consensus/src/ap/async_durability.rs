@@ -52,8 +52,8 @@ pub(crate) struct RestartRecovery {
     repaired_by: Mutex<BTreeSet<ReplicaId>>,
     /// Whether the previous boot may have lost writes.
     was_unclean: AtomicBool,
-    /// A replica whose node is permanently lost and that is being replaced.
-    abandoned: Mutex<Option<ReplicaId>>,
+    /// The replicas whose nodes are permanently lost, while one of them is being removed.
+    abandoned: Mutex<BTreeSet<ReplicaId>>,
 }
 
 impl RestartRecovery {
@@ -68,8 +68,8 @@ impl RestartRecovery {
         }
     }
 
-    pub(super) fn abandoned(&self) -> Option<ReplicaId> {
-        *self.abandoned.lock()
+    pub(super) fn abandoned(&self) -> BTreeSet<ReplicaId> {
+        self.abandoned.lock().clone()
     }
 
     fn was_unclean(&self) -> bool {
@@ -126,8 +126,8 @@ impl RestartRecovery {
     pub(super) fn request_repairs(self: &Arc<Self>) {
         let abandoned = self.abandoned();
         let mut others = self.core.others().into_iter();
-        if others.any(|(replica, node)| Some(replica) == abandoned && !self.core.node.liveness.is_lost(node)) {
-            self.set_abandoned(None);
+        if others.any(|(replica, node)| abandoned.contains(&replica) && !self.core.node.liveness.is_lost(node)) {
+            self.set_abandoned(BTreeSet::new());
         }
         self.update_eligibility();
         if self.core.is_quorum_eligible() || self.is_shut_down() {
@@ -159,7 +159,7 @@ impl RestartRecovery {
 
     /// Checks that `from` may hand over its dots, given the boot of this replica that it repaired.
     pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), ApError> {
-        let is_trusted = self.core.is_quorum_eligible() && !(self.was_unclean() && self.abandoned() == Some(from));
+        let is_trusted = self.core.is_quorum_eligible() && !(self.was_unclean() && self.abandoned().contains(&from));
         if is_trusted || boot == self.boot() {
             return Ok(());
         }
@@ -175,30 +175,28 @@ impl RestartRecovery {
         self.update_eligibility();
     }
 
-    /// Sets the replica that is not waited for, or clears it so that it is waited for again.
-    pub(super) fn set_abandoned(&self, replica: Option<ReplicaId>) {
-        if replica.is_none() {
-            // Update eligibility first: that replica must not hand over dots before it has run a full repair.
-            self.update_eligibility_ignoring(None);
-        }
-        *self.abandoned.lock() = replica;
+    /// Sets the replicas that are not waited for.
+    pub(super) fn set_abandoned(&self, replicas: BTreeSet<ReplicaId>) {
+        // Update eligibility first: a replica that is waited for again must not hand over dots before a full repair.
+        self.update_eligibility_ignoring(&(&self.abandoned() & &replicas));
+        *self.abandoned.lock() = replicas;
         self.update_eligibility();
     }
 
     fn update_eligibility(&self) {
-        self.update_eligibility_ignoring(self.abandoned());
+        self.update_eligibility_ignoring(&self.abandoned());
     }
 
     /// After an unclean restart, the replica is eligible once every current peer has repaired it. Joining replicas hold
     /// no writes of their own; removed and abandoned ones are not waited for.
-    fn update_eligibility_ignoring(&self, abandoned: Option<ReplicaId>) {
+    fn update_eligibility_ignoring(&self, abandoned: &BTreeSet<ReplicaId>) {
         if !self.was_unclean() {
             return;
         }
         let config = self.core.config();
         let repaired_by = self.repaired_by.lock();
         let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
-        let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && Some(row.replica) != abandoned);
+        let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && !abandoned.contains(&row.replica));
         let needs_repair = missing.next().is_some();
         if self.core.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
             let shard = self.core.shard_id();

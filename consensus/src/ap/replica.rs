@@ -133,7 +133,7 @@ impl ApReplica {
         // Published after the configuration is stored, so that waiters find it.
         core.epoch.send_replace(epoch);
         // An abandoned replica may have sent some writes only here, so all remaining peers get a full repair.
-        let was_abandoned = self.restart.abandoned().is_some_and(|replica| removed.contains(&replica));
+        let was_abandoned = self.restart.abandoned().iter().any(|replica| removed.contains(replica));
         if !removed.is_empty() {
             let core = core.clone();
             self.core.node.tasks.spawn(async move {

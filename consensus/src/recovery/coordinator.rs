@@ -169,6 +169,23 @@ impl<'a> Coordinator<'a> {
                 gone.join(", ")
             )));
         }
+        let older_node = plan
+            .survivors
+            .iter()
+            .copied()
+            .find(|node| map.nodes.get(node).is_some_and(|row| row.feature_version < AP_RECOVERY_VERSION));
+        let is_empty_ap_shard = |it: &ShardAssessment| {
+            it.recoverability == ShardRecoverability::NoSurvivor && map.mode_of(it.shard) == Mode::Ap
+        };
+        if let Some(node) = older_node
+            && begins_empty
+            && plan.assessments.iter().any(is_empty_ap_shard)
+        {
+            return Err(refused(format!(
+                "node {node} runs an older build, in which no ap shard can begin empty: recover without --begin-empty \
+                 first, and then upgrade the node or drop the keyspace"
+            )));
+        }
         let stamp = self.context.hlc.now().max(kvorum_api::Stamp::from_ms(self.latest_ms()));
         let id = RecoveryId { stamp, node: self.context.me() };
         let reports = self.fence_on_survivors(id, lost, &plan.survivors).await?;
@@ -187,7 +204,7 @@ impl<'a> Coordinator<'a> {
             | ShardRecoverability::HasMajority
             | ShardRecoverability::AwaitingTakeover => None,
         }));
-        if map.nodes.values().any(|it| reports.contains_key(&it.node) && it.feature_version < AP_RECOVERY_VERSION) {
+        if older_node.is_some() {
             row.shards.retain(|recovered| map.mode_of(recovered.shard) == Mode::Cp);
         }
         let known = metadata.is_some().then(|| map.encode());

@@ -41,3 +41,14 @@ async fn local_rows_are_confirmed_only_once_enough_replicas_have_them() {
     assert!(is_confirmed(ReadLevel::Quorum).await);
     assert!(!is_confirmed(ReadLevel::All).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn quorum_read_does_not_wait_for_the_repair_of_a_stalled_disk() {
+    let cluster = ApCluster::start_lww().await;
+    cluster.machines[&2].journal.stall(true);
+    cluster.network.delay(1, 3, Duration::from_millis(10));
+    cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
+    let began = tokio::time::Instant::now();
+    assert_eq!(cluster.get(1, "k", ReadLevel::Quorum).await.unwrap().as_deref(), Some("v"));
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+}

@@ -29,12 +29,13 @@ async fn matching_keys_need_one_message_per_peer() {
     for key in ["a", "b", "c"] {
         cluster.put(1, key, key, WriteAck::All).await.unwrap();
     }
+    let reads_before = cluster.network.departed(MessageKind::Read);
     for (level, messages) in [(ReadLevel::Quorum, 2), (ReadLevel::All, 4)] {
         let found = read(&cluster, 2, &["c", "none", "a", "b"], level, context(5_000)).await;
         assert_eq!(found, words(&[Some("c"), None, Some("a"), Some("b")]));
         assert_eq!(
             (cluster.network.departed(MessageKind::DigestRead), cluster.network.departed(MessageKind::Read)),
-            (messages, 0)
+            (messages, reads_before)
         );
     }
 }

@@ -355,7 +355,7 @@ async fn read_repair_does_not_count_a_copy_that_leaves_with_its_replica() {
         // The read has been sent, and its repair has not.
         tokio::task::yield_now().await;
         cluster.network.delay(reader, leaving, Duration::from_millis(1_200));
-        cluster.network.delay_replies(leaving, 4, Duration::from_millis(750));
+        cluster.network.delay_replies_from(leaving, 4, Duration::from_millis(750));
         cluster.network.lose_requests(MessageKind::EnterJoint, 0);
     };
     let (is_shown, ()) = tokio::join!(cluster.has(reader, shard, "k", ReadLevel::Quorum), hand_over);

@@ -5,7 +5,7 @@ use crate::support::{TestCluster, wait_until};
 use kvorum_api::{AdminError, NodeId, ReadLevel, ShardId, WriteAck};
 use kvorum_consensus::{
     metadata::{
-        KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin, RecoveryId,
+        KeyspaceSpec, METADATA_SHARD, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin, RecoveryId,
         scheduler::BalanceConfig,
     },
     net::peers::MessageKind,
@@ -21,9 +21,13 @@ const SILENCE: Duration = Duration::from_secs(6);
 
 /// An AP shard with the key `k` on all its replicas, and the nodes of those.
 async fn start(nodes: u64, replicas: u32, has_balancer: bool) -> (TestCluster, ShardId, Vec<u64>) {
+    start_with(nodes, carts(replicas), has_balancer).await
+}
+
+async fn start_with(nodes: u64, spec: KeyspaceSpec, has_balancer: bool) -> (TestCluster, ShardId, Vec<u64>) {
     let balance = BalanceConfig { is_enabled: has_balancer, replace_after: REPLACE_AFTER, ..BalanceConfig::default() };
     let limits = SizeLimits { recover_after: Duration::from_secs(5), balance, ..SizeLimits::default() };
-    let (cluster, shard) = TestCluster::with_shard_and(nodes, carts(replicas), limits).await;
+    let (cluster, shard) = TestCluster::with_shard_and(nodes, spec, limits).await;
     sleep(SILENCE).await;
     let holders: Vec<u64> = cluster.ap_holders(shard).into_iter().collect();
     cluster.put_with_retry(holders[0], shard, "k", WriteAck::All).await;
@@ -45,6 +49,12 @@ async fn recover(cluster: &TestCluster, lost: &[u64], begins_empty: bool) -> Res
 async fn set_replicas(cluster: &TestCluster, replicas: u32) {
     let spec = KeyspaceSpec { replicas: Some(replicas), ..KeyspaceSpec::default() };
     run_command(&cluster.nodes[&1], MetadataCommand::AlterKeyspace { name: "orders".to_owned(), spec }).await.unwrap();
+}
+
+/// Gives a recovery something to do, whichever node is lost.
+async fn create_unreplicated_shards(cluster: &TestCluster) {
+    let spec = KeyspaceSpec { shards: Some(10), ..carts(1) };
+    run_command(&cluster.nodes[&1], MetadataCommand::CreateKeyspace { name: "single".to_owned(), spec }).await.unwrap();
 }
 
 fn nodes_in_map(cluster: &TestCluster, shard: ShardId) -> BTreeSet<u64> {
@@ -105,13 +115,29 @@ async fn ap_shard_without_a_survivor_begins_empty_only_on_request() {
 #[tokio::test(start_paused = true)]
 async fn recovery_of_other_shards_hides_no_quorum_write() {
     let (mut cluster, shard, _) = start(5, 5, false).await;
-    let spec = KeyspaceSpec { shards: Some(10), ..carts(1) };
-    run_command(&cluster.nodes[&1], MetadataCommand::CreateKeyspace { name: "single".to_owned(), spec }).await.unwrap();
+    create_unreplicated_shards(&cluster).await;
     leave_quorum_write_on_node_1(&mut cluster, shard).await;
     recover(&cluster, &[4, 5], true).await.unwrap();
     sleep(SILENCE).await;
     cluster.network.delay(2, 1, Duration::from_millis(100));
     assert!(cluster.has(2, shard, "missed", ReadLevel::Quorum).await);
+    cluster.network.lose_requests(MessageKind::Digest, 0);
+    wait_until("both are removed", || nodes_in_map(&cluster, shard).len() == 3).await;
+    cluster.put_with_retry(2, shard, "after", WriteAck::All).await;
+}
+
+/// After its crash, node 1 waits for a repair by every other replica.
+#[tokio::test(start_paused = true)]
+async fn survivor_with_interval_durability_waits_for_neither_of_two_lost_replicas() {
+    let (mut cluster, shard, _) = start_with(5, KeyspaceSpec { interval_ms: Some(10), ..carts(5) }, false).await;
+    create_unreplicated_shards(&cluster).await;
+    lose(&mut cluster, &[1, 4, 5]).await;
+    cluster.start(1).await;
+    sleep(2 * SILENCE).await;
+    recover(&cluster, &[4, 5], true).await.unwrap();
+    wait_until("both are removed", || nodes_in_map(&cluster, shard).len() == 3).await;
+    cluster.put_with_retry(1, shard, "after", WriteAck::All).await;
+    assert!(cluster.has(1, shard, "k", ReadLevel::Quorum).await);
 }
 
 /// No node could take a replacement, so the balancer has to remove them.
@@ -129,17 +155,24 @@ async fn quorum_write_survives_the_removal_of_two_lost_replicas() {
 
 #[tokio::test(start_paused = true)]
 async fn removal_does_not_wait_for_a_dead_peer_for_ever() {
-    let (mut cluster, shard, _) = start(3, 3, true).await;
-    cluster.network.lose_requests(MessageKind::GetVector, u32::MAX);
-    set_replicas(&cluster, 1).await;
-    sleep(SILENCE).await;
-    let (_, leaving) = cluster.nodes[&1].map().operator_of(shard).unwrap().task.removed().unwrap();
-    lose(&mut cluster, &[1 + leaving.0 % 3]).await;
-    cluster.network.lose_requests(MessageKind::GetVector, 0);
-    sleep(2 * REPLACE_AFTER).await;
-    let left = Vec::from_iter(nodes_in_map(&cluster, shard));
-    assert_eq!(left.len(), 1);
-    assert!(cluster.has(left[0], shard, "k", ReadLevel::Quorum).await);
+    for is_forgotten in [false, true] {
+        let (mut cluster, shard, _) = start(3, 3, true).await;
+        cluster.network.lose_requests(MessageKind::GetVector, u32::MAX);
+        set_replicas(&cluster, 1).await;
+        sleep(SILENCE).await;
+        let (_, leaving) = cluster.nodes[&1].map().operator_of(shard).unwrap().task.removed().unwrap();
+        let dead = 1 + leaving.0 % 3;
+        lose(&mut cluster, &[dead]).await;
+        if is_forgotten {
+            let forget = MetadataCommand::SetNodeState { node: NodeId(dead), state: NodeState::Forgetting };
+            run_command(&cluster.nodes[&leaving.0], forget).await.unwrap();
+        }
+        cluster.network.lose_requests(MessageKind::GetVector, 0);
+        sleep(2 * REPLACE_AFTER).await;
+        let left = Vec::from_iter(nodes_in_map(&cluster, shard));
+        assert_eq!(left.len(), 1);
+        assert!(cluster.has(left[0], shard, "k", ReadLevel::Quorum).await);
+    }
 }
 
 fn is_repaired(cluster: &TestCluster, shard: ShardId) -> bool {
@@ -173,4 +206,34 @@ async fn new_metadata_leader_continues_the_wait_for_a_lost_node() {
     sleep(REPLACE_AFTER * 2 / 3).await;
     assert_eq!(cluster.leader_of(METADATA_SHARD), Some(next));
     assert!(is_repaired(&cluster, shard));
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_keeps_a_write_that_only_the_joining_replica_has() {
+    let (mut cluster, shard, holders) = start(5, 3, false).await;
+    let joining = (1..=5).find(|id| !holders.contains(id)).unwrap();
+    cluster.network.lose_requests(MessageKind::Digest, u32::MAX);
+    let spec = OperatorSpec::Move { from: NodeId(holders[2]), to: NodeId(joining) };
+    cluster.start_operator(shard, spec, Origin::User).await;
+    sleep(SILENCE).await;
+    cluster.network.cut_pair(holders[0], holders[1]);
+    assert!(cluster.put_through(holders[1], shard, "missed", WriteAck::Quorum).await);
+    lose(&mut cluster, &holders[1..]).await;
+    recover(&cluster, &holders[1..], false).await.unwrap();
+    sleep(SILENCE).await;
+    assert!(cluster.has(holders[0], shard, "missed", ReadLevel::Quorum).await);
+    assert!(cluster.has(joining, shard, "k", ReadLevel::Quorum).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_recovery_counts_no_replica_that_the_first_has_fenced() {
+    let (mut cluster, shard, holders) = start(5, 3, false).await;
+    create_unreplicated_shards(&cluster).await;
+    cluster.network.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    for lost in [holders[2], holders[1]] {
+        lose(&mut cluster, &[lost]).await;
+        recover(&cluster, &[lost], true).await.unwrap();
+        sleep(SILENCE).await;
+    }
+    cluster.put_with_retry(holders[0], shard, "after", WriteAck::All).await;
 }

@@ -171,7 +171,17 @@ impl Reconfiguration {
     /// Runs the next step of this shard's operator, if this replica drives it.
     pub(crate) async fn drive(&self, metadata: &MetadataService, map: &ClusterMap) {
         let operator = map.operator_of(self.core.shard_id());
-        self.restart.set_abandoned(operator.and_then(|operator| self.abandoned_replica(map, operator)));
+        let mut abandoned = BTreeSet::new();
+        if let Some(replica) = operator.and_then(|operator| self.abandoned_replica(map, operator)) {
+            abandoned.insert(replica);
+            // Their turn comes only after this operator, so it must not wait for them.
+            for row in map.replicas_of(self.core.shard_id()) {
+                if is_being_forgotten(map, row.node) && self.core.node.liveness.is_lost(row.node) {
+                    abandoned.insert(row.replica);
+                }
+            }
+        }
+        self.restart.set_abandoned(abandoned);
         let Ok(_one_at_a_time) = self.step_lock.try_lock() else { return };
         let step_result = match operator {
             Some(operator) => self.step(metadata, map, operator).await,
@@ -222,7 +232,7 @@ impl Reconfiguration {
     /// The replica being removed without handing over its data, because its node is permanently lost.
     fn abandoned_replica(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
         let (replica, node) = operator.task.removed()?;
-        let is_being_removed = map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting);
+        let is_being_removed = is_being_forgotten(map, node);
         let is_abandoned =
             self.core.node.liveness.is_lost(node) && (is_being_removed || operator.origin == Origin::Repair);
         is_abandoned.then_some(replica)
@@ -360,6 +370,10 @@ impl Reconfiguration {
     async fn enter_joint(&self, epoch: u64) -> Result<(), ApError> {
         self.core.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
     }
+}
+
+fn is_being_forgotten(map: &ClusterMap, node: NodeId) -> bool {
+    map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting)
 }
 
 /// Checks that a majority of the old set is ready, including the leaving replica unless it was abandoned.

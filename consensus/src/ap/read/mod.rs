@@ -42,8 +42,11 @@ use kvorum_storage::{
 };
 use replicated_dots::session_vector;
 use resolver::ReadResolver;
-use std::sync::Arc;
-use tokio::time::{Instant, timeout_at};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// After this long, a read that waits for a repair also tries the replicas that responded later.
+const SLOW_REPAIR_AFTER: Duration = Duration::from_millis(250);
 
 /// How many replicas must respond and hold the result.
 #[derive(Clone, Copy, Debug)]
@@ -298,18 +301,33 @@ impl ReadCoordinator {
         let request = ReadRequest { epoch: state.quorum.epoch, known_digest, key: key.clone() }.encode();
         let mut responses = self.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
         loop {
-            let is_complete = match requirement {
-                ReadRequirement::Coverage => resolver.covers.covers(seen),
-                // A replica that cannot be repaired, or a joint state that a repair reveals, takes more responses.
-                ReadRequirement::Replicas(needed) => {
-                    state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint)
-                        && self.read_repair(key, &mut resolver, &mut state, needed, deadline).await
+            let mut arrived = None;
+            match requirement {
+                ReadRequirement::Coverage if resolver.covers.covers(seen) => break,
+                ReadRequirement::Replicas(needed)
+                    if state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint) =>
+                {
+                    // A repair that fails, stalls or reveals a joint state takes more responses.
+                    let another = async {
+                        sleep(SLOW_REPAIR_AFTER).await;
+                        responses.next().await
+                    };
+                    let is_held = tokio::select! {
+                        biased;
+                        is_held = self.read_repair(key, &mut resolver, &mut state, needed, deadline) => is_held,
+                        Some(response) = another => {
+                            arrived = Some(response);
+                            false
+                        }
+                    };
+                    if is_held {
+                        break;
+                    }
                 }
-            };
-            if is_complete {
-                break;
+                ReadRequirement::Coverage | ReadRequirement::Replicas(_) => {}
             }
-            match timeout_at(deadline, responses.next()).await {
+            let next = if arrived.is_some() { Ok(arrived) } else { timeout_at(deadline, responses.next()).await };
+            match next {
                 Ok(Some((replica, Ok(response)))) => state.count(&mut resolver, replica, response, requirement),
                 Ok(Some((_, Err(error)))) => state.failures.push(error.to_string()),
                 Ok(None) | Err(_) => return Err(self.quorum_error(level, &resolver, &state)),

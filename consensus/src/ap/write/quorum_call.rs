@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream, stream::FuturesUnordered};
-use kvorum_api::{WriteAck, WriteError};
+use kvorum_api::{Effect, WriteAck, WriteError};
 use kvorum_storage::{Entry, codec::field::DecodeResult};
 use std::collections::BTreeSet;
 
@@ -45,6 +45,7 @@ pub(super) async fn call<T>(
         let mut responders = BTreeSet::from([core.id]);
         let mut is_joint = core.is_joint_in(quorum.epoch);
         let mut newest_epoch = quorum.epoch;
+        let mut uncounted = None;
         loop {
             if quorum.is_quorum(&responders, |replicas| ack.needs(replicas), is_joint) {
                 return Ok(responses);
@@ -56,11 +57,18 @@ pub(super) async fn call<T>(
                 is_joint |= header.is_joint;
                 responders.insert(replica);
                 responses.push(response);
+            } else {
+                uncounted = Some((replica, header));
             }
         }
         if newest_epoch == quorum.epoch || !core.wait_for_epoch(newest_epoch, REPLICATE_TIMEOUT).await {
+            let shard = core.shard_id();
+            if let Some((replica, header)) = uncounted {
+                let why = format!("too few replicas count for {ack}: replica {replica} {}", header.why_not_counted());
+                return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+            }
             let living = quorum.count(&responders);
-            return Err(WriteError::TooFewReplicas { shard: core.shard_id(), ack, living, replicas: quorum.len() });
+            return Err(WriteError::TooFewReplicas { shard, ack, living, replicas: quorum.len() });
         }
     }
 }

@@ -9,7 +9,7 @@
 use super::{ClusterMap, ClusterVersion};
 use crate::metadata::METADATA_SHARD;
 use bytes::Bytes;
-use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId, Stamp};
+use kvorum_api::{LogPosition, Mode, NodeId, ReplicaId, ShardId, Stamp};
 use kvorum_storage::{record, txn::TxnId};
 use std::{collections::BTreeSet, fmt};
 
@@ -108,6 +108,13 @@ impl ClusterMap {
     #[must_use]
     pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
         self.recoveries.values().flat_map(|row| row.lost.iter().copied()).collect()
+    }
+
+    /// Whether this is an AP replica on a fenced node. It is removed even without a replacement, because writes at
+    /// `all` and tombstone collection would wait for it for ever.
+    #[must_use]
+    pub fn is_fenced_ap_replica(&self, shard: ShardId, node: NodeId) -> bool {
+        self.mode_of(shard) == Mode::Ap && self.recoveries.values().any(|row| row.lost.contains(&node))
     }
 
     /// The revision before which a copy of the map may belong to an abandoned history.

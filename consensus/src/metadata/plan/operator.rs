@@ -281,7 +281,9 @@ impl<'a> OperatorCheck<'a> {
                 let problem = format!("shard {shard} has all of its {count} replicas: move one instead");
                 Err(invalid("shard", problem))
             }
-            OperatorSpec::Remove(from) if count > self.desired_replicas || may_shrink => {
+            OperatorSpec::Remove(from)
+                if count > self.desired_replicas || may_shrink || self.map.is_fenced_ap_replica(shard, from) =>
+            {
                 self.check_holds("from", from)?;
                 self.check_majority(Some(from), None)
             }

@@ -84,7 +84,7 @@ impl PlanBuilder<'_> {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
         }
         end_operators(&mut map, &row.shards, now_ms);
-        recover_ap_shards(&mut map, &row.lost, now_ms);
+        recover_ap_shards(&mut map, &gone, now_ms);
         remove_lost_nodes(&mut map, &row.lost);
         let edits = differences(self.map, &map);
         // The recovery row and the counters add two edits.
@@ -265,15 +265,13 @@ fn recover_ap_shards(map: &mut ClusterMap, lost: &BTreeSet<NodeId>, now_ms: u64)
     }
 }
 
-/// A shard with a majority keeps its lost members until the balancer replaces them, because a quorum of the survivors
-/// alone could miss an acknowledged write. A joining replica stays only if it has the last copy.
+/// A shard with a majority keeps its lost members until the balancer removes them, because a quorum of the survivors
+/// alone could miss an acknowledged write. Without one, a joining replica stays too: it may have a write's only copy.
 fn remaining_ap_replicas(replicas: &[ReplicaRow], lost: &BTreeSet<NodeId>) -> Vec<ReplicaRow> {
-    let (mut members, joining): (Vec<ReplicaRow>, Vec<ReplicaRow>) = replicas.iter().partition(|row| row.is_member());
-    let has_survived = |row: &ReplicaRow| !lost.contains(&row.node);
-    if members.iter().copied().filter(has_survived).count() <= members.len() / 2 {
-        members.retain(has_survived);
-    }
-    let remaining = if members.is_empty() { joining } else { members };
+    let members: Vec<&ReplicaRow> = replicas.iter().filter(|row| row.is_member()).collect();
+    let survivors: Vec<&ReplicaRow> = replicas.iter().filter(|row| !lost.contains(&row.node)).collect();
+    let has_majority = survivors.iter().filter(|row| row.is_member()).count() > members.len() / 2;
+    let remaining = if has_majority { members } else { survivors };
     remaining.iter().map(|row| ReplicaRow::member(row.address())).collect()
 }
 

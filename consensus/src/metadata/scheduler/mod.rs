@@ -194,11 +194,20 @@ impl<'a> BalanceState<'a> {
     /// those nodes is dead, the operator is replaced by a repair, which does not wait for it.
     fn should_become_repair(&self, row: &OperatorRow) -> bool {
         let Some((_, from)) = row.task.removed() else { return false };
-        if row.origin == Origin::Repair || self.map.mode_of(row.shard) != Mode::Ap {
+        if self.map.mode_of(row.shard) != Mode::Ap {
             return false;
         }
-        let is_shrinking = row.origin == Origin::Balance && row.task.added().is_none();
-        self.is_dead(from) || is_shrinking && self.map.replicas_of(row.shard).iter().any(|it| self.is_dead(it.node))
+        let is_shrinking = matches!(row.origin, Origin::Balance | Origin::Repair) && row.task.added().is_none();
+        let has_gone_peer = self.map.replicas_of(row.shard).iter().any(|replica| self.is_gone(replica.node));
+        // A repair does not wait for its own replica, unless that has returned.
+        let hands_over = if row.origin == Origin::Repair { !self.lost.contains(&from) } else { !self.is_gone(from) };
+        row.origin != Origin::Repair && self.is_dead(from) || is_shrinking && hands_over && has_gone_peer
+    }
+
+    /// Whether the node is dead, or an administrator has given it up.
+    fn is_gone(&self, node: NodeId) -> bool {
+        let is_forgotten = self.map.nodes.get(&node).is_some_and(|row| row.state == NodeState::Forgetting);
+        self.is_dead(node) || is_forgotten && self.lost.contains(&node)
     }
 
     fn is_dead(&self, node: NodeId) -> bool {
@@ -237,6 +246,9 @@ impl<'a> BalanceState<'a> {
             let may_shrink = origin == Origin::Drain && replicas.len() > 1 && self.map.drop_of(shard).is_some();
             match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
+                Err(NoTarget::NoNode | NoTarget::NoNodeInRegion) if self.map.is_fenced_ap_replica(shard, from) => {
+                    self.propose(shard, OperatorSpec::Remove(from), origin, cause);
+                }
                 Err(_) if may_shrink => self.propose(shard, OperatorSpec::Remove(from), origin, cause),
                 Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
             }
@@ -274,7 +286,7 @@ impl<'a> BalanceState<'a> {
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
                 let is_misplaced = !self.map.may_hold(shard, *node);
-                (self.is_dead(*node), self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
+                (self.is_gone(*node), self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
             });
             if let Some(from) = most {
                 let origin = if self.is_dead(from) { Origin::Repair } else { Origin::Balance };
