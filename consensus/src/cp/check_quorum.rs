@@ -30,8 +30,9 @@ pub(super) const NO_CANDIDATE: u64 = u64::MAX;
 /// Why a leader resigns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum ResignReason {
-    #[error("no majority answers")]
-    NoAnswer,
+    #[error("it reaches no majority")]
+    NoMajority,
+    /// The other voters are that majority, so they can elect one of themselves.
     #[error("a majority answers heartbeats, but entries do not reach it")]
     NoReplication,
     /// openraft neither proposes nor sends heartbeats once a transfer has begun.
@@ -74,7 +75,11 @@ impl QuorumCheck {
         if self.stalled_for < stall_max || planted!("leader-never-resigns") {
             return None;
         }
-        Some(if core.is_quorum(answers) { ResignReason::NoReplication } else { ResignReason::NoAnswer })
+        if core.is_majority(|voter| voter != core.replica.0 && answers(voter)) {
+            Some(ResignReason::NoReplication)
+        } else {
+            Some(ResignReason::NoMajority)
+        }
     }
 }
 

@@ -26,6 +26,8 @@ pub enum RpcError {
     LeaseGuard,
     #[error("this replica received a message from its leader recently")]
     LeasePromised,
+    #[error("this replica has {0} bytes of committed entries to apply first")]
+    ApplyBacklog(u64),
     #[error("this replica is voting in a later term")]
     Voting,
     #[error("the lease expired")]

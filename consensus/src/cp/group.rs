@@ -329,7 +329,7 @@ impl Group {
         self.core.store.begin_shutdown();
         // Stop openraft first: a task that calls it during shutdown waits for the shutdown and must not be aborted
         // there.
-        match self.call_raft(|raft| async move { raft.shutdown().await.map_err(|error| error.to_string()) }).await {
+        match self.call_raft(|raft| async move { raft.try_shutdown().await.map_err(|error| error.to_string()) }).await {
             Ok(()) => {}
             Err(why) => {
                 tracing::error!(shard = %self.core.shard_id(), why, "the raft task failed during shutdown");
@@ -454,8 +454,8 @@ async fn watch_role(
     }
 }
 
-/// Waits for a role change. The full metrics change with every message, so this watches the role channel instead. That
-/// channel is updated slightly earlier, so it then waits for the metrics to agree.
+/// Waits until the role may have changed. The role channel changes less often than the full metrics. It is updated
+/// slightly earlier, so this then waits for the metrics to agree.
 async fn wait_for_role_change(roles: &mut RoleReceiver, metrics: &mut MetricsReceiver) -> Result<(), RecvError> {
     let metrics_are_current = |roles: &RoleReceiver, metrics: &MetricsReceiver| {
         let role = roles.borrow_watched();

@@ -68,6 +68,8 @@ pub(crate) struct GroupState {
     /// The latest term in which this replica started a leader transfer, and the time of the first attempt.
     transfer: Mutex<Option<(u64, Instant)>>,
     transfer_failed_at: Mutex<Option<Instant>>,
+    /// Until then this replica asks leaders not to hand over to it.
+    declines_until: Mutex<Option<Instant>>,
     metrics: OnceLock<MetricsReceiver>,
     /// Per replica: the last index of the snapshot it is receiving or has installed.
     snapshots: Mutex<BTreeMap<u64, u64>>,
@@ -114,6 +116,7 @@ impl GroupState {
             stopped: OnceLock::new(),
             transfer: Mutex::default(),
             transfer_failed_at: Mutex::default(),
+            declines_until: Mutex::default(),
             metrics: OnceLock::new(),
             snapshots: Mutex::default(),
             followers: Mutex::default(),
@@ -218,10 +221,15 @@ impl GroupState {
 
     /// Whether this replica and the voters that `counts` selects are a majority of every voter set.
     pub(crate) fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
+        self.is_majority(|voter| voter == self.replica.0 || counts(voter))
+    }
+
+    /// Whether the voters that `counts` selects are a majority of every voter set.
+    pub(crate) fn is_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
         let Some(membership) = self.with_metrics(|metrics| metrics.membership_config.clone()) else { return false };
         let voter_sets = membership.get_joint_config();
         let has_majority = |voters: &BTreeSet<u64>| {
-            let counted = voters.iter().filter(|voter| **voter == self.replica.0 || counts(**voter)).count();
+            let counted = voters.iter().filter(|voter| counts(**voter)).count();
             counted > voters.len() / 2
         };
         !voter_sets.is_empty() && voter_sets.iter().all(has_majority)
@@ -273,6 +281,10 @@ impl GroupState {
     /// When the first leader transfer of `term` started, if any.
     pub(crate) fn transfer_started_in(&self, term: u64) -> Option<Instant> {
         self.transfer.lock().filter(|(started_in, _)| *started_in == term).map(|(_, since)| since)
+    }
+
+    pub(crate) fn decline_transfers_for(&self, period: Duration) {
+        *self.declines_until.lock() = Some(Instant::now() + period);
     }
 
     pub(crate) fn record_failed_transfer(&self) {
@@ -413,9 +425,10 @@ impl GroupState {
 
     /// The extra fields of this replica's append reply.
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
+        let is_declining = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
         ReplyExtras {
             now: self.staleness.local_time(),
-            is_electable: self.is_electable.load(Ordering::Relaxed),
+            is_electable: self.is_electable.load(Ordering::Relaxed) && !is_declining,
             promise: self.lease.stated_promise(&self.store),
         }
     }

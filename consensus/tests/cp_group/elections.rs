@@ -67,6 +67,10 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
     }
     assert!(timeout(Duration::from_millis(100), cluster.put(leader, "k", "stuck")).await.is_err());
     assert_commits_within(&cluster, &followers_of(leader), 10).await;
+    // It is caught up again, and has the id that is preferred among equals.
+    cluster.converged().await;
+    assert!(cluster.group(cluster.leader().await).transfer_leadership(Duration::from_secs(5)).await);
+    assert_ne!(cluster.leader().await, leader);
 }
 
 #[tokio::test(start_paused = true)]

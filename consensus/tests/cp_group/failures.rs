@@ -114,3 +114,24 @@ async fn full_leader_accepts_only_deletes() {
     };
     cluster.group(leader).write(delete, context(5_000)).await.unwrap();
 }
+
+/// Apply waits for the journal, so a stalled one stands in for a slow engine.
+#[tokio::test(start_paused = true)]
+async fn follower_that_cannot_apply_takes_a_bounded_backlog() {
+    let cluster = GroupCluster::bootstrapped_with(|cluster| cluster.budget.queue_bytes_max = 2 << 10).await;
+    let leader = cluster.leader().await;
+    let slow = cluster.follower_of(leader);
+    let last_index = |node: u64| {
+        let journal: &dyn kvorum_storage::Journal = &*cluster.running[&node].journal;
+        journal.group(super::fixture::SPEC.shard.into()).entries.unwrap().1
+    };
+    cluster.disks[&slow].journal.stall(true);
+    for _ in 0..60 {
+        cluster.put(leader, "k", &"v".repeat(500)).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    assert!(last_index(slow) + 30 < last_index(leader), "{} of {}", last_index(slow), last_index(leader));
+    cluster.disks[&slow].journal.stall(false);
+    cluster.running[&slow].journal.run();
+    cluster.converged().await;
+}

@@ -163,3 +163,13 @@ async fn first_write_after_full_restart_elects_at_once() {
     assert!(cluster.status(leader, SHARD).term > term);
     assert_eq!(cluster.status(leader, SHARD).role, Role::Leader);
 }
+
+#[tokio::test(start_paused = true)]
+async fn wake_repeats_vote_requests_that_did_not_arrive() {
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
+    let leader = cluster.wait_hibernated(SHARD).await;
+    let term = cluster.status(leader, SHARD).term;
+    cluster.network.lose_requests(MessageKind::Vote, 2);
+    cluster.put(leader, SHARD, "k", "v").await.unwrap();
+    assert_eq!(cluster.status(leader, SHARD).term, term + 1);
+}

@@ -113,8 +113,8 @@ pub(crate) struct Lease {
     guarded_until: Option<Instant>,
     promise: Mutex<Promise>,
     leader_state: Mutex<LeaderState>,
-    /// The send times of the appends that followers answered with a promise. Each is moved back by as much as its promise
-    /// falls short of supporting `lease_duration`.
+    /// The send times of the appends that followers answered with a promise. Each is moved back by as much as its
+    /// promise falls short of supporting `lease_duration`.
     lease_starts: AckTimes,
 }
 

@@ -18,7 +18,7 @@ use crate::{
         election::wait_for_leader,
         metrics,
         state::{GroupState, RaftRole},
-        storage::state_machine::StateMachine,
+        storage::{VoteWrite, state_machine::StateMachine},
         types::Types,
     },
     net::{
@@ -231,8 +231,14 @@ impl RoundRunner {
     async fn leader(&self) -> Result<u64, ReadError> {
         let shard = self.core.shard_id();
         let no_quorum = |why: String| ReadError::NoQuorum { shard, why };
-        // A group that is waking has no leader for a moment.
-        wait_for_leader(&self.core, (0, None), self.core.context.timing.heartbeat).await;
+        // A group that is waking has no leader until its election ends.
+        let election_time = self.core.context.timing.election_min;
+        let time_left = match self.core.store.vote_write() {
+            VoteWrite::NotYet => self.core.context.timing.heartbeat,
+            VoteWrite::Syncing => election_time,
+            VoteWrite::SyncedAt(voted_at) => election_time.saturating_sub(voted_at.elapsed()),
+        };
+        wait_for_leader(&self.core, (0, None), time_left).await;
         let leader = match self.core.role() {
             RaftRole::Leader { .. } => return self.majority().await,
             RaftRole::Follower { leader } => leader,

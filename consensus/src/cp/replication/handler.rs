@@ -107,6 +107,9 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
         return Err(RpcError::Rowless);
     }
     admit_entries(&group.core, &request.entries, notes.has_deletes_ahead)?;
+    if !request.entries.is_empty() {
+        check_apply_backlog(group)?;
+    }
     let _open_append = withhold_votes(group, request.vote.leader_id.term)?;
     let commit = request.leader_commit.map(|log_id| log_id.index);
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -121,6 +124,20 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
         Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote),
     };
     Ok(encode_append_reply(&reply, &group.core.reply_extras()))
+}
+
+/// openraft reads committed entries into memory ahead of apply, and bounds only their number. So a follower whose
+/// engine is slower than its journal takes no more than twice what a leader may queue.
+fn check_apply_backlog(group: &Group) -> Result<(), RpcError> {
+    let applied = group.core.applied().index;
+    let backlog = group.core.store.with_bounds(|bounds| match bounds.committed {
+        Some(committed) if committed.index > applied => {
+            bounds.bytes.after(Some(applied)).saturating_sub(bounds.bytes.after(Some(committed.index)))
+        }
+        Some(_) | None => 0,
+    });
+    let backlog_max = 2 * group.core.context.size_limits.queue_bytes_max as u64;
+    if backlog > backlog_max { Err(RpcError::ApplyBacklog(backlog)) } else { Ok(()) }
 }
 
 /// Starts the period in which this replica refuses votes, on which the leader's lease relies. Called before

@@ -46,7 +46,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// Creates links to the other replicas.
 pub struct Network {
@@ -111,7 +111,8 @@ impl Link {
         self.route.map_call_error(response, what)
     }
 
-    /// A reply counts for as long as its election lasts, so the call lasts as long too.
+    /// A reply counts for as long as its election lasts, so the call lasts as long too. A request for a vote is
+    /// repeated meanwhile if the peer cannot be reached, which saves a term.
     async fn request_vote(
         &self,
         kind: MessageKind,
@@ -122,7 +123,16 @@ impl Link {
             encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
         let timeout = backoff_factor(self.core(), vote.leader_id.term) * self.core().context.timing.election_max;
         let message = self.message(Lane::Control, kind, payload, timeout);
-        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
+        let deadline = Instant::now() + timeout;
+        let mut response = self.call(message.clone(), RPCTypes::Vote).await;
+        while kind == MessageKind::Vote && matches!(response, Err(RPCError::Unreachable(_))) {
+            sleep(self.core().context.timing.heartbeat).await;
+            if self.core().saved_vote() != Some(vote) || Instant::now() >= deadline {
+                break;
+            }
+            response = self.call(message.clone(), RPCTypes::Vote).await;
+        }
+        decode_vote_reply(response?).map_err(decode_error)
     }
 }
 

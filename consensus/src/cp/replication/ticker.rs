@@ -29,10 +29,12 @@ const SLOTS: u64 = 5;
 /// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
 
-/// How many maximum election timeouts a leader leaves to the others, if it resigned while unfit or because its entries
-/// did not arrive. It has the longest log, and would win again. With the time of one election added, even an unfit
-/// follower gets two campaigns.
-const RESIGNED_TIMEOUTS: u32 = 5;
+/// How many maximum election timeouts a leader that should not lead again leaves to the others. It has the longest log,
+/// and would win. This gives even an unfit follower two campaigns.
+const RESIGNED_TIMEOUTS: u32 = 6;
+
+/// For how many maximum election timeouts a leader whose entries did not arrive takes no leadership back.
+const DECLINE_TIMEOUTS: u32 = 20;
 
 /// Pauses a leader's heartbeats while its hibernation requests are in flight.
 #[derive(Default)]
@@ -89,11 +91,19 @@ pub(in crate::cp) async fn run_ticker(
                 core.progress.sample_commit(core.committed_index());
                 if let Some(why) = quorum_check.check(&core, term) {
                     resign(&core, &raft, term, why).await;
-                    if why == ResignReason::TransferFailed {
-                        core.record_failed_transfer();
-                    }
-                    if why == ResignReason::NoReplication || !core.is_electable.load(Ordering::Relaxed) {
-                        timer.defer((RESIGNED_TIMEOUTS + backoff_factor(&core, term)) * timing.election_max);
+                    let deferral = RESIGNED_TIMEOUTS * timing.election_max;
+                    match why {
+                        ResignReason::NoMajority => {}
+                        ResignReason::NoReplication => {
+                            timer.defer(backoff_factor(&core, term) * deferral);
+                            core.decline_transfers_for(DECLINE_TIMEOUTS * timing.election_max);
+                        }
+                        ResignReason::TransferFailed => {
+                            core.record_failed_transfer();
+                            if !core.is_electable.load(Ordering::Relaxed) {
+                                timer.defer(deferral);
+                            }
+                        }
                     }
                 } else if !is_heartbeat_redundant(&core, term)
                     && core.heartbeats.try_send()
