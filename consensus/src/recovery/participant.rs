@@ -135,13 +135,13 @@ impl<'a> Participant<'a> {
         let reports = self.context.env.blocking.run(move || {
             let held = replicas.iter().map(|replica| {
                 let end = log_end(&*journal, replica.shard())?;
-                let state = replica.shard().kept_state()?.unwrap_or_else(|| replica.shard().state());
+                let kept = replica.shard().kept_state()?;
                 Ok(ReplicaReport {
                     shard: replica.shard_id(),
                     replica: replica.id(),
-                    last: end.last,
+                    last: if kept.is_some() { Some(LogPosition::default()) } else { end.last },
                     committed: end.committed,
-                    written_ms: state.logged_time_ms,
+                    written_ms: kept.unwrap_or_else(|| replica.shard().state()).logged_time_ms,
                     voters: end.voters,
                 })
             });
@@ -155,7 +155,8 @@ impl<'a> Participant<'a> {
                 replica: replica.id(),
                 last: Some(LogPosition { term: 0, index }),
                 committed: index,
-                written_ms: replica.shard().highest().ms(),
+                // A partial copy is complete up to no time.
+                written_ms: if replica.is_ready() { replica.shard().highest().ms() } else { 0 },
                 voters: Vec::new(),
             });
         }

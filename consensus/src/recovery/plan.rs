@@ -71,6 +71,7 @@ pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -
             held.entry(replica_report.shard).or_default().insert(*node, replica_report.clone());
         }
     }
+    prefer_newer_parents(map, &mut held);
     let shards = std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied());
     let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp || !planted!("recovery-skips-ap"));
     let mut assessments: BTreeMap<ShardId, ShardAssessment> = BTreeMap::new();
@@ -89,6 +90,35 @@ pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -
         assessments.insert(shard, assessment);
     }
     assessments.into_values().collect()
+}
+
+/// The survivor that keeps the newest rows of an ancestor.
+fn newest_keeper(survivors: &BTreeMap<NodeId, ReplicaReport>) -> Option<(&NodeId, &ReplicaReport)> {
+    let keepers = survivors.iter().filter(|(_, report)| report.keeps_rows());
+    keepers.max_by_key(|(node, report)| (report.written_ms, Reverse(**node)))
+}
+
+/// A sealed snapshot gives a node the parent's newest log, however old the rows that it keeps. If only such rows are
+/// left of a child, and another node has newer ones under its unsealed parent, the keepers are passed over for both.
+fn prefer_newer_parents(map: &ClusterMap, held: &mut BTreeMap<ShardId, BTreeMap<NodeId, ReplicaReport>>) {
+    let mut passed_over = Vec::new();
+    for (child, survivors) in held.iter() {
+        let Some(parent) = map.parent_of(*child) else { continue };
+        let Some((_, kept)) = newest_keeper(survivors) else { continue };
+        let has_newer_rows = |(node, report): (&NodeId, &ReplicaReport)| {
+            let is_waiting = !survivors.contains_key(node) && map.replica_on(*child, *node).is_some();
+            is_waiting && !report.voters.is_empty() && report.written_ms > kept.written_ms
+        };
+        let has_log = survivors.values().any(|report| !report.voters.is_empty());
+        if !has_log && held.get(&parent).is_some_and(|parents| parents.iter().any(has_newer_rows)) {
+            passed_over.extend(survivors.keys().flat_map(|node| [(*child, *node), (parent, *node)]));
+        }
+    }
+    for (shard, node) in passed_over {
+        if let Some(report) = held.get_mut(&shard).and_then(|survivors| survivors.get_mut(&node)) {
+            report.last = None;
+        }
+    }
 }
 
 /// Reassesses a child of which no log survives. A survivor that has not opened it yet still has its rows, under a
@@ -164,10 +194,9 @@ fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, Re
         Some((node, _)) => ShardRecoverability::MajorityLost(*node),
         // Not bootstrapped yet, and a majority of its initial members survives.
         None if is_creating && sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
-        // A replica that has a time but no log keeps the rows of an ancestor whose split it missed.
-        None => match survivors.iter().max_by_key(|(node, report)| (report.written_ms, Reverse(**node))) {
-            Some((node, report)) if report.written_ms > 0 => ShardRecoverability::MajorityLost(*node),
-            Some(_) | None => ShardRecoverability::NoSurvivor,
+        None => match newest_keeper(&survivors) {
+            Some((node, _)) => ShardRecoverability::MajorityLost(*node),
+            None => ShardRecoverability::NoSurvivor,
         },
     };
     // In joint consensus, report the set with the most missing voters.

@@ -29,7 +29,7 @@ pub struct ReplicaReport {
     pub shard: ShardId,
     /// Its id.
     pub replica: ReplicaId,
-    /// The end of its log; `None` = it has never logged anything.
+    /// The end of its log; `None` = it has never logged anything. See also [`ReplicaReport::keeps_rows`].
     pub last: Option<LogPosition>,
     /// Its commit index.
     pub committed: u64,
@@ -37,4 +37,13 @@ pub struct ReplicaReport {
     pub written_ms: u64,
     /// The voters of the newest membership in its log: one set, or two in joint consensus.
     pub voters: Vec<Vec<(ReplicaId, NodeId)>>,
+}
+
+impl ReplicaReport {
+    /// Whether this CP replica has no log, but the rows of an ancestor whose split it missed. It then reports position
+    /// zero without voters.
+    #[must_use]
+    pub fn keeps_rows(&self) -> bool {
+        self.last == Some(LogPosition::default()) && self.voters.is_empty()
+    }
 }

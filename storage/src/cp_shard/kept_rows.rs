@@ -50,6 +50,11 @@ pub(super) fn pass_on(
         return claims::delete_shard(view, batch, from.shard, Some(from.keyspace));
     };
     for RangePart { range, shard } in parts {
+        let state_key = shard.map(|shard| keys::meta_key(MetaKind::State, shard));
+        let has_state = state_key.map(|key| view.get(ColumnFamily::Meta, &key)).transpose()?.flatten().is_some();
+        if has_state || is_claimed_by_another(view, from, range)? {
+            continue;
+        }
         let Some(shard) = *shard else {
             claims::delete_ranges(view, batch, keys::placed_ranges(from.keyspace, range))?;
             continue;
@@ -72,6 +77,14 @@ pub(super) fn pass_on(
     claims::delete_ranges(view, batch, keys::own_ranges(from.shard))
 }
 
+/// An older release ignores kept rows, so after a rollback it may have given their range to another replica.
+fn is_claimed_by_another(view: &dyn View, own: ShardSpec, range: &PlacementRange) -> Result<bool, StorageError> {
+    Ok(claims::in_view(view)?.iter().any(|claim| {
+        let overlaps = claim.range.contains(&range.start) || range.contains(&claim.range.start);
+        overlaps && claim.shard != own.shard && claim.keyspace == Some(own.keyspace)
+    }))
+}
+
 /// As [`pass_on`], for the [`placeholder`] of a shard, if it has one.
 pub(super) fn pass_on_placeholder(
     view: &dyn View,
@@ -82,12 +95,7 @@ pub(super) fn pass_on_placeholder(
     let from = ShardSpec { shard: placeholder(spec.shard), ..spec };
     let state = ShardState::stored_in(view, from)?;
     let Some(range) = state.range() else { return Ok(()) };
-    let is_rival = |claim: &claims::Claim| {
-        let overlaps = claim.range.contains(&range.start) || range.contains(&claim.range.start);
-        overlaps && claim.shard != from.shard && claim.keyspace == Some(spec.keyspace)
-    };
-    if claims::in_view(view)?.iter().any(is_rival) {
-        // An older release has finished the install, and the rows are no longer the placeholder's.
+    if is_claimed_by_another(view, from, range)? {
         return claims::delete_ranges(view, batch, keys::own_ranges(from.shard));
     }
     pass_on(view, batch, from, parts)

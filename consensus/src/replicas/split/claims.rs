@@ -38,6 +38,13 @@ pub(super) async fn stored_state(env: &Env, shard: ShardId) -> Result<Option<App
     stored.map(AppliedState::decode).transpose()
 }
 
+/// Whether a shard without an applied state keeps an ancestor's rows.
+pub(super) async fn keeps_rows(env: &Env, shard: ShardId) -> Result<bool, StorageError> {
+    let engine = env.engine.clone();
+    let key = meta_key(MetaKind::State, shard);
+    Ok(env.blocking.run(move || engine.get(ColumnFamily::Meta, &key)).await?.is_some())
+}
+
 /// Whether a state of the shard would survive a power loss.
 pub(super) async fn is_state_flushed(env: &Env, shard: ShardId) -> Result<bool, StorageError> {
     let engine = env.engine.clone();

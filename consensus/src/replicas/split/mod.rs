@@ -213,6 +213,9 @@ impl ReplicaRegistry {
                 if !self.finish_erasures(map).await? {
                     return Ok(());
                 }
+                if claims::keeps_rows(&self.context.env, shard).await? {
+                    self.give_to_successor(&assignment, map).await?;
+                }
             }
         }
         let replica = self.load_replica(assignment).await?;
@@ -239,6 +242,12 @@ impl ReplicaRegistry {
         if !claims::is_state_flushed(&self.context.env, config.shard).await? && !planted!("child-starts-before-flush") {
             self.context.flush().await?;
         }
+        self.give_to_successor(assignment, map).await
+    }
+
+    /// Runs the takeover of a child that has never been open here, if the map names its successor.
+    async fn give_to_successor(&self, assignment: &Assignment, map: &ClusterMap) -> Result<(), StartError> {
+        let config = &assignment.config;
         let group = GroupId::from(config.shard);
         for (shard, source, successor) in map.successors_on(self.context.me()) {
             if shard == config.shard && self.recorded_owner(group, &config.initial_members).is_none() {

@@ -5,8 +5,11 @@ use super::{
     wait_for_stage, write_all,
 };
 use crate::support::{Setup, TestCluster, wait_until};
-use kvorum_api::{NodeId, ShardId};
-use kvorum_consensus::metadata::{ClusterMap, KeyspaceSpec, ShardStage};
+use kvorum_api::{LogPosition, NodeId, ShardId};
+use kvorum_consensus::{
+    metadata::{ClusterMap, KeyspaceSpec, ShardStage},
+    recovery::{NodeReport, ReplicaReport, ShardRecoverability, assess_shards},
+};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -104,4 +107,32 @@ async fn split_that_the_recovered_map_lacks_is_restored_from_the_seal() {
     cluster.nodes[&1].recover(&lost, false, Duration::from_secs(20)).await.expect("node 1 has the metadata");
     wait_for_stage(&cluster, &children, ShardStage::Ready).await;
     check_rows(&cluster, &letters("new")).await;
+}
+
+/// Two of five replicas survive. Node 1 has a sealed snapshot and keeps its rows, and node 2 lacks the seal.
+#[tokio::test(start_paused = true)]
+async fn newer_of_kept_rows_and_an_unsealed_parent_is_chosen() {
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(5)).await;
+    let parent = create_with_rows(&cluster, KeyspaceSpec { replicas: Some(5), ..KeyspaceSpec::default() }).await;
+    let [low, high] = split(&cluster, parent, "m").await;
+    let map = newest_map(&cluster);
+    let voters: Vec<_> = map.replicas_of(parent).iter().map(|row| row.address()).collect();
+    let report = |node, shard, index, written_ms| ReplicaReport {
+        shard,
+        replica: map.replica_on(shard, NodeId(node)).unwrap(),
+        last: Some(LogPosition { term: 0, index }),
+        committed: index,
+        written_ms,
+        voters: if shard == parent { vec![voters.clone()] } else { Vec::new() },
+    };
+    for (kept_ms, chosen) in [(100, 2), (300, 1)] {
+        let keeper = vec![report(1, parent, 50, 400), report(1, low, 0, kept_ms), report(1, high, 0, kept_ms)];
+        let reports = [(1, keeper), (2, vec![report(2, parent, 40, 200)])];
+        let reports = reports.map(|(node, replicas)| (NodeId(node), NodeReport { replicas, ..NodeReport::default() }));
+        let assessments = assess_shards(&map, &reports.into());
+        for shard in [parent, low, high] {
+            let assessment = assessments.iter().find(|assessment| assessment.shard == shard).unwrap();
+            assert_eq!(assessment.recoverability, ShardRecoverability::MajorityLost(NodeId(chosen)), "shard {shard}");
+        }
+    }
 }

@@ -16,9 +16,10 @@ use crate::{
     cp_shard::{
         BOUND_STEP_ROWS_MAX, CpShard, ScanRange, ShardSpec,
         claims::{self, Claim},
+        kept_rows::RangePart,
         orphans::Orphans,
     },
-    engine::{ColumnFamily, mem::MemDisk},
+    engine::{Batch, ColumnFamily, mem::MemDisk},
     error::StorageError,
     history::{HistoryCommand, HoldName, Moment},
     keys::{self, MetaKind},
@@ -520,6 +521,14 @@ fn sealed_snapshot_keeps_the_rows_of_a_late_replica(fixture: &mut dyn Fixture) {
     assert_eq!(high.get(b"z").unwrap().entry, None, "kept rows are not served");
     high.adopt_kept_rows(LogPosition { term: 0, index: 1 }).unwrap();
     assert!(high.get(b"z").unwrap().entry.is_some());
+    // A claim that outlived a rollback to an older release touches no replica that has its range by now.
+    let mut batch = Batch::new();
+    let record = replica.engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, ShardId(LOW))).unwrap();
+    batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::State, ShardId(99)), record.unwrap());
+    replica.engine.write(&batch).unwrap();
+    let parts = [None, Some(ShardId(HIGH))].map(|shard| RangePart { range: PlacementRange::all(), shard });
+    open(&replica, 99).remove_keeping(&parts, None, &[]).unwrap();
+    assert_eq!(open(&replica, HIGH).state(), high.state());
     // A log from the start belongs to a shard that was restarted empty.
     open(&replica, LOW).apply(&replica.log[..1]).unwrap();
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 1);
