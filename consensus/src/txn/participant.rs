@@ -144,10 +144,12 @@ impl Participant {
                 let reservation = part.reservation;
                 let has_checks =
                     part.steps.iter().any(|(_, step)| matches!(step, Step::Check(..) | Step::CheckSpan(..)));
+                // The shard may remove a due row just after a check has seen it.
+                let before = if has_checks { active.group.reads.first_expiry_ms() } else { None };
                 let first_expiry = |(verdict, _): &(Verdict, LogPosition)| match verdict {
                     Ok(results) if !has_checks => results.iter().filter_map(first_expiry_ms).min(),
                     // A check does not return the rows that it has seen.
-                    Ok(_) | Err(_) => active.group.reads.first_expiry_ms(),
+                    Ok(_) | Err(_) => before.into_iter().chain(active.group.reads.first_expiry_ms()).min(),
                 };
                 let part = part.clone();
                 let read = move |shard: &CpShard| shard.read_unless_locked(&part);

@@ -3,7 +3,7 @@
 use super::{context, get, put, role};
 use crate::support::{self, BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::{ReadLevel, Stamp};
-use kvorum_consensus::{Node, replicator::Role};
+use kvorum_consensus::{Node, Replicator as _, replicator::Role};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
@@ -159,4 +159,18 @@ async fn stamps_after_restart_are_accepted_by_peers() {
     cluster.start(2).await;
     let stamp = cluster.nodes[&2].stamp();
     assert_eq!(cluster.nodes[&1].observe(stamp), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_expires_while_every_disk_is_full() {
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    cluster.replica(leader, SHARD).write(support::put("k", "v", Some(3_000)), support::context(5_000)).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    for node in cluster.nodes.values() {
+        node.set_disk_reserve(1 << 20);
+        node.set_disk_full(Some("10 MiB left".to_owned()));
+    }
+    sleep(Duration::from_secs(4)).await;
+    assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Local).await, Ok(None));
 }

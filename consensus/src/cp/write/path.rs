@@ -102,8 +102,9 @@ impl WritePath {
         if !self.core.context.health.is_clock_confirmed() && self.core.majority() == 1 {
             return;
         }
-        let Ok(_guard) = self.expiring.try_lock() else { return };
         for _ in 0..EXPIRES_MAX {
+            // For one command at a time, so that a read waits for no more.
+            let Ok(_guard) = timeout(self.core.context.timing.heartbeat, self.expiring.lock()).await else { return };
             let now_ms = self.core.context.hlc.physical_ms();
             if self.core.store.shard.state().next_due_ms().is_none_or(|due_ms| due_ms > now_ms) {
                 return;
@@ -119,10 +120,13 @@ impl WritePath {
         }
     }
 
-    /// Deleting a large collection or lowering a bound frees its space only in later steps of cleanup.
+    /// Deleting a large collection or lowering a bound frees its space only in later steps of cleanup. Expiry
+    /// frees space too.
     fn can_free_full_disk(&self) -> bool {
         let is_full = self.core.context.health.causes().disk_full.is_some();
-        is_full && self.core.store.shard.state().has_cleanup() && !is_recording(&self.core)
+        let state = self.core.store.shard.state();
+        let is_any_due = state.next_expiry_ms.is_some_and(|due_ms| due_ms <= self.core.context.hlc.physical_ms());
+        is_full && (is_any_due || state.has_cleanup()) && !is_recording(&self.core)
     }
 
     /// Proposes new settings. Does nothing until the initial settings are applied.
