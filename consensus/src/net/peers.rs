@@ -55,7 +55,7 @@ tokio::task_local! {
 /// handshake.
 const UNVERIFIED_REJECTION_TTL: Duration = Duration::from_secs(2);
 
-/// How long a starting node waits for all peers before a majority is enough. Only one of them may have seen the boot
+/// How long a starting node waits for all peers before it votes or campaigns. Only one of them may have seen the boot
 /// that an old copy of the data directory lacks.
 const ALL_PEERS_WAIT: Duration = Duration::from_secs(1);
 
@@ -97,7 +97,8 @@ pub struct Peers {
     wall: Clock,
     pub(crate) health: Arc<Health>,
     is_admitted: AtomicBool,
-    /// Since when this node has waited to be admitted.
+    has_met_all: AtomicBool,
+    /// Since when this node has waited to meet all peers.
     waiting_since: OnceLock<Instant>,
     /// When and why a peer with an unverified boot last refused this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
@@ -125,6 +126,7 @@ impl Peers {
             wall: env.clock.clone(),
             health,
             is_admitted: AtomicBool::new(false),
+            has_met_all: AtomicBool::new(false),
             waiting_since: OnceLock::new(),
             unverified_rejection: Mutex::default(),
             table: Mutex::new(PeerTable::new(&others, remembered)),
@@ -179,12 +181,13 @@ impl Peers {
         self.is_admitted.store(true, Ordering::Release);
     }
 
-    /// Lets the replicas take part once all peers have confirmed this node's identity, or after a wait a majority.
+    /// Lets the replicas take part once a majority has confirmed this node's identity.
     pub(crate) fn admit_if_known(&self) {
         let voting_peers = self.quorum_nodes();
         let responded = self.handshakes().keys().filter(|node| voting_peers.contains(node)).count();
-        let has_waited = self.waiting_since.get_or_init(Instant::now).elapsed() >= ALL_PEERS_WAIT;
-        if responded == voting_peers.len() || has_waited && has_met_majority(voting_peers.len() + 1, responded) {
+        self.waiting_since.get_or_init(Instant::now);
+        self.has_met_all.fetch_or(responded == voting_peers.len(), Ordering::AcqRel);
+        if has_met_majority(voting_peers.len() + 1, responded) {
             self.admit();
         }
     }
@@ -281,6 +284,12 @@ impl Peers {
         let needs_no_majority = matches!(kind, MessageKind::MetadataSync | MessageKind::Recover);
         if !self.is_admitted.load(Ordering::Acquire) && !needs_no_majority {
             return Some("this node has not met a majority of its cluster since it started".to_owned());
+        }
+        if matches!(kind, MessageKind::Vote | MessageKind::PreVote)
+            && !self.has_met_all.load(Ordering::Acquire)
+            && self.waiting_since.get().is_some_and(|since| since.elapsed() < ALL_PEERS_WAIT)
+        {
+            return Some("this node has just started, and waits a moment for all its peers".to_owned());
         }
         None
     }

@@ -305,9 +305,13 @@ async fn older_copy_waits_for_the_one_peer_that_can_refuse_it() {
     cluster.stop(1).await;
     cluster.stop(3).await;
     cluster.machines.insert(3, copy);
+    cluster.timing.heartbeat = Duration::from_millis(20);
+    cluster.timing.election_min = Duration::from_millis(100);
+    cluster.timing.election_max = Duration::from_millis(200);
     cluster.start(2).await;
     cluster.start(3).await;
-    sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_millis(700)).await;
+    assert_eq!(cluster.leader(SHARD), None);
     cluster.start(1).await;
     assert_refused(&cluster, 3, "started twice").await;
     let leader = cluster.wait_for_leader(SHARD).await;
