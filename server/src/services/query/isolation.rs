@@ -16,7 +16,7 @@
 
 use super::{
     QueryFailure,
-    access_path::is_lookup,
+    access_path::{AccessPath, is_lookup},
     coordinator::{self, AggregateResult, Shards},
     shard::{ShardRunner, Task},
 };
@@ -159,10 +159,12 @@ pub async fn aggregate(
         if result.race == Race::None {
             return Ok((result, Scope::Whole));
         }
-        if result.transaction_race == Race::None && is_lookup(&task.plan) {
+        // An index that is not built, or that finds many rows, is not used.
+        let was_lookup = is_lookup(&task.plan) && result.shards.iter().any(|(_, stats)| stats.path != AccessPath::Scan);
+        if result.transaction_race == Race::None && was_lookup {
             return Ok((result, Scope::PerShard));
         }
-        let is_worth_repeating = result.race == Race::Unknown || is_lookup(&task.plan);
+        let is_worth_repeating = result.race == Race::Unknown || was_lookup;
         if is_worth_repeating && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
             present_repeats += 1;
             continue;
