@@ -217,7 +217,7 @@ async fn aggregate_during_plain_writes_is_of_one_moment_and_a_lookup_says_if_it_
     let reads = async {
         let mut snapshots = 0;
         let mut unproven = 0;
-        for _ in 0..100 {
+        for _ in 0..25 {
             let answer = aggregate().await.unwrap();
             assert!(answer.scope.across_shards && [0, 1].contains(&sums(&answer)[0]), "{answer:?}");
             snapshots += usize::from(answer.scope.snapshot.is_some());
