@@ -1,5 +1,7 @@
 //! Tests of AP shards that lose nodes for good: the balancer's repairs, and unsafe recovery.
 
+#![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
+
 use super::{ap_membership::carts, commands::run_command};
 use crate::support::{TestCluster, wait_until};
 use kvorum_api::{AdminError, NodeId, ReadLevel, ShardId, WriteAck};

@@ -59,6 +59,9 @@ impl MessageFilter {
     }
 }
 
+/// The caller, the callee and the lane.
+type Connection = (NodeId, NodeId, Lane);
+
 /// The network of one test.
 #[derive(Default)]
 pub struct TestNetwork {
@@ -66,7 +69,7 @@ pub struct TestNetwork {
     /// Blocked (from, to) pairs.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     slow: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
-    slow_lanes: Mutex<Vec<((NodeId, NodeId, Lane), Duration)>>,
+    slow_lanes: Mutex<Vec<(Connection, Duration)>>,
     slow_replies: Mutex<BTreeMap<u8, Duration>>,
     /// Added to the timeouts of the data lane, as the real transport does behind a backlog.
     pub data_timeout_extension: Mutex<Duration>,

@@ -332,7 +332,6 @@ mod tests {
         },
     };
     use futures::FutureExt as _;
-    use openraft::raft::StreamAppendError;
     use parking_lot::Mutex;
     use std::sync::{
         Arc,
@@ -456,7 +455,10 @@ mod tests {
         .await;
         // The seventh request completes first. Its conflict is beyond the matched index, so it is real.
         let last = results.last().unwrap();
-        assert!(matches!(last, Ok(Err(StreamAppendError::Conflict(found))) if found.index == 7), "{results:?}");
+        assert!(
+            matches!(last, Ok(Err(AppendError::Conflict { log_id: found, .. })) if found.index == 7),
+            "{results:?}"
+        );
 
         let (input, _) = input(0);
         let send = |_| -> BoxFuture<'static, CallResult> { std::future::pending().boxed() };
@@ -475,7 +477,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn real_conflict_is_reported_and_ends_the_stream() {
         let (results, _, _) = run(80, &mut true, |_| Ok(AppendReply::Conflict)).await;
-        assert!(matches!(&results[..], [Ok(Err(StreamAppendError::Conflict(found)))] if found.index == 1));
+        assert!(matches!(&results[..], [Ok(Err(AppendError::Conflict { log_id: found, .. }))] if found.index == 1));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Tests of the write-back buffer: the engine contract at several memtable sizes, write coalescing and the row cache.
 
-use super::*;
+use super::{memtable::Memtable, *};
 use crate::{
     CpShard,
     command::{Command, Operation, WriteCommand},
