@@ -17,7 +17,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    Effect, Mode, Refused, ShardId,
+    Effect, Mode, Refused, ShardId, Stamp, WriteOrder,
     frame::{Condition, Operation},
 };
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
@@ -42,6 +42,8 @@ pub struct Loader {
     rows: u64,
     /// Whether any write was, or may have been, applied.
     has_effect: bool,
+    /// The highest stamp of its receipts. In clock order it makes a later row of a key win.
+    stamp: Stamp,
 }
 
 /// The decoded rows of a window, as the writes that store them.
@@ -56,7 +58,7 @@ fn undecodable(error: DecodeError) -> Refused {
 
 impl Loader {
     pub fn new(queries: Arc<Queries>, caller: Arc<Caller>) -> Loader {
-        Loader { queries, caller, rows: 0, has_effect: false }
+        Loader { queries, caller, rows: 0, has_effect: false, stamp: Stamp::default() }
     }
 
     /// Stores an upload, and returns its number of rows.
@@ -87,6 +89,7 @@ impl Loader {
         }
         let upload = Upload::new(&first.header, &load, keyspace.row.limits.value_bytes_max).map_err(undecodable)?;
         let upload = Arc::new(upload);
+        let is_ordered_by_clock = keyspace.row.options.write_order == WriteOrder::Clock;
         while let Some(message) = self.next(messages).await? {
             if message.header.is_empty() {
                 continue;
@@ -103,7 +106,8 @@ impl Loader {
                 let window = queries.runner.pool().run(decode).await.map_err(undecodable)?;
                 let mut requests = Vec::new();
                 for operations in window.writes {
-                    let header = RequestHeader::of(load.keyspace.as_str());
+                    let stamp = if is_ordered_by_clock { self.stamp } else { Stamp::default() };
+                    let header = RequestHeader { stamp, ..RequestHeader::of(load.keyspace.as_str()) };
                     requests.push(WriteRequest { ack, ..WriteRequest::new(header, operations) });
                 }
                 self.store(requests).await?;
@@ -141,7 +145,10 @@ impl Loader {
             let mut errors = Vec::new();
             for result in join_all(round).await {
                 match result {
-                    Ok(_) => self.has_effect = true,
+                    Ok(reply) => {
+                        self.has_effect = true;
+                        self.stamp = self.stamp.max(Stamp(reply.receipt.map_or(0, |receipt| receipt.stamp)));
+                    }
                     Err(error) => errors.push(error),
                 }
             }

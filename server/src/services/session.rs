@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, ReadLevel, SessionToken, ShardId,
+    Expiry, ReadLevel, SessionToken, ShardId, Stamp, WriteOrder,
     frame::{Entry, Operation},
     proto,
 };
@@ -47,12 +47,14 @@ pub struct Session {
     tokens: BTreeMap<String, Arc<SessionToken>>,
     /// The shards whose last write another node served.
     remote_shards: BTreeSet<ShardId>,
+    /// The highest stamp of its receipts and tokens.
+    stamp: Stamp,
 }
 
 impl Session {
     #[must_use]
     pub fn new(frontend: Arc<Frontend>, ids: Arc<RequestIds>) -> Self {
-        Session { frontend, ids, tokens: BTreeMap::new(), remote_shards: BTreeSet::new() }
+        Session { frontend, ids, tokens: BTreeMap::new(), remote_shards: BTreeSet::new(), stamp: Stamp::default() }
     }
 
     /// What it has seen, by keyspace name.
@@ -135,7 +137,11 @@ impl Session {
         for operation in operations {
             let mut operation = operation.clone();
             self.adapt_expiry(&mut operation);
-            let request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
+            let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
+            // Without a version round, only the stamp orders it after a write that another node coordinated.
+            if keyspace.row.options.write_order == WriteOrder::Clock {
+                request.header.stamp = self.stamp;
+            }
             writes.push(self.frontend.write(caller, request));
         }
         let replies = futures::future::join_all(writes).await;
@@ -175,6 +181,7 @@ impl Session {
     /// Adds what a reply has shown. A caller of [`Session::header`] passes every receipt that it gets.
     pub fn observe(&mut self, keyspace: &Keyspace, receipt: Option<&proto::Receipt>) {
         if let Some(receipt) = receipt {
+            self.stamp = self.stamp.max(Stamp(receipt.stamp));
             self.note_token(keyspace, &receipt.session_token);
         }
     }
@@ -188,6 +195,7 @@ impl Session {
     }
 
     fn extend(&mut self, keyspace: &str, mut token: SessionToken) {
+        self.stamp = self.stamp.max(token.stamp);
         token.mark_whole();
         // A token that does not merge is of a dropped keyspace of the same name.
         if let Some(known) = self.tokens.get_mut(keyspace)
@@ -196,5 +204,41 @@ impl Session {
             return;
         }
         self.tokens.insert(keyspace.to_owned(), Arc::new(token));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::{
+        router::tests::{add, map},
+        testing::{Fixture, NOW_MS},
+    };
+    use kvorum_api::{Mode, PlacementRange, Sharding, frame::Condition};
+
+    #[tokio::test]
+    async fn write_in_clock_order_carries_the_stamp_of_the_one_before() {
+        let mut map = map();
+        add(&mut map, "carts", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+        for row in map.keyspaces.values_mut() {
+            row.mode = Mode::Ap;
+            row.options.write_order = WriteOrder::Clock;
+        }
+        let fixture = Fixture::new(map, "");
+        let caller = Caller::anonymous(fixture.frontend.access.clone(), "test");
+        let keyspace = fixture.frontend.keyspace("carts").await.unwrap();
+        let mut session = Session::new(fixture.frontend.clone(), Arc::default());
+        for value in ["a", "b"] {
+            let put = Operation::Put {
+                key: "k".into(),
+                value: value.into(),
+                ttl_ms: None,
+                condition: Condition::None,
+                return_previous: false,
+            };
+            assert!(session.write_each(&caller, &keyspace, &[put]).await[0].is_ok());
+        }
+        let stamp = fixture.shard(1).write_calls.lock()[1].1.stamp;
+        assert_eq!(stamp, Stamp::from_ms(NOW_MS));
     }
 }
