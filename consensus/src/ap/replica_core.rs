@@ -153,9 +153,16 @@ impl ReplicaCore {
         self.replica_state() != ReplicaState::Joining || self.has_caught_up.load(Ordering::Acquire)
     }
 
-    /// Whether this replica is leaving and has stopped coordinating.
+    /// Whether the node has restarted with a map from before a change that this replica took part in. The replica may
+    /// have handed over since, so it coordinates nothing and counts towards no quorum until the map arrives.
+    pub(super) fn has_outdated_map(&self) -> bool {
+        self.shard.marks().joint_epoch > self.config.load().settings.epoch
+    }
+
+    /// Whether this replica is leaving, or may be, and has stopped coordinating.
     pub(super) fn has_left(&self) -> bool {
-        self.replica_state() == ReplicaState::Leaving && self.is_joint_in(self.config.load().settings.epoch)
+        self.has_outdated_map()
+            || self.replica_state() == ReplicaState::Leaving && self.is_joint_in(self.config.load().settings.epoch)
     }
 
     /// Whether writes are acknowledged before they are durable.
@@ -299,9 +306,10 @@ impl ReplicaCore {
 
     /// The header by which this replica counts towards a quorum, for an operation that it has just completed.
     pub(super) fn local_header(&self) -> ReplyHeader {
+        let counts = self.is_quorum_eligible() && !self.has_outdated_map();
         let epoch = self.config.load().settings.epoch;
         let is_joint = self.is_joint_in(epoch);
-        ReplyHeader { epoch: if self.is_quorum_eligible() { epoch } else { ReplyHeader::INELIGIBLE_EPOCH }, is_joint }
+        ReplyHeader { epoch: if counts { epoch } else { ReplyHeader::INELIGIBLE_EPOCH }, is_joint }
     }
 
     /// The receipt fields common to reads and writes.

@@ -364,3 +364,27 @@ async fn read_repair_does_not_count_a_copy_that_leaves_with_its_replica() {
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     assert!(!is_shown, "only one replica of the new set had the write");
 }
+
+/// The saved map may be older than the hand-over, and show the replica as the only member.
+#[tokio::test(start_paused = true)]
+async fn replica_that_has_handed_over_does_not_serve_from_an_older_map() {
+    let (mut cluster, shard) = TestCluster::with_ap_shard(1).await;
+    let first = NodeId(*cluster.ap_holders(shard).first().unwrap());
+    cluster.start_operator(shard, OperatorSpec::Move { from: first, to: NodeId(4) }, Origin::User).await;
+    cluster.wait_destroyed(first.0, shard).await;
+    cluster.put_with_retry(4, shard, "k", WriteAck::All).await;
+    let before = ClusterMap::clone(&cluster.nodes[&4].map());
+    cluster.network.delay_replies_from(4, first.0, Duration::from_millis(500));
+    let operator = cluster.start_operator(shard, OperatorSpec::Move { from: NodeId(4), to: first }, Origin::User).await;
+    wait_until("the hand-over", || cluster.ap_replica(4, shard).unwrap().shard().marks().joint_epoch > 0).await;
+    cluster.crash(4).await;
+    cluster.saved_maps.insert(4, before);
+    cluster.network.cut(&[4]);
+    cluster.start(4).await;
+    sleep(Duration::from_secs(5)).await;
+    assert!(cluster.has(4, shard, "k", ReadLevel::Session).await, "the replica is open");
+    assert!(!cluster.has(4, shard, "k", ReadLevel::Quorum).await);
+    assert!(!cluster.put_through(4, shard, "lost", WriteAck::All).await);
+    cluster.network.heal();
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+}

@@ -221,6 +221,11 @@ impl Reconfiguration {
         };
         // Check a fresh map, so that a stale one cannot complete a cancelled operator.
         let fresh = metadata.fresh_map(RPC_TIMEOUT).await.map_err(|error| ApError::Metadata(error.into()))?;
+        // A hand-over holds only in its epoch, which a recovery may have ended.
+        let epoch_in = |map: &ClusterMap| map.shards.get(&operator.shard).map(|row| row.epoch);
+        if epoch_in(&fresh) != epoch_in(map) {
+            return Ok(());
+        }
         match fresh.operator_of(self.core.shard_id()) {
             Some(newest) if newest == operator => report_operator_result(metadata, operator, result)
                 .await

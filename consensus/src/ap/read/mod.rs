@@ -170,7 +170,12 @@ impl ReadCoordinator {
             return Err(ReadError::Stopped { shard, why });
         }
         // The move may have ended without this node knowing, and then no write reaches it any more.
-        if level == ReadLevel::One && self.core.has_left() {
+        let is_moved = if level == ReadLevel::One {
+            self.core.has_left()
+        } else {
+            level != ReadLevel::Session && self.core.has_outdated_map()
+        };
+        if is_moved {
             let why = "its replica on this node is being moved: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }

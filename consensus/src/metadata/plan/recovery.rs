@@ -68,6 +68,7 @@ impl PlanBuilder<'_> {
             map.metadata = ReplicaRow::members(&request.metadata);
             skip_ids(&mut map.counters, &request.metadata);
             skip_drop_epochs(&mut map);
+            skip_ap_epochs(&mut map);
             skip_consumer_ids(&mut map);
         }
         let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
@@ -126,6 +127,15 @@ fn skip_drop_epochs(map: &mut ClusterMap) {
     if map.has_drop_states() {
         for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
             row.options.drop.epoch += 2 * u64::from(ID_GAP);
+        }
+    }
+}
+
+/// Skips the epochs of moves that only the lost nodes recorded, or an AP replica that took part would wait for them.
+fn skip_ap_epochs(map: &mut ClusterMap) {
+    for row in map.shards.values_mut() {
+        if map.keyspaces.get(&row.keyspace).is_some_and(|keyspace| keyspace.mode == Mode::Ap) {
+            row.epoch += u64::from(ID_GAP);
         }
     }
 }
