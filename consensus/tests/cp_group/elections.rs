@@ -74,6 +74,20 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn resigned_leader_does_not_win_through_a_voter_that_its_entries_cannot_reach() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let [lagging, cut_off] = followers_of(leader);
+    cluster.net.delay_lane(leader, lagging, Lane::Data, Duration::from_secs(600));
+    cluster.put(leader, "last", "write").await.unwrap();
+    // Late pre-votes of the only other replica that can win give the former leader a head start.
+    cluster.net.delay(cut_off, lagging, Duration::from_millis(400));
+    cluster.net.cut_pair(leader, cut_off);
+    sleep(10 * Timing::default().election_max).await;
+    cluster.put(cut_off, "k", "after").await.expect("the other two have elected it");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unfit_replica_with_the_longest_log_wins_logs_no_time_and_hands_over() {
     let mut cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;

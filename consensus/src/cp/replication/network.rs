@@ -118,11 +118,14 @@ impl Link {
         kind: MessageKind,
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // A former leader has the longest log. It must not win again through a voter that its entries cannot reach.
+        let tests_data_lane = kind == MessageKind::PreVote && self.core().progress.has_failed(self.route.target);
+        let lane = if tests_data_lane { Lane::Data } else { Lane::Control };
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
         let payload =
             encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
         let timeout = backoff_factor(self.core(), vote.leader_id.term) * self.core().context.timing.election_max;
-        let message = self.message(Lane::Control, kind, payload, timeout);
+        let message = self.message(lane, kind, payload, timeout);
         let deadline = Instant::now() + timeout;
         let mut response = self.call(message.clone(), RPCTypes::Vote).await;
         while kind == MessageKind::Vote && matches!(response, Err(RPCError::Unreachable(_))) {

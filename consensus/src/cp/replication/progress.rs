@@ -33,6 +33,11 @@ impl Progress {
         self.failing.lock().get(&replica) == Some(&term)
     }
 
+    /// Whether the last transfer to `replica` failed, in any term.
+    pub(crate) fn has_failed(&self, replica: u64) -> bool {
+        self.failing.lock().contains_key(&replica)
+    }
+
     /// Call it once per heartbeat interval.
     pub(crate) fn sample_commit(&self, index: u64) {
         let mut commits = self.commits.lock();
