@@ -35,6 +35,9 @@ pub(super) enum ResignReason {
     /// The other voters are that majority, so they can elect one of themselves.
     #[error("a majority answers heartbeats, but entries do not reach it")]
     NoReplication,
+    /// The other voters may be unable to elect one of themselves.
+    #[error("entries do not reach a voter that its majority needs")]
+    BlockedVoter,
     /// openraft neither proposes nor sends heartbeats once a transfer has begun.
     #[error("a leader transfer failed")]
     TransferFailed,
@@ -77,6 +80,8 @@ impl QuorumCheck {
         }
         if core.is_majority(|voter| voter != core.replica.0 && answers(voter)) {
             Some(ResignReason::NoReplication)
+        } else if core.is_quorum(answers) {
+            Some(ResignReason::BlockedVoter)
         } else {
             Some(ResignReason::NoMajority)
         }

@@ -98,6 +98,9 @@ pub(in crate::cp) async fn run_ticker(
                             timer.defer(backoff_factor(&core, term) * deferral);
                             core.decline_transfers_for(DECLINE_TIMEOUTS * timing.election_max);
                         }
+                        ResignReason::BlockedVoter => {
+                            core.decline_transfers_for(DECLINE_TIMEOUTS * timing.election_max);
+                        }
                         ResignReason::TransferFailed => {
                             core.record_failed_transfer();
                             if !core.is_electable.load(Ordering::Relaxed) {
