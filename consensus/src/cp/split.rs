@@ -74,8 +74,10 @@ pub(crate) fn child_plan(shard: ShardId, epoch: u64, voters: &[(ReplicaId, NodeI
     let members: BTreeMap<u64, Member> =
         voters.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
     let membership = match Membership::new(vec![members.keys().copied().collect()], members) {
-        Ok(membership) => encode_stored_membership(&StoredMembership::new(Some(log_id(CHILD_START)), membership)),
-        Err(_) => Bytes::new(),
+        Ok(membership) if !voters.is_empty() => {
+            encode_stored_membership(&StoredMembership::new(Some(log_id(CHILD_START)), membership))
+        }
+        Ok(_) | Err(_) => Bytes::new(),
     };
     ChildPlan { shard, epoch, position: CHILD_START, membership }
 }

@@ -67,7 +67,11 @@ impl Field<Raft> for Membership {
         if configs.is_empty() && members.is_empty() {
             return Ok(Membership::default());
         }
-        Membership::new(configs, members).map_err(|why| reader.format_error(why.to_string()))
+        let membership = Membership::new(configs, members).map_err(|why| reader.format_error(why.to_string()))?;
+        if membership.get_joint_config().iter().any(BTreeSet::is_empty) {
+            return Err(reader.format_error("an empty set of voters"));
+        }
+        Ok(membership)
     }
 }
 
