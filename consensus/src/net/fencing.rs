@@ -17,7 +17,8 @@
 //!
 //! **Limits.** A node that booted more than [`PAST_BOOTS_MAX`] times without meeting a peer is refused by that peer.
 //! Only a peer that met the node after a copy was made can detect that copy. If all such peers are down, the others
-//! admit it, and writes that it acknowledged in that time may be lost.
+//! admit it, and writes that it acknowledged in that time may be lost. A resumed machine is detected only if it
+//! answers before its batch numbers have caught up, and a peer remembers that only until it restarts itself.
 //!
 //! **Invariant.** The check is a pure function, and the recorded values only grow.
 
@@ -125,7 +126,7 @@ fn removal_hint(node: NodeId) -> String {
 pub(super) fn rolled_back_message(node: NodeId) -> String {
     format!(
         "node {node} has lost durable journal batches without a restart: its machine was resumed from a snapshot; {}",
-        restore_hint(node)
+        removal_hint(node)
     )
 }
 

@@ -11,7 +11,7 @@ use super::{
     peers::MessageKind,
 };
 use crate::health::Health;
-use kvorum_api::{NodeId, StartCount};
+use kvorum_api::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -35,8 +35,9 @@ pub struct PeerState {
     pub hello: Option<(Handshake, Instant)>,
     /// Whether it has refused a connection since that response, so that its process has probably ended.
     pub has_exited: bool,
-    /// A boot that has answered with an older journal than it had shown before the request was sent.
-    pub(super) rolled_back: Option<StartCount>,
+    /// Whether it has answered with an older journal than it had shown before the request was sent. A restart does not
+    /// clear this, since its batch numbers may have caught up by then.
+    pub(super) is_rolled_back: bool,
     /// Since when it has refused this node as not a member of its cluster.
     pub(super) rejects_us_since: Option<Instant>,
 }
@@ -142,7 +143,7 @@ impl PeerTable {
             true => RejectReason::Removed(removed_message(from)),
             false => RejectReason::Unknown(not_in_cluster_message(from)),
         })?;
-        let check = if peer.rolled_back == Some(envelope.boot.start) {
+        let check = if peer.is_rolled_back {
             IdentityCheck::Refused(rolled_back_message(from))
         } else {
             check_identity(from, peer.boot, envelope.boot, past.as_deref())

@@ -361,7 +361,7 @@ impl Peers {
         })?;
         let response = Envelope::decode(&response).map_err(|error| CallError::Unreachable(error.to_string()))?;
         if seen_before.is_some_and(|seen| response.boot.is_behind(seen)) {
-            self.table.lock().peers.entry(message.to).and_modify(|peer| peer.rolled_back = Some(response.boot.start));
+            self.table.lock().peers.entry(message.to).and_modify(|peer| peer.is_rolled_back = true);
         }
         self.check_response(message.to, &response)?;
         Ok(response)

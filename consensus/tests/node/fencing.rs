@@ -332,4 +332,7 @@ async fn machine_that_is_resumed_from_a_snapshot_of_its_memory_is_refused() {
     cluster.machines.insert(3, copy);
     cluster.start_as(3, config).await;
     assert_refused(&cluster, 3, "resumed from a snapshot").await;
+    cluster.stop(3).await;
+    cluster.start(3).await;
+    assert_refused(&cluster, 3, "kvctl node forget 3").await;
 }

@@ -159,8 +159,9 @@ pub async fn aggregate(
         if result.race == Race::None {
             return Ok((result, Scope::Whole));
         }
-        // An index that is not built, or that finds many rows, is not used.
-        let was_lookup = is_lookup(&task.plan) && result.shards.iter().any(|(_, stats)| stats.path != AccessPath::Scan);
+        // An index is not used while it is being built, or if the mirror is faster.
+        let was_lookup = is_lookup(&task.plan)
+            && result.shards.iter().any(|(_, stats)| matches!(stats.path, AccessPath::Key | AccessPath::Index));
         if result.transaction_race == Race::None && was_lookup {
             return Ok((result, Scope::PerShard));
         }
