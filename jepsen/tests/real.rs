@@ -18,6 +18,7 @@ use kvorum_jepsen::real::{
     network::{self, End, Link, LinkFaults, NetworkKind},
     shim::Preload,
 };
+use parking_lot::RwLock;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{
@@ -39,7 +40,21 @@ fn kvd() -> Option<PathBuf> {
     Some(path)
 }
 
+/// Shared by the runs of these tests, and held alone by one that needs free cores.
+static MACHINE: RwLock<()> = RwLock::new(());
+
 fn jepsen(directory: &Path, arguments: &[&str]) -> Output {
+    let _shared = MACHINE.read();
+    run_jepsen(directory, arguments)
+}
+
+/// For runs with many queries. Their threads have a low priority, so the nodes of another run would starve them.
+fn jepsen_alone(directory: &Path, arguments: &[&str]) -> Output {
+    let _exclusive = MACHINE.write();
+    run_jepsen(directory, arguments)
+}
+
+fn run_jepsen(directory: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
     command.current_dir(directory).args(arguments).output().unwrap()
 }
@@ -92,7 +107,7 @@ fn leader_kill_and_partition_lose_no_acknowledged_write_while_credentials_rotate
 fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let output = jepsen(home.path(), &["run", "feed", "--seed", "1", "--seconds", "30", "--out", "run"]);
+    let output = jepsen_alone(home.path(), &["run", "feed", "--seed", "1", "--seconds", "30", "--out", "run"]);
     // An ok verdict requires that every check had results to verify, and that every fault was injected.
     assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
     let again = jepsen(home.path(), &["check", "run/history-ap-aggregate.jsonl"]);
