@@ -71,7 +71,9 @@ async fn leadership_transfers_to_a_live_follower() {
         let leader = cluster.leader().await;
         let dead = cluster.follower_of(leader);
         cluster.crash(dead).await;
-        assert!(cluster.group(leader).transfer_leadership(Duration::from_secs(5)).await);
+        // A follower counts as alive until it has been silent for an election timeout.
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        assert!(cluster.group(leader).transfer_leadership(Duration::from_millis(500)).await);
         let next = cluster.leader().await;
         assert!(next != leader && next != dead);
         cluster.start(dead).await;

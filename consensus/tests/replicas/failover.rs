@@ -2,12 +2,15 @@
 
 use crate::support::{SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::ReadLevel;
+use kvorum_consensus::metadata::ClusterVersion;
+use kvorum_storage::cp_shard::FEATURE_VERSION;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A cluster with one active group, its leader and its followers.
 async fn active_group(has_leases: bool) -> (TestCluster, u64, [u64; 2]) {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
+    cluster.change(|map| map.feature_version = ClusterVersion(FEATURE_VERSION)).await;
     set_leases(&cluster, has_leases).await;
     cluster.put_anywhere(SHARD, "k", "before").await;
     let leader = cluster.wait_for_leader(SHARD).await;
