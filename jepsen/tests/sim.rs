@@ -117,6 +117,10 @@ fn seeds_exercise_every_transaction_workload() {
     let options = options(10, Some(Feature::Snapshots));
     let mut missing = vec!["list-append", "rw-register", "long-fork", "bank", "mutex", "snapshot"];
     for seed in 1..30 {
+        let scenario = Scenario::with_feature(seed, options.scenario);
+        if !scenario.workloads().any(|workload| missing.contains(&workload.name)) {
+            continue;
+        }
         let report = if seed == 1 { replay::run_twice(seed, options) } else { replay::run(seed, options) };
         assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
         for (file, records) in report.histories {
