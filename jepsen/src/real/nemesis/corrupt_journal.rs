@@ -157,10 +157,11 @@ mod tests {
     fn flip_is_reversible_and_used_bytes_excludes_padding() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("segment");
-        fs::write(&file, [7, 7, 7, 0, 0, 0]).unwrap();
+        let sync_marker = [9_u8; 48];
+        fs::write(&file, [&[7_u8, 7, 7, 0, 0, 0][..], &sync_marker[..]].concat()).unwrap();
         assert_eq!(used_bytes(&file).unwrap(), 3);
         flip_at(&file, 1, 4).unwrap();
-        assert_eq!(fs::read(&file).unwrap(), [7, 3, 7, 0, 0, 0]);
+        assert_eq!(fs::read(&file).unwrap()[..6], [7, 3, 7, 0, 0, 0]);
         flip_at(&file, 1, 4).unwrap();
         assert_eq!(fs::read(&file).unwrap()[1], 7);
     }
