@@ -92,6 +92,7 @@ impl QuorumCheck {
 pub(super) async fn resign(core: &GroupState, raft: &Raft<Types, StateMachine>, term: u64, why: ResignReason) {
     tracing::warn!(shard = %core.shard_id(), term, %why, "resigning as leader");
     core.lease.suspend(term);
+    core.keep_freshness();
     let request = VoteRequest {
         vote: Vote::new(term + 1, NO_CANDIDATE),
         last_log_id: Some(LogId::new_term_index(term, u64::MAX)),

@@ -70,6 +70,8 @@ pub(crate) struct GroupState {
     transfer_failed_at: Mutex<Option<Instant>>,
     /// Until then this replica asks leaders not to hand over to it.
     declines_until: Mutex<Option<Instant>>,
+    /// What [`GroupState::fresh_as_of`] was when this replica last resigned.
+    fresh_at_resignation: Mutex<Option<Instant>>,
     metrics: OnceLock<MetricsReceiver>,
     /// Per replica: the last index of the snapshot it is receiving or has installed.
     snapshots: Mutex<BTreeMap<u64, u64>>,
@@ -117,6 +119,7 @@ impl GroupState {
             transfer: Mutex::default(),
             transfer_failed_at: Mutex::default(),
             declines_until: Mutex::default(),
+            fresh_at_resignation: Mutex::default(),
             metrics: OnceLock::new(),
             snapshots: Mutex::default(),
             followers: Mutex::default(),
@@ -367,8 +370,14 @@ impl GroupState {
         };
         // A leader applies a write before acknowledging it, and the writes of earlier leaders precede its first entry.
         let is_current = leader_term.is_some() && applied.map(|position| position.term) == leader_term;
-        let as_leader = if is_current { self.quorum_ack_time() } else { None };
+        let as_leader = if is_current { self.quorum_ack_time() } else { *self.fresh_at_resignation.lock() };
         as_leader.max(as_follower)
+    }
+
+    /// Keeps a leader's proof of freshness, which stays true after it resigns.
+    pub(crate) fn keep_freshness(&self) {
+        let fresh_as_of = self.fresh_as_of();
+        *self.fresh_at_resignation.lock() = fresh_as_of;
     }
 
     /// An upper bound on the staleness of a `local` read.
