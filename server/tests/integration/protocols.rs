@@ -159,8 +159,9 @@ async fn refusals_are_the_same_in_every_protocol() {
 
 #[tokio::test]
 async fn lost_replica_has_the_same_effect_in_every_protocol() {
+    // In clock order a write is sent at once. A version round would meet the pause first, and leave no doubt.
     let extra = "[limits]\nrequest_timeout_default = \"1s\"\n\
-                 [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nwrite_ack = \"all\"\n";
+                 [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nwrite_ack = \"all\"\nwrite_order = \"clock\"\n";
     let mut cluster = start(3, extra).await;
     let put = Put { node: &cluster.nodes[0], keyspace: "everywhere", key: "k", token: None };
     let other = &cluster.nodes[1];
