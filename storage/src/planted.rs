@@ -82,6 +82,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "survivors-not-compared", what: "a lost AP replica is removed before the others have caught up" },
     Bug { name: "recovery-keeps-ap-operator", what: "a removal of an AP replica goes on after an unsafe recovery" },
     Bug { name: "recovery-skips-ap", what: "unsafe recovery overlooks an AP shard without a majority" },
+    Bug { name: "overflow-forgotten", what: "rows whose dots were trimmed from the vector are never repaired" },
     Bug { name: "newcomer-too-early", what: "a new AP replica is reported ready before it has all data" },
     Bug { name: "gc-watermark-not-agreed", what: "the GC watermark passes writes that a replica lacks" },
     Bug { name: "digest-ignores-deletes", what: "a full repair skips tombstones" },

@@ -29,6 +29,9 @@ use tokio::time::Instant;
 /// Limit on the rows listed in one scan digest response.
 const LISTED_ROWS_MAX: usize = 4_096;
 
+/// The first feature version in which every replica decodes `ReadResponse::has_overflow`.
+const OVERFLOW_FEATURE_VERSION: u32 = 6;
+
 /// Handles one message from another replica of this shard.
 pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Bytes, ApError> {
     let core = &*replica.core;
@@ -39,7 +42,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
     let payload = message.payload;
     match message.kind {
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
-        MessageKind::Read => handle_read(core, payload).await,
+        MessageKind::Read => handle_read(core, from, payload).await,
         MessageKind::HighestStamp => handle_highest_stamp(core, payload).await,
         MessageKind::GetVector => {
             let own = core.shard.vector();
@@ -140,9 +143,11 @@ impl<'a> PeerRead<'a> {
     }
 }
 
-async fn handle_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
+async fn handle_read(core: &ReplicaCore, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {
     let ReadRequest { epoch, known_digest: has, key } = ReadRequest::decode(payload)?;
     let read = PeerRead::begin(core)?;
+    let has_overflow =
+        core.shard.has_overflow_for(from) && core.config().settings.feature_version >= OVERFLOW_FEATURE_VERSION;
     let covers = core.shard.vector();
     let entry = core.get_entry(key).await?;
     let digest = entry.as_ref().map(Entry::digest);
@@ -150,7 +155,7 @@ async fn handle_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApErro
     let newer = entry.filter(|entry| has.is_none_or(|has| !has.covers(&entry.digest())));
     let is_same = digest == has;
     let reply_header = read.header(epoch).await;
-    let response = ReadResponse { header: reply_header, is_same, newer, covers, shows: shown_vector };
+    let response = ReadResponse { header: reply_header, is_same, newer, covers, shows: shown_vector, has_overflow };
     Ok(response.encode())
 }
 

@@ -6,6 +6,7 @@ mod fixture;
 mod log;
 mod monotonic_reads;
 mod multi_key;
+mod overflow;
 mod partitions;
 mod randomized;
 mod repair;

@@ -13,7 +13,7 @@ const FEATURE_VERSIONS: [u32; 2] = [5, 6];
 
 const DELAY: Duration = Duration::from_millis(100);
 
-async fn start(feature_version: u32) -> ApCluster {
+pub(super) async fn start(feature_version: u32) -> ApCluster {
     let mut cluster = ApCluster::empty();
     cluster.map.lock().feature_version = ClusterVersion(feature_version);
     cluster.start_all().await;

@@ -11,10 +11,7 @@
 //!
 //! Hints hold no values: replay sends the key's current entry.
 
-use super::{
-    ApShard,
-    state::{self, PeerHints},
-};
+use super::{ApShard, state::PeerHints};
 use crate::{
     codec::{Reader, Writer},
     engine::{Batch, ColumnFamily, Direction},
@@ -98,7 +95,7 @@ impl ApShard {
         let _writer = self.begin_write()?;
         let state = self.state();
         let row = self.engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
-        if row == Some(state::encode(&self.spec, &state)) { Ok(()) } else { self.write(Batch::new(), state) }
+        if row == Some(self.encode_state(&state)) { Ok(()) } else { self.write(Batch::new(), state) }
     }
 
     /// Adds hints for writes that the peer may lack and, in the same batch, records that everything up to `acked_index`
@@ -207,6 +204,7 @@ impl ApShard {
     /// An engine error, or `Installing`.
     pub fn finish_full_repair(&self, repair: FullRepair) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
+        self.overflow.lock().end_for(repair.replica, repair.merged);
         let Some(mut pending) = self.peer(repair.replica) else { return Ok(()) };
         if !pending.peer_hints.needs_full_repair || repair.merged < pending.lost_at {
             return Ok(());
@@ -229,6 +227,7 @@ impl ApShard {
         state.hints.remove(&replica);
         self.write(self.delete_hints_batch(replica), state)?;
         self.hints.lock().remove(&replica);
+        self.overflow.lock().end_for(replica, u64::MAX);
         Ok(())
     }
 

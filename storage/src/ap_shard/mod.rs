@@ -38,6 +38,7 @@ mod changelog;
 mod digest;
 mod hints;
 mod lost_updates;
+mod overflow;
 #[cfg(test)]
 mod proptests;
 mod record;
@@ -67,6 +68,7 @@ use bytes::Bytes;
 use changelog::{LogState, PendingChanges};
 use hints::PendingHints;
 use kvorum_api::{KeyspaceId, MergeRule, PlacementRange, ReplicaId, ShardId, Stamp, Version, VersionVector};
+use overflow::Overflow;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::{
     collections::BTreeMap,
@@ -138,6 +140,7 @@ pub struct ApShard {
     row_cache: Arc<KeyspaceCache>,
     published: RwLock<PublishedState>,
     hints: Mutex<BTreeMap<ReplicaId, PendingHints>>,
+    overflow: Mutex<Overflow>,
     /// The lowest GC watermark at which an entry merged since the current sweep began can be collected.
     gc_due_since_sweep: Mutex<Stamp>,
     /// The limit of hints per peer.
@@ -182,6 +185,7 @@ impl ApShard {
             gc_due_since_sweep: Mutex::new(state.gc_due),
             lost_updates: AtomicU64::new(state.lost_updates),
             overwritten: Mutex::default(),
+            overflow: Mutex::new(Overflow::after_open(&state)),
             published: RwLock::new(PublishedState::of(state)),
             hints: Mutex::new(hints),
             hints_max,
@@ -244,7 +248,9 @@ impl ApShard {
             state.merged = *index;
         }
         log.note_overflow(vector);
-        vector.trim(RUNS_MAX);
+        if vector.is_full(RUNS_MAX) {
+            self.overflow.lock().trim(vector, state.merged, state.hints.keys().copied());
+        }
         // Update a copy, which is adopted only if the engine accepts the batch.
         let appended = pending.map(|pending| {
             let mut after = log.clone();
@@ -254,6 +260,7 @@ impl ApShard {
         state.gc_due = state.gc_due.min(gc_due);
         self.publish_seen(&state);
         self.write_with_changes(batch, state, changes)?;
+        self.overflow.lock().end_if_covered(&self.vector());
         if let Some(after) = log_after {
             *log = after;
         }
@@ -329,12 +336,12 @@ impl ApShard {
         self.published.read().vector.clone()
     }
 
-    /// Whether `vector` is precise. It may cover less than is stored if it is at its limit of runs or a full repair is
-    /// pending.
+    /// Whether `vector` is precise. It may cover less than is stored if it has reached its limit of runs or a full
+    /// repair is pending.
     #[must_use]
     pub fn is_exact(&self) -> bool {
         let needs_repair = self.hints.lock().values().any(|pending| pending.peer_hints.needs_full_repair);
-        !needs_repair && !self.published.read().vector.is_full(RUNS_MAX)
+        !needs_repair && self.overflow.lock().is_empty() && !self.published.read().vector.is_full(RUNS_MAX)
     }
 
     /// A version vector that covers every entry read *before* this call. No I/O.
@@ -445,6 +452,11 @@ impl ApShard {
         published.highest = state.highest;
     }
 
+    fn encode_state(&self, state: &ApShardState) -> Bytes {
+        let with_repairs = self.overflow.lock().as_full_repairs(state);
+        state::encode(&self.spec, with_repairs.as_ref().unwrap_or(state))
+    }
+
     /// Writes a batch together with the state, then publishes the state.
     fn write(&self, batch: Batch, state: ApShardState) -> Result<(), StorageError> {
         self.write_with_changes(batch, state, None)
@@ -456,11 +468,7 @@ impl ApShard {
         state: ApShardState,
         changes: Option<ChangeBatch>,
     ) -> Result<(), StorageError> {
-        batch.put(
-            ColumnFamily::Meta,
-            keys::meta_key(MetaKind::ApState, self.spec.shard),
-            state::encode(&self.spec, &state),
-        );
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::ApState, self.spec.shard), self.encode_state(&state));
         self.engine.write_consuming(batch)?;
         if let Some(changes) = changes
             && let Some(ring) = self.ring.get()

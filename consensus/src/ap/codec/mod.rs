@@ -88,6 +88,8 @@ pub(super) struct ReadResponse {
     pub(super) covers: Arc<VersionVector>,
     /// Its version vector after the read, which covers the entry.
     pub(super) shows: Arc<VersionVector>,
+    /// Whether it has rows beyond `covers` that the sender may lack (feature version 6).
+    pub(super) has_overflow: bool,
 }
 
 /// Requests the highest stamp that a replica stores.
@@ -208,7 +210,7 @@ impl ReadResponse {
     }
 }
 
-/// `shows` is sent only if it differs from `covers`.
+/// `shows` is sent only if it differs from `covers`, and `has_overflow` only if it is set.
 impl Field for ReadResponse {
     fn put(&self, writer: &mut Writer) {
         let shows = (self.shows != self.covers).then(|| encode_vector(&self.shows));
@@ -217,6 +219,9 @@ impl Field for ReadResponse {
         self.newer.put(writer);
         shows.put(writer);
         self.covers.put(writer);
+        if self.has_overflow {
+            self.has_overflow.put(writer);
+        }
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
@@ -229,7 +234,8 @@ impl Field for ReadResponse {
             Some(shows) => Arc::new(decode_vector(shows)?),
             None => covers.clone(),
         };
-        Ok(ReadResponse { header, newer, is_same, covers, shows })
+        let has_overflow = !reader.is_at_end() && Field::get(reader)?;
+        Ok(ReadResponse { header, newer, is_same, covers, shows, has_overflow })
     }
 }
 
@@ -333,9 +339,9 @@ mod tests {
             let plain = |stamp| Entry::plain(a_version(stamp), value, expires_ms);
             let newer = known_digest.map(|stamp| Entry { number, rule, ..plain(stamp) });
             let covers = Arc::new(a_vector(last));
-            let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers };
+            let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers, has_overflow: false };
             prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response.clone()));
-            let response = ReadResponse { shows: Arc::new(a_vector(last + 1)), ..response };
+            let response = ReadResponse { shows: Arc::new(a_vector(last + 1)), has_overflow: true, ..response };
             prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response));
             prop_assert_eq!(decode_vector(encode_vector(&a_vector(last))), Ok(a_vector(last)));
             let range_digests = ranges.into_iter().map(|(start, end, (rows, digest))| {
@@ -412,8 +418,14 @@ mod tests {
         assert_eq!(StampResponse { header, highest: Stamp(6) }.encode(), golden("1 u64:5 1 u64:6"));
         assert_eq!(encode_indexes(&[7]), &[1, 0, 0, 0, 1, 0, 0, 0, 7][..]);
         assert_eq!(encode_vector(&VersionVector::new()), &[1, 0, 0][..]);
-        let response =
-            ReadResponse { header, newer: None, is_same: true, covers: Arc::default(), shows: Arc::default() };
+        let response = ReadResponse {
+            header,
+            newer: None,
+            is_same: true,
+            covers: Arc::default(),
+            shows: Arc::default(),
+            has_overflow: false,
+        };
         assert_eq!(response.encode(), &[2, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 0][..]);
         assert_eq!(EnterJoint { epoch: 5, commit: true }.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1][..]);
         let fence = GcFenceRequest { epoch: 5, stamp: Stamp(6) };
@@ -433,10 +445,13 @@ mod tests {
             is_same: false,
             covers: Arc::default(),
             shows: Arc::new(a_vector(4)),
+            has_overflow: false,
         };
         let entry = "u32:27 1 1 u64:1 u64:2 u64:3 118";
         let shows = "u32:37 1 0 1 u64:2 u64:3 0 1 u64:1 u64:4";
         assert_eq!(response.encode(), golden(&format!("2 u64:5 1  0  1 {entry}  1 {shows}  0 0")));
+        let response = ReadResponse { has_overflow: true, ..response };
+        assert_eq!(response.encode(), golden(&format!("2 u64:5 1  0  1 {entry}  1 {shows}  0 0  1")));
         let versions = [("a".into(), a_digest(1, 0)), ("b".into(), a_digest(4, 9))];
         let words = "1 u32:2  text:a u64:1 u64:2 u64:3  text:b u64:4 u64:2 u64:3  u64:0 u64:9";
         assert_eq!(encode_versions(&versions), golden(words));
@@ -448,7 +463,15 @@ mod tests {
         let covers = Arc::new(a_vector(4));
         let shows = Arc::new(a_vector(5));
         let valid = [
-            ReadResponse { header: ReplyHeader::default(), newer: None, is_same: true, covers, shows }.encode(),
+            ReadResponse {
+                header: ReplyHeader::default(),
+                newer: None,
+                is_same: true,
+                covers,
+                shows,
+                has_overflow: true,
+            }
+            .encode(),
             encode_versions(&[(Bytes::from_static(b"k"), a_digest(1, 1))]),
         ];
         bolero::check!().with_iterations(2_000).with_max_len(90).for_each(|input: &[u8]| {

@@ -302,8 +302,11 @@ impl Reconfiguration {
     /// Stops coordinating and checks that all other replicas cover the local version vector.
     async fn leave_shard(&self) -> Result<(), ApError> {
         self.enter_joint(self.core.config().settings.epoch).await?;
-        let own = self.core.shard.vector();
         let others = self.core.others();
+        if let Some((replica, node)) = others.iter().find(|(replica, _)| self.core.shard.has_overflow_for(*replica)) {
+            return Err(ApError::PeerCatchingUp(*replica, *node));
+        }
+        let own = self.core.shard.vector();
         for (replica, node) in others {
             let theirs = self.core.fetch_vector((replica, node), &own).await;
             if !theirs.map_err(|error| ApError::PeerUnchecked(node, Box::new(error)))?.covers(&own) {
@@ -321,7 +324,7 @@ impl Reconfiguration {
             return Err(ApError::BeingRepaired(self.core.id));
         }
         self.enter_joint(quorum.epoch).await?;
-        let mut wanted = VersionVector::clone(&self.core.shard.vector());
+        let mut wanted = VersionVector::new();
         let mut entered = BTreeSet::from([self.core.id]);
         for (replica, response) in self.request_enter_joint(&quorum, true).await {
             if let Ok(covered) = response {
@@ -333,6 +336,9 @@ impl Reconfiguration {
         if 2 * quorum.count(&entered) < quorum.len() {
             return Err(ApError::SurvivorsDiffer);
         }
+        // This replica may have been sent rows in place of their dots, and may have trimmed some itself.
+        let unproven: Vec<ReplicaId> = quorum.all().filter(|peer| self.core.shard.has_overflow_for(*peer)).collect();
+        wanted.join(&self.core.shard.vector());
         self.wait_until_covered(&wanted).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut covering = BTreeSet::from([self.core.id]);
@@ -342,7 +348,7 @@ impl Reconfiguration {
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
             for (replica, response) in self.request_enter_joint(&quorum, false).await {
-                if response.is_ok_and(|covered| covered.covers(&wanted)) {
+                if !unproven.contains(&replica) && response.is_ok_and(|covered| covered.covers(&wanted)) {
                     covering.insert(replica);
                 }
             }
@@ -367,6 +373,9 @@ impl Reconfiguration {
         }
         if commit {
             self.enter_joint(epoch).await?;
+        }
+        if self.core.shard.has_overflow_for(from) {
+            return Err(ApError::StillStreaming(self.core.id, self.core.node.me()));
         }
         Ok(encode_vector(&self.core.shard.vector()))
     }

@@ -3,7 +3,7 @@
 //! Its rows may also have writes that no other replica has yet. So a query that read them ends with the opposite wait,
 //! until enough replicas cover this one. That takes the place of read repair.
 
-use super::{ReadCoordinator, unsupported_level};
+use super::{ReadCoordinator, replicated_dots::trimmed_dots, unsupported_level};
 use crate::{
     ap::{
         codec::{ReadRequest, ReadResponse},
@@ -35,9 +35,14 @@ pub(crate) async fn read_barrier(
     let deadline = Instant::now() + context.timeout;
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),
-        ReadLevel::Session => reads.session_writes(context.session.as_ref())?,
+        ReadLevel::Session => {
+            // The receipt has only this replica's vector, which must cover what its rows show.
+            let mut wanted = trimmed_dots(&reads.core);
+            wanted.join(&reads.session_writes(context.session.as_ref())?);
+            wanted
+        }
         ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_) => {
-            gather(reads, level, &VersionVector::new(), deadline).await?
+            gather(reads, level, reads.core.others(), &VersionVector::new(), deadline).await?
         }
         ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
     };
@@ -60,8 +65,10 @@ pub(crate) async fn confirm_local_reads(reads: &ReadCoordinator, level: ReadLeve
     if !matches!(level, ReadLevel::Quorum | ReadLevel::All) || planted!("query-leaves-behind") {
         return true;
     }
+    let mut peers = reads.core.others();
+    peers.retain(|(replica, _)| !reads.core.shard.has_overflow_for(*replica));
     let shown = reads.core.shard.seen();
-    !shown.is_full(RUNS_MAX) && gather(reads, level, &shown, Instant::now() + timeout).await.is_ok()
+    !shown.is_full(RUNS_MAX) && gather(reads, level, peers, &shown, Instant::now() + timeout).await.is_ok()
 }
 
 /// Asks a peer for its vector until that covers `required`, or writes in flight have had time to arrive.
@@ -93,6 +100,7 @@ async fn poll_peer(
 async fn gather(
     reads: &ReadCoordinator,
     level: ReadLevel,
+    peers: Vec<Peer>,
     required: &VersionVector,
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
@@ -102,7 +110,7 @@ async fn gather(
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
     let mut answers = FuturesUnordered::new();
-    for peer in reads.core.others() {
+    for peer in peers {
         let answer = poll_peer(reads, peer, request.clone(), required, deadline);
         answers.push(async move { (peer.0, answer.await) });
     }
@@ -119,7 +127,9 @@ async fn gather(
             Ok(answer) if answer.header.epoch != quorum.epoch => {
                 problem = format!("replica {from} {}", answer.header.why_not_counted());
             }
-            Ok(answer) if answer.covers.is_full(RUNS_MAX) => problem = format!("replica {from} is being repaired"),
+            Ok(answer) if answer.has_overflow || answer.covers.is_full(RUNS_MAX) => {
+                problem = format!("replica {from} is being repaired");
+            }
             Ok(answer) => {
                 is_joint |= answer.header.is_joint;
                 heard.insert(from);

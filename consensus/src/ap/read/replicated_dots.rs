@@ -63,6 +63,19 @@ pub(crate) fn session_vector<'a>(
     seen
 }
 
+/// Covers the rows that the local vector omits and a peer may lack. A session that reads a range must add it.
+pub(super) fn trimmed_dots(core: &ReplicaCore) -> VersionVector {
+    for (replica, node) in core.others() {
+        // A coordinator has its own writes.
+        if let Some(bound) = core.shard.overflow_bound(replica)
+            && bound.actors().any(|actor| actor.node != node)
+        {
+            return bound;
+        }
+    }
+    VersionVector::new()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -103,7 +103,14 @@ mod tests {
     fn response(own: Option<u64>, theirs: Option<u64>) -> ReadResponse {
         let newer = theirs.filter(|stamp| Some(*stamp) > own).map(entry);
         let header = ReplyHeader { epoch: 1, is_joint: false };
-        ReadResponse { header, newer, is_same: own == theirs, covers: Arc::default(), shows: Arc::default() }
+        ReadResponse {
+            header,
+            newer,
+            is_same: own == theirs,
+            covers: Arc::default(),
+            shows: Arc::default(),
+            has_overflow: false,
+        }
     }
 
     proptest! {

@@ -9,7 +9,7 @@
 //! held when it began is missing or older. A page that cannot be confirmed fails the scan; it is never truncated
 //! silently.
 
-use super::{AttemptError, ReadCoordinator, ReadRequirement, unsupported_level};
+use super::{AttemptError, ReadCoordinator, ReadRequirement, replicated_dots::trimmed_dots, unsupported_level};
 use crate::{
     ap::{
         codec::{
@@ -92,9 +92,13 @@ pub(crate) async fn scan_range(
 
 async fn scan_local(reads: &ReadCoordinator, range: ScanRange, level: ReadLevel) -> Result<Box<dyn Rows>, ReadError> {
     let now_ms = reads.core.node.hlc.physical_ms();
+    // An overflow may end or begin while the snapshot is taken.
+    let mut shows = trimmed_dots(&reads.core);
     let scan = reads.core.blocking(move |shard| shard.scan(range, now_ms)).await;
     let mut scan = scan.map_err(|error| reads.read_error(error))?;
-    let receipt = reads.receipt(level, None, VersionVector::clone(scan.vector()));
+    shows.join(&trimmed_dots(&reads.core));
+    shows.join(scan.vector());
+    let receipt = reads.receipt(level, None, shows);
     let pages = Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max));
     Ok(Box::new(ShardRows::new(pages, reads.core.shard_id(), reads.core.node.env.blocking.clone(), receipt)))
 }
@@ -126,7 +130,8 @@ async fn try_confirm_page(
     let page_rows = reads.core.node.size_limits.scan_page_rows;
     let own = reads.core.blocking(move |shard| shard.scan_page(&request, reverse, page_rows)).await;
     let own = own.map_err(|error| reads.read_error(error))?;
-    let mut shows = VersionVector::clone(&reads.core.shard.seen());
+    let mut shows = trimmed_dots(&reads.core);
+    shows.join(&reads.core.shard.seen());
     let header = reads.core.local_header();
     if header.epoch != quorum.epoch {
         let error = reads.level_error(options.level, format!("this replica {}", header.why_not_counted()));

@@ -263,7 +263,7 @@ impl Repairer {
         // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
         let boot = self.unclean_boot_of(replica);
         // Read before the replay, so that the replayed hints cover everything in this state.
-        let local = self.core.shard.state();
+        let mut local = self.core.shard.state();
         let hints = local.hints.get(&replica).copied().unwrap_or_default();
         let replaced = self.core.shard.take_overwritten(peer.1);
         if !replaced.is_empty() {
@@ -288,6 +288,9 @@ impl Repairer {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
                 .await?;
             theirs.join(own);
+        }
+        if let Some(trimmed) = self.core.shard.overflow_bound(replica) {
+            Arc::make_mut(&mut local.vector).join(&trimmed);
         }
         let sync_state = self.peers.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
         if sync_state == SyncState::Stuck {
