@@ -32,6 +32,7 @@ use kvorum_api::{AdminError, Effect, Mode, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -78,7 +79,7 @@ pub(crate) struct Coordinator<'a> {
 }
 
 impl<'a> Coordinator<'a> {
-    pub(crate) fn new(reconciler: &'a Reconciler) -> Self {
+    pub(crate) fn new(reconciler: &'a Arc<Reconciler>) -> Self {
         Coordinator {
             context: &reconciler.context,
             metadata: &reconciler.metadata,

@@ -27,9 +27,11 @@ use kvorum_api::{GroupId, LogPosition, NodeId};
 use kvorum_storage::{StorageError, journal::NODE_GROUP};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 use thiserror::Error;
+use tokio::sync::oneshot;
 
 /// The error for declaring `node` lost although `listener` has not missed it for long enough.
 pub(super) fn heard_recently_error(
@@ -79,12 +81,12 @@ pub(crate) struct Participant<'a> {
     replicas: &'a ReplicaRegistry,
     metadata: &'a MetadataService,
     hard_state: &'a HardStateWriter,
-    reconciler: &'a Reconciler,
+    reconciler: &'a Arc<Reconciler>,
 }
 
 impl<'a> Participant<'a> {
-    pub(crate) fn new(reconciler: &'a Reconciler) -> Self {
-        let Reconciler { context, replicas, metadata, hard_state, .. } = reconciler;
+    pub(crate) fn new(reconciler: &'a Arc<Reconciler>) -> Self {
+        let Reconciler { context, replicas, metadata, hard_state, .. } = &**reconciler;
         Participant { context, replicas, metadata, hard_state, reconciler }
     }
 
@@ -103,7 +105,13 @@ impl<'a> Participant<'a> {
             RecoveryRequest::Report(lost) => self.recovery_report(&lost).await?,
             RecoveryRequest::Fence(id, lost) => self.fence_lost_nodes(id, lost).await?,
             RecoveryRequest::ForceNewGroup(id, recovered) => {
-                self.force_new_metadata_group(id, recovered).await?;
+                let reconciler = self.reconciler.clone();
+                let (result_tx, result_rx) = oneshot::channel();
+                // Spawned, because a cancelled caller would leave the only metadata replica closed.
+                self.context.tasks.spawn(async move {
+                    let _ = result_tx.send(Participant::new(&reconciler).force_new_metadata_group(id, recovered).await);
+                });
+                result_rx.await.map_err(|_| StorageError::Stopped)??;
                 self.recovery_report(&BTreeSet::new()).await?
             }
             RecoveryRequest::Traces(window) => return Ok(encode_traces(&self.traces(window).await)),
@@ -167,7 +175,8 @@ impl<'a> Participant<'a> {
             });
         let unopened = unopened.filter_map(|group| {
             let initial_members = map.shards.get(&group.into()).map_or(&[][..], |row| &row.initial_members);
-            let replica = self.replicas.recorded_owner(group, initial_members)?;
+            let replica =
+                self.replicas.recorded_owner(group, initial_members).filter(|owner| *owner != crate::NO_OWNER)?;
             Some(ReplicaReport { shard: group.into(), replica, ..ReplicaReport::default() })
         });
         let unopened: Vec<ReplicaReport> = unopened.collect();

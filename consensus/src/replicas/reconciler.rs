@@ -111,7 +111,8 @@ impl Reconciler {
 
     /// The assignment of the local metadata replica, from the map or, if that is too old, from the journal.
     fn metadata_assignment(&self, map: &ClusterMap) -> Option<Assignment> {
-        let recorded = self.replicas.recorded_owner(METADATA_GROUP, &[]);
+        // Without a map, nothing else tells that a replica is being erased.
+        let recorded = self.replicas.recorded_owner(METADATA_GROUP, &[]).filter(|owner| *owner != crate::NO_OWNER);
         let config = self.metadata.shard_config(map, recorded)?;
         let stage = if map.is_bootstrapped() { ShardStage::Ready } else { ShardStage::Creating };
         let is_operated = map.operator_of(METADATA_SHARD).is_some();

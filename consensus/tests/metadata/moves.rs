@@ -519,6 +519,22 @@ async fn metadata_replica_unknown_to_old_map_takes_part() {
     cluster.wait_for_revision(made.revision).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn half_erased_metadata_replica_is_not_opened_without_a_map() {
+    let limits = SizeLimits { erased_wait_max: Duration::from_secs(600), ..SizeLimits::default() };
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Metadata(2), |cluster| cluster.limits = limits).await;
+    for (from, to) in [(1, 2), (2, 1)] {
+        let spec = OperatorSpec::Move { from: NodeId(from), to: NodeId(to) };
+        let operator = cluster.operate(METADATA_SHARD, spec).await;
+        cluster.wait_for_operator(operator, OperatorState::Done).await;
+    }
+    sleep(Duration::from_secs(3)).await;
+    cluster.crash(1).await;
+    cluster.crash(2).await;
+    cluster.saved_maps.remove(&2);
+    assert!(cluster.start(2).await.replica(METADATA_SHARD).is_none());
+}
+
 /// A node that was down during the move destroys its old replica; one moved back later has a new id.
 #[tokio::test(start_paused = true)]
 async fn returning_node_drops_moved_replica_and_can_get_a_new_one() {

@@ -218,6 +218,30 @@ async fn uncommitted_log_entries_are_kept() {
     wait_readable(&cluster, shards[0], "undecided").await;
 }
 
+/// As when the client disconnects: the call is dropped at each of the points where it waits.
+#[tokio::test(start_paused = true)]
+async fn cancelled_recovery_is_finished_by_repeating_it() {
+    for polls_max in 1..=12 {
+        let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
+        cluster.crash(2).await;
+        cluster.crash(3).await;
+        sleep(SILENCE).await;
+        let mut call = Box::pin(recover(&cluster.nodes[&1], &[2, 3]));
+        for _ in 0..polls_max {
+            if futures::poll!(&mut call).is_ready() {
+                break;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        drop(call);
+        sleep(Duration::from_secs(1)).await;
+        if let Err(error) = recover(&cluster.nodes[&1], &[2, 3]).await {
+            assert!(error.to_string().contains("there is nothing to recover"), "after {polls_max} polls: {error}");
+        }
+        wait_readable(&cluster, shards[0], "k").await;
+    }
+}
+
 /// Cuts the power after varying numbers of disk writes, from fencing to the last takeover. The node restarts with the
 /// newest or the old map, and the same command finishes the recovery.
 #[tokio::test(start_paused = true)]
