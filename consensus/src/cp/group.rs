@@ -250,6 +250,10 @@ impl Group {
         self.writes.expire_due().await;
     }
 
+    pub(crate) fn is_syncing_vote(&self) -> bool {
+        matches!(self.core.store.vote_write(), super::storage::VoteWrite::Syncing)
+    }
+
     /// Sets whether this replica is fit to lead (not with a suspect clock or a full disk). An unfit one campaigns last,
     /// and transfers its leadership if another is fit.
     pub async fn set_electable(&self, is_electable: bool) {

@@ -50,7 +50,7 @@ pub(super) async fn transfer_leadership(group: &Group, time_limit: Duration) -> 
 /// Transfers leadership to `transferee` if this replica leads and the target is caught up, alive and eligible.
 pub(crate) async fn transfer_leader_to(group: &Group, transferee: ReplicaId) -> bool {
     let is_ready = group.core.with_metrics(|metrics| is_transferee(&group.core, metrics, transferee.0)) == Some(true);
-    if !group.core.is_leading() || !is_ready {
+    if !group.core.is_leading() || !is_ready || group.core.is_follower_declining(transferee.0) {
         return false;
     }
     tracing::info!(
@@ -73,13 +73,13 @@ async fn wait_for_step_down(group: &Group) {
     }
 }
 
-/// The valid transfer target with the longest log.
+/// The valid transfer target with the longest log. One that declines comes last.
 fn best_transferee(core: &GroupState, metrics: &Metrics) -> Option<u64> {
     let matched = metrics.replication.as_ref()?;
     let candidates = metrics.membership_config.voter_ids().filter(|voter| is_transferee(core, metrics, *voter));
     candidates
         .filter_map(|voter| matched.get(&voter).copied().flatten().map(|log_id: LogId| (log_id.index, voter)))
-        .max_by_key(|(index, voter)| (*index, std::cmp::Reverse(*voter)))
+        .max_by_key(|(index, voter)| (!core.is_follower_declining(*voter), *index, std::cmp::Reverse(*voter)))
         .map(|(_, voter)| voter)
 }
 

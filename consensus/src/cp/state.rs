@@ -32,6 +32,9 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// The first feature version in which an append reply can decline leader transfers.
+const DECLINING_FEATURE_VERSION: u32 = 6;
+
 /// The epoch until the initial settings are applied.
 const EPOCH_UNINITIALIZED: u64 = 0;
 
@@ -432,12 +435,20 @@ impl GroupState {
         self.followers.lock().get(&target).is_some_and(|extras| extras.is_electable)
     }
 
+    pub(crate) fn is_follower_declining(&self, target: u64) -> bool {
+        self.followers.lock().get(&target).is_some_and(|extras| extras.is_declining)
+    }
+
     /// The extra fields of this replica's append reply.
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
         let is_declining = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
+        // An older leader understands only that a replica is not eligible.
+        let can_state_it = is_declining
+            && self.store.shard.state().settings.is_some_and(|it| it.feature_version >= DECLINING_FEATURE_VERSION);
         ReplyExtras {
             now: self.staleness.local_time(),
-            is_electable: self.is_electable.load(Ordering::Relaxed) && !is_declining,
+            is_electable: self.is_electable.load(Ordering::Relaxed) && (can_state_it || !is_declining),
+            is_declining: can_state_it,
             promise: self.lease.stated_promise(&self.store),
         }
     }

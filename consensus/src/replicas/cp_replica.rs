@@ -495,6 +495,9 @@ impl CpReplica {
         self.set_instance(Some(&group));
         // A change since the options were made did not find this instance.
         group.core.is_electable.store(self.instances.is_electable.load(Ordering::Acquire), Ordering::Relaxed);
+        if mode == WakeMode::ResumeLeading {
+            context.tasks.spawn(super::hibernate::delegate::delegate_if_stalled(self.clone(), group.clone()));
+        }
         if mode == WakeMode::Campaign {
             let candidate = group.clone();
             let previous = self.hibernation.term_and_leader();

@@ -98,7 +98,7 @@ impl CpReplica {
             (Waker::Elsewhere(node), RequiredRole::Member) => {
                 // First the leader, since a follower alone could only wait.
                 if let Some(leader) = self.hibernation.leader() {
-                    self.request_wake(leader, node).await;
+                    self.request_wake(leader, node, Bytes::new()).await;
                 }
                 WakeMode::Follow
             }
@@ -118,25 +118,25 @@ impl CpReplica {
         for row in assignment.config.replicas.iter().copied() {
             if row.is_member() && row.replica != self.id && self.context.liveness.is_alive(row.node) {
                 let me = self.clone();
-                self.context.tasks.spawn(async move { me.request_wake(row.replica, row.node).await });
+                self.context.tasks.spawn(async move { me.request_wake(row.replica, row.node, Bytes::new()).await });
             }
         }
     }
 
-    /// Requests that `leader`, on `node`, wake the group.
-    async fn request_wake(&self, leader: ReplicaId, node: NodeId) {
+    /// Requests that `replica`, on `node`, wake the group. Without a payload, only the last leader does.
+    pub(super) async fn request_wake(&self, replica: ReplicaId, node: NodeId, payload: Bytes) {
         let call = self.context.peers.call(Outgoing {
             to: node,
             lane: Lane::Control,
             group: self.group_id(),
             from_replica: self.id,
-            to_replica: leader,
+            to_replica: replica,
             kind: MessageKind::Wake,
-            payload: Bytes::new(),
+            payload,
             timeout: self.context.timing.election_min,
         });
         if let Err(error) = call.await {
-            tracing::debug!(shard = %self.shard_id(), %node, %error, "the leader's node did not wake the group");
+            tracing::debug!(shard = %self.shard_id(), %node, %error, "the node did not wake the group");
         }
     }
 

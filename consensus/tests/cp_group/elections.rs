@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Fails unless one of `nodes` commits a write within this many maximum election timeouts.
-async fn assert_commits_within(cluster: &GroupCluster, nodes: &[u64], timeouts: u32) {
+pub(super) async fn assert_commits_within(cluster: &GroupCluster, nodes: &[u64], timeouts: u32) {
     let deadline = Instant::now() + timeouts * Timing::default().election_max;
     for node in nodes.iter().cycle() {
         if let Ok(Ok(_)) = timeout(Duration::from_millis(100), cluster.put(*node, "k", "after")).await {
@@ -155,4 +155,22 @@ async fn lost_transfer_request_costs_one_election() {
     assert_eq!(cluster.group(leader).status().role, Role::Leader);
     assert!(cluster.put(leader, "k", "v").await.is_err());
     assert_commits_within(&cluster, &[1, 2, 3], 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn resigned_leader_takes_leadership_back_if_no_other_replica_can() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let resigned = cluster.leader().await;
+    for follower in followers_of(resigned) {
+        cluster.net.delay_lane(resigned, follower, Lane::Data, Duration::from_secs(600));
+    }
+    assert!(timeout(Duration::from_millis(100), cluster.put(resigned, "k", "stuck")).await.is_err());
+    assert_commits_within(&cluster, &followers_of(resigned), 10).await;
+    cluster.net.heal();
+    cluster.converged().await;
+    let leader = cluster.leader().await;
+    cluster.crash(6 - leader - resigned).await;
+    sleep(Timing::default().election_max).await;
+    assert!(cluster.group(leader).transfer_leadership(Duration::from_secs(2)).await);
+    assert_commits_within(&cluster, &[resigned], 1).await;
 }

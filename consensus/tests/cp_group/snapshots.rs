@@ -2,7 +2,7 @@
 
 use super::fixture::{GroupCluster, SPEC, context, put};
 use kvorum_api::{GroupId, ReadLevel};
-use kvorum_consensus::{Replicator, net::peers::MessageKind};
+use kvorum_consensus::{Lane, Replicator, net::peers::MessageKind};
 use kvorum_storage::{Engine, Journal, StorageError};
 use std::time::Duration;
 
@@ -194,4 +194,16 @@ async fn one_retention_round_trims_a_busy_second_of_changelog() {
     let state = group.shard().state();
     assert!(state.change_next_seq > 30_000);
     assert_eq!(state.change_bytes, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_snapshot_stalls_lets_the_connected_majority_elect() {
+    let mut cluster = two_nodes_with_purged_log().await;
+    let leader = cluster.leader().await;
+    let follower = 3 - leader;
+    cluster.net.delay_lane(leader, 3, Lane::Bulk, Duration::from_secs(600));
+    cluster.start(3).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    cluster.net.cut_pair(leader, follower);
+    super::elections::assert_commits_within(&cluster, &[follower, 3], 10).await;
 }

@@ -8,7 +8,9 @@ use kvorum_api::{
     Effect, ReadError, ReadLevel, ShardId, WriteError,
     token::{SessionToken, ShardPosition},
 };
-use kvorum_consensus::{Replicator as _, RequestContext, net::peers::MessageKind, replicator::Role};
+use kvorum_consensus::{
+    Replicator as _, RequestContext, metadata::ClusterVersion, net::peers::MessageKind, replicator::Role,
+};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -172,4 +174,17 @@ async fn wake_repeats_vote_requests_that_did_not_arrive() {
     cluster.network.lose_requests(MessageKind::Vote, 2);
     cluster.put(leader, SHARD, "k", "v").await.unwrap();
     assert_eq!(cluster.status(leader, SHARD).term, term + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_leader_with_a_stalled_disk_has_its_followers_elect() {
+    let cluster =
+        TestCluster::bootstrapped_with(Setup::Shards(1), |it| it.map.lock().feature_version = ClusterVersion(6)).await;
+    let stalled = cluster.wait_hibernated(SHARD).await;
+    cluster.machines[&stalled].journal.stall(true);
+    assert_eq!(cluster.put(stalled, SHARD, "k", "v").await.unwrap_err().effect(), Effect::None);
+    sleep(Duration::from_secs(1)).await;
+    let leader = cluster.leader(SHARD).expect("no request has reached a follower, and yet one leads");
+    assert_ne!(leader, stalled);
+    cluster.put(leader, SHARD, "k", "v").await.unwrap();
 }

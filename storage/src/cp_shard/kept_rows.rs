@@ -9,6 +9,7 @@
 //! the claim to a [`placeholder`] id, where a repeat after a crash finds it.
 //!
 //! **Invariant.** Kept rows are claimed by exactly one state, are never served, and no log is applied on top of them.
+//! After a rollback, an older release may serve them at level `local`.
 
 use super::{AppliedState, CpShard, ShardSpec, ShardState, claims};
 use crate::{
@@ -77,7 +78,7 @@ pub(super) fn pass_on(
     claims::delete_ranges(view, batch, keys::own_ranges(from.shard))
 }
 
-/// An older release ignores kept rows, so after a rollback it may have given their range to another replica.
+/// An older release does not know kept rows, so after a rollback it may have given their range to another replica.
 fn is_claimed_by_another(view: &dyn View, own: ShardSpec, range: &PlacementRange) -> Result<bool, StorageError> {
     Ok(claims::in_view(view)?.iter().any(|claim| {
         let overlaps = claim.range.contains(&range.start) || range.contains(&claim.range.start);

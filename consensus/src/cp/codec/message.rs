@@ -23,8 +23,8 @@ use std::time::Duration;
 /// The format of an append that announces deletes, from feature version 5. Its fields are those of format 1.
 const APPEND_WITH_DELETES_AHEAD: u8 = 2;
 
-/// The format of a reply that states a promise, from feature version 6. The promise follows the other extra fields.
-const REPLY_WITH_PROMISE: u8 = 2;
+/// The format of a reply that declines transfers or states a promise, from feature version 6.
+const EXTENDED_REPLY: u8 = 2;
 
 /// A follower's answer to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +75,8 @@ pub struct ReplyExtras {
     pub now: LocalTime,
     /// Whether the follower is eligible for election.
     pub is_electable: bool,
+    /// Whether it takes leadership only from a leader that must hand over and has no other choice.
+    pub is_declining: bool,
     /// For how long after it received the append it will refuse votes; `None` = no lease may rely on it.
     pub promise: Option<Duration>,
 }
@@ -93,7 +95,7 @@ record!(VoteResponse<Types> as Raft { vote, vote_granted, last_log_id });
 record!(LogRecord as Raft { index, term, payload });
 record!(LocalTime { run_id, at_us });
 record!(AppendExtras { quorum_age as Micros, echo, keep_from } skip { has_deletes_ahead: false });
-record!(ReplyExtras { now, is_electable } skip { promise: None });
+record!(ReplyExtras { now, is_electable } skip { is_declining: false, promise: None });
 
 tagged!(AppendReply as Raft {
     1 => Success {},
@@ -148,11 +150,12 @@ pub fn decode_append(bytes: Bytes) -> DecodeResult<(AppendEntriesRequest<Types>,
 /// Encodes the reply to an append.
 #[must_use]
 pub fn encode_append_reply(reply: &AppendReply, extras: &ReplyExtras) -> Bytes {
-    let format = if extras.promise.is_some() { REPLY_WITH_PROMISE } else { FORMAT };
+    let format = if extras.is_declining || extras.promise.is_some() { EXTENDED_REPLY } else { FORMAT };
     let mut writer = Writer::new(format, 64);
     extras.put(&mut writer);
-    if let Some(promise) = &extras.promise {
-        Field::<Micros>::put(promise, &mut writer);
+    if format == EXTENDED_REPLY {
+        extras.is_declining.put(&mut writer);
+        Field::<Micros>::put(&extras.promise, &mut writer);
     }
     reply.put(&mut writer);
     writer.finish()
@@ -163,10 +166,11 @@ pub fn encode_append_reply(reply: &AppendReply, extras: &ReplyExtras) -> Bytes {
 /// # Errors
 /// Malformed input.
 pub fn decode_append_reply(bytes: Bytes) -> DecodeResult<(AppendReply, ReplyExtras)> {
-    let (mut reader, format) = Reader::open_up_to("append reply", bytes, REPLY_WITH_PROMISE)?;
+    let (mut reader, format) = Reader::open_up_to("append reply", bytes, EXTENDED_REPLY)?;
     let mut extras: ReplyExtras = Field::get(&mut reader)?;
-    if format == REPLY_WITH_PROMISE {
-        extras.promise = Some(Field::<Micros>::get(&mut reader)?);
+    if format == EXTENDED_REPLY {
+        extras.is_declining = Field::get(&mut reader)?;
+        extras.promise = Field::<Micros>::get(&mut reader)?;
     }
     Ok((reader.last_field()?, extras))
 }

@@ -111,7 +111,8 @@ fn raft_messages_format_1_golden_bytes() {
     let words = "1  u64:3 u64:20 1  1 u64:1 u64:6  1 u64:2 u64:7  1 u64:1500  1 u64:9 u64:8  u64:4
                  u32:1 u64:7 u64:2 u32:1 129";
     assert_eq!(encode_append(&request, &append_extras()), golden(words));
-    let extras = ReplyExtras { now: LocalTime { run_id: 5, at_us: 6 }, is_electable: true, promise: None };
+    let extras =
+        ReplyExtras { now: LocalTime { run_id: 5, at_us: 6 }, is_electable: true, is_declining: false, promise: None };
     for (reply, words) in [
         (AppendReply::Success, "1"),
         (AppendReply::PartialSuccess(last_log_id), "2 1 u64:3 u64:9"),
@@ -121,7 +122,7 @@ fn raft_messages_format_1_golden_bytes() {
         assert_eq!(encode_append_reply(&reply, &extras), golden(&format!("1 u64:5 u64:6 1 {words}")));
     }
     let promising = ReplyExtras { promise: Some(Duration::from_micros(7)), ..extras };
-    assert_eq!(encode_append_reply(&AppendReply::Success, &promising), golden("2 u64:5 u64:6 1 u64:7 1"));
+    assert_eq!(encode_append_reply(&AppendReply::Success, &promising), golden("2 u64:5 u64:6 1 0 1 u64:7 1"));
     let request = RequestVote { vote, last_log_id, is_transfer: true };
     assert_eq!(encode_vote_request(&request), golden("1  u64:4 u64:30 0  1 u64:3 u64:9  1"));
     let reply = VoteResponse { vote, vote_granted: false, last_log_id };
@@ -178,6 +179,7 @@ fn raft_messages_round_trip() {
     let reply_extras = ReplyExtras {
         now: LocalTime { run_id: 1, at_us: 2 },
         is_electable: true,
+        is_declining: true,
         promise: Some(Duration::from_secs(1)),
     };
     for reply in [
@@ -252,6 +254,7 @@ fn messages() -> Vec<Bytes> {
     let reply_extras = ReplyExtras {
         now: LocalTime { run_id: 1, at_us: 2 },
         is_electable: true,
+        is_declining: true,
         promise: Some(Duration::from_secs(1)),
     };
     let vote_request = RequestVote { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), is_transfer: true };

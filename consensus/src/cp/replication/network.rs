@@ -119,8 +119,10 @@ impl Link {
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // A former leader has the longest log. It must not win again through a voter that its entries cannot reach.
-        let tests_data_lane = kind == MessageKind::PreVote && self.core().progress.has_failed(self.route.target);
-        let lane = if tests_data_lane { Lane::Data } else { Lane::Control };
+        let lane = match self.core().progress.failed_lane(self.route.target) {
+            Some(lane) if kind == MessageKind::PreVote => lane,
+            _ => Lane::Control,
+        };
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
         let payload =
             encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
@@ -195,7 +197,7 @@ impl Route {
         let term = request.vote.leader_id.term;
         match &response {
             Ok(_) if self.append_lane == Lane::Data => self.core.progress.clear_failure(self.target),
-            Err(_) if !request.entries.is_empty() => self.core.progress.record_failure(self.target, term),
+            Err(_) if !request.entries.is_empty() => self.core.progress.record_failure(self.target, term, Lane::Data),
             Ok(_) | Err(_) => {}
         }
         let response = self.map_call_error(response, RPCTypes::AppendEntries)?;

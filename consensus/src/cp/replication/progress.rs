@@ -1,13 +1,19 @@
 //! Replication progress that openraft's metrics lack: which followers take no entries, and an earlier commit index.
 
+use crate::net::transport::Lane;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// The replicas to which the last transfer of entries or a snapshot failed, with its term.
-    failing: Mutex<BTreeMap<u64, u64>>,
+    /// The replicas to which the last transfer of entries or a snapshot failed.
+    failing: Mutex<BTreeMap<u64, Failure>>,
     commits: Mutex<CommitSamples>,
+}
+
+struct Failure {
+    term: u64,
+    lane: Lane,
 }
 
 #[derive(Default)]
@@ -18,10 +24,11 @@ struct CommitSamples {
 
 impl Progress {
     /// Records that entries or a snapshot for `replica` timed out or were refused.
-    pub(crate) fn record_failure(&self, replica: u64, term: u64) {
+    pub(crate) fn record_failure(&self, replica: u64, term: u64, lane: Lane) {
         let mut failing = self.failing.lock();
-        let failed_in = failing.entry(replica).or_default();
-        *failed_in = term.max(*failed_in);
+        if failing.get(&replica).is_none_or(|last| last.term <= term) {
+            failing.insert(replica, Failure { term, lane });
+        }
     }
 
     /// Records that `replica` answered on the lane for entries, or took a chunk of a snapshot.
@@ -30,12 +37,12 @@ impl Progress {
     }
 
     pub(crate) fn is_failing(&self, replica: u64, term: u64) -> bool {
-        self.failing.lock().get(&replica) == Some(&term)
+        self.failing.lock().get(&replica).is_some_and(|last| last.term == term)
     }
 
-    /// Whether the last transfer to `replica` failed, in any term.
-    pub(crate) fn has_failed(&self, replica: u64) -> bool {
-        self.failing.lock().contains_key(&replica)
+    /// The lane of the last transfer to `replica` if that failed, in any term.
+    pub(crate) fn failed_lane(&self, replica: u64) -> Option<Lane> {
+        self.failing.lock().get(&replica).map(|last| last.lane)
     }
 
     /// Call it once per heartbeat interval.

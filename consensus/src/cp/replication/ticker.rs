@@ -7,7 +7,7 @@ use crate::{
     config::Timing,
     cp::{
         check_quorum::{QuorumCheck, ResignReason, resign},
-        election::{ElectionTimer, backoff_factor, campaign},
+        election::{ElectionTimer, campaign},
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{Metrics, Types},
@@ -30,7 +30,8 @@ const SLOTS: u64 = 5;
 const PROCESSING_DIVISOR: u32 = 8;
 
 /// How many maximum election timeouts a leader that should not lead again leaves to the others. It has the longest log,
-/// and would win. This gives even an unfit follower two campaigns.
+/// and would win. This gives even an unfit follower two campaigns. It does not back off, because the others may be
+/// unable to elect one of themselves.
 const RESIGNED_TIMEOUTS: u32 = 6;
 
 /// For how many maximum election timeouts a leader whose entries did not arrive takes no leadership back.
@@ -95,7 +96,7 @@ pub(in crate::cp) async fn run_ticker(
                     match why {
                         ResignReason::NoMajority => {}
                         ResignReason::NoReplication => {
-                            timer.defer(backoff_factor(&core, term) * deferral);
+                            timer.defer(deferral);
                             core.decline_transfers_for(DECLINE_TIMEOUTS * timing.election_max);
                         }
                         ResignReason::BlockedVoter => {

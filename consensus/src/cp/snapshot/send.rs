@@ -89,7 +89,7 @@ impl<'link> SnapshotSender<'link> {
         let begin = SnapshotBegin { session: self.session, vote, meta: snapshot.meta };
         let mut guard = FailureGuard(Some((core.clone(), target)));
         let sent = self.stream(begin, view).await;
-        let sent = sent.inspect_err(|_| core.progress.record_failure(target, vote.leader_id.term))?;
+        let sent = sent.inspect_err(|_| core.progress.record_failure(target, vote.leader_id.term, Lane::Bulk))?;
         if sent == vote {
             guard.0 = None;
         }
@@ -118,7 +118,6 @@ impl<'link> SnapshotSender<'link> {
                 StepResult::Next(next) => return Err(unexpected_chunk(next, number + 1)),
                 StepResult::Outvoted(vote) => return Ok(vote),
             }
-            self.link.core().progress.clear_failure(self.target());
         }
         let finish = SnapshotFinish { session: self.session, chunks: number }.encode();
         match self.with_step_timeout(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {
@@ -212,11 +211,18 @@ impl<'link> SnapshotSender<'link> {
                     return Err(StreamingError::Unreachable(Unreachable::new(&error)));
                 }
                 Err(_) => {
+                    if attempt >= ATTEMPTS_MAX || kind != MessageKind::SnapshotFinish {
+                        self.link.core().progress.record_failure(self.target(), ours.leader_id.term, Lane::Bulk);
+                    }
                     attempt += 1;
                     tokio::time::sleep(self.link.core().context.timing.heartbeat).await;
                 }
             }
         };
+        // A receiver that cannot take the rows may still answer each new beginning.
+        if attempt > 1 || kind != MessageKind::SnapshotBegin {
+            self.link.core().progress.clear_failure(self.target());
+        }
         let progress =
             SnapshotProgress::decode(reply).map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
         let is_higher = progress.vote.partial_cmp(&ours) == Some(std::cmp::Ordering::Greater);

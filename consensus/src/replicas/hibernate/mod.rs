@@ -8,6 +8,7 @@
 //! **Invariant.** A request that finds the gate shut is served afterwards, whatever the outcome. A replica never stops
 //! its Raft instance during a snapshot install.
 
+pub(crate) mod delegate;
 pub(crate) mod gate;
 pub(crate) mod policy;
 pub(crate) mod reads;
@@ -134,6 +135,8 @@ impl CpReplica {
     async fn wake_for_message(&self, message: &Incoming) -> Result<Arc<Group>, HandleError> {
         let mode = match message.kind {
             MessageKind::Vote | MessageKind::PreVote => self.wake_mode_for_vote(message.from_replica)?,
+            MessageKind::Wake if !message.payload.is_empty() => delegate::delegated_mode(message)
+                .ok_or_else(|| HandleError::Refused("the wake request has an unknown format".to_owned()))?,
             // The sender needs a leader and takes this replica for it.
             MessageKind::Wake | MessageKind::ReadIndex => match self.waker() {
                 Waker::Here(mode) => mode,
