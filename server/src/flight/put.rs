@@ -12,12 +12,12 @@ use crate::{
     error::Error,
     frontend::{Intent, RequestHeader, Throttling, WriteRequest, convert::from_proto, router::Keyspace},
     rpc::rewrite_status,
-    services::query::Queries,
+    services::{query::Queries, session::is_ordered_by_stamp},
 };
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    Effect, Mode, Refused, ShardId, Stamp, WriteOrder,
+    Effect, Mode, Refused, ShardId, Stamp,
     frame::{Condition, Operation},
 };
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
@@ -89,7 +89,7 @@ impl Loader {
         }
         let upload = Upload::new(&first.header, &load, keyspace.row.limits.value_bytes_max).map_err(undecodable)?;
         let upload = Arc::new(upload);
-        let is_ordered_by_clock = keyspace.row.options.write_order == WriteOrder::Clock;
+        let needs_stamp = is_ordered_by_stamp(&keyspace, ack);
         while let Some(message) = self.next(messages).await? {
             if message.header.is_empty() {
                 continue;
@@ -106,7 +106,7 @@ impl Loader {
                 let window = queries.runner.pool().run(decode).await.map_err(undecodable)?;
                 let mut requests = Vec::new();
                 for operations in window.writes {
-                    let stamp = if is_ordered_by_clock { self.stamp } else { Stamp::default() };
+                    let stamp = if needs_stamp { self.stamp } else { Stamp::default() };
                     let header = RequestHeader { stamp, ..RequestHeader::of(load.keyspace.as_str()) };
                     requests.push(WriteRequest { ack, ..WriteRequest::new(header, operations) });
                 }

@@ -55,7 +55,8 @@ pub struct Forwarder {
 #[must_use]
 pub fn can_forward_write(error: &WriteError) -> bool {
     match error {
-        WriteError::Refused(_) => false,
+        // An attempt with no time left would only put the effect in doubt.
+        WriteError::Refused(_) | WriteError::DeadlineExceeded { .. } => false,
         WriteError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.effect() == Effect::None && error.retry() == Retry::Elsewhere,
     }

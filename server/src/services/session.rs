@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, ReadLevel, SessionToken, ShardId, Stamp, WriteOrder,
+    Expiry, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
     frame::{Entry, Operation},
     proto,
 };
@@ -138,8 +138,7 @@ impl Session {
             let mut operation = operation.clone();
             self.adapt_expiry(&mut operation);
             let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
-            // Without a version round, only the stamp orders it after a write that another node coordinated.
-            if keyspace.row.options.write_order == WriteOrder::Clock {
+            if is_ordered_by_stamp(keyspace, None) {
                 request.header.stamp = self.stamp;
             }
             writes.push(self.frontend.write(caller, request));
@@ -207,6 +206,14 @@ impl Session {
     }
 }
 
+/// Whether only a stamp orders a write after one that another node coordinated: it has no version round that meets
+/// every earlier write. `None` is the keyspace's default level.
+pub(crate) fn is_ordered_by_stamp(keyspace: &Keyspace, ack: Option<WriteAck>) -> bool {
+    let row = &keyspace.row;
+    row.options.write_order == WriteOrder::Clock
+        || matches!(ack.unwrap_or(row.write_ack), WriteAck::One | WriteAck::LocalQuorum)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,12 +224,18 @@ mod tests {
     use kvorum_api::{Mode, PlacementRange, Sharding, frame::Condition};
 
     #[tokio::test]
-    async fn write_in_clock_order_carries_the_stamp_of_the_one_before() {
+    async fn write_without_a_version_round_carries_the_stamp_of_the_one_before() {
+        assert_second_write_has_a_stamp(WriteOrder::Clock, WriteAck::Quorum).await;
+        assert_second_write_has_a_stamp(WriteOrder::Quorum, WriteAck::One).await;
+    }
+
+    async fn assert_second_write_has_a_stamp(order: WriteOrder, ack: WriteAck) {
         let mut map = map();
         add(&mut map, "carts", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
         for row in map.keyspaces.values_mut() {
             row.mode = Mode::Ap;
-            row.options.write_order = WriteOrder::Clock;
+            row.options.write_order = order;
+            row.write_ack = ack;
         }
         let fixture = Fixture::new(map, "");
         let caller = Caller::anonymous(fixture.frontend.access.clone(), "test");

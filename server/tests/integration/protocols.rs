@@ -159,20 +159,32 @@ async fn refusals_are_the_same_in_every_protocol() {
 
 #[tokio::test]
 async fn lost_replica_has_the_same_effect_in_every_protocol() {
-    // In clock order a write is sent at once. A version round would meet the pause first, and leave no doubt.
-    let extra = "[limits]\nrequest_timeout_default = \"1s\"\n\
-                 [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nwrite_ack = \"all\"\nwrite_order = \"clock\"\n";
-    let mut cluster = start(3, extra).await;
+    // In clock order a write is sent at once.
+    assert_effects_of_lost_replica("clock", "unknown", "UNKNOWN").await;
+}
+
+#[tokio::test]
+async fn write_that_times_out_in_its_version_round_has_no_effect_in_every_protocol() {
+    assert_effects_of_lost_replica("quorum", "none", "TRYAGAIN").await;
+}
+
+/// The effect and the Redis error are those of a write that waits for a paused replica.
+async fn assert_effects_of_lost_replica(write_order: &str, effect: &str, redis_error: &str) {
+    let extra = format!(
+        "[limits]\nrequest_timeout_default = \"1s\"\n\
+         [[keyspaces]]\nname = \"everywhere\"\nmode = \"ap\"\nwrite_ack = \"all\"\nwrite_order = \"{write_order}\"\n"
+    );
+    let mut cluster = start(3, &extra).await;
     let put = Put { node: &cluster.nodes[0], keyspace: "everywhere", key: "k", token: None };
     let other = &cluster.nodes[1];
 
-    // A write is in doubt only until the pause is noticed, which a busy machine may do first.
+    // A write waits only until the pause is noticed, which a busy machine may do first.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         wait_until("a write to succeed", || async { put.by_grpc().await.reason.is_empty().then_some(()) }).await;
         other.signal(Signal::STOP);
         let verdicts = put.by_all().await;
-        if verdicts.are("DEADLINE_EXCEEDED", "unknown", "UNKNOWN") {
+        if verdicts.are("DEADLINE_EXCEEDED", effect, redis_error) {
             break;
         }
         assert!(Instant::now() < deadline, "{verdicts:#?}");
