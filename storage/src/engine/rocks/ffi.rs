@@ -202,7 +202,12 @@ unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status
         };
         (&(*state.cast_const().cast::<ErrorListener>()).health, text)
     };
-    match from_message("background work", &text) {
+    // RocksDB resumes a flush only after ENOSPC, but a compaction can always be repeated.
+    let error = match reason {
+        REASON_COMPACTION if text.contains("quota exceeded") => StorageError::DiskFull(text),
+        _ => from_message("background work", &text),
+    };
+    match error {
         StorageError::DiskFull(why) if reason == REASON_COMPACTION => {
             tracing::debug!(why, "compaction ran out of disk space; it will be retried");
             // SAFETY: `status` is valid for this call. Resetting it makes RocksDB ignore the error.
