@@ -1,7 +1,7 @@
 //! The last phase of some runs: a majority of the nodes is lost for good, and the rest is recovered.
 //!
 //! Before the loss the replicas agree, so the recovery has no reason to lose a row of which a copy survives. Replicas
-//! may be moving when the nodes are lost, and a survivor may lose power during the recovery.
+//! may be moving or leaving when the nodes are lost, and a survivor may lose power during the recovery.
 //!
 //! **Invariant.** The recovery ends, every shard takes writes again, and every key with a surviving replica reads as
 //! before.
@@ -23,7 +23,8 @@ use futures::future::select_all;
 use kvorum_api::{NodeId, ReadLevel, ShardId, WriteAck};
 use kvorum_consensus::{
     RequestContext,
-    metadata::{ClusterMap, MetadataCommand, OperatorSpec, Origin},
+    metadata::{ClusterMap, KeyspaceSpec, MetadataCommand, OperatorSpec, Origin},
+    recovery::ShardRecoverability,
 };
 use kvorum_storage::{Condition, Operation, WriteCommand};
 use std::{collections::BTreeSet, time::Duration};
@@ -57,6 +58,11 @@ impl World {
         let coordinator = nodes[0];
         let lost: BTreeSet<NodeId> = nodes[1..].iter().copied().take(nodes.len() / 2 + 1).collect();
         self.begin_moves(&map, coordinator, &lost, &mut rng).await;
+        if let Some(shard) = ap_shard
+            && rng.hits(400)
+        {
+            self.begin_shrinking(shard, coordinator).await;
+        }
         self.check_invariants();
         let Some(map) = self.observer.newest_map().cloned() else { return };
         self.trace.event(format_args!("now: nodes {lost:?} are lost for good"));
@@ -67,6 +73,7 @@ impl World {
         self.members.current.lock().retain(|id| !lost.contains(id));
         self.observer.on_recovery();
         self.check_until(Instant::now() + RECOVER_AFTER + RETRY_INTERVAL).await;
+        self.check_plan(coordinator, &lost).await;
         if rng.hits(500) {
             let victim = *rng.pick(&ctx.nodes());
             // With an old map and no majority to update it, a survivor would not know the lost nodes' ids.
@@ -112,6 +119,34 @@ impl World {
             }
         }
         sleep(rng.millis(0..300)).await;
+    }
+
+    /// Begins to reduce the AP shard to one replica, by removing that of a survivor.
+    async fn begin_shrinking(&self, shard: ShardId, survivor: NodeId) {
+        let Some((node, _)) = self.network.node(survivor) else { return };
+        let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::default() };
+        let alter = MetadataCommand::AlterKeyspace { name: ap::NAME.to_owned(), spec };
+        let spec = OperatorSpec::Remove(survivor);
+        let cause = "simulated request".to_owned();
+        for command in [alter, MetadataCommand::Operate { shard, spec, origin: Origin::User, cause }] {
+            let reply = node.change_metadata(command, REQUEST_TIMEOUT).await;
+            self.trace.event(format_args!("shard {shard} shrinks: {reply:?}"));
+        }
+    }
+
+    /// An administrator decides by the plan, and a recovery is refused if that shows no loss.
+    async fn check_plan(&self, coordinator: NodeId, lost: &BTreeSet<NodeId>) {
+        let Some((node, _)) = self.network.node(coordinator) else { return };
+        let Ok(plan) = node.plan_recovery(lost).await else { return };
+        let map = node.map();
+        for row in map.serving_shards().filter(|row| map.operator_of(row.shard).is_none()) {
+            let survivors = row.replicas.iter().filter(|replica| !lost.contains(&replica.node)).count();
+            let assessed = plan.assessments.iter().find(|it| it.shard == row.shard);
+            let is_reported = assessed.is_some_and(|it| it.recoverability != ShardRecoverability::HasMajority);
+            if survivors <= row.replicas.len() / 2 && !is_reported {
+                self.report_violation(format!("the recovery plan overlooks the lost majority of shard {}", row.shard));
+            }
+        }
     }
 
     /// Repeats the command, as an administrator would, until the map records it.

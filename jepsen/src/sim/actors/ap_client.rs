@@ -28,7 +28,7 @@ use kvorum_consensus::{
     Replicator, RequestContext,
     replicator::{ReadResult, WriteResult},
 };
-use kvorum_storage::{Condition, Operation, Outcome, WriteCommand, cp_shard::ScanRange};
+use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, cp_shard::ScanRange};
 use std::{ops::Range, time::Duration};
 use tokio::{
     task::JoinSet,
@@ -187,6 +187,12 @@ impl ApClient {
                 }
                 return match found {
                     Ok(found) => {
+                        let dot = found.entry.as_ref().and_then(Entry::dot);
+                        if dot.is_some_and(|dot| !found.receipt.seen.has(dot)) {
+                            let violation =
+                                format!("the session token of a read of {key} omits the write that it shows");
+                            client.ctx.report_violation(violation);
+                        }
                         client.apply_receipt(key, &found.receipt);
                         ApCompletion::Found(found.entry.and_then(|entry| Some((entry.version, entry.value?))))
                     }

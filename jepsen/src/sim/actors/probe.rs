@@ -3,10 +3,10 @@
 use super::cp_client::WorkloadContext;
 use crate::{sim::scenario::Scenario, workload::feed::CONSUMED};
 use bytes::Bytes;
-use kvorum_api::{Mode, NodeId, Receipt, ShardId, Sharding};
+use kvorum_api::{Mode, NodeId, ShardId, Sharding, WriteAck};
 use kvorum_consensus::{
     RequestContext,
-    metadata::{ClusterMap, ShardStage},
+    metadata::{ClusterMap, METADATA_SHARD, MetadataCommand, ShardStage},
 };
 use kvorum_storage::{Condition, Operation, WriteCommand};
 use std::time::Duration;
@@ -49,25 +49,34 @@ pub fn writable_shards(map: &ClusterMap, scenario: &Scenario) -> Vec<ShardId> {
 }
 
 /// Writes to a shard through one node until that is acknowledged. The write is a delete, which a full disk takes too.
-pub async fn commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Receipt {
+/// Returns its term in a CP keyspace, and otherwise 0.
+pub async fn commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> u64 {
     loop {
         ctx.network.wait_unpaused(id).await;
-        if let Some(receipt) = try_commit(ctx, id, shard).await {
-            return receipt;
+        if let Some(term) = try_commit(ctx, id, shard).await {
+            return term;
         }
         sleep(WRITE_INTERVAL).await;
     }
 }
 
-async fn try_commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Option<Receipt> {
+async fn try_commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Option<u64> {
     let (node, boot) = ctx.network.node(id)?;
+    if shard == METADATA_SHARD {
+        // A change of the map that affects no shard.
+        let keyspace = *node.map().keyspaces.keys().next()?;
+        let command = MetadataCommand::RecordBackup(vec![(keyspace, ctx.began.elapsed().as_millis() as u64)]);
+        let reply = boot.run(node.change_metadata(command, WRITE_TIMEOUT)).await?;
+        ctx.trace.event(format_args!("the probe of the metadata on node {id} gets {reply:?}"));
+        return reply.ok().map(|_| 0);
+    }
     let replica = node.replicator(shard)?;
     let key = unused_key(&node.map(), shard)?;
     let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
     let command = WriteCommand { request: None, principal: None, operations: vec![delete] };
-    let context = RequestContext { timeout: WRITE_TIMEOUT, ..RequestContext::default() };
+    let context = RequestContext { timeout: WRITE_TIMEOUT, ack: WriteAck::Quorum, ..RequestContext::default() };
     match boot.run(replica.write(command, context)).await? {
-        Ok(written) => Some(written.receipt),
+        Ok(written) => Some(written.receipt.position.term),
         Err(error) => {
             ctx.trace.event(format_args!("the probe of shard {shard} on node {id} fails: {error}"));
             None

@@ -10,9 +10,10 @@
 //! slowest. Random loss allows no bound, so it ends before the check; delay, duplication and reordering stay.
 
 use crate::sim::{
-    actors::{cp_client::WorkloadContext, probe},
+    actors::{bootstrap::shard_in, cp_client::WorkloadContext, probe},
     env::network::LinkFaults,
     rare_states::RareState,
+    scenario::ap,
     world::World,
 };
 use kvorum_api::{NodeId, ReplicaId, ShardId, limits::CLOCK_OFFSET_MS_MAX};
@@ -62,9 +63,9 @@ impl World {
             self.check_until(Instant::now() + POLL_INTERVAL).await;
             let judged = self.shards_with_majority(ctx);
             waiting.retain(|shard, (term, writers)| {
-                let Some(Ok(receipt)) = writers.try_join_next() else { return judged.contains(shard) };
+                let Some(Ok(commit_term)) = writers.try_join_next() else { return judged.contains(shard) };
                 self.trace.event(format_args!("shard {shard} commits after {:?}", began.elapsed()));
-                if term.is_some_and(|term| receipt.position.term > term) {
+                if term.is_some_and(|term| commit_term > term) {
                     self.count_election();
                 }
                 false
@@ -125,7 +126,24 @@ impl World {
             };
             !ctx.is_dropping(map.shards[shard].keyspace) && sets.iter().any(suffices)
         });
+        if sets.iter().any(|set| self.has_voters(set, METADATA_SHARD, map)) {
+            shards.push(METADATA_SHARD);
+        }
+        // Only after the workload, whose checks know every AP write.
+        if ctx.healed_at.get().is_some()
+            && let Some(row) = shard_in(map, ap::NAME)
+            && map.operator_of(row.shard).is_none()
+            && sets.iter().any(|set| self.ap_replicas_that_count(set, row.shard) > row.replicas.len() / 2)
+        {
+            shards.push(row.shard);
+        }
         shards
+    }
+
+    /// With interval durability, a replica that crashed counts only once all its peers have repaired it.
+    fn ap_replicas_that_count(&self, nodes: &[NodeId], shard: ShardId) -> usize {
+        let running = self.running().filter(|(id, _)| nodes.contains(id));
+        running.filter(|(_, node)| node.replicas().ap_replica(shard).is_some_and(|it| !it.needs_repair())).count()
     }
 
     /// Whether `nodes` hold a majority of the shard's members in the map, and of each voter set that they know.
