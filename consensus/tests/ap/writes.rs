@@ -163,3 +163,19 @@ async fn session_does_not_depend_on_unreplicated_writes_it_never_read() {
     cluster.wait_converged().await;
     assert!(cluster.read(2, "old", ReadLevel::Session, session_after(&alone)).await.is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_longer_after_slow_disks_have_failed_one() {
+    let cluster = ApCluster::start_lww().await;
+    for is_repeat in [false, true] {
+        let slow_syncs = async {
+            for is_stalled in [true, false] {
+                cluster.machines[&2].journal.stall(is_stalled);
+                cluster.machines[&3].journal.stall(is_stalled);
+                sleep(Duration::from_secs(3)).await;
+            }
+        };
+        let ((), written) = tokio::join!(slow_syncs, cluster.put(1, "k", "v", WriteAck::Quorum));
+        assert_eq!(written.is_ok(), is_repeat, "{written:?}");
+    }
+}

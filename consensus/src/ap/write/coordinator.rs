@@ -14,6 +14,7 @@
 //! back: replicas that missed it get a hint, whatever the response to the client.
 
 use super::{
+    ack_timeout::AckTimeouts,
     ack_tracker::{AckStatus, AckTracker},
     crdt::{CrdtPlanner, PendingEntries},
     disk_space,
@@ -31,7 +32,11 @@ use crate::{
         replica_core::{Peer, ReplicaCore},
     },
     batching::BatchDelay,
-    net::{message::MessageKind, peers::TRACE, transport::Lane},
+    net::{
+        message::{CallError, MessageKind},
+        peers::TRACE,
+        transport::Lane,
+    },
     replicator::RequestContext,
     span::Span,
 };
@@ -51,7 +56,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A replica that has not responded within this time gets a hint.
+/// A replica that has not responded within this time gets a hint, unless [`AckTimeouts`] allows it more.
 pub(super) const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a version round waits for the one before it, so that more writes share it. Over longer links they overlap.
@@ -85,6 +90,7 @@ pub(crate) struct WriteCoordinator {
     core: Arc<ReplicaCore>,
     pub(crate) queue: WriteQueue,
     pending_entries: PendingEntries,
+    ack_timeouts: AckTimeouts,
     has_crdts: bool,
 }
 
@@ -92,7 +98,13 @@ impl WriteCoordinator {
     pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
         let queue = WriteQueue::new(core.node.size_limits.queue_bytes_max);
         let has_crdts = core.config().ap.rule != MergeRule::Lww;
-        WriteCoordinator { core, queue, pending_entries: PendingEntries::default(), has_crdts }
+        WriteCoordinator {
+            core,
+            queue,
+            pending_entries: PendingEntries::default(),
+            ack_timeouts: AckTimeouts::default(),
+            has_crdts,
+        }
     }
 
     /// Coordinates the writes of one request.
@@ -512,6 +524,11 @@ impl WriteCoordinator {
                 RoundEvent::Remote(replica, Err(error)) => {
                     acks.fail(replica, error.to_string());
                     missed.push(replica);
+                    if let ApError::Call(CallError::Timeout(waited)) = error
+                        && !round.waiters.is_empty()
+                    {
+                        self.ack_timeouts.record_failed_write(replica, waited);
+                    }
                 }
             }
             let decided = round.waiters.extract_if(.., |waiter| match acks.status(waiter.ack) {
@@ -551,7 +568,12 @@ impl WriteCoordinator {
 
     /// Sends a record to another replica.
     async fn replicate_to(&self, peer: Peer, record: Bytes) -> RoundEvent {
-        let response = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, REPLICATE_TIMEOUT).await;
+        let sent = Instant::now();
+        let time_limit = self.ack_timeouts.of(peer.0);
+        let response = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, time_limit).await;
+        if response.is_ok() && time_limit > REPLICATE_TIMEOUT {
+            self.ack_timeouts.record_ack(peer.0, sent.elapsed());
+        }
         RoundEvent::Remote(
             peer.0,
             response.map_err(ApError::from).and_then(|bytes| Ok(ReplicateResponse::decode(bytes)?)),

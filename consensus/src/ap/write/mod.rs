@@ -1,5 +1,6 @@
 //! The AP write path: the coordinator and quorum acknowledgements.
 
+mod ack_timeout;
 mod ack_tracker;
 pub(crate) mod coordinator;
 mod crdt;

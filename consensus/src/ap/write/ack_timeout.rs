@@ -1,0 +1,34 @@
+//! How long a write waits for each peer's acknowledgement.
+//!
+//! A short wait frees a round early if a peer is gone. But with slow disks on a majority it would fail every write, so
+//! it doubles for a peer whose timeout has failed one, until that peer answers quickly again.
+
+use super::coordinator::REPLICATE_TIMEOUT;
+use kvorum_api::ReplicaId;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, time::Duration};
+
+const TIMEOUT_MAX: Duration = Duration::from_secs(8);
+
+/// A peer that answers within this would also be in time behind another sync.
+const QUICK_ACK_MAX: Duration = Duration::from_millis(500);
+
+/// The peers whose timeout is above the default.
+#[derive(Default)]
+pub(super) struct AckTimeouts(Mutex<BTreeMap<ReplicaId, Duration>>);
+
+impl AckTimeouts {
+    pub(super) fn of(&self, peer: ReplicaId) -> Duration {
+        self.0.lock().get(&peer).copied().unwrap_or(REPLICATE_TIMEOUT)
+    }
+
+    pub(super) fn record_ack(&self, peer: ReplicaId, took: Duration) {
+        if took <= QUICK_ACK_MAX {
+            self.0.lock().remove(&peer);
+        }
+    }
+
+    pub(super) fn record_failed_write(&self, peer: ReplicaId, waited: Duration) {
+        self.0.lock().insert(peer, (2 * waited).clamp(REPLICATE_TIMEOUT, TIMEOUT_MAX));
+    }
+}
