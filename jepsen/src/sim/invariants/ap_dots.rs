@@ -27,9 +27,9 @@ pub struct DotChecker {
     writes: BTreeMap<Dot, (Bytes, Version)>,
     /// The entry that each version identifies.
     entries: BTreeMap<Version, (Bytes, Entry)>,
-    /// Dots that some replica covered explicitly, before their actor was retired. Any other dot of a retired actor was
-    /// lost in its coordinator's power failure and identifies nothing.
-    explicitly_covered: BTreeSet<Dot>,
+    /// The nodes that covered each dot explicitly, before its actor was retired, and still have their disks. Any other
+    /// dot of a retired actor was lost in its coordinator's power failure and identifies nothing.
+    explicitly_covered: BTreeMap<Dot, BTreeSet<NodeId>>,
     replicas: BTreeMap<(NodeId, ReplicaId), ReplicaState>,
 }
 
@@ -72,6 +72,14 @@ impl DotChecker {
         for (_, state) in self.replicas.iter_mut().filter(|((node, _), _)| *node == id) {
             *state = ReplicaState { held: std::mem::take(&mut state.held), ..ReplicaState::default() };
         }
+    }
+
+    /// Forgets the writes whose only copy was on this node's disk.
+    pub fn on_data_loss(&mut self, id: NodeId) {
+        self.explicitly_covered.retain(|_, nodes| {
+            nodes.remove(&id);
+            !nodes.is_empty()
+        });
     }
 
     fn read_log(
@@ -156,13 +164,13 @@ impl DotChecker {
         for (dot, (key, version)) in claims.into_iter().flatten() {
             let is_retired = covered.0.is_retired(dot.actor);
             if !covered.0.has(*dot)
-                || (is_retired && !self.explicitly_covered.contains(dot))
+                || (is_retired && !self.explicitly_covered.contains_key(dot))
                 || !state.checked.insert(*dot)
             {
                 continue;
             }
             if !is_retired {
-                self.explicitly_covered.insert(*dot);
+                self.explicitly_covered.entry(*dot).or_default().insert(id.0);
             }
             let held = state.held.get(key);
             if held < Some(version) && !(held.is_none() && self.may_be_collected(key, *version, watermark)) {
@@ -241,7 +249,7 @@ mod tests {
 
     #[test]
     fn write_lost_with_its_coordinator_may_be_absent() {
-        let violation_count = |was_kept: bool| {
+        let violation_count = |was_kept: bool, wiped: u64| {
             let mut dots = DotChecker::default();
             let mut violations = Vec::new();
             dots.register(NodeId(1), merge(1, "a", 5), &mut violations);
@@ -250,6 +258,7 @@ mod tests {
                 correct.merge(&[(1, merge(1, "a", 5))]).unwrap();
                 dots.check_rows(ONE, &correct, &mut violations).unwrap();
             }
+            dots.on_data_loss(NodeId(wiped));
             let other = shard();
             let mut covered = VersionVector::new();
             covered.retire_actors_before(actor().node, StartCount(2));
@@ -257,7 +266,7 @@ mod tests {
             dots.check_rows(THREE, &other, &mut violations).unwrap();
             violations.len()
         };
-        assert_eq!([violation_count(false), violation_count(true)], [0, 1]);
+        assert_eq!([violation_count(false, 2), violation_count(true, 2), violation_count(true, 1)], [0, 1, 0]);
     }
 
     #[test]

@@ -235,6 +235,7 @@ impl Observer {
 
     /// Resets the state of a machine that lost its data.
     pub fn on_data_loss(&mut self, id: NodeId) {
+        self.dots.on_data_loss(id);
         self.on_crash(id);
         self.leadership.on_data_loss(id);
     }
