@@ -5,7 +5,7 @@ use super::commands::{create, hash, join, run_command, small};
 use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use kvorum_api::{NodeId, OperatorId, ReadLevel, ReplicaId, ShardId};
 use kvorum_consensus::{
-    Replicator as _,
+    Lane, Replicator as _,
     metadata::{
         BootstrapConfig, ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState,
         Origin, ReplicaState,
@@ -533,6 +533,28 @@ async fn half_erased_metadata_replica_is_not_opened_without_a_map() {
     cluster.crash(2).await;
     cluster.saved_maps.remove(&2);
     assert!(cluster.start(2).await.replica(METADATA_SHARD).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_does_not_get_ahead_under_a_leader_that_commits_nothing() {
+    let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
+    cluster.add_node(7).await;
+    cluster.write(shard, "k", "v").await;
+    let leader = cluster.leader_of(shard).expect("it was just written");
+    let followers: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
+    let for_ever = Duration::from_secs(600);
+    for lane in [Lane::Data, Lane::Bulk] {
+        cluster.network.delay_lane(leader, 4, lane, for_ever);
+    }
+    cluster.operate(shard, OperatorSpec::Move { from: NodeId(followers[0]), to: NodeId(4) }).await;
+    sleep(Duration::from_secs(3)).await;
+    let before = cluster.status(leader, shard);
+    cluster.network.delay_lane(followers[0], followers[1], Lane::Data, for_ever);
+    cluster.network.delay_lane(followers[1], followers[0], Lane::Data, for_ever);
+    cluster.crash(leader).await;
+    wait_until("the learner follows a new leader", || cluster.status(4, shard).term > before.term).await;
+    sleep(Duration::from_secs(3)).await;
+    assert!(cluster.status(4, shard).last_log_index <= before.last_log_index);
 }
 
 /// A node that was down during the move destroys its old replica; one moved back later has a new id.

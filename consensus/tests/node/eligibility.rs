@@ -231,3 +231,24 @@ fn request(cluster: &TestCluster, kind: MessageKind, (from_replica, to_replica):
     }
     .encode()
 }
+
+#[tokio::test(start_paused = true)]
+async fn full_follower_takes_a_snapshot_if_the_majority_needs_it() {
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Static, |cluster| {
+        cluster.limits.journal_bytes_max = 0;
+        cluster.limits.follower_log_bytes_max = 0;
+    })
+    .await;
+    cluster.nodes[&3].set_disk_reserve(1 << 20);
+    cluster.nodes[&3].set_disk_full(Some("10 MiB left".to_owned()));
+    sleep(Duration::from_secs(2)).await;
+    for number in 0..30 {
+        cluster.put_anywhere(SHARD, &format!("k{number}"), "v").await;
+    }
+    let needs_snapshot = || cluster.status(2, SHARD).purged_index > cluster.status(3, SHARD).last_log_index;
+    wait_until("the log is purged", needs_snapshot).await;
+    cluster.crash(1).await;
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(cluster.get(2, SHARD, "k29", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));
+    assert_eq!(cluster.get(3, SHARD, "k29", ReadLevel::Local).await.unwrap().as_deref(), Some("v"));
+}

@@ -98,7 +98,10 @@ pub(super) fn admit_snapshot(core: &GroupState, bytes: usize) -> Result<(), RpcE
     let mut refused_at = pending.snapshot_refused_at.lock();
     let is_paused = refused_at.is_some_and(|at| at.elapsed() < SNAPSHOT_RETRY_DELAY);
     let is_new_replica = core.applied().index == 0;
-    if is_paused || is_new_replica || !pending.is_announced.load(Ordering::Relaxed) {
+    let leads_to_delete = !is_new_replica && pending.is_announced.load(Ordering::Relaxed);
+    // A leader that needs this replica for its majority commits no delete, and so announces none.
+    let is_needed = core.no_space_reason().is_some();
+    if is_paused || !(leads_to_delete || is_needed) {
         return Err(RpcError::DiskFull(why));
     }
     if !core.context.disk_reserve.take(bytes as u64) {

@@ -178,7 +178,22 @@ impl Route {
         })
     }
 
+    /// A learner gets entries only once the leader has committed in its term. Until then a voter may hold an earlier
+    /// leader's uncommitted promotion of that learner, and need its vote. With a newer log the learner would refuse
+    /// it, and it cannot campaign itself.
+    fn may_send_entries(&self, term: u64) -> bool {
+        let may_send = self.core.with_metrics(|metrics| {
+            metrics.cluster_committed.is_some_and(|log_id| log_id.leader_id.term >= term)
+                || metrics.membership_config.voter_ids().any(|voter| voter == self.target)
+        });
+        may_send != Some(false)
+    }
+
     async fn append(self, request: AppendEntriesRequest<Types>) -> Result<AppendReply, RPCError<Types>> {
+        let term = request.vote.leader_id.term;
+        if !request.entries.is_empty() && !self.may_send_entries(term) {
+            return Err(RPCError::Unreachable(Unreachable::from_string("a learner waits for the term's first commit")));
+        }
         self.core.commit_sent.fetch_max(request.leader_commit.map_or(0, |commit| commit.index), Ordering::SeqCst);
         let payload = encode_append(&request, &self.extras(&request));
         let timeout = self.core.context.timing.election_min;
@@ -194,7 +209,6 @@ impl Route {
             _ if self.append_lane == Lane::Data => peers.call(message).await,
             _ => peers.heartbeat(message).await,
         };
-        let term = request.vote.leader_id.term;
         match &response {
             Ok(_) if self.append_lane == Lane::Data => self.core.progress.clear_failure(self.target),
             Err(_) if !request.entries.is_empty() => self.core.progress.record_failure(self.target, term, Lane::Data),
