@@ -170,8 +170,10 @@ async fn write_waits_longer_after_slow_disks_have_failed_one() {
     for is_repeat in [false, true] {
         let slow_syncs = async {
             for is_stalled in [true, false] {
-                cluster.machines[&2].journal.stall(is_stalled);
-                cluster.machines[&3].journal.stall(is_stalled);
+                for id in [2, 3] {
+                    cluster.machines[&id].journal.stall(is_stalled);
+                    cluster.journals[&id].run();
+                }
                 sleep(Duration::from_secs(3)).await;
             }
         };
