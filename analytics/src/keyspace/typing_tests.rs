@@ -281,6 +281,14 @@ fn rows() -> impl Strategy<Value = Vec<String>> {
     })
 }
 
+/// A failed cast quotes the first bad value that it meets, which depends on how the rows are sharded.
+fn without_example(mut error: String) -> String {
+    if let (Some(start), Some(end)) = (error.find('`'), error.rfind("` is not ")) {
+        error.replace_range(start..=end, "");
+    }
+    error
+}
+
 proptest! {
     #[test]
     fn scan_mirror_and_file_agree(values in rows(), shards in 1..4_usize) {
@@ -295,8 +303,9 @@ proptest! {
             "SELECT len(x), year(y) FROM ks",
         ] {
             let plan = plan(sql, "", &[]);
-            let scanned = answer(&plan, &scan(&plan, &values, shards));
-            prop_assert_eq!(&answer(&plan, &[table.view(&plan).unwrap().select(&plan)]), &scanned, "{}", sql);
+            let scanned = answer(&plan, &scan(&plan, &values, shards)).map_err(without_example);
+            let mirrored = answer(&plan, &[table.view(&plan).unwrap().select(&plan)]).map_err(without_example);
+            prop_assert_eq!(&mirrored, &scanned, "{}", sql);
             // A file's refusal goes on to name a flag.
             prop_assert_eq!(over_file(sql, &values).ok(), scanned.ok(), "{}", sql);
         }
