@@ -244,7 +244,7 @@ async fn run_ends_although_every_request_fails_at_once() {
         .spawn()
         .unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    while TcpStream::connect(&client).is_err() && Instant::now() < deadline {
+    while !is_ready(&admin).unwrap_or(false) && Instant::now() < deadline {
         sleep(Duration::from_millis(20)).await;
     }
 
@@ -259,4 +259,15 @@ async fn run_ends_although_every_request_fails_at_once() {
     node.wait().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(text(&output.stderr).contains("nothing was acknowledged"), "{output:?}");
+}
+
+/// A node's ports are open before it serves.
+fn is_ready(admin: &str) -> std::io::Result<bool> {
+    use std::io::{Read as _, Write as _};
+    let mut stream = TcpStream::connect(admin)?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status)?;
+    Ok(status.ends_with(b"200"))
 }
