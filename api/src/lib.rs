@@ -75,6 +75,8 @@ pub mod proto {
 #[doc(hidden)]
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
 pub mod live {
+    // cargo-semver-checks reads rustdoc, and takes a trait that also has a hidden path for sealed.
+    #[cfg(not(doc))]
     pub use crate::proto::*;
 
     include!(concat!(env!("OUT_DIR"), "/live/kv.v1.rs"));
