@@ -15,24 +15,27 @@ async fn start_with_trimmed_write() -> ApCluster {
     wait_until("the loss is seen", || cluster.nodes[&1].liveness().is_lost(NodeId(3))).await;
     // Hints are replayed in key order, which leaves a gap after every dot.
     for number in 0..1_100 {
-        cluster.put(1, &format!("{}-{number:04}", number % 2), "v", WriteAck::Quorum).await.unwrap();
+        cluster
+            .put(1, &format!("{}-{number:04}", number % 2), "v", WriteAck::Quorum)
+            .await
+            .expect("two replicas are up");
     }
     cluster.network.heal();
     cluster.network.cut_pair(2, 3);
     cluster.network.delay_lane(1, 3, Lane::Bulk, Duration::from_secs(2));
     wait_until("the vector is full", || cluster.replica(3).shard().vector().is_full(RUNS_MAX)).await;
     cluster.network.cut_pair(1, 2);
-    cluster.put(1, "w", "v", WriteAck::Quorum).await.unwrap();
+    cluster.put(1, "w", "v", WriteAck::Quorum).await.expect("node 3 acknowledges");
     cluster.crash(1).await;
     sleep(Duration::from_secs(3)).await;
     cluster.network.heal();
-    assert!(!cluster.replica(3).shard().vector().has(cluster.entries(3)[&b"w"[..]].dot().unwrap()));
+    assert!(!cluster.replica(3).shard().vector().has(cluster.entries(3)[&b"w"[..]].dot().expect("it has a dot")));
     assert!(!has_write(&cluster, 2));
     cluster
 }
 
 fn has_write(cluster: &ApCluster, id: u64) -> bool {
-    cluster.replica(id).shard().entry(b"w").unwrap().is_some()
+    cluster.replica(id).shard().entry(b"w").expect("in-memory read").is_some()
 }
 
 async fn assert_no_barrier_passes_before_repair(cluster: &ApCluster) {
