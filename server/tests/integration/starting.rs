@@ -3,7 +3,7 @@
 use crate::cluster;
 use crate::cluster::{CLUSTER, Cluster, Kvd, Ports, calls, kvd, small_config, wait_until};
 use crate::splits;
-use kvorum_api::proto;
+use kvorum_api::proto::{self, read_level::Kind};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -286,10 +286,13 @@ async fn second_signal_exits_immediately() {
     })
     .await;
     node.signal(Signal::TERM);
+    // `/readyz` announces the drain before the node refuses requests.
     wait_until("the drain", || async {
-        cluster::http(node.ports.admin, "/readyz").filter(|(_, text)| text.contains("draining"))
+        let refused = node.kv().get(calls::get_at("k", Kind::Local)).await.err()?;
+        (calls::ErrorDetails::of(&refused).reason == "DRAINING").then_some(())
     })
     .await;
+    assert!(cluster::http(node.ports.admin, "/readyz").unwrap().1.contains("draining"));
     let refused = calls::refusal(node.kv().put(calls::put("other", "v")).await);
     assert_eq!((refused.reason.as_str(), refused.effect()), ("DRAINING", "none"));
     node.signal(Signal::INT);
