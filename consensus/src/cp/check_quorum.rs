@@ -5,6 +5,10 @@
 //! fail. The second condition catches a link that passes heartbeats and no data. It leaves to the transport how long a
 //! large append may take.
 //!
+//! If such a link leaves the leader with a slow way to a majority, such as a voter that needs a snapshot, another
+//! leader may have a fast one. So a leader whose commit index stands still beside such a link resigns too, but only
+//! after a commit in its term: its successors must let the slow transfer finish.
+//!
 //! openraft has no call to step down. A leader resigns by granting its vote in the next term to a replica that does
 //! not exist, which is as safe as any vote that is lost. Any leader of that term overrides it, so a replica that
 //! resigned while it was cut off deposes none when it returns.
@@ -49,11 +53,13 @@ pub(super) struct QuorumCheck {
     leads_since: Instant,
     /// Counted in checks, so that a pause of the process is not taken for the followers' silence.
     stalled_for: Duration,
+    /// The commit index at the last check.
+    committed: u64,
 }
 
 impl QuorumCheck {
     pub(super) fn new(term: u64) -> Self {
-        QuorumCheck { term, leads_since: Instant::now(), stalled_for: Duration::ZERO }
+        QuorumCheck { term, leads_since: Instant::now(), stalled_for: Duration::ZERO, committed: 0 }
     }
 
     /// Why the leader of `term` must resign, if it must. Call it once per heartbeat interval.
@@ -65,11 +71,16 @@ impl QuorumCheck {
         if core.transfer_started_in(term).is_some_and(|since| since.elapsed() > timing.election_max) {
             return Some(ResignReason::TransferFailed);
         }
+        let is_commit_stuck = self.is_commit_stuck(core, term);
         let answers = |voter: u64| {
             let acked = core.ack_times.in_term(term, voter).unwrap_or(self.leads_since);
             acked.elapsed() < timing.election_max
         };
-        if core.is_quorum(|voter| answers(voter) && !core.progress.is_failing(voter, term)) {
+        let is_failing = |voter: u64| core.progress.is_failing(voter, term);
+        let others_answer = core.is_majority(|voter| voter != core.replica.0 && answers(voter));
+        let is_held_up =
+            is_commit_stuck && others_answer && core.has_voter(|voter| answers(voter) && is_failing(voter));
+        if !is_held_up && core.is_quorum(|voter| answers(voter) && !is_failing(voter)) {
             self.stalled_for = Duration::ZERO;
             return None;
         }
@@ -78,13 +89,21 @@ impl QuorumCheck {
         if self.stalled_for < stall_max || planted!("leader-never-resigns") {
             return None;
         }
-        if core.is_majority(|voter| voter != core.replica.0 && answers(voter)) {
+        if others_answer {
             Some(ResignReason::NoReplication)
         } else if core.is_quorum(answers) {
             Some(ResignReason::BlockedVoter)
         } else {
             Some(ResignReason::NoMajority)
         }
+    }
+
+    /// Whether entries wait, and the last commit is of this term and older than the last check.
+    fn is_commit_stuck(&mut self, core: &GroupState, term: u64) -> bool {
+        let log = core.with_metrics(|metrics| (metrics.cluster_committed, metrics.last_log_index));
+        let Some((Some(committed), Some(last_index))) = log else { return false };
+        let previous = std::mem::replace(&mut self.committed, committed.index);
+        committed.leader_id.term == term && committed.index == previous && last_index > committed.index
     }
 }
 

@@ -230,6 +230,12 @@ impl GroupState {
         self.is_majority(|voter| voter == self.replica.0 || counts(voter))
     }
 
+    /// Whether `counts` selects a voter of any voter set.
+    pub(crate) fn has_voter(&self, counts: impl Fn(u64) -> bool) -> bool {
+        let membership = self.with_metrics(|metrics| metrics.membership_config.clone());
+        membership.is_some_and(|membership| membership.voter_ids().any(counts))
+    }
+
     /// Whether the voters that `counts` selects are a majority of every voter set.
     pub(crate) fn is_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
         let Some(membership) = self.with_metrics(|metrics| metrics.membership_config.clone()) else { return false };

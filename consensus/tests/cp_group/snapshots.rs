@@ -1,6 +1,9 @@
 //! Tests of log purging and snapshot transfer to lagging followers.
 
-use super::fixture::{GroupCluster, SPEC, context, put};
+use super::{
+    elections::assert_commits_within,
+    fixture::{GroupCluster, SPEC, context, put},
+};
 use kvorum_api::{GroupId, ReadLevel};
 use kvorum_consensus::{Lane, Replicator, net::peers::MessageKind};
 use kvorum_storage::{Engine, Journal, StorageError};
@@ -64,6 +67,35 @@ async fn journal_over_its_limit_is_flushed_and_purged() {
     assert_eq!(cluster.value("k0000").await, Some("v".repeat(100)));
     fill(&cluster, 50, 60).await;
     cluster.converged().await;
+}
+
+/// The leader's snapshot for node 3 takes about a minute, and its entries do not reach the other follower. Returns the
+/// leader and that follower.
+async fn leave_only_a_slow_snapshot(cluster: &mut GroupCluster) -> (u64, u64) {
+    let leader = cluster.leader().await;
+    let follower = 3 - leader;
+    cluster.net.delay_lane(leader, 3, Lane::Bulk, Duration::from_secs(3));
+    cluster.start(3).await;
+    cluster.eventually("the snapshot begins", || cluster.net.arrived(MessageKind::SnapshotChunk) > 0).await;
+    cluster.net.delay_lane(leader, follower, Lane::Data, Duration::from_secs(3_600));
+    assert!(cluster.group(leader).write(put("k", "stuck"), context(100)).await.is_err());
+    (leader, follower)
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_majority_needs_a_slow_snapshot_lets_another_lead() {
+    let mut cluster = two_nodes_with_purged_log().await;
+    let (_, follower) = leave_only_a_slow_snapshot(&mut cluster).await;
+    assert_commits_within(&cluster, &[follower], 10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_snapshot_finishes_if_no_leader_has_a_faster_way() {
+    let mut cluster = two_nodes_with_purged_log().await;
+    let (leader, follower) = leave_only_a_slow_snapshot(&mut cluster).await;
+    cluster.net.delay_lane(follower, 3, Lane::Bulk, Duration::from_secs(3));
+    cluster.net.delay_lane(follower, leader, Lane::Data, Duration::from_secs(3_600));
+    assert_commits_within(&cluster, &[leader, follower], 60).await;
 }
 
 #[tokio::test(start_paused = true)]
