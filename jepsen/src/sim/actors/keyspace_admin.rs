@@ -142,8 +142,9 @@ impl KeyspaceAdmin {
         // No single-replica keyspaces if a machine will lose its data.
         let may_be_alone = self.ctx.scenario.membership.as_ref().is_none_or(|membership| membership.loss.is_none());
         let replicas = if self.rng.hits(200) && may_be_alone { Some(1) } else { None };
-        // Sometimes use five replicas if there are enough nodes.
-        let is_large = self.ctx.nodes().len() >= 5 && replicas.is_none() && self.rng.hits(500);
+        // Sometimes use five replicas if there are enough nodes, also once a lost one is removed.
+        let keeps_five = self.ctx.scenario.membership.as_ref().is_none_or(|membership| membership.total_nodes() >= 5);
+        let is_large = self.ctx.nodes().len() >= 5 && keeps_five && replicas.is_none() && self.rng.hits(500);
         let replicas = if is_large { Some(5) } else { replicas };
         let command = MetadataCommand::CreateKeyspace { name: name.clone(), spec: KeyspaceSpec { replicas, ..spec } };
         let (outcome, error) = self.change(node, boot, command).await;

@@ -21,6 +21,7 @@ use crate::sim::{
 };
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::Lane;
+use std::cmp::Reverse;
 use tokio::{task::JoinSet, time::Instant};
 
 const HANDICAP: CutId = 1;
@@ -68,6 +69,11 @@ impl World {
         let map = self.observer.newest_map()?;
         let mut shards = probe::writable_shards(map, &self.scenario);
         rng.shuffle(&mut shards);
+        // A leader with longer timeouts than its followers is the last to notice a fault, and seldom leads.
+        if self.seed.is_multiple_of(2) {
+            let leader_timeout = |shard| self.leader_of(shard).map(|leader| self.scenario.timing(leader).election_min);
+            shards.sort_by_key(|shard| Reverse(leader_timeout(*shard)));
+        }
         shards.into_iter().find_map(|shard| {
             let leader = self.leader_of(shard)?;
             let mut followers: Vec<NodeId> = map.replicas_of(shard).iter().map(|row| row.node).collect();
