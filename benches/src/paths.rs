@@ -19,7 +19,7 @@ use kvorum_consensus::{
         fencing::BootId,
     },
 };
-use kvorum_server::frontend::router::Router;
+use kvorum_server_core::frontend::router::Router;
 use kvorum_storage::{
     ApShard, CpShard, Engine, Entry, Journal,
     ap_shard::{ApRecord, ApShardSpec, ApWrite},

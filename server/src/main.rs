@@ -1,22 +1,30 @@
 //! `kvd`: one node of a Kvorum cluster.
 //!
+//! This crate holds the command line and `run`, which starts the node and its listeners. The rest is in
+//! `server/core`, `server/adapters` and `server/resp`.
+//!
 //! Exit codes: 0 after a clean shutdown; 1 for a startup or runtime failure; 2 for a usage or configuration error. A
 //! failure is reported as one line on stderr.
 
+// Proving that a listener's future is `Send` descends through every layer.
+#![recursion_limit = "256"]
+
+mod run;
+
 use clap::{CommandFactory as _, Parser};
 use kvorum_analytics::executor::check_device;
-use kvorum_server::{
+use kvorum_server_core::{
     access::token::admin_token,
     cluster_key::{self, ClusterKey, KeyError},
     config::{self, Config, ConfigError},
     observability::{logging::Logger, metrics},
     os::open_files,
-    run::{
-        self, reload,
-        startup::{self, Fatal, Options},
-    },
 };
 use kvorum_storage::planted;
+use run::{
+    reload,
+    startup::{self, Fatal, Options},
+};
 use std::{
     io::{self, Write as _},
     path::PathBuf,

@@ -32,7 +32,7 @@ compat_build() {
       CARGO_INCREMENTAL=0 cargo build --locked -q --bin kvd --bin kvctl)
     mkdir -p "$released/bin" && cp "$target/debug/kvd" "$target/debug/kvctl" "$released/bin"
   fi
-  cargo build --locked -q "${TEST_BUILD[@]}" --bins --test integration
+  cargo build --locked -q "${BUILD[@]}" --bins --test integration
 }
 
 compat_api() {
@@ -47,7 +47,7 @@ compat_api() {
 compat_kvctl() {
   compat_build
   say "the released kvctl against this server"
-  KVORUM_TEST_KVCTL="$released/bin/kvctl" run_tests "${TEST_BUILD[@]}" --test integration -- compatibility::released_command
+  KVORUM_TEST_KVCTL="$released/bin/kvctl" run_tests --filter compatibility::released_command -- "${BUILD[@]}" --test integration
 }
 
 compat_upgrade() {
@@ -57,6 +57,6 @@ compat_upgrade() {
   if [[ "$release" == 6dbf6f1 ]]; then
     say "the change from plaintext to TLS between nodes"
     KVORUM_TEST_RELEASED_KVD="$released/bin/kvd" \
-      run_tests "${TEST_BUILD[@]}" --test integration -- --ignored released_cluster
+      run_tests --filter released_cluster --ignored released_cluster -- "${BUILD[@]}" --test integration
   fi
 }

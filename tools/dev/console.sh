@@ -17,6 +17,6 @@ test_console() {
   mkdir -p "$screenshots"
   screenshots=$(cd "$screenshots" && pwd -P)
   KVORUM_TEST_CHROMIUM=$chromium KVORUM_TEST_SCREENSHOTS=$screenshots NODE_PATH="$tools/node_modules" \
-    cargo test --locked "${TEST_BUILD[@]}" --test integration http::console:: -- --include-ignored --nocapture
+    cargo test --locked "${BUILD[@]}" --test integration http::console:: -- --include-ignored --nocapture
   say "the screenshots are in $screenshots"
 }

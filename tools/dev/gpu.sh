@@ -21,7 +21,7 @@ test_gpu() {
   local nvrtc ptxas
   nvrtc=$(nvidia_file nvidia-cuda-nvrtc-cu12 "$NVRTC_VERSION" nvidia/cuda_nvrtc/lib/libnvrtc.so.12) || exit
   ptxas=$(nvidia_file nvidia-cuda-nvcc-cu12 "$PTXAS_VERSION" nvidia/cuda_nvcc/bin/ptxas) || exit
-  cargo test --locked "${TEST_BUILD[@]}" --lib --no-run
+  cargo test --locked "${BUILD[@]}" --lib --no-run
   LD_LIBRARY_PATH="${nvrtc%/*}${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" KVORUM_TEST_PTXAS=$ptxas \
-    cargo test --locked "${TEST_BUILD[@]}" --lib kernel::cuda -- --include-ignored --show-output
+    cargo test --locked "${BUILD[@]}" --lib kernel::cuda -- --include-ignored --show-output
 }

@@ -24,7 +24,7 @@ test_monitoring() {
   programs=$(prometheus_directory) || exit
   "$programs/promtool" check config deploy/monitoring/prometheus.yml
   "$programs/promtool" test rules deploy/monitoring/alerts-test.yml
-  cargo test --locked "${TEST_BUILD[@]}" --no-run
+  cargo test --locked "${BUILD[@]}" --no-run
   KVORUM_TEST_PROMETHEUS=$programs \
-    cargo test --locked "${TEST_BUILD[@]}" --test integration telemetry::prometheus -- --include-ignored --nocapture
+    cargo test --locked "${BUILD[@]}" --test integration telemetry::prometheus -- --include-ignored --nocapture
 }

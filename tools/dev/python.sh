@@ -28,7 +28,7 @@ test_engines() {
   local isolated=(unshare --user --map-root-user --net sh -c 'ip link set lo up && exec "$@"' sh)
   "${isolated[@]}" true || die "this needs a network namespace: Linux, unshare, ip, and unprivileged user namespaces"
   prepare
-  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked "${TEST_BUILD[@]}")
+  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked "${BUILD[@]}")
   say "installing Ray and Spark"
   python_environment "$engines" -r python/tests/requirements-engines.txt
   "${tests[@]}" --no-run

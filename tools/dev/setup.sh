@@ -1,5 +1,8 @@
 # What a build needs: the target directory, RocksDB, packages and the toolchain. Sourced by ./dev.
 
+# Every command builds with these, so that they share their work.
+readonly BUILD=(--workspace --features "kvorum-server/rego,kvorum-benches/rocks")
+
 # Takes `bundled` if RocksDB must be compiled: conda-forge's build lacks hardware CRC-32C, so it is not for measurements.
 prepare() {
   target_directory
@@ -49,6 +52,7 @@ install_from_conda_forge() {
 install_packages() {
   local missing=()
   if ! have c++ && ! have g++ && [[ -z "${CXX:-}" ]]; then missing+=(g++); fi
+  if ! have python3; then missing+=(python3 python3-venv); fi
   if ! has_libclang; then missing+=(libclang-dev); fi
   if ! have cargo && [[ ! -x "$HOME/.cargo/bin/cargo" ]] && ! have curl; then missing+=(curl ca-certificates); fi
   # With ccache, one compilation of RocksDB serves all profiles.
@@ -120,11 +124,10 @@ choose_compiler() {
   if [[ "$(cat "$note")" == ccache ]] && have ccache; then export CC="ccache gcc" CXX="ccache g++"; fi
 }
 
-# PROGRAM...: builds them, and links them in ./bin. Naming an example makes cargo resolve the same features as for tests,
-# so that ./dev test shares most of the work.
+# PROGRAM...: builds them, and links them in ./bin. Naming an example makes cargo resolve the same features as for tests.
 build_programs() {
   say "building $*"
-  cargo build --locked --workspace --example tour "${@/#/--bin=}"
+  cargo build --locked "${BUILD[@]}" --example tour "${@/#/--bin=}"
   link_programs "$CARGO_TARGET_DIR/debug" "$@"
 }
 

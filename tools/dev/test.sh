@@ -1,41 +1,21 @@
 # Tests, linters and fault campaigns. Sourced by ./dev.
 
 readonly RUFF_VERSION=0.12.0 MYPY_VERSION=1.16.1 CARGO_DENY_VERSION=0.19.0 SHELLCHECK_VERSION=0.11.0 VALKEY_VERSION=9.1.0
+readonly NEXTEST_VERSION_MIN=0.9.100
 
-# Every test of the workspace is built with these, so that the commands share their work.
-readonly TEST_BUILD=(--workspace --features kvorum-server/rego)
-
-# FILE ARGUMENT...: runs `cargo test`, and appends its output to the file. What passing tests print goes only there.
-log_tests() {
-  local arguments=("${@:2}")
-  [[ " ${arguments[*]} " == *" -- "* ]] || arguments+=(--)
-  cargo test --locked --no-fail-fast "${arguments[@]}" --show-output 2>&1 | tee -a "$1" | hide_successes
+# Puts cargo-nextest on PATH.
+install_nextest() {
+  local prefix="$CARGO_TARGET_DIR/nextest"
+  PATH="$PATH:$prefix/bin"
+  if have cargo-nextest || install_from_conda_forge "$prefix" "cargo-nextest>=$NEXTEST_VERSION_MIN"; then return 0; fi
+  say "building cargo-nextest into $prefix"
+  cargo install -q --locked --debug --root "$prefix" cargo-nextest || die "cargo-nextest could not be built: see above"
 }
 
-# Not awk, which on Debian holds its input back until a buffer is full.
-hide_successes() {
-  local line is_hidden=false
-  while IFS= read -r line; do
-    case "$line" in
-      successes:) is_hidden=true ;;
-      failures: | "test result: "*) is_hidden=false ;;
-    esac
-    $is_hidden || printf '%s\n' "$line"
-  done
-}
-
-# FILE STATUS: prints the summary of a log, and returns the status.
-summarize_tests() {
-  awk -v status="$2" -f tools/dev/test-summary.awk "$1"
-  return "$2"
-}
-
-# Runs `cargo test` with these arguments and prints a summary whatever happens.
+# Takes the arguments of tools/dev/run_tests.py.
 run_tests() {
-  local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0
-  : >"$log"
-  log_tests "$log" "$@" || status=$?
-  summarize_tests "$log" "$status"
+  install_nextest
+  python3 tools/dev/run_tests.py "$@"
 }
 
 # Installs the third-party programs that tests run, and names them in KVORUM_TEST_VALKEY and KVORUM_TEST_PYTHON. Fails if
@@ -68,33 +48,45 @@ install_node_clients() {
   export KVORUM_TEST_NODE_MODULES="$directory/node_modules"
 }
 
-# Runs the ordinary tests, then the ignored ones that this machine can run. CI sets KVORUM_TEST_TOOLS=required, so that
-# a failed installation is no reason to skip any.
-test_all() {
-  prepare
+# Adds the ignored tests that this machine can run to the array `runnable`. CI sets KVORUM_TEST_TOOLS=required, so that a
+# failed installation is no reason to skip any.
+find_runnable() {
   if ! install_clients; then
     [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "the third-party clients are required: see above"
     warn "the tests that need them are skipped"
   fi
-  local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
   if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries); fi
   if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential resp::import_redis); fi
   if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
-  # This builds the programs that tests start, too. A separate `cargo build` would compile them with other features.
-  say "building every program and test"
-  : >"$log"
-  log_tests "$log" "${TEST_BUILD[@]}" || status=$?
-  if [[ ${#runnable[@]} -gt 0 ]]; then
-    say "tests that need more than Rust: ${runnable[*]}"
-    log_tests "$log" "${TEST_BUILD[@]}" --test integration -- --ignored "${runnable[@]}" || status=$?
+}
+
+# The gate: every test that is not ignored, the ignored ones that can run here, and the examples in the documentation.
+test_all() {
+  prepare
+  local runnable=()
+  find_runnable
+  run_tests --doctests --timings "${runnable[@]/#/--ignored=}" -- "${BUILD[@]}"
+}
+
+# CRATE [--lib] [FILTER]: the inner loop. It shares the gate's dependencies, and builds our own crates incrementally and
+# without optimization.
+test_crate() {
+  local folder=${1%/} options=() runnable=()
+  shift
+  if [[ "${1:-}" == --lib ]]; then
+    options+=(--lib)
+    shift
   fi
-  summarize_tests "$log" "$status"
+  [[ $# -le 1 && "${1:-}" != -* ]] || die "write ./dev test [CRATE [--lib] [FILTER]]"
+  prepare
+  if [[ "$folder" == server && ${#options[@]} -eq 0 ]]; then find_runnable; fi
+  run_tests --crate "$folder" --filter "${1:-}" "${options[@]}" "${runnable[@]/#/--ignored=}" -- "${BUILD[@]}"
 }
 
 # FILTER...: runs some of the tests with real nodes, ignored ones too, and shows what they print.
 test_integration() {
-  cargo test --locked "${TEST_BUILD[@]}" --no-run
-  cargo test --locked "${TEST_BUILD[@]}" --test integration -- --include-ignored --nocapture "$@"
+  cargo test --locked "${BUILD[@]}" --no-run
+  cargo test --locked "${BUILD[@]}" --test integration -- --include-ignored --nocapture "$@"
 }
 
 test_clients() {
@@ -116,8 +108,8 @@ test_cache() {
 # One at a time, because they print times. One waits ten minutes for a retired shard to leave the map.
 test_splits() {
   prepare
-  cargo test --locked "${TEST_BUILD[@]}" --no-run
-  KVORUM_TEST_SPLIT_MIB=$1 cargo test --locked --no-fail-fast "${TEST_BUILD[@]}" --test integration --test real -- \
+  cargo test --locked "${BUILD[@]}" --no-run
+  KVORUM_TEST_SPLIT_MIB=$1 cargo test --locked --no-fail-fast "${BUILD[@]}" --test integration --test real -- \
     --ignored --nocapture --test-threads 1 splits:: three_regions
 }
 
@@ -129,7 +121,7 @@ test_scale() {
     export KVORUM_TEST_NODES=$1 KVORUM_TEST_SHARDS=$2
   fi
   prepare
-  cargo test --locked --no-fail-fast "${TEST_BUILD[@]}" --lib --test cluster -- \
+  cargo test --locked --no-fail-fast "${BUILD[@]}" --lib --test cluster -- \
     --ignored --nocapture --test-threads 1 metadata::scale:: gossip::scale_tests::
 }
 
@@ -159,7 +151,7 @@ soak() {
 lint() {
   prepare
   say "format" && cargo fmt --all -- --check
-  say "clippy" && cargo clippy --locked --workspace --all-targets --features kvorum-benches/rocks -- -D warnings
+  say "clippy" && cargo clippy --locked "${BUILD[@]}" --all-targets -- -D warnings
   say "ruff and mypy" && lint_python
   say "shellcheck" && lint_shell
   deny
@@ -203,26 +195,25 @@ lint_python() {
     python3 -m pip install -q --target "$tools" "ruff==$RUFF_VERSION" "mypy==$MYPY_VERSION" ||
       die "pip could not install ruff and mypy: see above"
   fi
-  local sources=(benches/{queries,lookups}.py analytics/tests/flights/ask_statements.py deploy/tests python/kvorum)
+  local sources=(benches/{queries,lookups}.py analytics/tests/flights/ask_statements.py deploy/tests python/kvorum tools/dev)
   "$tools/bin/ruff" check --no-cache --line-length 120 "${sources[@]}" python/tests server/tests/integration
   PYTHONPATH="$tools" python3 -m mypy --strict --ignore-missing-imports --cache-dir "$tools/cache" "${sources[@]}"
 }
 
-verify() {
-  prepare
-  local rest=(--workspace --exclude kvorum-server)
-  say "format" && cargo fmt --all -- --check
-  say "clippy" && cargo clippy --locked "${rest[@]}" --all-targets -- -D warnings
-  say "tests without RocksDB, tidy among them" && run_tests "${rest[@]}"
-  # Private items and suites are included so that every link resolves. RUSTDOCFLAGS overrides .cargo/config.toml.
-  say "documentation" && RUSTDOCFLAGS="--cfg tokio_unstable -D warnings" cargo doc --locked --no-deps --document-private-items "${rest[@]}" \
+# Private items are included so that every link resolves. RUSTDOCFLAGS overrides .cargo/config.toml.
+check_documentation() {
+  RUSTDOCFLAGS="--cfg tokio_unstable -D warnings" cargo doc --locked --no-deps --document-private-items "${BUILD[@]}" \
     --features kvorum-storage/suite,kvorum-consensus/suite,kvorum-analytics/suite
-  say "simulation" && simulate 5
-  say "verified"
 }
 
-simulate() {
-  cargo run --locked -q -p kvorum-jepsen --bin jepsen -- sim --seeds "$1"
+verify() {
+  prepare
+  say "format" && cargo fmt --all -- --check
+  say "clippy" && cargo clippy --locked "${BUILD[@]}" --all-targets -- -D warnings
+  say "unit tests, and tidy" && run_tests -- "${BUILD[@]}" --lib --bins --test tidy
+  say "documentation" && check_documentation
+  say "simulation" && build_programs jepsen && bin/jepsen sim --seeds 5
+  say "verified"
 }
 
 # Further flags are passed to jepsen.

@@ -85,7 +85,7 @@ fn cost_grows_slowly() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "takes a minute: ./dev nightly collections"]
 fn cost_at_a_million_elements() {
     compare_with_2000_elements(1_000_000);
 }

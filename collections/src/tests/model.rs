@@ -268,7 +268,7 @@ fn collections_match_a_model() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "takes a minute: ./dev nightly collections"]
 fn collections_match_a_model_for_many_seeds() {
     compare_with_model(3..60);
 }

@@ -25,11 +25,9 @@ use kvorum_client::{
     Client, Options, Security,
     auth::{Action, grant},
 };
-use kvorum_server::{
-    cluster_key::{self, ClusterKey, ClusterKeys},
-    run::startup::random_number,
-};
+use kvorum_server_core::cluster_key::{self, ClusterKey, ClusterKeys};
 use parking_lot::Mutex;
+use rand::{TryRngCore as _, rngs::OsRng};
 use rcgen::{BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde::Serialize;
 use std::{
@@ -330,7 +328,9 @@ fn issue(
 
 /// A line of a key file.
 fn new_key() -> Result<String> {
-    Ok(format!("{:032x}{:032x}\n", random_number()?, random_number()?))
+    let mut key = [0_u8; 32];
+    OsRng.try_fill_bytes(&mut key)?;
+    Ok(key.map(|byte| format!("{byte:02x}")).concat() + "\n")
 }
 
 /// The values of a field in a node's log, oldest first.

@@ -4,11 +4,16 @@
 //! advance the start count.
 
 use super::startup::discovery::DiscoveryService;
-use crate::{
+use futures::{StreamExt as _, future::OptionFuture};
+use kvorum_api::proto::{self, peer_server::PeerServer};
+use kvorum_server_adapters::{
+    flight::FlightService,
+    grpc, http, probes,
+    rpc::{AccessLayer, LocalGrpc, decode_error_layer},
+};
+use kvorum_server_core::{
     acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
     config::Config,
-    flight::FlightService,
-    grpc, http,
     os::open_files::OpenFiles,
     peer::{
         inbound::FRAME_BYTES_MAX,
@@ -16,13 +21,10 @@ use crate::{
         service::PeerService,
         transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     },
-    probes, resp,
-    rpc::{AccessLayer, LocalGrpc, decode_error_layer},
     services::ServerContext,
     tls::{self, NodeTls},
 };
-use futures::{StreamExt as _, future::OptionFuture};
-use kvorum_api::proto::{self, peer_server::PeerServer};
+use kvorum_server_resp as resp;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, UdpSocket},
@@ -230,7 +232,7 @@ pub async fn serve_peers(
         .add_service(peer)
         .add_service(proto::discovery_server::DiscoveryServer::new(discovery))
         .serve_with_incoming_shutdown(
-            crate::peer::acceptor::demultiplex(incoming, handle, stop.clone()),
+            kvorum_server_core::peer::acceptor::demultiplex(incoming, handle, stop.clone()),
             wait_for_stop(stop),
         )
         .await

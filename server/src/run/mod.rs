@@ -16,7 +16,9 @@ pub mod reload;
 mod server;
 pub mod startup;
 
-use crate::{
+use futures::FutureExt as _;
+use kvorum_consensus::Clock;
+use kvorum_server_core::{
     cluster_key::KeyFile,
     config::Config,
     datadir::{
@@ -27,8 +29,6 @@ use crate::{
     os::open_files::OpenFiles,
     services::sinks::Sinks,
 };
-use futures::FutureExt as _;
-use kvorum_consensus::Clock;
 use listen::{ListenError, ListenerContext, ListenerGroup, Listeners};
 use metrics_exporter_prometheus::PrometheusHandle;
 use server::{Host, Server};
@@ -166,7 +166,7 @@ pub fn wall_clock(offset_ms: i64) -> Clock {
 fn log_startup(config: &Config, identity: &Identity) {
     let node = &config.node;
     tracing::info!(
-        build = crate::BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
+        build = kvorum_server_core::BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
         data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
         zone = %node.zone, "node starts"
     );

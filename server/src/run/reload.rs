@@ -4,7 +4,7 @@
 //!
 //! **Invariant.** A file that cannot be used is logged, and changes nothing.
 
-use crate::{
+use kvorum_server_core::{
     cluster_key::{ClusterKey, KeyFile},
     config::{Config, ConfigError},
     observability::logging::Logger,

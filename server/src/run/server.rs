@@ -10,7 +10,13 @@
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
 use super::listen::ListenerGroup;
-use crate::{
+use crate::run::startup::{Fatal, StartupInfo, node_config::node_config, random_number};
+use kvorum_api::{AdminError, Effect, Mode};
+use kvorum_consensus::{
+    Clock, Env, Node,
+    metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
+};
+use kvorum_server_core::{
     access::{Access, Resource},
     config::{self, Config},
     datadir::{
@@ -25,7 +31,6 @@ use crate::{
         join::{AddNodeFn, JoinHandler, JoinRequest},
         transport::TcpTransport,
     },
-    run::startup::{Fatal, StartupInfo, node_config::node_config, random_number},
     services::{
         ServerContext, bounds,
         events::{self, NodeObserver},
@@ -36,11 +41,6 @@ use crate::{
         watch::Watches,
     },
     tls::PeerTls,
-};
-use kvorum_api::{AdminError, Effect, Mode};
-use kvorum_consensus::{
-    Clock, Env, Node,
-    metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
 };
 use kvorum_storage::{Blocking, cp_shard::FEATURE_VERSION};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -105,7 +105,7 @@ impl Server {
             transport: Arc::new(transport),
             clock,
             blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
-            idle_probe: crate::os::cpu_idle::idle_probe(),
+            idle_probe: kvorum_server_core::os::cpu_idle::idle_probe(),
             seed: random_number()? as u64,
         };
         let node_config = node_config(&config, &startup)?;
@@ -113,7 +113,7 @@ impl Server {
         let node = Node::start_with_indexing(env.clone(), node_config, indexing).await.map_err(Fatal::of)?;
         index::serve_progress(&node);
         bounds::serve_usage(&node);
-        node.load().measure_cpu_with(crate::os::process::cpu_time_per_core());
+        node.load().measure_cpu_with(kvorum_server_core::os::process::cpu_time_per_core());
         let env = Env { clock: node.clock(), ..env };
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
@@ -264,7 +264,7 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
     tasks.spawn(bounds::divide_bounds(frontend.clone()));
-    tasks.spawn(crate::services::row_cache::follow_policies(
+    tasks.spawn(kvorum_server_core::services::row_cache::follow_policies(
         env.engine.clone(),
         env.blocking.clone(),
         node.watch_map(),

@@ -2,7 +2,7 @@
 //! collected, and exports can be imported.
 
 use crate::cluster::{
-    Cluster,
+    Cluster, FAST_ELECTIONS,
     program::{Run, kvctl, kvctl_at, kvctl_json},
     wait_until,
 };
@@ -10,9 +10,6 @@ use kvorum_client::{Client, ClientError, Effect, Options, WriteAck};
 use serde_json::{Value, json};
 use std::fs;
 use tokio::task::JoinSet;
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// The sample of flights, one row per line.
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/flights-sample.csv.gz");

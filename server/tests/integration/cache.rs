@@ -13,7 +13,7 @@ mod write_behind;
 #[allow(dead_code, reason = "its `main` is not called")]
 mod write_through;
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, wait_until};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_client::{
@@ -25,7 +25,6 @@ use rustix::process::Signal;
 use std::{fmt::Debug, time::Duration};
 use tokio::time::{Instant, sleep};
 
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 const BOUND: Duration = Duration::from_millis(300);
 
 async fn connect(cluster: &Cluster) -> Client {
@@ -33,7 +32,7 @@ async fn connect(cluster: &Cluster) -> Client {
 }
 
 async fn start(nodes: u64) -> (Cluster, Client) {
-    let cluster = Cluster::start_with(nodes, |_| QUICK.to_owned()).await;
+    let cluster = Cluster::start_with(nodes, |_| FAST_ELECTIONS.to_owned()).await;
     let client = connect(&cluster).await;
     (cluster, client)
 }

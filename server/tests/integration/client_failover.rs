@@ -4,7 +4,7 @@
 #[allow(dead_code, reason = "the example's `main` is not called here")]
 mod tour;
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, wait_until};
 use kvorum_api::proto::{self, read_level::Kind};
 use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, admin::KeyspaceSpec};
 use rustix::process::Signal;
@@ -16,9 +16,6 @@ use std::{
     time::Duration,
 };
 use tokio::{task::JoinSet, time::Instant};
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 async fn client_of(cluster: &Cluster) -> Client {
     let options = Options { timeout: WAIT_TIMEOUT, attempt_timeout: Duration::from_millis(500), ..Options::default() };

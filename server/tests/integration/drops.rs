@@ -2,12 +2,11 @@
 
 use crate::{
     cluster::{
-        Cluster, WAIT_TIMEOUT,
+        Cluster, FAST_ELECTIONS, WAIT_TIMEOUT,
         program::{kvctl, kvctl_at, kvctl_json},
         wait_until,
     },
     in_doubt::InDoubt,
-    txn_library::QUICK,
 };
 use futures::StreamExt as _;
 use kvorum_client::{Client, Options};
@@ -36,7 +35,7 @@ async fn until_purged(cluster: &Cluster) {
 
 #[tokio::test]
 async fn undrop_brings_back_the_data_and_its_transactions_also_after_a_restart() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
     for (name, flags) in [("orders", "--shard-by hash:2"), ("carts", "--mode ap --changes")] {
         run(&cluster, &format!("keyspace create {name} {flags}")).await.ok();
@@ -132,7 +131,7 @@ async fn dropped_keyspace_is_purged_when_a_disk_is_full() {
         fs::rename(root.path().join("next"), root.path().join(id.to_string())).unwrap();
     };
     (1..=3).for_each(|id| set_free(id, 1 << 40));
-    let free_from = |id: u64| format!("{QUICK}[fault]\ndisk_free_from = \"{}/{id}\"\n", root.path().display());
+    let free_from = |id: u64| format!("{FAST_ELECTIONS}[fault]\ndisk_free_from = \"{}/{id}\"\n", root.path().display());
     let cluster = Cluster::start_with(3, free_from).await;
     run(&cluster, "keyspace create orders").await.ok();
     run(&cluster, "keyspace drop orders --yes").await.ok();
@@ -143,7 +142,7 @@ async fn dropped_keyspace_is_purged_when_a_disk_is_full() {
 
 #[tokio::test]
 async fn dropped_keyspace_does_not_keep_a_node_in_the_cluster() {
-    let cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+    let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     run(&cluster, "put k kept --timeout 30s").await.ok();
     run(&cluster, "keyspace drop default --yes").await.ok();
     run(&cluster, "node drain 3 --wait=60s").await.ok();

@@ -4,7 +4,7 @@
 //! absent, and writes with an unknown outcome are retried with the same request id and must apply once.
 
 use crate::cluster;
-use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, wait_until};
 use kvorum_api::{
     Effect,
     proto::{self, read_level::Kind},
@@ -23,9 +23,6 @@ use tokio::task::JoinSet;
 
 const WRITERS: usize = 64;
 const KILLS: usize = 20;
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// The outcomes that one writer observed.
 #[derive(Default)]

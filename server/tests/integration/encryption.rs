@@ -1,12 +1,12 @@
 //! Encryption at rest on real nodes: no file holds a value, switching it on, rotation and bad keys.
 
 use crate::cluster::{
-    CLUSTER, Cluster, Kvd, copy_directory,
+    CLUSTER, Cluster, FAST_ELECTIONS, Kvd, copy_directory,
     program::{kvctl, kvctl_at, kvctl_json},
     small_config, wait_until,
 };
 use kvorum_api::ClusterId;
-use kvorum_server::datadir::map_file::MapFile;
+use kvorum_server_core::datadir::map_file::MapFile;
 use serde_json::json;
 use std::{
     collections::BTreeMap,
@@ -18,8 +18,6 @@ use std::{
 
 /// In every value. It has no repetitions, so that compression would leave it visible.
 const MARKER: &str = "Qz7#marker~vX4!pL9";
-
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Writes a key file with one key per digit, and returns the section that names it.
 fn key_file(node: &Kvd, digits: &str) -> String {
@@ -65,7 +63,7 @@ async fn assert_refused(node: &mut Kvd, configuration: &str, parts: &[&str]) {
 /// A cluster of one node that is not started, and its configuration.
 fn single_node() -> (Cluster, String) {
     let cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
-    let configuration = cluster.configuration(QUICK);
+    let configuration = cluster.configuration(FAST_ELECTIONS);
     (cluster, configuration)
 }
 
@@ -119,7 +117,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     }
     // The new node has another key, from a command.
     let mut joiner = cluster.prepare_joiner();
-    let command = format!("{}{QUICK}[encryption]\nkey_command = \"printf %064d 2\"\n", small_config());
+    let command = format!("{}{FAST_ELECTIONS}[encryption]\nkey_command = \"printf %064d 2\"\n", small_config());
     start(&mut joiner, &command).await;
     wait_until("the shard to be on the new node", || async {
         let shards = kvctl_json(&cluster, &["shard", "list"]).await;
@@ -155,7 +153,7 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
     assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
     let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
     let mut cluster = Cluster::prepare(root, 3);
-    let plain = cluster.configuration(QUICK).replace(CLUSTER, id.trim());
+    let plain = cluster.configuration(FAST_ELECTIONS).replace(CLUSTER, id.trim());
     let endpoints = cluster.endpoints();
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();

@@ -1,8 +1,8 @@
 //! Arrow Flight end to end: loads rows with `DoPut`, and reads them back from every endpoint of `GetFlightInfo`.
 
 use crate::{
-    cluster::{CLUSTER, Cluster, Kvd, http, program::kvctl, wait_until},
-    txn_library::{QUICK, start},
+    cluster::{CLUSTER, Cluster, FAST_ELECTIONS, Kvd, http, program::kvctl, wait_until},
+    txn_library::start,
 };
 use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, cast::AsArray as _, types::Int64Type};
 use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
@@ -236,7 +236,7 @@ async fn tickets_keep_the_released_rules_until_the_cluster_is_finalized() {
     let mut cluster = Cluster::prepare(root, 3);
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&cluster.configuration(QUICK).replace(CLUSTER, id.trim()));
+        node.configure(&cluster.configuration(FAST_ELECTIONS).replace(CLUSTER, id.trim()));
     }
     cluster.nodes.iter_mut().for_each(Kvd::start);
     let put = ["put", "flight/1", r#"{"n":7,"day":"2024-01-31","tags":[1]}"#];

@@ -1,9 +1,8 @@
 //! A transaction whose deciding shard is down blocks its own keys and no others.
 
 use crate::{
-    cluster::{Cluster, calls, program::kvctl_at, wait_until},
+    cluster::{Cluster, FAST_ELECTIONS, calls, program::kvctl_at, wait_until},
     transaction_watch::{next_event, next_transaction},
-    txn_library::QUICK,
 };
 use futures::StreamExt as _;
 use kvorum_client::{Client, Options, admin::KeyspaceSpec, watch::Event};
@@ -21,7 +20,7 @@ pub struct InDoubt {
 
 impl InDoubt {
     pub async fn start() -> InDoubt {
-        let mut cluster = Cluster::start_with(3, |_| format!("{QUICK}[balance]\nenabled = false\n")).await;
+        let mut cluster = Cluster::start_with(3, |_| format!("{FAST_ELECTIONS}[balance]\nenabled = false\n")).await;
         let options = || Options { timeout: Duration::from_secs(30), ..Options::default() };
         let client = Client::new(cluster.endpoints(), options()).unwrap();
         let admin = client.admin();

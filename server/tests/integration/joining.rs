@@ -2,7 +2,10 @@
 
 use crate::cluster::{self, Cluster, calls, program::kvctl, small_config, wait_until};
 use kvorum_api::proto;
-use kvorum_server::{datadir::identity::DataDirectory, peer::join::JoinRequest, run::startup::join};
+use kvorum_server_core::{
+    datadir::identity::DataDirectory,
+    peer::{join::JoinRequest, join_client},
+};
 use std::{fs, time::Duration};
 
 /// The node ids in one node's cluster map.
@@ -173,7 +176,7 @@ async fn interrupted_join_gets_the_same_id() {
     };
     let tls = cluster::certificates::peer_tls(&cluster.key_file(), None);
     let peers = [format!("127.0.0.1:{}", cluster.node(2).ports.peer)];
-    let grant = join::request_join(&peers, &joiner, &tls, Duration::from_secs(60)).await.unwrap();
+    let grant = join_client::request_join(&peers, &joiner, &tls, Duration::from_secs(60)).await.unwrap();
     assert_eq!(grant.node.0, 4);
 
     // Kill it twice at an arbitrary point; it keeps its directory number.

@@ -3,7 +3,7 @@
 //! Output formats and rarer failures are tested against a fake cluster in `kvctl/tests`.
 
 use crate::cluster::{
-    Cluster,
+    Cluster, FAST_ELECTIONS,
     program::{kvctl, kvctl_at, kvctl_json, program},
     wait_until,
 };
@@ -14,9 +14,6 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// The key template that `dev up` uses for flights.
 const FLIGHT: &str = "{time_hour}/{carrier}{flight}/{origin}";

@@ -1,16 +1,13 @@
 //! AP keyspaces on real nodes: acknowledgement and read levels, anti-entropy after downtime, and tombstones.
 
 use crate::cluster::{
-    Cluster,
+    Cluster, FAST_ELECTIONS,
     program::{Run, kvctl, kvctl_at, kvctl_json},
     wait_until,
 };
 use kvorum_api::{ReadLevel, WriteAck};
 use kvorum_client::{Client, Options};
 use serde_json::{Value, json};
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Three nodes with the ap keyspace `carts`.
 async fn three_nodes() -> Cluster {

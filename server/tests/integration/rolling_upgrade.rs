@@ -1,14 +1,14 @@
 //! Rolling restart and upgrade of a serving cluster, with the real `kvctl`.
 
 use crate::cluster::{
-    self, Cluster, WAIT_TIMEOUT, calls,
+    self, Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls,
     program::{kvctl, kvctl_json, program},
     wait_until,
 };
 use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
 use kvorum_consensus::metadata::ClusterVersion;
-use kvorum_server::{datadir::map_file::MapFile, peer::tcp};
+use kvorum_server_core::{datadir::map_file::MapFile, peer::tcp};
 use kvorum_storage::cp_shard::FEATURE_VERSION;
 use serde_json::json;
 use std::{
@@ -21,8 +21,6 @@ use std::{
     time::Duration,
 };
 use tokio::{net::TcpStream, task::JoinSet};
-
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Writes distinct keys until `stop` is set. Returns the acknowledged keys and the number of failures.
 async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {

@@ -1,6 +1,6 @@
 //! Snapshots and reads in the past through the Rust library, against real nodes.
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, wait_until};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_client::{
@@ -10,9 +10,6 @@ use kvorum_client::{
     txn::TxnError,
 };
 use std::time::Duration;
-
-/// Short election timeouts, to keep the tests fast.
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -1,13 +1,10 @@
 //! Snapshots and reads in the past, by plain gRPC clients that know one address.
 
-use crate::{
-    cluster::{
-        Cluster, Kvd,
-        calls::{self, ErrorDetails, refusal},
-        program::{kvctl, kvctl_json},
-        wait_until,
-    },
-    txn_library::QUICK,
+use crate::cluster::{
+    Cluster, FAST_ELECTIONS, Kvd,
+    calls::{self, ErrorDetails, refusal},
+    program::{kvctl, kvctl_json},
+    wait_until,
 };
 use futures::{TryStreamExt as _, future::join_all};
 use kvorum_api::{
@@ -32,7 +29,7 @@ const HOUR_MS: u64 = 3_600_000;
 const LONG_TIMEOUT: &str = "[limits]\nrequest_timeout_default = \"30s\"\n";
 
 async fn start(nodes: u64) -> (Cluster, Client) {
-    let cluster = Cluster::start_with(nodes, |_| format!("{QUICK}{LONG_TIMEOUT}")).await;
+    let cluster = Cluster::start_with(nodes, |_| format!("{FAST_ELECTIONS}{LONG_TIMEOUT}")).await;
     let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
     let client = Client::new(cluster.endpoints(), options).unwrap();
     (cluster, client)

@@ -1,7 +1,7 @@
 //! TLS between nodes and to clients: what is on the wire, who is admitted, reloading and rotation.
 
 use crate::cluster::{
-    self, CLUSTER, Cluster, Kvd, WAIT_TIMEOUT,
+    self, CLUSTER, Cluster, FAST_ELECTIONS, Kvd, WAIT_TIMEOUT,
     calls::{self, refusal},
     certificates::{TestCa, connect, node_channel, peer_tls, write_identity},
     http,
@@ -16,7 +16,7 @@ use kvorum_api::{
 };
 use kvorum_client::{Client, Options};
 use kvorum_consensus::net::envelope::{Envelope, Refusal};
-use kvorum_server::{
+use kvorum_server_core::{
     cluster_key::{ClusterKey, ClusterKeys},
     config::{CertificateFiles, PeerCertificates},
     connection::Connection,
@@ -44,8 +44,6 @@ use tokio::{
     time::timeout,
 };
 use tonic::{Code, transport::Channel};
-
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// A single node with TLS for clients, configured and not started.
 fn secured_node(ca: &TestCa) -> (TempDir, Kvd) {

@@ -1,9 +1,6 @@
 //! Watches that deliver whole transactions, on real nodes: a replay under transfers and a kill, and every interface.
 
-use crate::{
-    cluster::{Cluster, WAIT_TIMEOUT, program::kvctl},
-    txn_library::QUICK,
-};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, program::kvctl};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use kvorum_api::proto::{self, transaction_watch_client::TransactionWatchClient};
@@ -109,7 +106,7 @@ async fn transfer_until(client: &Client, worker: u64, stop: &Cell<bool>) -> Vec<
 
 #[tokio::test]
 async fn replay_has_the_total_at_every_transaction_across_a_kill_and_resumes() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     kvctl(&cluster, &["keyspace", "create", "bank", "--shard-by", "hash:4", "--changes"]).await.ok();
     let client = connect(&cluster).await;
     let bank = client.keyspace("bank");

@@ -5,11 +5,11 @@ mod lock_faults;
 
 use crate::{
     cluster::{
-        CLUSTER, Cluster, Kvd,
+        CLUSTER, Cluster, FAST_ELECTIONS, Kvd,
         program::{Run, kvctl, kvctl_json, program},
         wait_until,
     },
-    txn_library::{QUICK, start},
+    txn_library::start,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -231,7 +231,7 @@ async fn released_cluster_refuses_transactions_until_it_is_finalized() {
     let mut cluster = Cluster::prepare(root, 3);
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&cluster.configuration(QUICK).replace(CLUSTER, id.trim()));
+        node.configure(&cluster.configuration(FAST_ELECTIONS).replace(CLUSTER, id.trim()));
     }
     cluster.nodes.iter_mut().for_each(Kvd::start);
     wait_until("a write", async || (kvctl(&cluster, &["put", "plain", "1"]).await.code == 0).then_some(())).await;

@@ -4,7 +4,7 @@
 #[allow(dead_code, reason = "its `main` is not called")]
 mod outbox;
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, certificates::TestCa, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, certificates::TestCa, wait_until};
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future::join_all};
 use kvorum_client::{
@@ -22,12 +22,11 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-pub const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts a cluster with the keyspace `data` of 8 shards, besides `default`.
 pub async fn start(nodes: u64) -> (Cluster, Client) {
-    let cluster = Cluster::start_with(nodes, |_| QUICK.to_owned()).await;
+    let cluster = Cluster::start_with(nodes, |_| FAST_ELECTIONS.to_owned()).await;
     let client = connect(&cluster);
     client.admin().create_keyspace("data", calls::hash(8).unwrap()).await.unwrap();
     client.transaction().scan("data", ..).scan("default", ..).await.unwrap();

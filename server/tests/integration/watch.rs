@@ -1,7 +1,7 @@
 //! Watches on real nodes: the library, `kvctl watch` and the gRPC service, across failures and with bad input.
 
 use crate::cluster::{
-    Cluster, WAIT_TIMEOUT, http,
+    Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, http,
     program::{Run, kvctl, kvctl_json},
     wait_until,
 };
@@ -16,15 +16,13 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, timeout};
 
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
-
 async fn connect(cluster: &Cluster) -> Client {
     Client::connect(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).await.unwrap()
 }
 
 /// A cluster with the keyspace `k`, created with these flags.
 async fn start(nodes: u64, configuration: &str, flags: &[&str]) -> (Cluster, Keyspace<Cp>) {
-    let cluster = Cluster::start_with(nodes, |_| format!("{configuration}{QUICK}")).await;
+    let cluster = Cluster::start_with(nodes, |_| format!("{configuration}{FAST_ELECTIONS}")).await;
     kvctl(&cluster, &[&["keyspace", "create", "k"], flags].concat()).await.ok();
     let keyspace = connect(&cluster).await.keyspace("k");
     (cluster, keyspace)

@@ -5,9 +5,11 @@
 //!      ┌────────┴────────┐
 //!   storage            client     analytics
 //!      │                 ├───────────┤
-//!   consensus ──────── server      kvctl     lua and sinks, which only the server imports
+//!   consensus ───── server/core    kvctl     lua and sinks, which only the server imports
+//!                        ├─────────────────────────────┐
+//!          server/adapters, server/resp         jepsen, benches
 //!                        │
-//!                 jepsen, benches
+//!                      server
 //! ```
 
 use crate::Source;
@@ -39,8 +41,33 @@ pub const CRATE_RULES: &[CrateRule] = &[
     CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
     CrateRule { name: "sinks", may_import: &["api"], forbidden: &["tonic", "prost", "axum", "openraft"] },
     CrateRule {
+        name: "server/core",
+        may_import: &["api", "storage", "consensus", "analytics", "collections", "sinks", "client"],
+        forbidden: &["rocksdb", "librocksdb-sys"],
+    },
+    CrateRule {
+        name: "server/adapters",
+        may_import: &["api", "storage", "consensus", "analytics", "collections", "sinks", "client", "server-core"],
+        forbidden: &["rocksdb", "librocksdb-sys"],
+    },
+    CrateRule {
+        name: "server/resp",
+        may_import: &["api", "storage", "consensus", "collections", "lua", "client", "server-core"],
+        forbidden: &["rocksdb", "librocksdb-sys", "tonic"],
+    },
+    CrateRule {
         name: "server",
-        may_import: &["api", "storage", "consensus", "analytics", "collections", "lua", "sinks", "client"],
+        may_import: &[
+            "api",
+            "storage",
+            "consensus",
+            "analytics",
+            "sinks",
+            "client",
+            "server-core",
+            "server-adapters",
+            "server-resp",
+        ],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -55,7 +82,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "jepsen",
-        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen-shim", "plot"],
+        may_import: &["api", "storage", "consensus", "analytics", "server-core", "client", "jepsen-shim", "plot"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -65,7 +92,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "benches",
-        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen", "plot"],
+        may_import: &["api", "storage", "consensus", "analytics", "server-core", "client", "jepsen", "plot"],
         forbidden: &[],
     },
     CrateRule { name: "plot", may_import: &[], forbidden: &[] },
@@ -122,7 +149,7 @@ fn check_workspace_dependency(
     if features.contains(&"rocks") {
         return Some("RocksDB is switched on by a feature of its own, so that it can be left out".to_owned());
     }
-    if turns_on(manifest, "kvorum-storage/rocks") && !["server", "benches"].contains(&rule.name) {
+    if turns_on(manifest, "kvorum-storage/rocks") && !["server/core", "benches"].contains(&rule.name) {
         return Some("only server and benches may turn RocksDB on".to_owned());
     }
     None
@@ -350,7 +377,7 @@ fn forbidden_feature_is_found() {
     assert!(manifest_violations("consensus", &format!("[dev-dependencies]\nkvorum-storage = {suite}")).is_empty());
     let rocks = "[features]\ndefault = [\"kvorum-storage/rocks\"]\n[dependencies]\nkvorum-storage.workspace = true";
     assert_eq!(manifest_violations("jepsen", rocks).len(), 1);
-    assert!(manifest_violations("server", rocks).is_empty());
+    assert!(manifest_violations("server/core", rocks).is_empty());
 }
 
 #[test]

@@ -127,7 +127,8 @@ pub fn check_paths(page: &Source, exists: impl Fn(&str) -> bool) -> Vec<String> 
 
 /// The metric names that the server's code holds as string literals.
 pub fn exported_metrics(sources: &[Source]) -> BTreeSet<&str> {
-    let is_code = |source: &&Source| ["server/src/", "consensus/src/"].iter().any(|at| source.path.starts_with(at));
+    let folders = ["server/src/", "server/core/", "server/adapters/", "server/resp/", "consensus/src/"];
+    let is_code = |source: &&Source| folders.iter().any(|at| source.path.starts_with(at));
     let code = sources.iter().filter(is_code).filter_map(|source| source.text.split("mod tests {").next());
     code.flat_map(|text| text.split('"')).filter(|text| is_metric_name(text)).collect()
 }

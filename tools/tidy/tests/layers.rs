@@ -24,11 +24,13 @@ const WITHIN_LAYER: [(&str, &str); 6] = [
 /// What the root of `consensus` re-exports from `node`.
 const NODE_EXPORTS: [&str; 2] = ["Node", "NodeConfig"];
 
-const ADAPTERS: &[&str] = &["flight", "grpc", "http", "probes", "resp"];
+const SERVER_CORE: &str = "server/core/src/";
 
-/// Every module of `server`, from the top down. Within a layer, imports may form no cycle, and adapters have none.
-const SERVER: [&[&str]; 7] = [
-    &["run"],
+const ADAPTERS: &[&str] = &["flight", "grpc", "http", "probes"];
+
+/// Every module of the server's core and adapters, from the top down.
+/// Within a layer, imports may form no cycle, and adapters have none.
+const SERVER: [&[&str]; 6] = [
     ADAPTERS,
     &["rpc"],
     &["services"],
@@ -144,7 +146,8 @@ pub fn check_server(sources: &[Source]) -> Vec<String> {
     let mut violations = Vec::new();
     let mut sideways = Vec::new();
     for source in sources {
-        let Some(module) = module_of(source, "server/src/") else { continue };
+        let folder = if source.path.starts_with(SERVER_CORE) { SERVER_CORE } else { "server/adapters/src/" };
+        let Some(module) = module_of(source, folder) else { continue };
         let from = module[0].as_str();
         let Some(own_layer) = layer(from) else {
             violations.push(format!("{}: `{from}` is in no layer: add it to tools/tidy/tests/layers.rs", source.path));
@@ -154,7 +157,7 @@ pub fn check_server(sources: &[Source]) -> Vec<String> {
             violations
                 .push(format!("{}: `{from}` uses tonic: take a typed request, and return an `Error`", source.path));
         }
-        for import in imports(source, "server/src/") {
+        for import in imports(source, folder) {
             let to = import.to[0].as_str();
             let Some(other_layer) = layer(to) else { continue };
             if other_layer < own_layer || (from != to && ADAPTERS.contains(&to) && ADAPTERS.contains(&from)) {
@@ -236,7 +239,8 @@ fn import_that_points_down_is_allowed() {
 }
 
 fn violations_in_server(files: &[(&str, &str)]) -> Vec<String> {
-    let source = |(path, text): &(&str, &str)| Source { path: format!("server/src/{path}"), text: (*text).to_owned() };
+    let source =
+        |(path, text): &(&str, &str)| Source { path: format!("{SERVER_CORE}{path}"), text: (*text).to_owned() };
     check_server(&files.iter().map(source).collect::<Vec<_>>())
 }
 
@@ -245,7 +249,7 @@ fn server_import_that_points_up_or_between_adapters_is_found() {
     for file in [
         ("http/watch.rs", "use crate::{error::Error, grpc::watch::{self as it, WatchService}};"),
         ("frontend/kv.rs", "let scan = crate::services::scan::open(request);"),
-        ("services/scan.rs", "use super::super::resp;"),
+        ("services/scan.rs", "use super::super::http;"),
         ("services/scan.rs", "use tonic::Status;"),
         ("access/mod.rs", "use super::frontend::*;"),
         ("unplaced.rs", ""),

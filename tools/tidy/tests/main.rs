@@ -65,7 +65,7 @@ fn walk(root: &Path, directory: &Path, found: &mut Vec<Source>) {
 fn is_walked(directory: &str) -> bool {
     let name = directory.rsplit('/').next().unwrap_or(directory);
     let is_output = ["target", "bin", "kvorum-data"].contains(&directory);
-    !is_output && (!name.starts_with('.') || [".ci", ".cargo"].contains(&name))
+    !is_output && (!name.starts_with('.') || [".ci", ".cargo", ".config", ".github"].contains(&name))
 }
 
 fn is_read(path: &str) -> bool {

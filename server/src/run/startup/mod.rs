@@ -14,22 +14,23 @@
 //! **Invariant.** A failed start persists nothing that would block a retry with corrected settings.
 
 pub mod discovery;
-pub mod join;
 pub(crate) mod node_config;
 
-use crate::{
+use kvorum_api::{ClusterId, NodeId};
+use kvorum_consensus::{Clock, metadata::ClusterMap};
+use kvorum_server_core::{
     cluster_key::{self, ClusterKey, ClusterKeys, KeyError},
     config::{Config, FIRST_NODE},
     datadir::{
         identity::{DataDirectory, DirectoryState, Identity, IdentityClaim, StartupRole},
         map_file::MapFile,
     },
-    peer::join::JoinRequest,
+    peer::{
+        join::JoinRequest,
+        join_client::{self, JoinGrant},
+    },
     tls::{ClientTls, NodeTls, PeerTls},
 };
-use join::JoinGrant;
-use kvorum_api::{ClusterId, NodeId};
-use kvorum_consensus::{Clock, metadata::ClusterMap};
 use rand::{TryRngCore as _, rngs::OsRng};
 use std::{
     collections::BTreeSet,
@@ -298,7 +299,7 @@ async fn request_join(
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
     let request = JoinRequest { directory: number, client, peer, zone: config.node.zone.clone() };
     tracing::info!(addresses = options.join.join(","), "requesting to join the cluster");
-    join::request_join(&options.join, &request, tls, JOIN_TIMEOUT).await.map_err(Fatal::of)
+    join_client::request_join(&options.join, &request, tls, JOIN_TIMEOUT).await.map_err(Fatal::of)
 }
 
 fn decode_map(grant: &JoinGrant) -> Result<ClusterMap, Fatal> {

@@ -4,7 +4,6 @@
 //! its current addresses. Once a map exists, only that row is used.
 
 use super::{Fatal, StartupInfo, random_number};
-use crate::config::Config;
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     NodeConfig,
@@ -12,6 +11,7 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
     node::{SizeLimits, Timing},
 };
+use kvorum_server_core::config::Config;
 use std::{collections::BTreeMap, time::Duration};
 
 /// How long erased data may wait for a flush. A growing cluster moves a replica every few seconds, so one flush covers

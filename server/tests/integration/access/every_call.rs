@@ -309,13 +309,13 @@ async fn no_method_lets_a_caller_without_a_valid_credential_through() {
     let der = CertificateDer::from_pem_slice(revoked_certificate.0.as_bytes()).unwrap();
     let signed = x509_parser::parse_x509_certificate(&der).unwrap().1.tbs_certificate;
     auth.revoke_certificate(<sha2::Sha256 as sha2::Digest>::digest(signed).into(), u64::MAX).await.unwrap();
-    let other_key = kvorum_server::cluster_key::ClusterKey::new([9; 32]);
+    let other_key = kvorum_server_core::cluster_key::ClusterKey::new([9; 32]);
     let unauthenticated = [
         ("anonymous", Who::default()),
         ("expired token", Who::token(&expired)),
         ("revoked token", Who::token(&revoked.secret)),
         ("wrong secret", Who::token(&format!("{}x", &valid[..valid.len() - 1]))),
-        ("other cluster's key", Who::token(&kvorum_server::access::token::admin_token(&other_key, u64::MAX / 2))),
+        ("other cluster's key", Who::token(&kvorum_server_core::access::token::admin_token(&other_key, u64::MAX / 2))),
         ("revoked certificate", Who::certificate(revoked_certificate)),
         ("certificate of no user", Who::certificate(secured.ca.issue("stranger", &[]))),
     ];

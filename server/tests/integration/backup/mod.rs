@@ -31,7 +31,7 @@ use std::{
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn start(nodes: u64) -> (Cluster, Client) {
-    let cluster = Cluster::start_with(nodes, |_| crate::txn_library::QUICK.to_owned()).await;
+    let cluster = Cluster::start_with(nodes, |_| crate::cluster::FAST_ELECTIONS.to_owned()).await;
     let client = connect(&cluster);
     (cluster, client)
 }

@@ -2,7 +2,7 @@
 
 use hyper_util::rt::TokioIo;
 use kvorum_api::NodeId;
-use kvorum_server::{cluster_key::ClusterKeys, tls::PeerTls};
+use kvorum_server_core::{cluster_key::ClusterKeys, tls::PeerTls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType, date_time_ymd};
 use rustls::{
     ClientConfig, RootCertStore, SupportedProtocolVersion,

@@ -35,6 +35,9 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The cluster every test's nodes belong to.
 pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 
+/// Configuration for tests that wait for elections.
+pub const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STARTS_MAX: usize = 5;
 
@@ -58,12 +61,19 @@ impl Ports {
 fn free_port() -> u16 {
     const FIRST: u16 = 10_000;
     const COUNT: u16 = 22_000;
+    const SLOT_PORTS: u16 = 500;
     static NEXT: AtomicU16 = AtomicU16::new(0);
+    // Tests that nextest runs at once have different slots, so none takes the port of another's stopped node.
+    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
+    let (first, count) = match slot {
+        Some(slot) => (FIRST + slot % (COUNT / SLOT_PORTS) * SLOT_PORTS, SLOT_PORTS),
+        None => (FIRST, COUNT),
+    };
     loop {
-        // Test processes run in parallel, so each starts at a different offset.
-        let begin = (std::process::id().wrapping_mul(7_919) % u32::from(COUNT)) as u16;
-        let step = NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
-        let port = FIRST + (begin + step) % COUNT;
+        // Separate runs of the tests start at different offsets.
+        let begin = (std::process::id().wrapping_mul(7_919) % u32::from(count)) as u16;
+        let step = NEXT.fetch_add(1, Ordering::Relaxed) % count;
+        let port = first + (begin + step) % count;
         // Gossip takes the peer port over UDP.
         let loopback = (Ipv4Addr::LOCALHOST, port);
         if TcpListener::bind(loopback).is_ok() && UdpSocket::bind(loopback).is_ok() {

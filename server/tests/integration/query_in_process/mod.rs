@@ -19,7 +19,7 @@ use kvorum_consensus::{
     replicator::CommitAge,
     txn::snapshot::{KeepAlive, OpenRequest, SnapshotError},
 };
-use kvorum_server::{
+use kvorum_server_core::{
     config::QueryConfig,
     services::query::{
         Budget, Pool, QueryFailure,

@@ -3,13 +3,12 @@
 use super::Redis;
 use crate::{
     cluster::{
-        Cluster, Kvd, WAIT_TIMEOUT, calls, first_data_replica, http,
+        Cluster, FAST_ELECTIONS, Kvd, WAIT_TIMEOUT, calls, first_data_replica, http,
         program::{Run, kvctl},
         wait_until,
     },
     flight,
     one_full_disk::FreeSpace,
-    txn_library::QUICK,
 };
 use futures::future::try_join_all;
 use kvorum_client::{
@@ -35,7 +34,7 @@ const EXTEND: &str = "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredi
 const HIT: &str = "if\tredis.call('incr',KEYS[1])==1\tthen\tredis.call('expire',KEYS[1],600)\tend\treturn\t1";
 
 async fn start(nodes: u64) -> Cluster {
-    Cluster::start_with(nodes, |_| format!("{QUICK}{CONFIGURATION}")).await
+    Cluster::start_with(nodes, |_| format!("{FAST_ELECTIONS}{CONFIGURATION}")).await
 }
 
 async fn run(cluster: &Cluster, line: &str) -> Run {

@@ -4,9 +4,8 @@ mod receiver;
 
 use crate::{
     backup::destination,
-    cluster::{Cluster, Kvd, WAIT_TIMEOUT, program::kvctl, small_config, wait_until},
+    cluster::{Cluster, FAST_ELECTIONS, Kvd, WAIT_TIMEOUT, program::kvctl, small_config, wait_until},
     splits::run,
-    txn_library::QUICK,
 };
 use kvorum_api::consumer::{ConsumerSpec, ConsumerState, Start};
 use kvorum_client::{Client, Options};
@@ -36,7 +35,7 @@ struct Shop {
 
 impl Shop {
     async fn start(nodes: u64, shards: u32, sinks: &str) -> Shop {
-        let cluster = Cluster::start_with(nodes, |_| format!("{QUICK}\n{sinks}")).await;
+        let cluster = Cluster::start_with(nodes, |_| format!("{FAST_ELECTIONS}\n{sinks}")).await;
         let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
         let shard_by = format!("hash:{shards}");
         kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new", "--shard-by", &shard_by]).await.ok();
@@ -106,7 +105,7 @@ async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
     isolate_rejected_events(&shop, &receiver).await;
     stopped_sink_goes_on_with_a_dead_letter_keyspace(&shop, &receiver).await;
 
-    let without_sink = shop.cluster.configuration(QUICK);
+    let without_sink = shop.cluster.configuration(FAST_ELECTIONS);
     let node = shop.cluster.node(1);
     assert_eq!(node.log_count(SECRET) + node.log_count(URL_TOKEN), 0);
     node.kill();

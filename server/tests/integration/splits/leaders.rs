@@ -1,10 +1,8 @@
 //! `--leaders together` and pinned leaders, with the balancer on.
 
 use super::{client_of, run, shards_of};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, wait_until};
 use serde_json::json;
-
-const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Waits until one node leads all shards of the keyspace, as it should, and returns it.
 async fn wait_for_one_leader(cluster: &Cluster, keyspace: &str, avoided: u64) -> u64 {

@@ -6,8 +6,8 @@
 //! **Invariant.** A node becomes an initial member only if every listed node has answered, and none is in another
 //! cluster.
 
-use crate::config::Member;
 use kvorum_api::{ClusterId, NodeId, proto::ProbeReply};
+use kvorum_server_core::config::Member;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 

@@ -16,23 +16,23 @@ mod probe;
 
 pub use probe::DiscoveryService;
 
-use super::{Fatal, Options, join, random_number, without_wildcard};
-use crate::{
-    cluster_key::ClusterKeys,
-    config::{Config, Member},
-    datadir::{
-        identity::{DataDirectory, DirectoryState},
-        map_file::MapFile,
-    },
-    peer::join::JoinRequest,
-    tls::PeerTls,
-};
+use super::{Fatal, Options, random_number, without_wildcard};
 use decision::{Decision, decide, own_entry, with_port};
 use futures::future::join_all;
 use kvorum_api::{NodeId, backoff::Backoff, proto::ProbeReply};
 use kvorum_consensus::{
     Clock,
     metadata::{ClusterMap, ClusterVersion},
+};
+use kvorum_server_core::{
+    cluster_key::ClusterKeys,
+    config::{Config, Member},
+    datadir::{
+        identity::{DataDirectory, DirectoryState},
+        map_file::MapFile,
+    },
+    peer::{join::JoinRequest, join_client},
+    tls::PeerTls,
 };
 use kvorum_storage::cp_shard::FEATURE_VERSION;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -126,7 +126,7 @@ async fn discover(
                 let zone = joining.node.zone.clone();
                 let request = JoinRequest { directory: number, client, peer, zone };
                 // A refusal is retried too: the address of a wiped node is free once the cluster considers it down.
-                match join::request_join(&members, &request, tls, JOIN_TIMEOUT).await {
+                match join_client::request_join(&members, &request, tls, JOIN_TIMEOUT).await {
                     Ok(_) => {
                         options.join = members;
                         return Ok((joining, options));

@@ -3,14 +3,7 @@
 //! **Invariant.** Probes are sent and answered only over mutual TLS, whatever `node.insecure` allows.
 
 use super::decision::Probe;
-use crate::{
-    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
-    config::Config,
-    datadir::identity::Identity,
-    os::open_files::OpenFiles,
-    run::startup::Fatal,
-    tls::{PeerIdentity, PeerInfo, PeerTls, Protocol},
-};
+use crate::run::startup::Fatal;
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::ready};
@@ -20,6 +13,13 @@ use kvorum_api::proto::{
     discovery_server::{Discovery, DiscoveryServer},
 };
 use kvorum_consensus::Node;
+use kvorum_server_core::{
+    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
+    config::Config,
+    datadir::identity::Identity,
+    os::open_files::OpenFiles,
+    tls::{PeerIdentity, PeerInfo, PeerTls, Protocol},
+};
 use std::{io, os::fd::AsFd as _, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream, lookup_host},

@@ -1,0 +1,404 @@
+//! Encodes the rows of a shard as Arrow record batches.
+//!
+//! **Invariant.** A value that its column cannot hold is reported in the stream's metadata if the column's type was
+//! declared, and is an error otherwise.
+
+use super::{
+    command::{Read, Ticket, malformed, scope_json, shown},
+    proto::FlightData,
+};
+use arrow_array::{
+    ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
+    TimestampMillisecondArray, builder::StringBuilder, new_empty_array,
+};
+use arrow_ipc::writer::{DictionaryTracker, EncodedData, IpcDataGenerator, IpcWriteOptions, write_message};
+use arrow_schema::{DataType, Field, SchemaRef, TimeUnit};
+use bytes::Bytes;
+use kvorum_analytics::{
+    LogicalType, Value, ValueType,
+    chunk::{Chunk, Column},
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, View, Warning, parse_schema},
+    query::{Clauses, Rules, Statement},
+    result::{arrow_array, arrow_type},
+    schema::{self, ColumnSource, Schema},
+};
+use kvorum_api::{Refused, proto};
+use kvorum_server_core::{
+    frontend::convert::{collection, from_proto},
+    services::query::{
+        NO_AGGREGATES, QueryFailure,
+        coordinator::Notices,
+        isolation::Scope,
+        parse,
+        shard::{ShardRunner, Task, entry_kind},
+        wire,
+    },
+};
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// In a ticket, the type of a column that holds objects or arrays, which are sent as JSON text.
+pub const JSON: &str = "json";
+
+/// A batch ends after this many bytes; well below the 4 MiB that gRPC clients accept by default.
+const BATCH_BYTES: usize = 2 << 20;
+
+const UTC: &str = "UTC";
+
+/// The key in a field's metadata that marks a column which is declared as `json`.
+const TYPE_KEY: &str = "kvorum.type";
+
+/// The columns of a read.
+pub struct Layout {
+    /// The columns of the filter, then the others.
+    pub plan: Arc<Plan>,
+    outputs: Vec<Output>,
+    schema: SchemaRef,
+    /// Whether a raw read accepts collections.
+    has_collections: bool,
+}
+
+struct Output {
+    name: String,
+    /// In the plan.
+    index: usize,
+    kind: ColumnType,
+    is_declared: bool,
+}
+
+impl Output {
+    fn field(&self) -> Field {
+        let mut field = Field::new(&self.name, arrow_type(self.kind.logical), true);
+        if self.is_declared && self.kind.logical == LogicalType::Json {
+            field.metadata_mut().insert(TYPE_KEY.to_owned(), JSON.to_owned());
+        }
+        field
+    }
+
+    /// Whether it holds values that have the type `found` by themselves.
+    fn holds(&self, found: ColumnType) -> bool {
+        match (self.kind.logical, found.logical) {
+            (LogicalType::Text, _)
+            | (LogicalType::F64, LogicalType::I64)
+            | (LogicalType::Timestamp, LogicalType::Date) => true,
+            (planned, logical) => planned == logical || found.readings.is_untyped,
+        }
+    }
+}
+
+/// The type counts of the rows of a stream so far.
+#[derive(Default)]
+pub struct Examined {
+    /// By the columns of the filter, of the rows that it was applied to.
+    pub filter: Profile,
+    /// By the columns of the layout.
+    pub output: Profile,
+}
+
+pub fn declared(read: &Read) -> Result<Option<Schema>, QueryFailure> {
+    parse_schema(&read.schema).map_err(|error| QueryFailure::Invalid(format!("schema: {}", shown(&error.to_string()))))
+}
+
+impl Layout {
+    pub async fn of(runner: &ShardRunner, ticket: &Ticket) -> Result<Arc<Layout>, QueryFailure> {
+        let ticket = ticket.clone();
+        // The parser needs the stack of the pool.
+        runner.pool().run(move || Layout::new(&ticket).map(Arc::new)).await
+    }
+
+    fn new(ticket: &Ticket) -> Result<Layout, QueryFailure> {
+        let invalid = || malformed("ticket", "has invalid columns: take the tickets from GetFlightInfo");
+        let Ticket { read, columns, .. } = ticket;
+        let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
+        let mut fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
+        let bindings = ticket.query_bindings();
+        let mut as_stored: Vec<String> = Vec::new();
+        let plan = if let Some(mut bindings) = bindings.clone() {
+            let mut request = read.query()?;
+            let filter = parse::plan(&request, &read.keyspace, Some(&bindings))?;
+            // Released clients get documents as they are stored, not compacted. Declaring a column as text does that,
+            // but would change the meaning of a filter that uses it.
+            for (name, word) in columns {
+                let is_declared = fields.iter().any(|field| field.name == *name);
+                if word == JSON && !is_declared && filter.names().all(|other| other != name.as_str()) {
+                    let text = ValueType::Text.word().to_owned();
+                    bindings.indexes.push(proto::IndexedField { index: 0, field: name.clone(), r#type: text });
+                    as_stored.push(name.clone());
+                }
+            }
+            request.rows.get_or_insert_default().select = names;
+            parse::plan(&request, &read.keyspace, Some(&bindings))?
+        } else {
+            // By the released rules, only a column that is declared as text holds objects and arrays.
+            for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
+                fields.push(schema::Field { name: name.clone(), kind: ValueType::Text, origin: ColumnSource::Field });
+            }
+            let declared =
+                if fields.is_empty() { None } else { Some(Schema::new(fields.clone()).map_err(|_| invalid())?) };
+            let mut clauses = Clauses::default();
+            clauses.aggregates = NO_AGGREGATES;
+            clauses.filter = &read.filter;
+            Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?
+        };
+        let indexes = wire::indexes(bindings.as_ref());
+        let output = |(name, word): &(String, String)| {
+            let kind = match &bindings {
+                _ if name == KEY_COLUMN || as_stored.contains(name) => ValueType::Text.into(),
+                Some(_) => ColumnType::from_word(word)?,
+                None if word == JSON => ValueType::Text.into(),
+                None => ValueType::ALL.into_iter().find(|kind| kind.word() == word)?.into(),
+            };
+            let index = plan.names().position(|it| it == name)?;
+            let is_declared = fields.iter().any(|it| it.name == *name) || indexes.iter().any(|it| it.field == *name);
+            Some(Output { name: name.clone(), index, kind, is_declared })
+        };
+        let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
+        let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
+        let fields = if read.raw { raw_fields(read.collections) } else { outputs.iter().map(Output::field).collect() };
+        let plan = Arc::new(plan.with_typed_selection());
+        let schema = Arc::new(arrow_schema::Schema::new(fields));
+        Ok(Layout { plan, outputs, schema, has_collections: read.collections })
+    }
+
+    fn encoded_schema(&self) -> EncodedData {
+        let tracker = &mut DictionaryTracker::new(false);
+        let options = IpcWriteOptions::default();
+        IpcDataGenerator::default().schema_to_bytes_with_dictionary_tracker(&self.schema, tracker, &options)
+    }
+
+    /// The schema as `GetFlightInfo` and `GetSchema` return it.
+    pub fn schema_bytes(&self) -> Bytes {
+        let mut bytes = Vec::new();
+        write_message(&mut bytes, self.encoded_schema(), &IpcWriteOptions::default()).expect("writing to memory");
+        bytes.into()
+    }
+
+    /// The first message of a stream.
+    pub fn schema_message(&self) -> FlightData {
+        FlightData { header: self.encoded_schema().ipc_message.into(), ..FlightData::default() }
+    }
+
+    fn message(&self, arrays: Vec<ArrayRef>) -> FlightData {
+        let batch = RecordBatch::try_new(self.schema.clone(), arrays).expect("the arrays follow the schema");
+        metrics::counter!("kv_flight_rows_total", "op" => "get").increment(batch.num_rows() as u64);
+        let tracker = &mut DictionaryTracker::new(false);
+        let options = IpcWriteOptions::default();
+        let encoded = IpcDataGenerator::default().encode(&batch, tracker, &options, &mut Default::default());
+        let (_, encoded) = encoded.expect("flat arrays without compression always encode");
+        FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
+    }
+
+    /// A batch without rows. Released clients expect `not_json` and `mismatched` in all metadata.
+    fn metadata_message(&self, metadata: &serde_json::Value) -> FlightData {
+        let arrays = self.schema.fields().iter().map(|field| new_empty_array(field.data_type()));
+        FlightData { app_metadata: metadata.to_string().into(), ..self.message(arrays.collect()) }
+    }
+
+    /// States a scope.
+    pub fn scope_message(&self, scope: Scope) -> FlightData {
+        self.metadata_message(&json!({ "not_json": 0, "mismatched": {}, "scope": scope_json(scope) }))
+    }
+
+    /// The last message of a stream, if a value was changed or could not be read. `filter` is the plan of the filter
+    /// alone. Needs the stack of the pool.
+    pub fn notices_message(&self, filter: &Task, examined: &Examined) -> Option<FlightData> {
+        let mut kinds = filter.plan.types(&Profile::default(), &filter.kinds);
+        let mut notices = Notices::new(&filter.plan, &examined.filter, &kinds);
+        let filter_columns = kinds.len();
+        kinds.resize(self.plan.names().len(), ValueType::Text.into());
+        for output in self.outputs.iter().filter(|output| output.index >= filter_columns) {
+            kinds[output.index] = output.kind;
+        }
+        // The filter has seen more rows of its own columns.
+        let is_only_output = |name: &str| filter.plan.names().all(|other| other != name);
+        let of_output = Notices::new(&self.plan, &examined.output, &kinds);
+        notices.mismatches.extend(of_output.mismatches.into_iter().filter(|(name, ..)| is_only_output(name)));
+        for warning in of_output.warnings {
+            // The one that counts rows of no column is about large collections.
+            let is_repeated = warning.column.is_empty() && warning.count > 0 && filter.plan.reads_json();
+            if is_only_output(&warning.column) && !is_repeated {
+                notices.warnings.push(warning);
+            }
+        }
+        let not_json = notices.not_json.max(of_output.not_json);
+        if not_json == 0 && notices.mismatches.is_empty() && notices.warnings.is_empty() {
+            return None;
+        }
+        let mut mismatched = BTreeMap::<String, u64>::new();
+        for (name, _, count) in notices.mismatches {
+            *mismatched.entry(name).or_default() += count;
+        }
+        let mut metadata = json!({ "not_json": not_json, "mismatched": mismatched });
+        if self.plan.rules() != Rules::Released {
+            metadata["warnings"] = notices.warnings.iter().map(warning_json).collect();
+        }
+        Some(self.metadata_message(&metadata))
+    }
+
+    /// The batch of a page of a raw read.
+    ///
+    /// # Errors
+    /// It has a collection, and the read does not accept those.
+    pub fn raw_message(&self, entries: &[proto::Entry]) -> Result<FlightData, Refused> {
+        let values = entries.iter().map(|it| if entry_kind(it).is_summary() { None } else { Some(&it.value[..]) });
+        let versions = entries.iter().map(|it| from_proto::version(&it.version.unwrap_or_default()).to_string());
+        let expiries = entries.iter().map(|entry| entry.expires_ms.map(u64::cast_signed));
+        let mut arrays: Vec<ArrayRef> = vec![
+            Arc::new(BinaryArray::from_iter_values(entries.iter().map(|entry| &entry.key))),
+            Arc::new(values.collect::<BinaryArray>()),
+            Arc::new(StringArray::from_iter_values(versions)),
+            Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
+        ];
+        if self.has_collections {
+            let kinds = entries.iter().map(|entry| Some(collection::descriptor(entry)?.kind.name()));
+            let counts = entries.iter().map(|entry| Some(collection::descriptor(entry)?.count.cast_signed()));
+            arrays.push(Arc::new(kinds.collect::<StringArray>()));
+            arrays.push(Arc::new(counts.collect::<Int64Array>()));
+        } else {
+            collection::refuse(entries)?;
+        }
+        Ok(self.message(arrays))
+    }
+
+    /// Checks that the undeclared columns still hold the values of `profile`.
+    fn check_types(&self, profile: &Profile) -> Result<(), QueryFailure> {
+        let found = self.plan.types(profile, &[]);
+        for output in self.outputs.iter().filter(|output| !output.is_declared) {
+            let is_held = if self.plan.rules() == Rules::Released {
+                profile.column(output.index).mismatched(output.kind.physical()) == 0
+            } else {
+                output.holds(found[output.index])
+            };
+            if !is_held {
+                return Err(QueryFailure::Invalid(format!(
+                    "`{}` has got values that are not {} since the read was planned: read again, or declare its type \
+                     in the schema",
+                    shown(&output.name),
+                    output.kind.logical
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// With the members that a warning has over HTTP.
+fn warning_json(warning: &Warning) -> serde_json::Value {
+    json!({ "message": warning.message, "column": warning.column, "values": warning.count, "example": warning.example })
+}
+
+/// The value of a large collection is null.
+fn raw_fields(has_collections: bool) -> Vec<Field> {
+    let mut fields = vec![
+        Field::new("key", DataType::Binary, false),
+        Field::new("value", DataType::Binary, has_collections),
+        Field::new("version", DataType::Utf8, false),
+        Field::new("expires", DataType::Timestamp(TimeUnit::Millisecond, Some(UTC.into())), true),
+    ];
+    if has_collections {
+        fields.push(Field::new("collection", DataType::Utf8, true));
+        fields.push(Field::new("count", DataType::Int64, true));
+    }
+    fields
+}
+
+/// The batches of some rows of one segment, made one at a time.
+pub struct Batches {
+    layout: Arc<Layout>,
+    view: View,
+    /// The output columns without the key.
+    chunk: Arc<Chunk>,
+    rows: Vec<usize>,
+    /// How many of them were sent.
+    sent: usize,
+    /// Of all rows of the segment.
+    pub profile: Profile,
+}
+
+impl Batches {
+    /// `view` has one segment, and `rows` ascend.
+    pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Result<Batches, QueryFailure> {
+        let fields = layout.outputs.iter().filter(|output| output.name != KEY_COLUMN);
+        let (indices, kinds): (Vec<usize>, Vec<ValueType>) =
+            fields.map(|output| (output.index, output.kind.physical())).unzip();
+        let chunk = view.columns(indices).chunks(&kinds).swap_remove(0);
+        let profile = view.profile();
+        layout.check_types(&profile)?;
+        Ok(Batches { layout, view, chunk, rows, sent: 0, profile })
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.sent == self.rows.len()
+    }
+
+    /// The next batch. Must not be called once it [is done](Batches::is_done).
+    pub fn next_message(&mut self) -> FlightData {
+        let left = &self.rows[self.sent..];
+        let rows = &left[..self.fitting(left)];
+        let mut columns = self.chunk.columns().iter();
+        let mut scratch = String::new();
+        let arrays = self.layout.outputs.iter().map(|output| -> ArrayRef {
+            if output.name != KEY_COLUMN {
+                return array(columns.next().expect("the chunk has every other column"), output.kind.logical, rows);
+            }
+            let mut keys = StringBuilder::with_capacity(rows.len(), 0);
+            for row in rows {
+                keys.append_value(self.view.key(0, *row, &mut scratch));
+            }
+            Arc::new(keys.finish())
+        });
+        let message = self.layout.message(arrays.collect());
+        self.sent += rows.len();
+        message
+    }
+
+    /// How many of `rows` make a batch. A dictionary stores a long text once, so rows cannot just be counted.
+    fn fitting(&self, rows: &[usize]) -> usize {
+        let texts: Vec<&Column> = self.chunk.columns().iter().filter(|it| it.kind() == ValueType::Text).collect();
+        let has_keys = self.layout.outputs.len() > self.chunk.columns().len();
+        let mut bytes = 0;
+        let mut scratch = String::new();
+        for (index, row) in rows.iter().enumerate() {
+            bytes += 8 * self.layout.outputs.len();
+            if has_keys {
+                bytes += self.view.key(0, *row, &mut scratch).len();
+            }
+            bytes += texts.iter().filter_map(|column| text(column, *row)).map(str::len).sum::<usize>();
+            if bytes >= BATCH_BYTES {
+                return index + 1;
+            }
+        }
+        rows.len()
+    }
+}
+
+fn text(column: &Column, row: usize) -> Option<&str> {
+    let (dictionary, codes) = column.dictionary()?;
+    if column.present().is_some_and(|present| !present.contains(row)) {
+        return None;
+    }
+    Some(dictionary.get(codes.get(row) as usize))
+}
+
+fn array(column: &Column, logical: LogicalType, rows: &[usize]) -> ArrayRef {
+    if !logical.is_physical() && logical != LogicalType::Json {
+        let values: Vec<Value> = rows.iter().map(|row| column.get(*row)).collect();
+        return arrow_array(logical, values.iter());
+    }
+    // Patterns are unpacked from a multiple of 64.
+    let first = rows[0] / 64 * 64;
+    let patterns = || {
+        let mut patterns = vec![0; rows[rows.len() - 1] + 1 - first];
+        column.patterns(first, &mut patterns);
+        rows.iter().map(move |row| patterns[row - first])
+    };
+    let integers = || patterns().map(u64::cast_signed).collect::<Vec<_>>().into();
+    let nulls = || column.present().map(|present| rows.iter().map(|row| present.contains(*row)).collect());
+    match column.kind() {
+        ValueType::I64 => Arc::new(Int64Array::new(integers(), nulls())),
+        ValueType::F64 => Arc::new(Float64Array::new(patterns().map(f64::from_bits).collect(), nulls())),
+        ValueType::Bool => Arc::new(BooleanArray::new(patterns().map(|pattern| pattern != 0).collect(), nulls())),
+        ValueType::Timestamp => Arc::new(TimestampMicrosecondArray::new(integers(), nulls()).with_timezone(UTC)),
+        ValueType::Text => Arc::new(rows.iter().map(|row| text(column, *row)).collect::<StringArray>()),
+    }
+}

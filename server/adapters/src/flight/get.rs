@@ -1,0 +1,288 @@
+//! `DoGet`: streams shards, each from its mirror on this node, or else in pages of a filtered scan on any replica.
+//!
+//! **Invariant.** The stream ends with OK only after the last row, and has each key at most once. In a linearizable
+//! read, a warning comes before any row that is not of the snapshot.
+
+use super::{
+    command::{GetRequest, Ticket, malformed},
+    encode::{Batches, Examined, Layout},
+    holds::TicketHolds,
+    lookup,
+    plan::{Purpose, ReadPlan, default_snapshot, plan},
+    proto::FlightData,
+};
+use bytes::Bytes;
+use kvorum_analytics::keyspace::{Batch, Profile, View};
+use kvorum_api::{
+    ReadLevel, Receipt, ShardId,
+    proto::{self, QueryDistribution},
+};
+use kvorum_consensus::replicator::CommitAge;
+use kvorum_server_core::frontend::scan_plan;
+use kvorum_server_core::services::{
+    query::{
+        Pool, Queries, QueryFailure,
+        coordinator::Shards as _,
+        dispatch::{PreparedQuery, RoutedShards},
+        isolation::Scope,
+        send,
+        shard::{Job, MirrorRows, Payload, ShardOutput, Task, entry_kind},
+    },
+    snapshot::Moment,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::sync::mpsc::Sender;
+
+/// What a replica reads from storage at once, so that a page discards none of it.
+const PAGE_ROWS: u64 = 2_048;
+
+/// How long a ticket waits for this node to learn of its shard.
+const NEW_SHARD_WAIT: Duration = Duration::from_secs(1);
+
+pub async fn get(
+    queries: Arc<Queries>,
+    holds: Arc<TicketHolds>,
+    request: GetRequest,
+    sender: Sender<FlightData>,
+) -> Result<(), QueryFailure> {
+    let (ticket, mut ids, planned) = match request {
+        GetRequest::Shard(ticket) => {
+            let id = ShardId(ticket.shard);
+            // The node that planned the read may have learned of a split first.
+            queries.frontend.routes_when(NEW_SHARD_WAIT, |map| !scan_plan::is_unknown_yet(map, id)).await;
+            (*ticket, vec![id], None)
+        }
+        GetRequest::Whole(read) => {
+            let ReadPlan { ticket, routes, scope, .. } = Box::pin(plan(&queries, *read, Purpose::Rows)).await?;
+            (ticket, routes.iter().map(|route| route.row.shard).collect(), Some(scope))
+        }
+    };
+    let frontend = &queries.frontend;
+    let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
+    let mut prepared = PreparedQuery::with_bindings(queries.clone(), request, ticket.query_bindings()).await?;
+    let layout = Layout::of(&queries.runner, &ticket).await?;
+    let mut looked_up = Vec::new();
+    let mut _keep_alive = None;
+    let scope = match (planned, ticket.read.moment()?) {
+        (_, None) if ticket.lookup => match Box::pin(lookup::read(&prepared)).await? {
+            Some((pages, scope)) => {
+                looked_up = pages;
+                ids.clear();
+                scope
+            }
+            None => {
+                ids = prepared.shards(QueryDistribution::Affinity)?.routes().map(|route| route.row.shard).collect();
+                match Box::pin(default_snapshot(&queries, &prepared, &ticket.read)).await? {
+                    Ok((id, guard)) => {
+                        _keep_alive = Some(guard);
+                        Scope::Snapshot(id)
+                    }
+                    Err(fallback) => fallback,
+                }
+            }
+        },
+        (Some(scope), _) => scope,
+        (None, Some(at)) => Scope::Snapshot(prepared.read_at(&at).await?.id),
+        (None, None) => default_scope(&queries, &prepared, &ticket),
+    };
+    let _renewal = scope.snapshot().map(|id| holds.keep(frontend, id, prepared.resolved.keyspace_id()));
+    let gone =
+        |id| malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
+    let mut shards = Vec::new();
+    for id in ids {
+        let successors = prepared.successors(id);
+        if successors.is_empty() {
+            return Err(gone(id).into());
+        }
+        shards.extend(successors);
+    }
+    let mut stream = Stream {
+        prepared: &prepared,
+        pool: queries.runner.pool(),
+        task: Task { at: scope.snapshot().cloned(), ..prepared.task.clone() },
+        layout,
+        is_raw: ticket.read.raw,
+        examined: Examined::default(),
+        sender,
+    };
+    send(&stream.sender, stream.layout.schema_message()).await;
+    if matches!(scope, Scope::Fallback(_)) || ticket.lookup && scope == Scope::PerShard {
+        send(&stream.sender, stream.layout.scope_message(scope)).await;
+    }
+    for page in looked_up {
+        stream.send_page(page).await?;
+    }
+    for (id, shard) in shards {
+        let mut after = Bytes::new();
+        match stream.send_shard(id, &shard, &mut after).await {
+            Err(QueryFailure::Snapshot(error)) if ticket.read.at.is_none() => {
+                send(&stream.sender, stream.layout.scope_message(Scope::fallback(error))).await;
+                stream.task.at = None;
+                stream.send_shard(id, &shard, &mut after).await?;
+            }
+            outcome => outcome?,
+        }
+    }
+    stream.finish().await;
+    Ok(())
+}
+
+/// One page of the rows of a shard that pass the filter.
+pub struct Page {
+    pub entries: Vec<proto::Entry>,
+    /// `None` if the shard has no more.
+    pub resume_after: Option<Bytes>,
+    pub receipt: Receipt,
+    pub commit_age: Option<CommitAge>,
+    pub write_age: Option<CommitAge>,
+    /// Of the rows that the filter was applied to.
+    profile: Profile,
+}
+
+pub async fn read_page(shards: &RoutedShards<'_>, index: usize, task: Task) -> Result<Page, QueryFailure> {
+    let ShardOutput { receipt, profile, payload, stats, .. } = shards.run(index, task).await?;
+    let Payload::Page(entries, resume_after) = payload else {
+        return Err(QueryFailure::ShardUnavailable { shard: receipt.shard, why: "its reply has no rows".to_owned() });
+    };
+    Ok(Page { entries, resume_after, receipt, commit_age: stats.commit_age, write_age: stats.write_age, profile })
+}
+
+/// The scope of a ticket whose read names no moment.
+fn default_scope(queries: &Queries, prepared: &PreparedQuery, ticket: &Ticket) -> Scope {
+    match &ticket.snapshot {
+        Some(id) => match Moment::of_id(&queries.frontend, id, &prepared.resolved.keyspace) {
+            Ok(moment) => Scope::Snapshot(moment.id),
+            Err(error) => Scope::fallback(error),
+        },
+        None if prepared.task.level == ReadLevel::Linearizable => {
+            Scope::fallback("the ticket has no snapshot, because GetFlightInfo could not take one")
+        }
+        None => Scope::PerShard,
+    }
+}
+
+/// The replies of one call.
+struct Stream<'a> {
+    prepared: &'a PreparedQuery,
+    pool: &'a Pool,
+    task: Task,
+    layout: Arc<Layout>,
+    is_raw: bool,
+    examined: Examined,
+    sender: Sender<FlightData>,
+}
+
+impl Stream<'_> {
+    /// Sends the rows of a shard that follow `after`, which it advances, so that a failed read can be continued.
+    async fn send_shard(
+        &mut self,
+        id: ShardId,
+        shard: &RoutedShards<'_>,
+        after: &mut Bytes,
+    ) -> Result<(), QueryFailure> {
+        if !self.is_raw
+            && after.is_empty()
+            && let Some(rows) = self.prepared.mirror_rows(id, &self.task, self.layout.plan.clone()).await
+        {
+            return self.send_mirror(rows).await;
+        }
+        let keys_only = !self.is_raw && self.layout.plan.reads_only_keys();
+        loop {
+            let job = Job::Filter { limit: PAGE_ROWS, after: after.clone(), keys_only };
+            let mut page = read_page(shard, 0, Task { job, ..self.task.clone() }).await?;
+            let resume_after = page.resume_after.take();
+            self.send_page(page).await?;
+            match resume_after {
+                Some(key) => *after = key,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    async fn send_page(&mut self, page: Page) -> Result<(), QueryFailure> {
+        self.examined.filter.add(&page.profile);
+        let entries = page.entries;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let layout = self.layout.clone();
+        if self.is_raw {
+            let message = self.pool.run(move || layout.raw_message(&entries)).await?;
+            send(&self.sender, message).await;
+        } else {
+            for batches in self.pool.run(move || decoded(&layout, &entries)).await? {
+                self.send_batches(batches).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_mirror(&mut self, rows: MirrorRows) -> Result<(), QueryFailure> {
+        // The overlay goes first: it pins an engine view, and the client may be slow.
+        if let Some(mut overlay) = rows.overlay {
+            loop {
+                let layout = self.layout.clone();
+                let page;
+                (page, overlay) = self.pool.run(move || (overlay.next_view(&layout.plan), overlay)).await;
+                match page? {
+                    Some(segment) => self.send_segment(segment).await?,
+                    None => break,
+                }
+            }
+        }
+        for segment in rows.view.split(0) {
+            self.send_segment(segment).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_segment(&mut self, segment: View) -> Result<(), QueryFailure> {
+        let layout = self.layout.clone();
+        let task = self.task.clone();
+        if let Some((batches, profile)) = self.pool.run(move || filtered(layout, segment, &task)).await? {
+            self.examined.filter.add(&profile);
+            self.send_batches(batches).await;
+        }
+        Ok(())
+    }
+
+    async fn send_batches(&mut self, mut batches: Batches) {
+        self.examined.output.add(&batches.profile);
+        while !batches.is_done() {
+            let message;
+            (message, batches) = self.pool.run(move || (batches.next_message(), batches)).await;
+            send(&self.sender, message).await;
+        }
+    }
+
+    async fn finish(self) {
+        let Stream { pool, task, layout, examined, sender, .. } = self;
+        if let Some(message) = pool.run(move || layout.notices_message(&task, &examined)).await {
+            send(&sender, message).await;
+        }
+    }
+}
+
+/// The rows of a mirror's segment that pass the filter, and the type counts of the filter's columns; `None` if the
+/// filter selects no row of it.
+fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Option<(Batches, Profile)>, QueryFailure> {
+    let segment = segment.select(&layout.plan);
+    let kinds = task.plan.types(&Profile::default(), &task.kinds);
+    let operands = segment.columns(0..kinds.len());
+    let Some(chunk) = operands.typed_chunks(&kinds).pop() else { return Ok(None) };
+    let rows = task.plan.bind_types(&kinds)?.program.matching(&chunk)?;
+    Ok(Some((Batches::new(layout, segment, rows)?, operands.profile())))
+}
+
+/// `entries` have passed the filter, so the plan selects them all.
+fn decoded(layout: &Arc<Layout>, entries: &[proto::Entry]) -> Result<Vec<Batches>, QueryFailure> {
+    let mut decoded = Vec::new();
+    let mut batch = Batch::new(&layout.plan);
+    for entries in entries.chunks(PAGE_ROWS as usize) {
+        for entry in entries {
+            batch.push_as(&entry.key, &entry.value, entry_kind(entry));
+        }
+        decoded.push(Batches::new(layout.clone(), batch.take(), (0..entries.len()).collect())?);
+    }
+    Ok(decoded)
+}

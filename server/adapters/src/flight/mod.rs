@@ -1,0 +1,191 @@
+//! # Arrow Flight on the client port: reads of a keyspace shard by shard, and bulk loads
+//!
+//! ```text
+//!   GetFlightInfo ─▶ plan ─▶ snapshot, query coordinator (type counts) ─▶ schema, and a ticket for each shard
+//!   DoGet ─────────▶ get ──▶ mirror, or pages of a filtered scan, at the ticket's snapshot ─▶ encode
+//!                        └─▶ lookup (through an index, without a snapshot) ─────────────────────▶ encode
+//!   DoPut ─────────▶ put ──▶ decode ─▶ frontend writes
+//! ```
+//!
+//! Every call but `ListFlights` is admitted as a query.
+//!
+//! **Invariant.** Every call is authorized by its own credentials: a ticket grants nothing.
+
+mod command;
+mod decode;
+mod encode;
+mod get;
+mod holds;
+mod lookup;
+mod plan;
+mod proto;
+mod put;
+
+use crate::rpc::{self, FLIGHT_PATH, REQUEST_BYTES_MAX};
+use command::{GetRequest, Read};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use holds::TicketHolds;
+use kvorum_server_core::{
+    access::Caller,
+    error::Error,
+    services::{
+        ServerContext,
+        query::{QueryCall, Replies, need_of, send},
+    },
+};
+use plan::Purpose;
+use proto::{FlightData, FlightDescriptor, FlightInfo, Opaque};
+use std::{
+    convert::Infallible,
+    future::ready,
+    sync::Arc,
+    task::{Context, Poll},
+};
+use tonic::{
+    Extensions, Request, Response, Status, Streaming,
+    body::Body,
+    codegen::http,
+    server::{Grpc, NamedService},
+};
+use tonic_prost::ProstCodec;
+use tower::{Service, service_fn};
+
+/// Bytes of a descriptor or a ticket.
+const COMMAND_BYTES_MAX: usize = 1 << 20;
+
+/// Serves `arrow.flight.protocol.FlightService`.
+#[derive(Clone)]
+pub struct FlightService {
+    context: Arc<ServerContext>,
+    holds: Arc<TicketHolds>,
+}
+
+impl FlightService {
+    pub fn new(context: Arc<ServerContext>) -> Self {
+        FlightService { context, holds: Arc::default() }
+    }
+
+    fn caller(&self, extensions: &Extensions) -> Arc<Caller> {
+        rpc::caller(&self.context.frontend.access, extensions)
+    }
+
+    fn list(&self, request: Request<Opaque>) -> Result<Replies<FlightInfo>, Error> {
+        if !request.get_ref().bytes.is_empty() {
+            return Err(command::malformed("criteria", "are not supported: leave them empty").into());
+        }
+        let caller = self.caller(request.extensions());
+        let authorizer = caller.authorizer()?;
+        let table = self.context.frontend.router.table();
+        let mut flights = Vec::new();
+        for keyspace in table.keyspaces().filter(|keyspace| authorizer.sees(&keyspace.row.name)) {
+            let path = vec![keyspace.row.name.clone()];
+            let descriptor = Some(FlightDescriptor { kind: FlightDescriptor::PATH, path, ..Default::default() });
+            flights.push(FlightInfo { descriptor, total_records: -1, total_bytes: -1, ..Default::default() });
+        }
+        Ok(stream::iter(flights).map(Ok).boxed())
+    }
+
+    /// Plans a read. The reply is a stream of one.
+    fn plan(
+        &self,
+        request: Request<FlightDescriptor>,
+        purpose: Purpose,
+        scheme: &'static str,
+    ) -> Result<Replies<FlightInfo>, Error> {
+        let (metadata, extensions, descriptor) = request.into_parts();
+        let mut read: Read = command::parse(&descriptor)?;
+        read.collections |= read.raw && rpc::accepts_collections(&metadata);
+        let scan = read.scan()?;
+        let caller = self.caller(&extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = QueryCall { caller: &caller, name: "flight_plan", need: need_of(&scan), timeout };
+        self.context.queries.start(call, move |queries, sender| async move {
+            let plan = Box::pin(plan::plan(&queries, read, purpose)).await?;
+            let info = plan.into_info(&queries.frontend, scheme)?;
+            send(&sender, FlightInfo { descriptor: Some(descriptor), ..info }).await;
+            Ok(())
+        })
+    }
+
+    fn schema(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<Opaque>, Error> {
+        Ok(self.plan(request, Purpose::Schema, scheme)?.map_ok(|info| Opaque { bytes: info.schema }).boxed())
+    }
+
+    fn get(&self, request: Request<Opaque>) -> Result<Replies<FlightData>, Error> {
+        let (metadata, extensions, ticket) = request.into_parts();
+        let mut request = GetRequest::parse(&ticket.bytes)?;
+        // The columns of a shard's ticket are those that were planned.
+        if let GetRequest::Whole(read) = &mut request {
+            read.collections |= read.raw && rpc::accepts_collections(&metadata);
+        }
+        let scan = request.read().scan()?;
+        let caller = self.caller(&extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = QueryCall { caller: &caller, name: "flight_get", need: need_of(&scan), timeout };
+        let holds = self.holds.clone();
+        self.context.queries.start(call, move |queries, sender| Box::pin(get::get(queries, holds, request, sender)))
+    }
+
+    /// Replies once, at the end: a client that reads no replies while it sends could otherwise block itself.
+    async fn put(self, request: Request<Streaming<FlightData>>) -> Result<Response<Opaque>, Status> {
+        let loader = put::Loader::new(self.context.queries.clone(), self.caller(request.extensions()));
+        let rows = loader.run(request.into_inner()).await?;
+        Ok(Response::new(Opaque { bytes: serde_json::json!({ "rows": rows }).to_string().into() }))
+    }
+
+    async fn route(self, request: http::Request<Body>) -> http::Response<Body> {
+        let scheme = if request.uri().scheme_str() == Some("https") { "grpc+tls" } else { "grpc+tcp" };
+        match request.uri().path().strip_prefix(FLIGHT_PATH).unwrap_or_default() {
+            "GetFlightInfo" => answer(request, move |request| self.plan(request, Purpose::Rows, scheme)).await,
+            "GetSchema" => answer(request, move |request| self.schema(request, scheme)).await,
+            "DoGet" => answer(request, move |request| self.get(request)).await,
+            "ListFlights" => answer(request, move |request| self.list(request)).await,
+            "DoPut" => {
+                let mut grpc = Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
+                grpc.client_streaming(service_fn(move |request| self.clone().put(request).boxed()), request).await
+            }
+            "Handshake" => {
+                Status::unimplemented("there is no handshake: send `authorization` with each call").into_http()
+            }
+            _ => Status::unimplemented("only ListFlights, GetFlightInfo, GetSchema, DoGet and DoPut are served")
+                .into_http(),
+        }
+    }
+}
+
+/// Serves a method with one request. On the wire, a single reply is a stream of one.
+fn answer<Q, R>(
+    request: http::Request<Body>,
+    handle: impl Fn(Request<Q>) -> Result<Replies<R>, Error> + Send + 'static,
+) -> BoxFuture<'static, http::Response<Body>>
+where
+    Q: prost::Message + Default + 'static,
+    R: prost::Message + 'static,
+{
+    let mut grpc = Grpc::new(ProstCodec::<R, Q>::default()).max_decoding_message_size(COMMAND_BYTES_MAX);
+    let service = service_fn(move |request| {
+        ready(match handle(request) {
+            Ok(replies) => Ok(Response::new(replies.map_err(Status::from).boxed())),
+            Err(error) => Err(Status::from(error)),
+        })
+    });
+    async move { grpc.server_streaming(service, request).await }.boxed()
+}
+
+impl NamedService for FlightService {
+    const NAME: &'static str = "arrow.flight.protocol.FlightService";
+}
+
+impl Service<http::Request<Body>> for FlightService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.clone().route(request).map(Ok).boxed()
+    }
+}

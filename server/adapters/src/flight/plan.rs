@@ -1,0 +1,401 @@
+//! Planning a read: finds its moment, its columns, one type for each over all shards, and the shards' replicas.
+//!
+//! **Invariant.** The columns and their types depend on the rows that the key bounds and the filter's conditions on
+//! keys and indexed fields select, and not on the rest of the filter.
+
+use super::{
+    command::{Read, Ticket, TicketBindings, malformed, scope_json},
+    encode::{self, JSON, Layout},
+    holds::TICKET_KEEP,
+    lookup,
+    proto::{FlightEndpoint, FlightInfo, Location, Opaque},
+};
+use kvorum_analytics::{
+    LogicalType, ValueType,
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
+    query::Rules,
+    schema::Schema,
+};
+use kvorum_api::{
+    ReadAt, ReadLevel, Refused, Retry, SnapshotId,
+    proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
+};
+use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest};
+use kvorum_server_core::{
+    frontend::{Frontend, router::ShardRoute},
+    services::query::{
+        Queries, QueryFailure,
+        coordinator::{self, FilterCursor},
+        dispatch::PreparedQuery,
+        isolation::Scope,
+        shard::entry_kind,
+        wire,
+    },
+};
+use serde::de::IgnoredAny;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// A shard lists its field names only when a column is missing, so the search for fields includes this one.
+const ABSENT_FIELD: &str = "kvorum: no such field";
+
+/// Columns of a read. With those of the filter and [`ABSENT_FIELD`] a plan may have 512.
+const COLUMNS_MAX: usize = 500;
+
+/// Bytes of all tickets of one read.
+const TICKETS_BYTES_MAX: usize = 64 << 20;
+
+/// What a plan is made for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// No rows will be read.
+    Schema,
+    /// The rows will be read at the moment of the plan.
+    Rows,
+}
+
+/// The rows that a plan looks at.
+struct Source<'a> {
+    queries: &'a Arc<Queries>,
+    at: Option<SnapshotId>,
+    bindings: Option<QueryBindings>,
+    /// Whether the filter selects rows before their types are counted.
+    selects_rows: bool,
+}
+
+impl Source<'_> {
+    async fn prepare(&self, request: ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
+        let mut bindings = self.bindings.clone();
+        if let Some(bindings) = &mut bindings
+            && request.rows.as_ref().is_none_or(|rows| rows.filter.is_empty())
+        {
+            bindings.parameters.clear();
+        }
+        let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, bindings).await?;
+        prepared.task.at.clone_from(&self.at);
+        Ok(prepared)
+    }
+}
+
+/// The type counts of all shards, by column name.
+struct Counts {
+    rules: Rules,
+    profile: Profile,
+    columns: BTreeMap<String, (TypeCounts, ColumnType)>,
+}
+
+impl Counts {
+    /// Takes a pass over the shards, unless every column is declared.
+    async fn of(source: &Source<'_>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
+        // Groups are the columns that a query counts the types of without preferring one.
+        let quoted =
+            names.iter().filter(|name| *name != KEY_COLUMN).map(|it| format!("\"{}\"", it.replace('"', "\"\"")));
+        let mut request = read.query()?;
+        request.group_by = quoted.collect::<Vec<_>>().join(",");
+        if names.iter().any(|name| name == ABSENT_FIELD) {
+            // As a group, the whole value would need the text of every document, which a mirror lacks.
+            request.aggregates = format!("sum({VALUE_COLUMN})");
+        }
+        let prepared = source.prepare(request).await?;
+        let mut profile = coordinator::profile(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await?;
+        profile.names.remove(ABSENT_FIELD);
+        let plan = &prepared.task.plan;
+        let mut columns = BTreeMap::new();
+        for (index, (name, kind)) in plan.names().zip(plan.types(&profile, &[])).enumerate() {
+            columns.insert(name.to_owned(), (profile.column(index), kind));
+        }
+        Ok(Counts { rules: plan.rules(), profile, columns })
+    }
+
+    fn column(&self, name: &str) -> TypeCounts {
+        self.columns.get(name).map(|(counts, _)| *counts).unwrap_or_default()
+    }
+
+    /// By the current rules.
+    fn column_type(&self, name: &str) -> ColumnType {
+        self.columns.get(name).map_or(ValueType::Text.into(), |(_, kind)| *kind)
+    }
+
+    /// The types of the columns of a plan.
+    ///
+    /// # Errors
+    /// No row has one of them.
+    fn resolve(&self, plan: &Plan) -> Result<Vec<ColumnType>, QueryFailure> {
+        let mut profile = Profile::default();
+        profile.rows = self.profile.rows;
+        profile.not_json = self.profile.not_json;
+        profile.names.clone_from(&self.profile.names);
+        profile.columns = plan.names().map(|name| self.column(name)).collect();
+        let kinds = plan.resolve_types(&profile)?;
+        if self.rules == Rules::Released {
+            return Ok(kinds);
+        }
+        Ok(plan.names().map(|name| self.column_type(name)).collect())
+    }
+
+    /// Whether the field lies within an object, which has a column of its own.
+    fn is_nested(&self, name: &str) -> bool {
+        name.match_indices('.').any(|(dot, _)| self.column(&name[..dot]).others > 0)
+    }
+
+    /// The type of a column of the output, as a ticket has it.
+    fn word_of(&self, name: &str, declared: Option<&Schema>) -> String {
+        if self.rules != Rules::Released {
+            let mut kind = self.column_type(name);
+            if kind.readings.is_untyped {
+                kind.logical = LogicalType::Text;
+            }
+            return kind.word();
+        }
+        let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == name));
+        let word = match (field, self.column(name)) {
+            (Some(field), _) => field.kind.word(),
+            _ if name == KEY_COLUMN => ValueType::Text.word(),
+            (None, counts) if counts.others > 0 => JSON,
+            (None, counts) => counts.kind(Usage::Label).unwrap_or(ValueType::Text).word(),
+        };
+        word.to_owned()
+    }
+}
+
+/// A planned read.
+pub struct ReadPlan {
+    /// For any shard.
+    pub ticket: Ticket,
+    /// The shards within the bounds.
+    pub routes: Vec<Arc<ShardRoute>>,
+    pub scope: Scope,
+    layout: Arc<Layout>,
+    /// How many rows it selects at least.
+    rows: u64,
+}
+
+impl ReadPlan {
+    /// The schema, and an endpoint for each shard. `scheme` is that of the locations.
+    pub fn into_info(mut self, frontend: &Frontend, scheme: &str) -> Result<FlightInfo, Refused> {
+        let mut endpoints = Vec::new();
+        let mut bytes = 0;
+        if self.ticket.lookup {
+            self.routes.truncate(1);
+        }
+        for (index, route) in self.routes.iter().enumerate() {
+            self.ticket.shard = route.row.shard.0;
+            let encoded = serde_json::to_vec(&self.ticket).expect("a ticket's maps have strings as keys");
+            bytes += encoded.len();
+            if bytes > TICKETS_BYTES_MAX {
+                let fix = "name fewer columns, or shorten the filter";
+                return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix));
+            }
+            let locations = locations(frontend, route, index, scheme);
+            endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
+        }
+        let schema = self.layout.schema_bytes();
+        let app_metadata = serde_json::json!({ "scope": scope_json(self.scope) }).to_string().into();
+        Ok(FlightInfo { schema, descriptor: None, endpoints, total_records: -1, total_bytes: -1, app_metadata })
+    }
+}
+
+/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can,
+/// unless an index finds its rows.
+pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> Result<ReadPlan, QueryFailure> {
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), read.query()?, read.parameters()).await?;
+    if let Some(at) = read.moment()? {
+        let moment = prepared.read_at(&at).await?;
+        let _keep_alive = moment.keep_alive(&queries.frontend);
+        if purpose == Purpose::Rows {
+            match moment.extend(&queries.frontend, TICKET_KEEP, prepared.replica_timeout()).await {
+                Err(error) if error.retry() == Retry::Never => return Err(QueryFailure::Snapshot(error)),
+                // A full disk logs no hold, and yet serves the moment while its history has it.
+                Ok(()) | Err(_) => {}
+            }
+        }
+        read.at = Some(moment.id.to_string());
+        return plan_in(queries, &prepared, read, Scope::Snapshot(moment.id)).await;
+    }
+    if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
+        return plan_in(queries, &prepared, read, Scope::PerShard).await;
+    }
+    if !prepared.task.plan.index_conditions().is_empty() {
+        let mut planned = plan_in(queries, &prepared, read.clone(), Scope::Whole).await?;
+        if planned.rows <= lookup::ROWS_MAX {
+            planned.ticket.lookup = true;
+            return Ok(planned);
+        }
+    }
+    let fallback = match default_snapshot(queries, &prepared, &read).await? {
+        Ok((id, _keep_alive)) => match plan_in(queries, &prepared, read.clone(), Scope::Snapshot(id)).await {
+            Err(QueryFailure::Snapshot(error)) => Scope::fallback(error),
+            outcome => return outcome,
+        },
+        Err(fallback) => fallback,
+    };
+    plan_in(queries, &prepared, read, fallback).await
+}
+
+/// The snapshot of a linearizable read that names no moment, or the scope of going on without one.
+///
+/// # Errors
+/// A shard is unavailable.
+pub async fn default_snapshot(
+    queries: &Arc<Queries>,
+    prepared: &PreparedQuery,
+    read: &Read,
+) -> Result<Result<(SnapshotId, KeepAlive), Scope>, QueryFailure> {
+    let mut opened = open_snapshot(&queries.frontend, prepared).await;
+    if opened.as_ref().is_err_and(QueryFailure::is_transient) {
+        // An election must not cost the read its snapshot.
+        wait_for_shards(queries, read).await?;
+        opened = open_snapshot(&queries.frontend, prepared).await;
+    }
+    Ok(opened.map_err(Scope::fallback))
+}
+
+async fn open_snapshot(frontend: &Frontend, prepared: &PreparedQuery) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
+    let snapshots = frontend.node.snapshots();
+    let keyspaces = vec![prepared.resolved.keyspace_id()];
+    let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep: TICKET_KEEP, owner: None };
+    let id = Box::pin(snapshots.open(request, prepared.replica_timeout() / 2)).await?.id;
+    let keep_alive = snapshots.keep_alive(&id, true);
+    Ok((id, keep_alive))
+}
+
+async fn wait_for_shards(queries: &Arc<Queries>, read: &Read) -> Result<(), QueryFailure> {
+    let mut request = read.query()?;
+    request.rows.get_or_insert_default().filter.clear();
+    let prepared = PreparedQuery::new(queries.clone(), request).await?;
+    coordinator::count_types(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await.map(drop)
+}
+
+async fn plan_in(
+    queries: &Arc<Queries>,
+    prepared: &PreparedQuery,
+    mut read: Read,
+    scope: Scope,
+) -> Result<ReadPlan, QueryFailure> {
+    let filter = &prepared.task.plan;
+    let bindings = prepared.bindings.clone();
+    let source = Source { queries, at: scope.snapshot().cloned(), bindings, selects_rows: filter.selects_rows() };
+    let stored_schema = &prepared.resolved.keyspace.row.options.schema;
+    let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
+    if has_stored_schema {
+        read.schema.clone_from(stored_schema);
+    }
+    let declared = encode::declared(&read)?;
+    let declared_names = declared.iter().flat_map(Schema::fields).map(|field| field.name.clone()).collect::<Vec<_>>();
+    let names = match read.columns.take() {
+        Some(_) if read.raw => return Err(malformed("columns", "does not apply to a raw read: leave one out").into()),
+        Some(names) => Some(checked(names)?),
+        None if read.raw => Some(Vec::new()),
+        None if has_stored_schema => Some([&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
+        None => None,
+    };
+    let (counts, names) = match names {
+        Some(names) => (Counts::of(&source, &read, &names).await?, names),
+        None => discover(&source, &read, declared_names).await?,
+    };
+    let columns = names.iter().map(|name| (name.clone(), counts.word_of(name, declared.as_ref()))).collect();
+    let snapshot = scope.snapshot().filter(|_| read.at.is_none()).map(SnapshotId::to_string);
+    let kinds = counts.resolve(filter)?;
+    coordinator::check_types(&queries.runner, filter, &kinds).await?;
+    let filter_types = kinds.iter().map(|kind| wire::word(*kind, filter.rules())).collect();
+    let bindings = prepared.bindings.as_ref().map(TicketBindings::of);
+    let ticket = Ticket { shard: 0, read, filter_types, columns, snapshot, bindings, lookup: false };
+    let layout = Layout::of(&queries.runner, &ticket).await?;
+    counts.resolve(&layout.plan)?;
+    let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
+    Ok(ReadPlan { ticket, routes, scope, layout, rows: counts.profile.rows })
+}
+
+fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
+    Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
+}
+
+fn checked(names: Vec<String>) -> Result<Vec<String>, Refused> {
+    if names.len() > COLUMNS_MAX {
+        return Err(over_limit("columns", names.len(), "columns_max", COLUMNS_MAX, "name the columns that you need"));
+    }
+    if names.is_empty() {
+        return Err(malformed("columns", "is empty: name a column, or leave it out for all"));
+    }
+    match names.iter().enumerate().find(|(index, name)| names[..*index].contains(name)) {
+        Some((_, name)) => Err(malformed("columns", format!("names `{}` twice", super::command::shown(name)))),
+        None => Ok(names),
+    }
+}
+
+/// The key and every top-level field. Those of the first rows keep their order, and any others take a second pass.
+async fn discover(
+    source: &Source<'_>,
+    read: &Read,
+    declared: Vec<String>,
+) -> Result<(Counts, Vec<String>), QueryFailure> {
+    let mut names = vec![KEY_COLUMN.to_owned()];
+    for name in [first_fields(source, read).await?, declared.clone()].concat() {
+        if !names.contains(&name) && name != ABSENT_FIELD {
+            names.push(name);
+        }
+    }
+    names = checked(names)?;
+    let mut counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
+    let known = names.len();
+    if counts.column(VALUE_COLUMN).kind(Usage::Label).is_some() && !names.iter().any(|name| name == VALUE_COLUMN) {
+        names.insert(1, VALUE_COLUMN.to_owned());
+    }
+    for name in &counts.profile.names {
+        if !names.contains(name) && !counts.is_nested(name) && name != VALUE_COLUMN {
+            names.push(name.clone());
+        }
+    }
+    if names.len() > known {
+        names = checked(names)?;
+        counts = Counts::of(source, read, &names).await?;
+    }
+    names.retain(|name| {
+        name == KEY_COLUMN || declared.contains(name) || (counts.column(name).total() > 0 && !counts.is_nested(name))
+    });
+    Ok((counts, names))
+}
+
+/// The fields of the first page of rows, and [`VALUE_COLUMN`] if one of those is JSON but no object.
+async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, QueryFailure> {
+    const ROWS: u64 = 256;
+    let mut request = read.query()?;
+    let rows = request.rows.get_or_insert_default();
+    if !source.selects_rows {
+        rows.filter.clear();
+    }
+    rows.scan.get_or_insert_default().limit = ROWS;
+    let prepared = source.prepare(request).await?;
+    let runner = &source.queries.runner;
+    let shards = prepared.shards(QueryDistribution::Dynamic)?;
+    let mut cursor = FilterCursor::open(runner, &shards, prepared.task.clone()).await?;
+    let mut entries = Vec::new();
+    while entries.is_empty()
+        && let Some((page, _)) = cursor.next().await?
+    {
+        entries = page;
+    }
+    let fields = move || {
+        let mut table = Table::new(None, 0);
+        for entry in &entries {
+            table.put_as(&entry.key, &entry.value, entry_kind(entry), None);
+        }
+        let is_bare = |value: &[u8]| {
+            !value.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok()
+        };
+        let has_bare_value = entries.iter().any(|entry| is_bare(&entry.value));
+        table.column_names().filter(|name| has_bare_value || *name != VALUE_COLUMN).map(str::to_owned).collect()
+    };
+    Ok(runner.pool().run(fields).await)
+}
+
+/// The replicas of a shard, best-ranked first. Clients take the first, so it differs from shard to shard.
+fn locations(frontend: &Frontend, route: &ShardRoute, index: usize, scheme: &str) -> Vec<Location> {
+    let mut nodes: Vec<_> = route.row.replicas.iter().filter(|it| it.is_member()).map(|it| it.node).collect();
+    nodes.sort_unstable();
+    let turn = index % nodes.len().max(1);
+    nodes.rotate_left(turn);
+    nodes.sort_by_cached_key(|node| frontend.rank(*node));
+    let table = frontend.router.table();
+    let rows = nodes.iter().filter_map(|node| table.map.nodes.get(node)).filter(|row| !row.client.is_empty());
+    rows.map(|row| Location { uri: format!("{scheme}://{}", row.client) }).collect()
+}

@@ -1,0 +1,160 @@
+//! Frontend tests for AP keyspaces: what reaches the replica, and what is refused.
+
+use super::{kv::KvService, stream::tests as stream};
+use bytes::Bytes;
+use kvorum_api::{
+    PlacementRange, Sharding, WriteAck,
+    frame::{Body, Call, Condition, Operation, Outcome, RequestIdSuffix},
+    proto::{self, kv_server::Kv as _, read_level::Kind},
+};
+use kvorum_server_core::frontend::{
+    testing::Fixture,
+    testing::maps::{add, add_leaderless, map},
+};
+use tonic::{Request, Status};
+use tonic_types::StatusExt as _;
+
+/// Keyspaces: `cp` of shard 1, `ap` of shard 2 here, `far` of shard 3 on nodes 2 and 3.
+fn fixture() -> Fixture {
+    let mut map = map();
+    add(&mut map, "cp", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+    add_leaderless(&mut map, "ap", vec![(PlacementRange::all(), vec![2, 1, 3])]);
+    add_leaderless(&mut map, "far", vec![(PlacementRange::all(), vec![3, 2])]);
+    Fixture::new(map, "")
+}
+
+fn header(keyspace: &str, write_ack: &str) -> Option<proto::RequestHeader> {
+    let keyspace = keyspace.to_owned();
+    let write_ack = write_ack.to_owned();
+    Some(proto::RequestHeader { keyspace, write_ack, ..proto::RequestHeader::default() })
+}
+
+fn put(keyspace: &str, ack: &str, put: proto::Put) -> Request<proto::PutRequest> {
+    let put = Some(proto::Put { key: "k".into(), value: "v".into(), ..put });
+    Request::new(proto::PutRequest { header: header(keyspace, ack), request_id: None, put })
+}
+
+fn get(keyspace: &str, ack: &str, kind: Kind) -> Request<proto::GetRequest> {
+    let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
+    Request::new(proto::GetRequest { header: header(keyspace, ack), key: "k".into(), level })
+}
+
+fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (String, String) {
+    let status = result.expect_err("must be refused");
+    let info = status.get_details_error_info().unwrap();
+    assert_eq!(info.metadata["effect"], "none", "{status:?}");
+    (info.reason, status.message().to_owned())
+}
+
+#[tokio::test]
+async fn write_uses_requested_ack_or_keyspace_default() {
+    let fixture = fixture();
+    let kv = KvService(fixture.frontend.clone());
+    for (requested, expected) in [("", "quorum"), ("one", "one"), ("local_quorum", "local_quorum"), ("all", "all")] {
+        let reply = kv.put(put("ap", requested, proto::Put::default())).await.unwrap().into_inner();
+        let receipt = reply.receipt.unwrap();
+        assert_eq!((receipt.mode.as_str(), receipt.ack.as_str(), receipt.position), ("ap", expected, None));
+        assert_eq!(fixture.shard(2).write_calls.lock().last().unwrap().1.ack.to_string(), expected);
+    }
+    let reply = kv.put(put("cp", "", proto::Put::default())).await.unwrap().into_inner();
+    assert_eq!(reply.receipt.unwrap().ack, "majority");
+    let (reason, message) = refused(kv.put(put("cp", "one", proto::Put::default())).await);
+    assert_eq!(reason, "MALFORMED");
+    assert!(message.contains("always acknowledges by a majority: leave it out"), "{message}");
+    let (_, message) = refused(kv.put(put("ap", "two", proto::Put::default())).await);
+    assert!(message.contains("is \"two\", which is unknown: use one, local_quorum, quorum or all"), "{message}");
+    let (_, message) = refused(kv.get(get("ap", "one", Kind::Default)).await);
+    assert!(message.contains("this is a read"), "{message}");
+}
+
+#[tokio::test]
+async fn read_levels_depend_on_the_mode() {
+    let fixture = fixture();
+    let kv = KvService(fixture.frontend.clone());
+    for kind in [Kind::Default, Kind::Session, Kind::One, Kind::Quorum, Kind::All] {
+        let receipt = kv.get(get("ap", "", kind)).await.unwrap().into_inner().receipt.unwrap();
+        let expected = if kind == Kind::Default { "session".to_owned() } else { format!("{kind:?}").to_lowercase() };
+        assert_eq!(receipt.level, expected);
+    }
+    for (keyspace, kind, supported) in [
+        ("ap", Kind::Linearizable, "session, bounded, one, quorum or all"),
+        ("ap", Kind::Local, "session, bounded, one, quorum or all"),
+        ("cp", Kind::Quorum, "linearizable, session, bounded or local"),
+    ] {
+        let (reason, message) = refused(kv.get(get(keyspace, "", kind)).await);
+        assert!(reason == "LEVEL_NOT_OFFERED" && message.contains(supported), "{message}");
+    }
+    let (_, message) = refused(kv.get(get("ap", "", Kind::Bounded)).await);
+    assert!(message.contains("or use all"), "{message}");
+}
+
+/// AP shards have no leader, so the hint names any replica.
+#[tokio::test]
+async fn node_without_replica_redirects_to_one() {
+    let fixture = fixture();
+    let kv = KvService(fixture.frontend.clone());
+    let mut routed = put("far", "", proto::Put::default());
+    routed.get_mut().header.as_mut().unwrap().epoch = 2;
+    let status = kv.put(routed).await.unwrap_err();
+    let metadata = status.get_details_error_info().unwrap().metadata;
+    assert_eq!((metadata["leader"].as_str(), metadata["leader_address"].as_str()), ("3", "127.0.0.1:7103"));
+}
+
+/// Writes that depend on the current value are refused before they reach a replica.
+#[tokio::test]
+async fn writes_that_need_consensus_are_rejected_by_field() {
+    let fixture = fixture();
+    let plain = |key: &'static str| Operation::Put {
+        key: Bytes::from_static(key.as_bytes()),
+        value: "v".into(),
+        ttl_ms: None,
+        condition: Condition::None,
+        return_previous: false,
+    };
+    let single = |operation| Body::Single { request: None, operation };
+    let with = |condition, return_previous| single(Operation::Delete { key: "k".into(), condition, return_previous });
+    let parts = RequestIdSuffix {
+        sequence: 1,
+        first_sent: kvorum_api::Stamp::from_ms(kvorum_server_core::frontend::testing::NOW_MS),
+    };
+    let refusals = [
+        (single(Operation::Increment { key: "k".into(), delta: 1, return_previous: false }), "increment"),
+        (with(Condition::Absent, false), "condition"),
+        (with(Condition::None, true), "return_previous"),
+        (Body::Batch { request: None, operations: vec![plain("a"), plain("b")] }, "operations"),
+        (Body::Single { request: Some(parts), operation: plain("k") }, "request_id"),
+    ];
+    let accepted = Body::Batch { request: None, operations: vec![plain("alone")] };
+    let mut calls: Vec<Call> = Vec::new();
+    for (id, body) in (1..).zip(refusals.iter().map(|(body, _)| body.clone()).chain([accepted])) {
+        calls.push(Call { id, deadline_ms: 0, epoch: 0, ack: None, body });
+    }
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("ap", calls)).await;
+    let (responses, _) = client.responses(6).await;
+    for (id, (_, field)) in (1..).zip(&refusals) {
+        let failure = stream::failure(&responses[&id]);
+        assert_eq!((failure.reason.as_str(), failure.metadata["field"].as_str()), ("MALFORMED", *field));
+        assert!(failure.message.contains("use a cp keyspace"), "{}", failure.message);
+    }
+    assert!(matches!(&responses[&6], Outcome::Written { applied: true, .. }), "a batch of one operation is accepted");
+    assert_eq!(fixture.shard(2).write_calls.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn writes_of_a_frame_are_grouped_by_ack_level() {
+    let fixture = fixture();
+    let acks = [None, Some(WriteAck::One), Some(WriteAck::Quorum), Some(WriteAck::One), Some(WriteAck::All)];
+    let calls = (1..).zip(acks).map(|(id, ack)| Call { ack, ..stream::put(id, "k") });
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("ap", calls.collect())).await;
+    let (responses, _) = client.responses(5).await;
+    for (id, ack) in (1..).zip(acks) {
+        let Outcome::Written { delivered: wire_receipt, .. } = &responses[&id] else { panic!("{:?}", responses[&id]) };
+        assert_eq!(wire_receipt.receipt.ack, Some(ack.unwrap_or(WriteAck::Quorum)));
+    }
+    let mut write_calls: Vec<_> =
+        fixture.shard(2).write_calls.lock().iter().map(|(count, context)| (context.ack, *count)).collect();
+    write_calls.sort_unstable();
+    assert_eq!(write_calls, [(WriteAck::One, 2), (WriteAck::Quorum, 2), (WriteAck::All, 1)]);
+}

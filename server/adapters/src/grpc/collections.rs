@@ -1,0 +1,93 @@
+//! The `kv.v1.Collections` service.
+
+use super::{Reply, parsed};
+use crate::rpc;
+use kvorum_api::{Refused, Stamp, collection::Kind, frame::Condition, proto};
+use kvorum_collections::Element;
+use kvorum_server_core::{
+    error::Error,
+    frontend::{
+        Frontend,
+        convert::{from_proto, malformed},
+    },
+    observability::metrics::Op,
+    services::{
+        collections::{self, Part, ReadRequest, WriteRequest},
+        snapshot,
+        txn::TxnCall,
+    },
+};
+use std::sync::Arc;
+use tonic::{Request, Response};
+
+pub struct CollectionsService(pub Arc<Frontend>);
+
+fn read_request(request: proto::ReadCollectionRequest) -> Result<ReadRequest, Error> {
+    if request.offset > 0 && request.version.is_none() {
+        return Err(malformed("version", "is missing: pass that of the first reply to continue at an offset").into());
+    }
+    Ok(ReadRequest {
+        keyspace: request.keyspace,
+        key: request.key,
+        at: snapshot::read_at(request.at.as_ref())?,
+        offset: request.offset,
+        version: request.version.as_ref().map(from_proto::version),
+        stamp: Stamp(request.stamp),
+    })
+}
+
+fn write_request(request: proto::WriteCollectionsRequest) -> Result<WriteRequest, Error> {
+    collections::check_element_count(request.parts.iter().map(|part| part.elements.len()).sum())?;
+    Ok(WriteRequest {
+        keyspace: request.keyspace,
+        parts: request.parts.into_iter().map(part).collect::<Result<_, _>>()?,
+        id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,
+        stamp: Stamp(request.stamp),
+    })
+}
+
+fn part(part: proto::CollectionPart) -> Result<Part, Refused> {
+    let Some(kind) = Kind::from_name(&part.r#type) else {
+        return Err(malformed("type", "is not the name of a collection: use hash, set, zset or list"));
+    };
+    let condition = match &part.after {
+        Some(_) if part.if_absent || part.ttl_ms.is_some() => {
+            return Err(malformed("after", "is set with if_absent or ttl_ms: set those in the first part only"));
+        }
+        Some(version) => Condition::Version(from_proto::version(version)),
+        None if part.if_absent => Condition::Absent,
+        None => Condition::None,
+    };
+    let mut elements = Vec::with_capacity(part.elements.len());
+    for proto::CollectionElement { name, value, score } in part.elements {
+        elements.push(Element { name, value, score });
+    }
+    Ok(Part { key: part.key, kind, elements, condition, ttl_ms: part.ttl_ms, total: part.total })
+}
+
+#[tonic::async_trait]
+impl proto::collections_server::Collections for CollectionsService {
+    async fn read_collection(
+        &self,
+        request: Request<proto::ReadCollectionRequest>,
+    ) -> Reply<proto::ReadCollectionReply> {
+        let (metadata, extensions, request) = request.into_parts();
+        let request = parsed(&self.0, Op::Txn, read_request(request))?;
+        let caller = rpc::caller(&self.0.access, &extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = TxnCall { frontend: &self.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
+        Ok(Response::new(Box::pin(collections::read(&call, request)).await?))
+    }
+
+    async fn write_collections(
+        &self,
+        request: Request<proto::WriteCollectionsRequest>,
+    ) -> Reply<proto::WriteCollectionsReply> {
+        let (metadata, extensions, request) = request.into_parts();
+        let request = parsed(&self.0, Op::Txn, write_request(request))?;
+        let caller = rpc::caller(&self.0.access, &extensions);
+        let timeout = rpc::timeout(&metadata)?;
+        let call = TxnCall { frontend: &self.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
+        Ok(Response::new(Box::pin(collections::write(&call, request)).await?))
+    }
+}

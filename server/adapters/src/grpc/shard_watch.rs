@@ -1,0 +1,143 @@
+//! The `kv.v1.ShardWatch` service. It has a codec of its own, so that an update for many subscriptions is encoded once.
+//!
+//! **Invariant.** The bytes are those of the generated encoder: `id` is an update's first field, and the shared fields
+//! follow it.
+
+use super::{Replies, Reply};
+use crate::rpc;
+use bytes::{BufMut as _, Bytes};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{self, BoxFuture, Either, Ready},
+    stream::{self, Stream},
+};
+use kvorum_api::proto::{self, shard_watch_server::SERVICE_NAME};
+use kvorum_server_core::{
+    frontend::convert::collection,
+    services::{ServerContext, watch::Outgoing},
+};
+use prost::Message as _;
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    codec::{Codec, EncodeBuf, Encoder},
+    codegen::http,
+    server::{Grpc, NamedService, StreamingService},
+};
+use tonic_prost::{ProstCodec, ProstDecoder};
+use tower::Service;
+
+const METHOD: &str = "/kv.v1.ShardWatch/Follow";
+
+/// Serves `kv.v1.ShardWatch`.
+#[derive(Clone)]
+pub struct ShardWatchService(pub Arc<ServerContext>);
+
+impl NamedService for ShardWatchService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for ShardWatchService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let follow = Follow(self.0.clone());
+        Box::pin(async move {
+            if request.uri().path() != METHOD {
+                return Ok(Status::unimplemented(format!("{SERVICE_NAME} has one method, Follow")).into_http());
+            }
+            let mut grpc = Grpc::new(UpdateCodec);
+            Ok(grpc.streaming(follow, request).await)
+        })
+    }
+}
+
+struct Follow(Arc<ServerContext>);
+
+impl StreamingService<proto::FollowRequest> for Follow {
+    type Response = Update;
+    type ResponseStream = Replies<Update>;
+    type Future = Ready<Reply<Replies<Update>>>;
+
+    fn call(&mut self, request: Request<Streaming<proto::FollowRequest>>) -> Self::Future {
+        let caller = rpc::caller(&self.0.frontend.access, request.extensions());
+        let accepts_collections = rpc::accepts_collections(request.metadata());
+        let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
+        let queue = ReceiverStream::new(self.0.watches.serve(caller, requests)).err_into::<Status>();
+        let updates = queue.map_ok(move |outgoing| updates_of(outgoing, accepts_collections)).try_flatten();
+        future::ok(Response::new(updates.boxed()))
+    }
+}
+
+/// A `ShardUpdate` on its way to the encoder.
+enum Update {
+    Single(Box<proto::ShardUpdate>),
+    /// `fields` are all the others, already encoded.
+    Shared {
+        id: u64,
+        fields: Bytes,
+    },
+}
+
+/// Lazy, so that a stream which is not read holds no copies.
+fn updates_of(outgoing: Outgoing, accepts_collections: bool) -> impl Stream<Item = Result<Update, Status>> {
+    match outgoing {
+        Outgoing::Single(mut update) => {
+            if !accepts_collections {
+                collection::screen_events(&mut update.events);
+            }
+            Either::Left(stream::iter([Ok(Update::Single(update))]))
+        }
+        Outgoing::Shared { update, ids } => {
+            let fields = update.encoded(accepts_collections);
+            Either::Right(stream::iter(ids).map(move |id| Ok(Update::Shared { id, fields: fields.clone() })))
+        }
+    }
+}
+
+struct UpdateCodec;
+
+impl Codec for UpdateCodec {
+    type Encode = Update;
+    type Decode = proto::FollowRequest;
+    type Encoder = UpdateCodec;
+    type Decoder = ProstDecoder<proto::FollowRequest>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        UpdateCodec
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstCodec::<proto::ShardUpdate, proto::FollowRequest>::new().decoder()
+    }
+}
+
+impl Encoder for UpdateCodec {
+    type Item = Update;
+    type Error = Status;
+
+    fn encode(&mut self, update: Update, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let encoded = match update {
+            Update::Single(update) => update.encode(buffer),
+            Update::Shared { id, fields } => {
+                // As a message, a `u64` is that number in field 1.
+                let encoded = id.encode(buffer);
+                buffer.put_slice(&fields);
+                encoded
+            }
+        };
+        encoded.map_err(|error| Status::internal(error.to_string()))
+    }
+}

@@ -1,0 +1,127 @@
+//! The `kv.v1.TransactionWatch` service.
+
+use super::{
+    Replies, Reply,
+    watch::{REPLY_BYTES, WatchService, event, last_reply, request_from},
+};
+use crate::rpc;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use kvorum_api::{Refused, proto};
+use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
+use kvorum_server_core::{
+    error::Error,
+    frontend::convert::{collection, to_proto},
+    services::watch::{self, Watch, WatchRequest},
+};
+use prost::Message as _;
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+
+type Message = Result<proto::WatchTransactionsReply, Status>;
+
+#[tonic::async_trait]
+impl proto::transaction_watch_server::TransactionWatch for WatchService {
+    type WatchTransactionsStream = Replies<proto::WatchTransactionsReply>;
+
+    async fn watch_transactions(
+        &self,
+        request: Request<proto::WatchTransactionsRequest>,
+    ) -> Reply<Self::WatchTransactionsStream> {
+        let frontend = &self.0.frontend;
+        let caller = rpc::caller(&frontend.access, request.extensions());
+        let accepts_collections = rpc::accepts_collections(request.metadata());
+        let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request.into_inner();
+        let resolved_every = resolved_every_ms.map(Duration::from_millis);
+        let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
+        let watch = match watch::open(frontend, &caller, request).await {
+            Ok(watch) => watch,
+            Err(failure) => return Ok(Response::new(stream::iter([Ok(wrap(last_reply(failure)?))]).boxed())),
+        };
+        let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
+        let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
+        let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
+        let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
+            if !accepts_collections && let Some(watch) = &mut reply.watch {
+                collection::screen_events(&mut watch.events);
+            }
+            reply
+        });
+        Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
+    }
+}
+
+struct OpenWatch {
+    watch: Watch,
+    drain: BoxFuture<'static, ()>,
+}
+
+impl OpenWatch {
+    /// The next replies, and the watch unless they end it.
+    async fn next(mut self) -> Option<(Vec<Message>, Option<Self>)> {
+        let replies = tokio::select! {
+            biased;
+            () = &mut self.drain => return Some((vec![Err(Error::from(Refused::Draining).into())], None)),
+            replies = next_replies(&mut self.watch.events) => replies?,
+        };
+        match replies {
+            Ok(replies) => Some((replies.into_iter().map(Ok).collect(), Some(self))),
+            Err(error) => Some((vec![last_reply(error.into()).map(wrap)], None)),
+        }
+    }
+}
+
+fn wrap(reply: proto::WatchReply) -> proto::WatchTransactionsReply {
+    proto::WatchTransactionsReply { watch: Some(reply), ..Default::default() }
+}
+
+/// Waits for an event. To an initial row it adds those that are ready behind it.
+async fn next_replies(
+    events: &mut Box<dyn WatchEvents>,
+) -> Option<Result<Vec<proto::WatchTransactionsReply>, WatchError>> {
+    let mut reply = proto::WatchReply::default();
+    let mut resolved_ms = 0;
+    let mut bytes = 0;
+    let mut next = Some(events.next().await?);
+    while let Some(received) = next.take() {
+        match received {
+            Ok(Event::Change(row)) => {
+                let row = event(row);
+                bytes += row.encoded_len();
+                reply.events.push(row);
+                if bytes < REPLY_BYTES {
+                    next = events.next().now_or_never().flatten();
+                }
+            }
+            Ok(Event::Transaction(transaction)) => return Some(Ok(replies_of(transaction))),
+            Ok(Event::Resolved(resolved)) => resolved_ms = resolved.time_ms,
+            Ok(Event::SnapshotDone) => reply.snapshot_done = true,
+            Ok(Event::Stalled(shard, failure)) => reply.stalled = format!("shard {shard}: {failure}"),
+            Ok(_) => {}
+            Err(error) => return Some(Err(error)),
+        }
+    }
+    reply.cursor = events.cursor().to_string();
+    Some(Ok(vec![proto::WatchTransactionsReply { resolved_ms, ..wrap(reply) }]))
+}
+
+/// Splits a large transaction, because gRPC clients limit the size of a message.
+fn replies_of(transaction: Transaction) -> Vec<proto::WatchTransactionsReply> {
+    let Transaction { version, id, changes, cursor, .. } = transaction;
+    let version = Some(to_proto::version(version));
+    let end = proto::TransactionEnd { version, transaction: id, changes: changes.len() as u32 };
+    let mut replies = Vec::new();
+    let mut reply = proto::WatchReply::default();
+    let mut bytes = 0;
+    for change in changes {
+        if bytes >= REPLY_BYTES {
+            replies.push(wrap(std::mem::take(&mut reply)));
+            bytes = 0;
+        }
+        let change = event(change);
+        bytes += change.encoded_len();
+        reply.events.push(change);
+    }
+    reply.cursor = cursor.to_string();
+    replies.push(proto::WatchTransactionsReply { end: Some(end), ..wrap(reply) });
+    replies
+}

@@ -1,0 +1,318 @@
+//! The API's JSON conventions: strict and bounded parsing, and the forms of bytes, versions and entries.
+
+use super::problem::{Problem, shown};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use bytes::Bytes;
+use hyper::StatusCode;
+use kvorum_api::{Version, collection::Descriptor, proto, units};
+use kvorum_server_core::frontend::convert::from_proto;
+use serde_json::{Map, Value, json};
+use std::fmt::Write as _;
+
+/// Members and elements of one document. Each takes far more memory as a tree than as text.
+const VALUES_MAX: usize = 32_768;
+
+/// `serde_json` parses the string of a member of this name as JSON, which would escape the count of values.
+const RESERVED_NAME: &str = "$serde_json::private::RawValue";
+
+/// Parses a request body, which must be an object; an empty body counts as `{}`.
+pub fn parse(body: &[u8]) -> Result<Object, Problem> {
+    let body = without_byte_order_mark(body);
+    Object::new(String::new(), parse_part(if body.is_empty() { b"{}" } else { body })?)
+}
+
+/// Parses one value of a body.
+pub fn parse_part(text: &[u8]) -> Result<Value, Problem> {
+    let members = check_values(text, VALUES_MAX)?;
+    let document = serde_json::from_slice(text)
+        .map_err(|error| Problem::malformed("body", format!("{error}: send one JSON object")))?;
+    if count_members(&document) != members {
+        return Err(Problem::malformed("body", "has an object with two members of one name: keep one"));
+    }
+    Ok(document)
+}
+
+/// Refuses a text with more than `values_max` values without parsing it, and returns the number of its members.
+pub fn check_values(text: &[u8], values_max: usize) -> Result<usize, Problem> {
+    let (values, members) = count_punctuation(text)?;
+    if values > values_max {
+        let detail = format!("the body has more than {values_max} JSON values: send less in one request");
+        return Err(Problem::over_limit(StatusCode::BAD_REQUEST, "json_values_max", values_max, detail));
+    }
+    Ok(members)
+}
+
+pub fn without_byte_order_mark(body: &[u8]) -> &[u8] {
+    body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)
+}
+
+/// Outside strings: the marks that begin a value, and the colons.
+fn count_punctuation(text: &[u8]) -> Result<(usize, usize), Problem> {
+    let mut values = 0;
+    let mut colons = 0;
+    let mut is_quoted = false;
+    let mut string_start = 0;
+    let mut bytes = text.iter().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (byte, is_quoted) {
+            (b'"', false) => {
+                is_quoted = true;
+                string_start = at;
+            }
+            (b'"', true) => is_quoted = false,
+            (b'\\', true) => _ = bytes.next(),
+            (b',' | b'[' | b'{', false) => values += 1,
+            (b':', false) => {
+                colons += 1;
+                let name = &text[string_start..at];
+                string_start = at;
+                if name.len() > RESERVED_NAME.len()
+                    && serde_json::from_slice::<String>(name).is_ok_and(|name| name == RESERVED_NAME)
+                {
+                    return Err(Problem::malformed("body", format!("has a member named {RESERVED_NAME}: rename it")));
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok((values, colons))
+}
+
+fn count_members(value: &Value) -> usize {
+    match value {
+        Value::Array(elements) => elements.iter().map(count_members).sum(),
+        Value::Object(members) => members.len() + members.values().map(count_members).sum::<usize>(),
+        _ => 0,
+    }
+}
+
+/// An object whose members are taken one by one, so that any other can be refused. A `null` member counts as absent.
+pub struct Object {
+    /// Its place in the body, such as `operations[2]`; empty for the body itself.
+    path: String,
+    pub members: Map<String, Value>,
+    expected: Vec<String>,
+}
+
+/// Converts a value, or says what to write instead.
+pub type Reader<T> = fn(Value) -> Result<T, String>;
+
+impl Object {
+    pub fn new(path: String, value: Value) -> Result<Self, Problem> {
+        match value {
+            Value::Object(mut members) => {
+                members.retain(|_, member| !member.is_null());
+                Ok(Object { path, members, expected: Vec::new() })
+            }
+            _ => Err(Problem::malformed(if path.is_empty() { "body" } else { &path }, "write a JSON object")),
+        }
+    }
+
+    pub fn path_of(&self, name: &str) -> String {
+        if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
+    }
+
+    pub fn malformed(&self, name: &str, problem: &str) -> Problem {
+        Problem::malformed(&self.path_of(name), problem)
+    }
+
+    pub fn take<T>(&mut self, name: &str, read: Reader<T>) -> Result<Option<T>, Problem> {
+        self.expected.push(name.to_owned());
+        self.members.remove(name).map(read).transpose().map_err(|problem| self.malformed(name, &problem))
+    }
+
+    pub fn require<T>(&mut self, name: &str, read: Reader<T>) -> Result<T, Problem> {
+        self.take(name, read)?.ok_or_else(|| self.malformed(name, "is missing: add it"))
+    }
+
+    pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
+        Ok(self.take(name, boolean)?.unwrap_or(false))
+    }
+
+    /// Refuses a member that was not taken.
+    pub fn finish(self) -> Result<(), Problem> {
+        let Some(name) = self.members.keys().next() else { return Ok(()) };
+        let fix = if self.expected.is_empty() {
+            "leave it out".to_owned()
+        } else {
+            format!("use {}", self.expected.join(", "))
+        };
+        let path = if self.path.is_empty() { "body" } else { &self.path };
+        Err(Problem::malformed(path, format!("has the unknown member {}: {fix}", shown(name))))
+    }
+}
+
+pub fn string(value: Value) -> Result<String, String> {
+    if let Value::String(text) = value { Ok(text) } else { Err("write a string".to_owned()) }
+}
+
+pub fn boolean(value: Value) -> Result<bool, String> {
+    value.as_bool().ok_or_else(|| "write true or false".to_owned())
+}
+
+pub fn array(value: Value) -> Result<Vec<Value>, String> {
+    if let Value::Array(elements) = value { Ok(elements) } else { Err("write an array".to_owned()) }
+}
+
+pub fn unsigned<T: TryFrom<u64>>(value: Value) -> Result<T, String> {
+    let number = value.as_u64().and_then(|number| T::try_from(number).ok());
+    number.ok_or_else(|| format!("write a whole number from 0, of at most {} bits", 8 * size_of::<T>()))
+}
+
+/// A string, `{"utf8": …}` or `{"b64": …}`.
+pub fn bytes(value: Value) -> Result<Bytes, String> {
+    let form = match value {
+        Value::String(text) => return Ok(text.into()),
+        Value::Object(members) if members.len() == 1 => members.into_iter().next(),
+        _ => None,
+    };
+    match form {
+        Some((name, Value::String(text))) if name == "utf8" => Ok(text.into()),
+        Some((name, Value::String(text))) if name == "b64" => {
+            BASE64.decode(text).map(Bytes::from).map_err(|_| "b64 is not valid: write padded base64".to_owned())
+        }
+        _ => Err("write a string, or {\"b64\": BASE64} for other bytes".to_owned()),
+    }
+}
+
+/// Whether a value is other JSON than the forms of [`bytes`], and not `null`.
+pub fn is_document(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::String(_) => false,
+        Value::Object(members) if members.len() == 1 => !members.contains_key("utf8") && !members.contains_key("b64"),
+        _ => true,
+    }
+}
+
+/// A flag in a URL. Python writes `True`, and PHP `1`.
+pub fn parse_flag(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err("write true or false".to_owned()),
+    }
+}
+
+/// A duration above zero, in milliseconds.
+pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
+    if text.len() > 64 {
+        return Err("is too long: write a time such as 30s".to_owned());
+    }
+    let duration = units::positive_duration(text).map_err(|error| error.to_string())?;
+    // In a time to live, the top bit would make it a Unix time.
+    Ok(duration.as_millis().min(i64::MAX as u128) as u64)
+}
+
+pub fn duration_ms(value: Value) -> Result<u64, String> {
+    parse_duration_ms(value.as_str().ok_or("write a string with a unit, such as \"30s\"")?)
+}
+
+pub fn parse_version(text: &str) -> Result<Version, String> {
+    let mut numbers = text.splitn(3, '-').map(|part| part.parse().unwrap_or(0));
+    let [stamp, node, start] = [(); 3].map(|()| numbers.next().unwrap_or(0));
+    let version = from_proto::version(&proto::Version { stamp, node, start });
+    if version.to_string() != text {
+        return Err(format!("{} is no version: pass one as a response gave it", shown(text)));
+    }
+    Ok(version)
+}
+
+pub fn version(version: &proto::Version) -> String {
+    from_proto::version(version).to_string()
+}
+
+/// A string if the bytes are UTF-8, else `{"b64": …}`.
+pub fn of_bytes(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| json!({ "b64": BASE64.encode(bytes) }), Value::from)
+}
+
+pub fn of_values(values: &[Bytes]) -> Value {
+    values.iter().map(|value| of_bytes(value)).collect()
+}
+
+pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
+    let version = entry.version.as_ref().map(version);
+    let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
+    document["key"] = of_bytes(&entry.key);
+    if let Some(descriptor) = Descriptor::of(&entry.value, &entry.values) {
+        add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value);
+        return document;
+    }
+    match (has_value, &entry.values[..]) {
+        (false, _) => {}
+        (true, []) => document["value"] = of_bytes(&entry.value),
+        (true, values) => document["values"] = of_values(values),
+    }
+    document
+}
+
+/// Describes a collection in the first member, and gives its JSON in the second unless that is only a summary.
+pub fn add_collection(document: &mut Value, [about, content]: [&str; 2], descriptor: &Descriptor, value: &[u8]) {
+    let is_summary = descriptor.paging.is_some();
+    document[about] = json!({ "type": descriptor.kind.name(), "count": descriptor.count, "summary": is_summary });
+    if !is_summary {
+        document[content] = of_bytes(value);
+    }
+}
+
+/// One line of JSON. DEL and the C1 controls are escaped too, because a terminal acts on them.
+pub fn encode(value: &Value) -> String {
+    let text = serde_json::to_string(value).expect("a JSON value has a text");
+    if !text.contains(char::is_control) {
+        return text;
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if letter.is_control() {
+            _ = write!(escaped, "\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
+}
+
+/// An array that is encoded as it grows, so that its size is known and it never exists as a tree.
+#[derive(Default)]
+pub struct ArrayText(String);
+
+impl ArrayText {
+    pub fn push(&mut self, element: &Value) {
+        if !self.0.is_empty() {
+            self.0.push(',');
+        }
+        self.0.push_str(&encode(element));
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The text of `object`, which must have a member, with this array added as `name`.
+    pub fn into_member(self, name: &str, object: &Value) -> String {
+        format!("{{\"{name}\":[{}],{}\n", self.0, &encode(object)[1..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_any_body_is_parsed_or_refused() {
+        bolero::check!().with_iterations(2_000).with_max_len(64).for_each(|input: &[u8]| {
+            let marks = input.iter().map(|byte| b"{}[]\":,\\a1 "[usize::from(*byte) % 11]).collect::<Vec<_>>();
+            drop((parse(input), parse(&marks), parse_version(&String::from_utf8_lossy(input))));
+        });
+    }
+
+    #[test]
+    fn fuzz_bytes_round_trip_and_print_no_control_character() {
+        bolero::check!().with_iterations(2_000).with_max_len(16).for_each(|input: &[u8]| {
+            let name = String::from_utf8_lossy(input).into_owned();
+            let text = encode(&json!({ name.clone(): of_bytes(input) }));
+            assert!(!text.contains(char::is_control), "{text:?}");
+            assert_eq!(parse(text.as_bytes()).unwrap().require(&name, bytes).unwrap(), input);
+        });
+    }
+}

@@ -1,0 +1,10 @@
+//! The data directory: identity and lock, storage and its encryption, the cached cluster map and free space.
+
+pub(crate) mod atomic_file;
+pub mod disk_monitor;
+mod encryption;
+pub mod identity;
+mod keyring;
+pub mod map_file;
+pub mod storage;
+mod storage_key;

@@ -1,0 +1,164 @@
+//! The frontend: the one path of every request, whatever its protocol.
+//!
+//! ```text
+//!   typed request ─▶ gate ──────────────▶ resolve ─────────────▶ dispatch ─┬─▶ local replica
+//!   request.rs       authorize, admit     stamp, keyspace,       validate, └─▶ forward ─▶ another node
+//!                                         session token          route
+//! ```
+//!
+//! Gets and writes are served here: alone (`kv`), by many keys (`multi_get`) or by the frame (`batch`). The services
+//! above pass the same gate, and use the same routing and forwarding.
+//!
+//! **Invariant.** A request that is refused before dispatch has had no effect: `Effect::None`.
+
+pub mod admission;
+pub mod batch;
+pub mod convert;
+mod deadline;
+pub mod dispatch;
+pub mod forward;
+mod gate;
+pub mod keyspace_stats;
+mod kv;
+mod multi_get;
+mod request;
+mod resolve;
+mod retry;
+pub mod router;
+pub mod scan_plan;
+pub mod telemetry;
+#[cfg(any(test, feature = "suite"))]
+pub mod testing;
+
+pub use deadline::Deadline;
+pub use gate::{Cost, Intent, OpenRequest, Pass};
+pub use kvorum_storage::RequestId;
+pub use multi_get::MultiGetReply;
+pub use request::{GetRequest, KeyRange, MultiGetRequest, RequestHeader, ScanRequest, WriteRequest, operation_bytes};
+pub use resolve::ResolvedRequest;
+pub use retry::Throttling;
+
+use crate::{
+    access::{Access, Resource},
+    config::{Config, Limits},
+    gossip::{GossipState, Rank},
+    observability::metrics::RequestMetrics,
+};
+use admission::Admission;
+use forward::Forwarder;
+use kvorum_api::{ClusterId, NodeId, error::LeaderHint};
+use kvorum_consensus::{
+    Node,
+    metadata::{NO_NODE, ShardRow},
+};
+use router::{Router, RoutingTable};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use telemetry::Telemetry;
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
+
+/// State shared by all request handlers.
+pub struct Frontend {
+    pub node: Arc<Node>,
+    /// Judges a request before anything is looked up for it.
+    pub access: Arc<Access>,
+    pub router: Router,
+    pub admission: Arc<Admission>,
+    /// Reaches shards on other nodes.
+    pub forwarder: Forwarder,
+    /// What other nodes say about themselves.
+    pub gossip: GossipState,
+    /// Observes requests by keyspace.
+    pub telemetry: Telemetry,
+    /// Counts requests by operation.
+    pub metrics: RequestMetrics,
+    pub cluster: ClusterId,
+    /// This node.
+    pub id: NodeId,
+    pub limits: Limits,
+    /// Maximum tolerated clock skew.
+    clock_offset_max: Duration,
+    /// Scan and stream tasks, awaited at graceful shutdown.
+    pub tasks: TaskTracker,
+    /// Read by every request, which must not take the lock of `drain_signal`.
+    is_draining: AtomicBool,
+    drain_signal: watch::Sender<bool>,
+}
+
+/// What a frontend is built from, besides the configuration.
+pub struct FrontendParts {
+    pub node: Arc<Node>,
+    pub access: Arc<Access>,
+    pub router: Router,
+    pub forwarder: Forwarder,
+    pub cluster: ClusterId,
+    pub id: NodeId,
+}
+
+impl Frontend {
+    pub fn new(config: &Config, parts: FrontendParts) -> Arc<Self> {
+        let FrontendParts { node, access, router, forwarder, cluster, id } = parts;
+        Arc::new(Frontend {
+            node,
+            access,
+            router,
+            admission: Admission::new(Resource::limits(config)),
+            forwarder,
+            gossip: GossipState::default(),
+            telemetry: Telemetry::new(config),
+            metrics: RequestMetrics::new(),
+            cluster,
+            id,
+            limits: config.limits,
+            clock_offset_max: config.raft.clock_offset_max,
+            tasks: TaskTracker::new(),
+            is_draining: AtomicBool::new(false),
+            drain_signal: watch::Sender::new(false),
+        })
+    }
+
+    /// Whether the node is stopping.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
+    }
+
+    /// Refuses new requests from now on. Streams end once their calls in flight have completed.
+    pub fn drain(&self) {
+        self.is_draining.store(true, Ordering::SeqCst);
+        self.drain_signal.send_replace(true);
+    }
+
+    /// Completes once the node is stopping.
+    pub fn wait_for_drain(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut signal = self.drain_signal.subscribe();
+        async move { drop(signal.wait_for(|is_draining| *is_draining).await) }
+    }
+
+    /// How early to try a node, by gossip and by this node's own handshakes, which also work without UDP.
+    #[must_use]
+    pub fn rank(&self, node: NodeId) -> Rank {
+        if self.node.liveness().is_alive(node) { self.gossip.view().rank(node) } else { Rank::Dead }
+    }
+
+    /// Picks a node for a shard that has no local replica: the best-ranked member, and of equals the preferred leader.
+    #[must_use]
+    pub fn redirect_hint(&self, table: &RoutingTable, row: &ShardRow) -> Option<LeaderHint> {
+        let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
+        let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
+        candidates.retain(|node| ![self.id, NO_NODE].contains(node));
+        let best = candidates.iter().min_by_key(|node| match self.rank(**node) {
+            // An idle follower would only redirect to the busy leader.
+            Rank::Busy if **node == row.preferred_leader => Rank::Good,
+            rank => rank,
+        })?;
+        let address = table.map.nodes.get(best)?.client.clone();
+        Some(LeaderHint { node: *best, address })
+    }
+}

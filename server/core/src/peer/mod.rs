@@ -1,0 +1,13 @@
+//! Connections between nodes: the `Transport` implementation, its listener and the join handler.
+
+pub mod acceptor;
+mod addresses;
+pub mod backlog;
+pub mod inbound;
+pub mod join;
+pub mod join_client;
+mod multiplex;
+mod outbound;
+pub mod service;
+pub mod tcp;
+pub mod transport;

@@ -1,0 +1,332 @@
+//! The coordinator of a query: scatters it to the shards, agrees on column types, and merges in shard order.
+//!
+//! Each shard computes with the types that it sees and returns its type counts. If the counts of all shards resolve to
+//! other types, the shards that guessed wrong run again. The resolved types are remembered as the next query's guess,
+//! so a query normally takes one round.
+//!
+//! **Invariant.** Partials are merged only if every shard answered, with the types that the counts of exactly those
+//! answers resolve to.
+
+use super::{
+    QueryFailure,
+    shard::{FAN_OUT, Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvorum_analytics::{
+    ValueType,
+    aggregate::{Merger, Partial},
+    keyspace::{ColumnType, Plan, Profile, Usage, Warning},
+    query::Rules,
+    result::ResultSet,
+};
+use kvorum_api::{KeyspaceId, Receipt, proto};
+use kvorum_consensus::txn::snapshot::{Race, race_during};
+use kvorum_storage::planted;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
+use tokio::time::Instant;
+
+/// More rounds than this mean that concurrent writes keep changing the type of a column.
+const ROUNDS_MAX: u32 = 5;
+
+/// Column types that a node remembers.
+const CACHED_TYPES_MAX: usize = 4_096;
+
+/// The shards of one query, in the order of its result.
+pub trait Shards: Sync {
+    /// How many there are.
+    fn count(&self) -> usize;
+
+    /// Runs a task on some replica of a shard, trying others if one fails.
+    fn run(&self, index: usize, task: Task) -> impl Future<Output = Result<ShardOutput, QueryFailure>> + Send;
+}
+
+/// The values that a query changed, or could not read.
+#[derive(Debug, Default)]
+pub struct Notices {
+    /// Rows whose value is not JSON.
+    pub not_json: u64,
+    /// A column, its type, and how many of its values count as null because they have another.
+    pub mismatches: Vec<(String, ValueType, u64)>,
+    /// By the current rules: the mismatches and all other changes. By the released rules there are none.
+    pub warnings: Vec<Warning>,
+}
+
+impl Notices {
+    /// Those of the rows of `profile`.
+    #[must_use]
+    pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
+        let not_json = if plan.reads_json() { profile.not_json } else { 0 };
+        if plan.rules() == Rules::Released {
+            let kinds: Vec<ValueType> = kinds.iter().map(|kind| kind.physical()).collect();
+            return Notices { not_json, mismatches: plan.mismatches(profile, &kinds), warnings: Vec::new() };
+        }
+        let warnings = plan.warnings(profile, kinds);
+        let mismatch = |it: &Warning| Some((it.column.clone(), it.dropped_as?.physical(), it.count));
+        Notices { not_json, mismatches: warnings.iter().filter_map(mismatch).collect(), warnings }
+    }
+}
+
+/// The result of an aggregate.
+#[derive(Debug)]
+pub struct AggregateResult {
+    /// The rows.
+    pub answer: ResultSet,
+    /// The aggregates that come from sketches although exact ones were requested.
+    pub estimates: Vec<String>,
+    /// For each shard that was read: its receipt, and how it answered.
+    pub shards: Vec<(Receipt, ShardStats)>,
+    /// What was changed or could not be read.
+    pub notices: Notices,
+    /// The types of the plan's columns.
+    pub kinds: Vec<ColumnType>,
+    /// Whether a shard was written while the shards were read.
+    pub race: Race,
+    /// The same for cross-shard transactions alone.
+    pub transaction_race: Race,
+    /// Accounts for the rows until they are sent.
+    _memory: super::budget::Reservation,
+}
+
+async fn scatter(
+    shards: &impl Shards,
+    indices: Vec<usize>,
+    task: &Task,
+) -> Result<BTreeMap<usize, ShardOutput>, QueryFailure> {
+    let run = |index| async move { Ok((index, shards.run(index, task.clone()).await?)) };
+    stream::iter(indices).map(run).buffer_unordered(FAN_OUT).try_collect().await
+}
+
+fn total_profile(outputs: &BTreeMap<usize, ShardOutput>) -> Profile {
+    let mut profile = Profile::default();
+    for output in outputs.values() {
+        profile.add(&output.profile);
+    }
+    profile
+}
+
+/// Counts the types of the plan's columns in all shards, unless they are declared.
+///
+/// # Errors
+/// A shard does not answer.
+pub async fn profile(shards: &impl Shards, task: &Task) -> Result<Profile, QueryFailure> {
+    if task.plan.is_resolved_by(&Profile::default()) {
+        return Ok(Profile::default());
+    }
+    count_types(shards, task).await
+}
+
+/// Runs a [`Job::Profile`] on all shards. For a plan without columns that only waits until each is available.
+///
+/// # Errors
+/// A shard does not answer.
+pub async fn count_types(shards: &impl Shards, task: &Task) -> Result<Profile, QueryFailure> {
+    let counting = Task { job: Job::Profile, ..task.clone() };
+    Ok(total_profile(&scatter(shards, (0..shards.count()).collect(), &counting).await?))
+}
+
+/// Runs a [`Job::Aggregate`] on all shards. `task.kinds` is a guess.
+///
+/// # Errors
+/// The query is invalid, exceeds a limit, or a shard does not answer.
+pub async fn aggregate(
+    runner: &Arc<ShardRunner>,
+    shards: &impl Shards,
+    mut task: Task,
+) -> Result<AggregateResult, QueryFailure> {
+    let started = Instant::now();
+    let plan = task.plan.clone();
+    let mut outputs = BTreeMap::new();
+    let mut pending: Vec<usize> = (0..shards.count()).collect();
+    for round in 1..=ROUNDS_MAX {
+        for (index, mut output) in scatter(shards, pending, &task).await? {
+            output.stats.rounds = round;
+            outputs.insert(index, output);
+        }
+        let profile = total_profile(&outputs);
+        let kinds = plan.resolve_types(&profile)?;
+        outputs.retain(|_, output| output.profile.rows == 0 || output.kinds == kinds);
+        pending = (0..shards.count()).filter(|index| !outputs.contains_key(index)).collect();
+        if pending.is_empty() {
+            let is_heavy =
+                plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
+            let commit_ages: Vec<_> = outputs.values().map(|output| output.stats.commit_age).collect();
+            let write_ages: Vec<_> = outputs.values().map(|output| output.stats.write_age).collect();
+            let query_time = started.elapsed();
+            let transaction_race = race_during(query_time, &commit_ages);
+            let race =
+                if planted!("write-age-ignored") { transaction_race } else { race_during(query_time, &write_ages) };
+            let merging = runner.clone();
+            let job = move || merge(&merging, &plan, outputs, &profile, kinds);
+            return Ok(AggregateResult { race, transaction_race, ..runner.pool().run_if(is_heavy, job).await? });
+        }
+        check_types(runner, &plan, &kinds).await?;
+        task.kinds = kinds.into_iter().map(Some).collect();
+    }
+    let message = "concurrent writes keep changing the type of a column: declare it in a schema, or try again";
+    Err(QueryFailure::Invalid(message.to_owned()))
+}
+
+pub async fn check_types(runner: &ShardRunner, plan: &Arc<Plan>, kinds: &[ColumnType]) -> Result<(), QueryFailure> {
+    let plan = plan.clone();
+    let kinds = kinds.to_vec();
+    Ok(runner.pool().run_if(plan.is_long(), move || plan.bind_types(&kinds).map(drop)).await?)
+}
+
+fn merge(
+    runner: &ShardRunner,
+    plan: &Plan,
+    outputs: BTreeMap<usize, ShardOutput>,
+    profile: &Profile,
+    kinds: Vec<ColumnType>,
+) -> Result<AggregateResult, QueryFailure> {
+    let bound = plan.bind_types(&kinds)?;
+    let limits = runner.limits(&bound);
+    let mut merger = Merger::default();
+    let mut shards = Vec::new();
+    let mut memory = runner.memory().reservation();
+    let query = bound.program.query();
+    for ShardOutput { receipt, profile, payload, stats, _memory: shard_memory, .. } in outputs.into_values() {
+        let unreadable = |why: String| QueryFailure::ShardUnavailable { shard: receipt.shard, why };
+        let partial = match payload {
+            Payload::Partial(partial) => partial,
+            Payload::Encoded(bytes) => Partial::decode(&bytes, query).map_err(|it| unreadable(it.to_string()))?,
+            Payload::Failed(failure) => return Err(failure),
+            Payload::None if profile.rows == 0 => Partial::new(query),
+            Payload::None | Payload::Page(..) => return Err(unreadable("its reply has no aggregate".to_owned())),
+        };
+        merger.push(partial, &limits).map_err(|error| runner.explain(error))?;
+        drop(shard_memory);
+        runner.reserve(&mut memory, merger.bytes())?;
+        shards.push((receipt, stats));
+    }
+    let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
+    let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
+    let (answer, star_warnings) = plan.expand_star(answer)?;
+    let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
+    let mut notices = Notices::new(plan, profile, &kinds);
+    notices.warnings.extend(star_warnings);
+    Ok(AggregateResult {
+        answer,
+        estimates,
+        shards,
+        notices,
+        kinds,
+        race: Race::None,
+        transaction_race: Race::None,
+        _memory: memory,
+    })
+}
+
+impl AggregateResult {
+    /// The result of a statement that reads no shard.
+    pub(super) fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
+        AggregateResult {
+            answer,
+            estimates: Vec::new(),
+            shards: Vec::new(),
+            notices: Notices::default(),
+            kinds: Vec::new(),
+            race: Race::None,
+            transaction_race: Race::None,
+            _memory: runner.memory().reservation(),
+        }
+    }
+}
+
+/// A filtered scan, read page by page and shard by shard.
+pub struct FilterCursor<'a, S> {
+    shards: &'a S,
+    task: Task,
+    kinds: Vec<ColumnType>,
+    /// The shard of the next page.
+    index: usize,
+    examined: Profile,
+    /// For each shard so far: the receipt of its last page, and the totals of its pages.
+    reports: Vec<(Receipt, ShardStats)>,
+}
+
+impl<'a, S: Shards> FilterCursor<'a, S> {
+    /// Resolves the types of the columns of a [`Job::Filter`], which takes a pass over all shards unless they are
+    /// declared.
+    ///
+    /// # Errors
+    /// As [`aggregate`].
+    pub async fn open(runner: &ShardRunner, shards: &'a S, mut task: Task) -> Result<Self, QueryFailure> {
+        let kinds = task.plan.resolve_types(&profile(shards, &task).await?)?;
+        check_types(runner, &task.plan, &kinds).await?;
+        task.kinds = kinds.iter().copied().map(Some).collect();
+        Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default(), reports: Vec::new() })
+    }
+
+    /// The next page, which may be empty, with its receipt; `None` at the end.
+    ///
+    /// # Errors
+    /// An integer overflows in the filter, or the shard does not answer.
+    pub async fn next(&mut self) -> Result<Option<(Vec<proto::Entry>, Receipt)>, QueryFailure> {
+        if self.index == self.shards.count() || matches!(self.task.job, Job::Filter { limit: 0, .. }) {
+            return Ok(None);
+        }
+        let output = self.shards.run(self.index, self.task.clone()).await?;
+        let ShardOutput { receipt, profile, payload, mut stats, .. } = output;
+        if let Some((_, earlier)) = self.reports.pop_if(|(earlier, _)| earlier.shard == receipt.shard) {
+            stats.rows += earlier.rows;
+            stats.elapsed += earlier.elapsed;
+        }
+        self.reports.push((receipt.clone(), ShardStats { rounds: 1, ..stats }));
+        let (Payload::Page(entries, resume_after), Job::Filter { limit, after, .. }) = (payload, &mut self.task.job)
+        else {
+            return Err(QueryFailure::ShardUnavailable {
+                shard: receipt.shard,
+                why: "its reply has no rows".to_owned(),
+            });
+        };
+        *limit = limit.saturating_sub(entries.len() as u64);
+        // A key of an earlier shard excludes nothing from later ones, so `after` stays as it is.
+        self.index += usize::from(resume_after.is_none());
+        *after = resume_after.unwrap_or_else(|| Bytes::clone(after));
+        self.examined.add(&profile);
+        Ok(Some((entries, receipt)))
+    }
+
+    /// What was changed or could not be read among the rows examined so far.
+    #[must_use]
+    pub fn notices(&self) -> Notices {
+        Notices::new(&self.task.plan, &self.examined, &self.kinds)
+    }
+
+    /// How the shards have answered so far.
+    #[must_use]
+    pub fn reports(&self) -> &[(Receipt, ShardStats)] {
+        &self.reports
+    }
+}
+
+/// The types that columns had in earlier queries. Only a guess: a wrong one costs a round. A query that selects some
+/// rows has types of its own, so it neither uses nor changes them.
+#[derive(Debug, Default)]
+pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ColumnType>>);
+
+impl TypeCache {
+    /// The guess for [`Task::kinds`].
+    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ColumnType>> {
+        if plan.selects_rows() {
+            return Vec::new();
+        }
+        let types = self.0.lock();
+        plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()
+    }
+
+    /// Remembers the types of a query that was answered.
+    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[ColumnType]) {
+        if plan.selects_rows() {
+            return;
+        }
+        let mut types = self.0.lock();
+        if types.len() > CACHED_TYPES_MAX {
+            types.clear();
+        }
+        types.extend(plan.usages().map(|(name, usage)| (keyspace, name.to_owned(), usage)).zip(kinds.iter().copied()));
+    }
+}

@@ -1,0 +1,90 @@
+//! # Queries: aggregates and filtered scans over a keyspace
+//!
+//! ```text
+//!   calls ─▶ isolation ─▶ coordinator ─▶ dispatch ─┬─ local replica ─┬▶ shard ─┬─ mirror, overlay ─┬─▶ kernels
+//!   (parse)  (snapshot)   (types, merge)           └─ RunShardTask ──┘         └─ access path ─────┘
+//! ```
+//!
+//! [`isolation`], [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient
+//! clock, so that the simulator can run them with [`Pool::inline`].
+//!
+//! **Invariant.** An aggregate is the fold of every shard's rows at its snapshot, or else at the position in that
+//! shard's receipt; or it is an error.
+
+pub mod access_path;
+mod budget;
+mod calls;
+pub mod coordinator;
+pub mod dispatch;
+mod distribution;
+mod error;
+pub mod isolation;
+pub(crate) mod metrics;
+pub mod mirror;
+mod mirrors;
+pub mod overlay;
+pub mod parse;
+mod pool;
+pub mod shard;
+mod sink;
+pub mod wire;
+
+pub use budget::Budget;
+pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, SqlRequest, need_of, send};
+pub use error::QueryFailure;
+pub use pool::Pool;
+pub use wire::Form;
+
+use crate::{config::QueryConfig, frontend::Frontend};
+use coordinator::TypeCache;
+use distribution::Balancer;
+use isolation::RaceCache;
+use kvorum_analytics::{
+    executor::{Executor, open_device},
+    kernel::Cpu,
+};
+use kvorum_consensus::Env;
+use mirror::MirrorEnv;
+use mirrors::Mirrors;
+use shard::ShardRunner;
+use std::{sync::Arc, time::Duration};
+
+/// The query state of one node.
+pub struct Queries {
+    pub frontend: Arc<Frontend>,
+    pub runner: Arc<ShardRunner>,
+    pub(crate) mirrors: Mirrors,
+    pub(crate) types: TypeCache,
+    pub(crate) races: RaceCache,
+    pub(crate) balancer: Balancer,
+}
+
+impl Queries {
+    /// Starts no thread and loads no GPU driver until a query needs it.
+    ///
+    /// # Errors
+    /// The thread pool cannot be created.
+    pub fn new(config: QueryConfig, env: &Env, frontend: Arc<Frontend>) -> std::io::Result<Queries> {
+        // The pool supplies the parallelism, one shard a thread.
+        let executor = if config.gpu {
+            let clock = env.clock.clone();
+            Executor::with_retries(Cpu::new(1), open_device, move || Duration::from_millis(clock.now_ms()))
+        } else {
+            Executor::new(Cpu::new(1), Err("query.gpu is false".to_owned()))
+        };
+        let budget = Budget::new(config.mirror_bytes_max);
+        Ok(Queries {
+            runner: ShardRunner::new(config, Pool::low_priority(config.threads)?, executor),
+            mirrors: Mirrors::new(MirrorEnv::new(env.blocking.background(), env.clock.clone(), budget, env.seed)),
+            types: TypeCache::default(),
+            races: RaceCache::default(),
+            balancer: Balancer::default(),
+            frontend,
+        })
+    }
+
+    /// Runs a mirror for each local replica of a columnar keyspace, until the future is dropped.
+    pub async fn maintain_mirrors(self: Arc<Self>) {
+        self.mirrors.maintain(&self.frontend).await;
+    }
+}

@@ -1,0 +1,503 @@
+//! Streaming scans: rows in placement order, in pages of bounded size.
+//!
+//! ```text
+//!   shard rows ──next(bytes)──▶ producer task ──one queued message──▶ ScanStream ──▶ wire
+//! ```
+//!
+//! The producer is paced by its channel, so a slow reader costs one queued message and one engine view, both
+//! released at the deadline. The first page is small, to return the first row quickly.
+//!
+//! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are refused unless the
+//! request allows a full scan, which reads every shard and filters the rows.
+//!
+//! A scan of a shard that was split reads the shards that serve its range, wherever they are.
+//!
+//! At a moment every replica gives the same rows, so a shard that breaks off goes on at another, after the last key.
+//!
+//! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
+//! the stream ends with an error.
+
+use super::snapshot::{KeepAlive, Moment, check_level};
+use crate::{
+    access::{Caller, Need},
+    error::Error,
+    frontend::{
+        Cost, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
+        convert::{response, routing, to_proto, validate},
+        forward::{can_forward_past_read, can_forward_read},
+        scan_plan::{self, ScanSpec, ShardScan},
+    },
+    observability::metrics::{self, Op},
+};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use kvorum_api::{Mode, ReadAt, ReadError, ReadLevel, limits, proto};
+use kvorum_client::forward::ForwardedRows;
+use kvorum_consensus::replicator::Rows;
+use std::{collections::VecDeque, slice, sync::Arc, time::Duration};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
+
+const FIRST_PAGE_BYTES: usize = 16 << 10;
+
+/// Also bounds pages of many tiny rows.
+const PAGE_ROWS_MAX: usize = 4_096;
+
+/// Maximum time without a message while all rows are filtered out.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// After so long without a message, the node that serves a forwarded scan counts as failed.
+const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// How often in a row a shard at a moment is opened again without having returned a row.
+const RESUMES_MAX: u32 = 3;
+
+/// What the producer sends: a page, an error, or `None` for the end. A channel that closes before either of the last
+/// two was cut off.
+type ScanMessage = Option<Result<proto::ScanReply, Error>>;
+
+/// The messages of one scan.
+pub type ScanStream = BoxStream<'static, Result<proto::ScanReply, Error>>;
+
+/// Where the rows of one shard come from.
+enum Source {
+    Local(Box<dyn Rows>),
+    /// The first message from another node, and the remaining ones.
+    Forwarded(Box<(Option<proto::ScanReply>, ForwardedRows)>),
+}
+
+struct ScanProducer {
+    frontend: Arc<Frontend>,
+    resolved: ResolvedRequest,
+    request: ScanRequest,
+    /// The shard that is being read, and those after it.
+    parts: VecDeque<ShardScan>,
+    spec: ScanSpec,
+    level: ReadLevel,
+    /// Timeout for opening one shard.
+    timeout: Duration,
+    deadline: Instant,
+    /// `None` = no limit.
+    rows_left: Option<u64>,
+    page_bytes: usize,
+    /// `None` for a scan of the present.
+    moment: Option<Moment>,
+}
+
+/// Admits a scan, opens its first shard, and spawns the producer task.
+///
+/// # Errors
+/// The request is refused, or the first shard cannot be read at the requested level.
+pub async fn open(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
+    Ok(open_at(frontend, caller, request, None).await?.0)
+}
+
+/// As [`open`], at a moment if there is one. Returns it resolved, and keeps it alive while the stream runs.
+///
+/// # Errors
+/// As [`open`], or the moment is not kept.
+pub async fn open_at(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    request: ScanRequest,
+    at: Option<&ReadAt>,
+) -> Result<(ScanStream, Option<Moment>), Error> {
+    let started = Instant::now();
+    let opened = start(frontend, caller, request, at).await;
+    frontend.metrics.record_result(Op::Scan, started, &opened);
+    opened
+}
+
+async fn start(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    request: ScanRequest,
+    at: Option<&ReadAt>,
+) -> Result<(ScanStream, Option<Moment>), Error> {
+    let ScanRequest { header, range, .. } = &request;
+    let intent = Intent::Stream(Need::read_range(&header.keyspace, &range.start, &range.end));
+    let OpenRequest { pass, resolved, deadline, mut observation } =
+        frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
+    let time_limit = deadline.shard_timeout;
+    let opening = async {
+        let producer = match at {
+            Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
+            None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
+        };
+        let moment = producer.moment.clone();
+        // A caller that routes by itself reads shard by shard, and renews its snapshot itself.
+        let is_renewed = producer.request.header.epoch > 0 && matches!(at, Some(ReadAt::Snapshot(_)));
+        let keep_alive = moment.as_ref().filter(|_| !is_renewed).map(|moment| moment.keep_alive(frontend));
+        let first = producer.parts.front().expect("every range lies in at least one shard");
+        let shard = *observation.shard.insert(first.route.row.shard);
+        let source = producer.open_part(first).await?;
+        let (sender, receiver) = mpsc::channel(1);
+        frontend.tasks.spawn(producer.run(source, sender, pass, keep_alive));
+        Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment))
+    };
+    let opened = opening.await;
+    observation.end(opened)
+}
+
+impl ScanProducer {
+    /// Validates a request, and splits it by shard.
+    fn new(
+        frontend: Arc<Frontend>,
+        resolved: ResolvedRequest,
+        mut request: ScanRequest,
+        time_limit: Duration,
+    ) -> Result<Self, Error> {
+        let row = &resolved.keyspace.row;
+        let level = validate::read_level(request.level, row)?;
+        let spec = ScanSpec::from_request(&request, row)?;
+        let parts = scan_plan::plan_across_splits(&resolved.table, &resolved.keyspace, &spec, request.shard)?;
+        if request.shard.is_some_and(|shard| resolved.table.map.was_split(shard)) {
+            // No one node need lead all of its parts, so a redirect cannot help.
+            request.header.epoch = 0;
+        }
+        if request.header.epoch > 0 {
+            // The caller is redirected before it gets any row.
+            for part in &parts {
+                let opened = frontend.open_for_scan(&resolved, &part.route, level, request.header.epoch);
+                opened.map_err(|error| routing::read_error(error, &resolved.table))?;
+            }
+        }
+        // In an AP keyspace an entry's number is no lease.
+        request.skips_leased &= row.mode == Mode::Cp;
+        Ok(ScanProducer {
+            parts: parts.into(),
+            spec,
+            level,
+            timeout: time_limit.min(frontend.limits.request_timeout_max),
+            deadline: Instant::now() + time_limit,
+            rows_left: if request.limit == 0 { None } else { Some(request.limit) },
+            page_bytes: FIRST_PAGE_BYTES,
+            moment: None,
+            frontend,
+            resolved,
+            request,
+        })
+    }
+
+    async fn at(
+        frontend: Arc<Frontend>,
+        resolved: ResolvedRequest,
+        request: ScanRequest,
+        at: &ReadAt,
+        time_limit: Duration,
+    ) -> Result<Self, Error> {
+        check_level(request.level)?;
+        // Routed as a read that any replica serves.
+        let level = if resolved.keyspace.row.mode == Mode::Cp { Some(ReadLevel::Local) } else { None };
+        let mut producer = ScanProducer::new(frontend, resolved, ScanRequest { level, ..request }, time_limit)?;
+        producer.request.level = None;
+        let keyspaces = slice::from_ref(&producer.resolved.keyspace);
+        producer.moment = Some(Moment::resolve(&producer.frontend, at, keyspaces, producer.attempt_timeout()).await?);
+        Ok(producer)
+    }
+
+    /// The time for a step after which something else can be tried, or the caller be told.
+    fn attempt_timeout(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now()).min(self.frontend.limits.request_timeout_default)
+    }
+
+    async fn open_part(&self, part: &ShardScan) -> Result<Source, Error> {
+        if let Some(moment) = &self.moment {
+            return match Box::pin(self.open_local_at(part, moment)).await {
+                Err(error) if self.can_resume(&error) => self.forward(part).await,
+                rows => rows.map(Source::Local),
+            };
+        }
+        match self.open_local(part).await {
+            Ok(rows) => Ok(Source::Local(rows)),
+            Err(error) if self.request.header.epoch == 0 && can_forward_read(&error) => self.forward(part).await,
+            Err(error) => Err(routing::read_error(error, &self.resolved.table)),
+        }
+    }
+
+    fn can_resume(&self, error: &Error) -> bool {
+        self.moment.is_some() && self.request.header.epoch == 0 && can_forward_past_read(error)
+    }
+
+    async fn forward(&self, part: &ShardScan) -> Result<Source, Error> {
+        let request = ScanRequest { limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
+        let within = self.attempt_timeout();
+        let forwarder = &self.frontend.forwarder;
+        let opened = match &self.moment {
+            Some(moment) => {
+                Box::pin(forwarder.scan_at(&self.resolved, &part.route, &request, &moment.id, within)).await
+            }
+            None => Box::pin(forwarder.scan(&self.resolved, &part.route, &request, self.level, within)).await,
+        };
+        Ok(Source::Forwarded(Box::new(opened?)))
+    }
+
+    async fn open_local_at(&self, part: &ShardScan, moment: &Moment) -> Result<Box<dyn Rows>, Error> {
+        let epoch = self.request.header.epoch;
+        let table = &self.resolved.table;
+        let replica = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, epoch);
+        replica.map_err(|error| routing::read_error(error, table))?;
+        // This replica may be cut off, so leave time for another.
+        let timeout = if epoch == 0 { self.attempt_timeout() / 2 } else { self.timeout };
+        let mut context = self.resolved.context(&part.route, part.route.row.epoch, timeout);
+        context.keys = self.spec.filtered_keys();
+        let rows = self.frontend.node.snapshots().scan(&moment.id, part.route.row.shard, part.range.clone(), context);
+        rows.await.map_err(|error| routing::snapshot_error(error, table))
+    }
+
+    async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
+        let replicator =
+            self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.request.header.epoch)?;
+        let mut context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
+        context.keys = self.spec.filtered_keys();
+        let opening = replicator.scan(part.range.clone(), self.level, context);
+        match timeout_at(self.deadline, opening).await {
+            Ok(rows) => rows,
+            Err(_) => Err(ReadError::DeadlineExceeded { shard: part.route.row.shard, deadline: self.timeout }),
+        }
+    }
+
+    async fn run(
+        mut self,
+        first: Source,
+        sender: mpsc::Sender<ScanMessage>,
+        _pass: Pass,
+        _keep_alive: Option<KeepAlive>,
+    ) {
+        let last = match self.send_all_shards(first, &sender).await {
+            Ok(true) => None,
+            // The client is gone or the deadline has passed.
+            Ok(false) => return,
+            Err(error) => Some(Err(error)),
+        };
+        self.send(&sender, last).await;
+    }
+
+    /// Sends the rows of all shards. Returns false if the client is gone or too slow.
+    async fn send_all_shards(&mut self, mut source: Source, sender: &mpsc::Sender<ScanMessage>) -> Result<bool, Error> {
+        let mut resumes = 0;
+        loop {
+            let resumed_after = self.request.after.clone();
+            let sent = match source {
+                Source::Local(rows) => self
+                    .send_local_rows(rows, sender)
+                    .await
+                    .map_err(|error| routing::read_error(error, &self.resolved.table)),
+                Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await,
+            };
+            if self.request.after != resumed_after {
+                resumes = 0;
+            }
+            source = match sent {
+                Ok(false) => return Ok(false),
+                _ if self.rows_left == Some(0) => return Ok(true),
+                Ok(true) => {
+                    self.parts.pop_front();
+                    let Some(part) = self.parts.front() else { return Ok(true) };
+                    self.open_part(part).await?
+                }
+                Err(error) if resumes < RESUMES_MAX && self.can_resume(&error) => {
+                    resumes += 1;
+                    self.forward(&self.parts[0]).await?
+                }
+                Err(error) => return Err(error),
+            };
+        }
+    }
+
+    /// Notes where a scan at a moment would resume.
+    fn advance(&mut self, page: &proto::ScanReply) {
+        if self.moment.is_some()
+            && let Some(last) = page.entries.last()
+        {
+            self.request.after = last.key.clone();
+        }
+    }
+
+    /// As [`ScanProducer::send_local_rows`], for a shard on another node.
+    async fn relay(
+        &mut self,
+        mut next: Option<proto::ScanReply>,
+        mut rest: ForwardedRows,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, Error> {
+        while let Some(message) = next {
+            self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
+            self.advance(&message);
+            if !self.send(sender, Some(Ok(message))).await {
+                return Ok(false);
+            }
+            next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| Error::forwarded(&failure))?;
+        }
+        Ok(true)
+    }
+
+    /// Sends all rows of one shard. Returns false if the client is gone or too slow.
+    async fn send_local_rows(
+        &mut self,
+        mut rows: Box<dyn Rows>,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, ReadError> {
+        let row = &self.resolved.keyspace.row;
+        let sharding = row.sharding;
+        let keyspace = row.id;
+        let mut reported = None;
+        let mut last_sent = Instant::now();
+        loop {
+            // With a filter, read full pages regardless of the limit: most rows may be dropped.
+            let rows_max = match self.rows_left {
+                Some(0) => 0,
+                Some(left) if self.spec.is_unfiltered() => left.min(PAGE_ROWS_MAX as u64) as usize,
+                Some(_) | None => PAGE_ROWS_MAX,
+            };
+            let page = match rows_max {
+                0 => Vec::new(),
+                _ => rows.next(self.page_bytes, rows_max).await?,
+            };
+            self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
+            let is_end = page.is_empty();
+            let kept = page.into_iter().filter(|row| !self.request.skips_leased || row.entry.number == 0);
+            let mut entries: Vec<_> = kept.map(|row| to_proto::row(row, sharding)).collect();
+            entries.retain(|entry| self.spec.matches(&entry.key));
+            if let Some(left) = &mut self.rows_left {
+                entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
+                *left -= entries.len() as u64;
+            }
+            metrics::scanned(entries.len());
+            // The session token must cover every page, so the receipt is sent again whenever it has grown.
+            let mut receipt = None;
+            if reported.as_ref() != Some(&rows.receipt().seen) {
+                reported = Some(rows.receipt().seen.clone());
+                receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
+            }
+            // Send an empty message now and then, or the client would consider the node dead.
+            let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
+            let message = proto::ScanReply { receipt, entries };
+            self.advance(&message);
+            if !skip_message {
+                if !self.send(sender, Some(Ok(message))).await {
+                    return Ok(false);
+                }
+                last_sent = Instant::now();
+            }
+            if is_end {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Returns false if the client is gone or too slow.
+    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, message: ScanMessage) -> bool {
+        matches!(timeout_at(self.deadline, sender.send(message)).await, Ok(Ok(())))
+    }
+}
+
+/// The messages of a producer, and the error `cut_off` if it stops early.
+fn receive(receiver: mpsc::Receiver<ScanMessage>, cut_off: ReadError) -> ScanStream {
+    let pages = stream::try_unfold((receiver, cut_off), |(mut receiver, cut_off)| async move {
+        match receiver.recv().await {
+            Some(Some(page)) => Ok(Some((page?, (receiver, cut_off)))),
+            Some(None) => Ok(None),
+            None => Err(cut_off.into()),
+        }
+    });
+    pages.fuse().boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::{
+        KeyRange, RequestHeader,
+        testing::Fixture,
+        testing::maps::{add, map},
+    };
+    use bytes::Bytes;
+    use futures::future::BoxFuture;
+    use kvorum_api::{PlacementRange, Receipt, ShardId, Sharding, Version, VersionVector};
+    use kvorum_storage::{Entry, cp_shard::Row};
+
+    /// Returns one non-matching row per page, after a delay.
+    struct SlowRows {
+        receipt: Receipt,
+        pages_left: u32,
+    }
+
+    impl Rows for SlowRows {
+        fn receipt(&self) -> &Receipt {
+            &self.receipt
+        }
+
+        fn next(&mut self, _: usize, _: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(600)).await;
+                let Some(left) = self.pages_left.checked_sub(1) else { return Ok(Vec::new()) };
+                self.pages_left = left;
+                let entry = Entry::plain(Version::default(), Some(Bytes::new()), None);
+                Ok(vec![Row { key: Sharding::Hash.placement_key(&Bytes::from_static(b"a")), entry }])
+            })
+        }
+    }
+
+    fn receipt() -> Receipt {
+        Receipt {
+            mode: kvorum_api::Mode::Cp,
+            level: Some(ReadLevel::Local),
+            shard: ShardId(1),
+            epoch: 1,
+            incarnation: 0,
+            node: kvorum_api::NodeId(1),
+            version: None,
+            position: kvorum_api::LogPosition::default(),
+            staleness: None,
+            durable_replicas: 0,
+            at_risk: None,
+            stamp: kvorum_api::Stamp::default(),
+            ack: None,
+            seen: VersionVector::new(),
+        }
+    }
+
+    /// Without messages the client would consider the node dead.
+    #[tokio::test(start_paused = true)]
+    async fn filtered_scan_sends_keepalive_messages() {
+        let mut map = map();
+        let hashed = PlacementRange::of_hashes(1).into_iter().map(|range| (range, vec![1]));
+        add(&mut map, "hashed", Sharding::Hash, hashed.collect());
+        let fixture = Fixture::new(map, "");
+        let resolved = fixture.frontend.resolve(&RequestHeader::of("hashed")).unwrap();
+        let range = KeyRange { start: "x".into(), end: Bytes::new() };
+        let request = ScanRequest { range, limit: 1, full_scan: true, ..ScanRequest::default() };
+        let time_limit = Duration::from_secs(60);
+        let mut producer = ScanProducer::new(fixture.frontend.clone(), resolved, request, time_limit).unwrap();
+        let (sender, mut receiver) = mpsc::channel(1);
+        let scanning = fixture.frontend.tasks.spawn(async move {
+            let rows = Box::new(SlowRows { receipt: receipt(), pages_left: 10 });
+            producer.send_local_rows(rows, &sender).await.unwrap()
+        });
+        let mut last_received = Instant::now();
+        let mut messages = 0;
+        while let Some(item) = receiver.recv().await {
+            assert!(last_received.elapsed() <= 2 * SILENCE_MAX, "nothing for {:?}", last_received.elapsed());
+            last_received = Instant::now();
+            messages += 1;
+            assert!(item.unwrap().unwrap().entries.is_empty());
+        }
+        assert!(messages >= 4 && scanning.await.unwrap(), "{messages} messages in 6.6 s");
+    }
+
+    #[tokio::test]
+    async fn lost_producer_ends_the_stream_with_an_error() {
+        let (sender, receiver) = mpsc::channel(1);
+        let stream = receive(receiver, ReadError::DeadlineExceeded { shard: ShardId(1), deadline: Duration::ZERO });
+        sender.send(Some(Ok(Default::default()))).await.unwrap();
+        drop(sender);
+        let seen: Vec<_> = stream.collect().await;
+        assert_eq!(seen.len(), 2);
+        assert_eq!(seen[1].as_ref().unwrap_err().reason(), &crate::error::Reason::DeadlineExceeded);
+    }
+}

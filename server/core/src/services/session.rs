@@ -1,0 +1,257 @@
+//! The session of a client that has no Kvorum library: the node keeps its session tokens, and makes its request ids.
+//!
+//! **Invariant.** A CP write is applied at most once, and an AP write is never repeated.
+
+use super::txn::{Step, TxnCall, TxnRequest};
+use crate::{
+    access::Caller,
+    error::{Error, Reason},
+    frontend::{Frontend, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteRequest, router::Keyspace},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Expiry, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
+    frame::{Entry, Operation},
+    proto,
+};
+use parking_lot::Mutex;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The request ids that no write uses now. A shard keeps a row for each client id, so sessions share them. Each serves
+/// one write at a time, so that a slow write never falls below its watermark.
+#[derive(Debug, Default)]
+pub struct RequestIds(Mutex<Vec<RequestId>>);
+
+impl RequestIds {
+    /// Fails if this node does not know the time, with which it dates the id.
+    fn take(&self, frontend: &Frontend) -> Result<RequestId, Error> {
+        frontend.check_time()?;
+        let idle = self.0.lock().pop();
+        let (client, sequence) = match idle {
+            Some(last) => (last.client, last.sequence + 1),
+            None => (SmallRng::from_os_rng().random(), 1),
+        };
+        Ok(RequestId { client, sequence, first_sent: frontend.node.stamp(), lowest_unanswered: sequence })
+    }
+}
+
+/// One client's calls, one after the other. Every method fails with the error of the call that it makes.
+pub struct Session {
+    frontend: Arc<Frontend>,
+    ids: Arc<RequestIds>,
+    /// By name, for keyspaces whose default read level is `session`.
+    tokens: BTreeMap<String, Arc<SessionToken>>,
+    /// The shards whose last write another node served.
+    remote_shards: BTreeSet<ShardId>,
+    /// The highest stamp of its receipts and tokens.
+    stamp: Stamp,
+}
+
+impl Session {
+    #[must_use]
+    pub fn new(frontend: Arc<Frontend>, ids: Arc<RequestIds>) -> Self {
+        Session { frontend, ids, tokens: BTreeMap::new(), remote_shards: BTreeSet::new(), stamp: Stamp::default() }
+    }
+
+    /// What it has seen, by keyspace name.
+    #[must_use]
+    pub fn tokens(&self) -> BTreeMap<String, Arc<SessionToken>> {
+        self.tokens.clone()
+    }
+
+    /// Adds the tokens of a session that has written on behalf of this one.
+    pub fn adopt(&mut self, tokens: BTreeMap<String, Arc<SessionToken>>) {
+        for (keyspace, token) in tokens {
+            self.extend(&keyspace, Arc::unwrap_or_clone(token));
+        }
+    }
+
+    /// A request header with the session's token.
+    #[must_use]
+    pub fn header(&self, keyspace: &Keyspace) -> RequestHeader {
+        let row = &keyspace.row;
+        let session = self.tokens.get(&row.name).filter(|token| token.keyspace == row.id).cloned();
+        RequestHeader { session, ..RequestHeader::of(&row.name) }
+    }
+
+    /// Reads each key on its own, at `level` or else at the keyspace's default level.
+    pub async fn get_many(
+        &mut self,
+        caller: &Caller,
+        keyspace: &str,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<Vec<Option<Entry>>, Error> {
+        let header = RequestHeader { session: self.tokens.get(keyspace).cloned(), ..RequestHeader::of(keyspace) };
+        let reply = self.frontend.get_many(caller, MultiGetRequest { header, keys, level }).await;
+        if reply.as_ref().is_err_and(|error| error.is(&Reason::SessionNotMet)) {
+            // What the session saw may be on a node that never returns.
+            self.tokens.remove(keyspace);
+        }
+        let reply = reply?;
+        for token in reply.seen {
+            self.extend(keyspace, token);
+        }
+        Ok(reply.entries)
+    }
+
+    /// Applies operations to one CP shard as a batch, across leader changes.
+    pub async fn write_batch(
+        &mut self,
+        caller: &Caller,
+        keyspace: &Keyspace,
+        shard: ShardId,
+        mut operations: Vec<Operation>,
+    ) -> Result<proto::WriteReply, Error> {
+        for operation in &mut operations {
+            self.adapt_expiry(operation);
+        }
+        let id = self.ids.take(&self.frontend)?;
+        let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
+        // Without an id, the forwarder adds its own and can batch the write with those of other sessions.
+        if !self.remote_shards.remove(&shard) {
+            request.id = Some(id);
+        }
+        let reply = self.frontend.write_with_retries(caller, request, Throttling::Fail).await;
+        self.ids.0.lock().push(id);
+        let reply = reply?;
+        if reply.receipt.as_ref().is_some_and(|receipt| receipt.node != self.frontend.id.0) {
+            self.remote_shards.insert(shard);
+        }
+        self.observe(keyspace, reply.receipt.as_ref());
+        Ok(reply)
+    }
+
+    /// Applies each operation to an AP keyspace on its own, all at once.
+    pub async fn write_each(
+        &mut self,
+        caller: &Caller,
+        keyspace: &Keyspace,
+        operations: &[Operation],
+    ) -> Vec<Result<proto::WriteReply, Error>> {
+        let mut writes = Vec::with_capacity(operations.len());
+        for operation in operations {
+            let mut operation = operation.clone();
+            self.adapt_expiry(&mut operation);
+            let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
+            if is_ordered_by_stamp(keyspace, None) {
+                request.header.stamp = self.stamp;
+            }
+            writes.push(self.frontend.write(caller, request));
+        }
+        let replies = futures::future::join_all(writes).await;
+        for reply in replies.iter().flatten() {
+            self.observe(keyspace, reply.receipt.as_ref());
+        }
+        replies
+    }
+
+    /// The coordinator gives the transaction a request id, and repeats it across leader changes.
+    pub async fn transact(&mut self, caller: &Caller, mut request: TxnRequest) -> Result<proto::TransactReply, Error> {
+        for operation in &mut request.operations {
+            if let Step::Write { operation, .. } = &mut operation.step {
+                self.adapt_expiry(operation);
+            }
+        }
+        let reply = TxnCall::new(&self.frontend, caller).transact(request).await?;
+        let table = self.frontend.router.table();
+        for (name, token) in &reply.session_tokens {
+            if let Ok(keyspace) = table.keyspace(name) {
+                self.note_token(keyspace, token);
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Until the cluster takes a time of expiry, it becomes a time to live, which the write's own delay lengthens.
+    fn adapt_expiry(&self, operation: &mut Operation) {
+        if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
+            && let Expiry::At(expires_ms) = Expiry::from_ttl_ms(*ttl_ms)
+            && self.frontend.node.map().feature_version.0 < Expiry::AT_FEATURE_VERSION
+        {
+            *ttl_ms = expires_ms.saturating_sub(self.frontend.access.now_ms()).max(1);
+        }
+    }
+
+    /// Adds what a reply has shown. A caller of [`Session::header`] passes every receipt that it gets.
+    pub fn observe(&mut self, keyspace: &Keyspace, receipt: Option<&proto::Receipt>) {
+        if let Some(receipt) = receipt {
+            self.stamp = self.stamp.max(Stamp(receipt.stamp));
+            self.note_token(keyspace, &receipt.session_token);
+        }
+    }
+
+    fn note_token(&mut self, keyspace: &Keyspace, token: &Bytes) {
+        if keyspace.row.read_level == ReadLevel::Session
+            && let Ok(token) = SessionToken::decode(token)
+        {
+            self.extend(&keyspace.row.name, token);
+        }
+    }
+
+    fn extend(&mut self, keyspace: &str, mut token: SessionToken) {
+        self.stamp = self.stamp.max(token.stamp);
+        token.mark_whole();
+        // A token that does not merge is of a dropped keyspace of the same name.
+        if let Some(known) = self.tokens.get_mut(keyspace)
+            && Arc::make_mut(known).merge(&token)
+        {
+            return;
+        }
+        self.tokens.insert(keyspace.to_owned(), Arc::new(token));
+    }
+}
+
+/// Whether only a stamp orders a write after one that another node coordinated: it has no version round that meets
+/// every earlier write. `None` is the keyspace's default level.
+pub fn is_ordered_by_stamp(keyspace: &Keyspace, ack: Option<WriteAck>) -> bool {
+    let row = &keyspace.row;
+    row.options.write_order == WriteOrder::Clock
+        || matches!(ack.unwrap_or(row.write_ack), WriteAck::One | WriteAck::LocalQuorum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::{
+        testing::maps::{add, map},
+        testing::{Fixture, NOW_MS},
+    };
+    use kvorum_api::{Mode, PlacementRange, Sharding, frame::Condition};
+
+    #[tokio::test]
+    async fn write_without_a_version_round_carries_the_stamp_of_the_one_before() {
+        assert_second_write_has_a_stamp(WriteOrder::Clock, WriteAck::Quorum).await;
+        assert_second_write_has_a_stamp(WriteOrder::Quorum, WriteAck::One).await;
+    }
+
+    async fn assert_second_write_has_a_stamp(order: WriteOrder, ack: WriteAck) {
+        let mut map = map();
+        add(&mut map, "carts", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+        for row in map.keyspaces.values_mut() {
+            row.mode = Mode::Ap;
+            row.options.write_order = order;
+            row.write_ack = ack;
+        }
+        let fixture = Fixture::new(map, "");
+        let caller = Caller::anonymous(fixture.frontend.access.clone(), "test");
+        let keyspace = fixture.frontend.keyspace("carts").await.unwrap();
+        let mut session = Session::new(fixture.frontend.clone(), Arc::default());
+        for value in ["a", "b"] {
+            let put = Operation::Put {
+                key: "k".into(),
+                value: value.into(),
+                ttl_ms: None,
+                condition: Condition::None,
+                return_previous: false,
+            };
+            assert!(session.write_each(&caller, &keyspace, &[put]).await[0].is_ok());
+        }
+        let stamp = fixture.shard(1).write_calls.lock()[1].1.stamp;
+        assert_eq!(stamp, Stamp::from_ms(NOW_MS));
+    }
+}

@@ -1,0 +1,287 @@
+//! The lines in which blocked clients wait for each key, first come first served.
+//!
+//! A change of a key makes its line *due*, and wakes only the first in it. That client runs a *round*: its own command,
+//! and then those of the next clients. Rounds double in size while each command gets an element.
+//!
+//! **Invariant.** A line is due, or in a round, unless a command has found its key empty since the last notice of it.
+
+use crate::{
+    commands::Command,
+    group_commit::Group,
+    reply::{Code, Error, Reply},
+    view::Key,
+};
+use bytes::Bytes;
+use kvorum_api::SessionToken;
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use tokio::sync::Notify;
+
+const ROUND_COMMANDS_MAX: usize = 256;
+
+const ABANDONED: Error = Error::coded(Code::Unknown, "the connection that ran the command has ended");
+
+/// Lower ones came first.
+pub type Ticket = u64;
+
+type Tokens = BTreeMap<String, Arc<SessionToken>>;
+
+/// What a blocked client waits for.
+pub struct Request {
+    pub command: Command,
+    pub group: Group,
+    pub keys: BTreeSet<Key>,
+    /// Whether its command has run, and found nothing.
+    pub has_tried: bool,
+    pub wake: Arc<Notify>,
+}
+
+struct Waiter {
+    request: Request,
+    state: State,
+}
+
+enum State {
+    Parked,
+    InRound,
+    /// It has left its lines.
+    Served(Reply, Tokens),
+}
+
+/// How a wait has ended.
+pub enum Departure {
+    /// With the tokens of the session that has committed.
+    Served(Reply, Tokens),
+    Unserved {
+        has_tried: bool,
+    },
+}
+
+/// What a blocked client should do.
+pub enum Status {
+    Wait,
+    Lead,
+    Leave,
+}
+
+/// What a round did for one member.
+#[derive(Clone)]
+pub enum Outcome {
+    Served(Reply),
+    Empty,
+    NotRun,
+}
+
+struct Line {
+    tickets: BTreeSet<Ticket>,
+    is_due: bool,
+    /// The size of its next round.
+    round_commands: usize,
+}
+
+#[derive(Default)]
+struct Table {
+    waiters: BTreeMap<Ticket, Waiter>,
+    /// None is empty.
+    lines: BTreeMap<Key, Line>,
+    next_ticket: Ticket,
+}
+
+#[derive(Default)]
+pub struct Lines(Mutex<Table>);
+
+/// Commands of blocked clients that run together. Its members learn their outcomes when it is dropped.
+pub struct Round<'a> {
+    lines: &'a Lines,
+    members: Vec<Ticket>,
+    /// The keys of the due lines that it has taken over.
+    keys: Vec<Key>,
+    pub commands: Vec<Command>,
+    /// One for each command.
+    pub outcomes: Vec<Outcome>,
+    pub tokens: Tokens,
+}
+
+impl Table {
+    fn wake_first(&self, key: &Key) {
+        if let Some(line) = self.lines.get(key)
+            && line.is_due
+            && let Some(first) = line.tickets.first()
+        {
+            self.waiters[first].request.wake.notify_one();
+        }
+    }
+
+    fn make_due(&mut self, key: &Key) {
+        if let Some(line) = self.lines.get_mut(key) {
+            line.is_due = true;
+            self.wake_first(key);
+        }
+    }
+
+    /// The keys of the due lines in which a parked client is first.
+    fn due_keys(&self, ticket: Ticket) -> Vec<Key> {
+        let mut keys = Vec::new();
+        if let Waiter { request, state: State::Parked } = &self.waiters[&ticket] {
+            for key in &request.keys {
+                let line = &self.lines[key];
+                if line.is_due && line.tickets.first() == Some(&ticket) {
+                    keys.push(key.clone());
+                }
+            }
+        }
+        keys
+    }
+
+    fn unlink(&mut self, ticket: Ticket, keys: BTreeSet<Key>) {
+        for key in keys {
+            let Some(line) = self.lines.get_mut(&key) else { continue };
+            line.tickets.remove(&ticket);
+            if line.tickets.is_empty() {
+                self.lines.remove(&key);
+            } else {
+                self.wake_first(&key);
+            }
+        }
+    }
+
+    fn remove(&mut self, ticket: Ticket) -> Option<Departure> {
+        let Waiter { request, state } = self.waiters.remove(&ticket)?;
+        self.unlink(ticket, request.keys);
+        Some(match state {
+            State::Served(reply, tokens) => Departure::Served(reply, tokens),
+            State::Parked | State::InRound => Departure::Unserved { has_tried: request.has_tried },
+        })
+    }
+}
+
+impl Lines {
+    /// The number of blocked clients.
+    pub fn count(&self) -> usize {
+        self.0.lock().waiters.len()
+    }
+
+    /// Whether clients that wait for one of these keys may be about to get its elements.
+    pub fn is_serving(&self, db: usize, keys: &[Bytes]) -> bool {
+        let table = self.0.lock();
+        let is_in_round = |ticket: &Ticket| matches!(table.waiters[ticket].state, State::InRound);
+        let mut lines = keys.iter().filter_map(|key| table.lines.get(&(db, key.clone())));
+        lines.any(|line| line.is_due || line.tickets.first().is_some_and(is_in_round))
+    }
+
+    /// A new line is due, because no notice of its key has been noted so far.
+    pub fn join(&self, request: Request) -> Ticket {
+        let mut table = self.0.lock();
+        let ticket = table.next_ticket;
+        table.next_ticket += 1;
+        for key in &request.keys {
+            let new = Line { tickets: BTreeSet::new(), is_due: true, round_commands: 1 };
+            table.lines.entry(key.clone()).or_insert(new).tickets.insert(ticket);
+        }
+        table.waiters.insert(ticket, Waiter { request, state: State::Parked });
+        ticket
+    }
+
+    pub fn note_changes<'a>(&self, db: usize, keys: impl Iterator<Item = &'a Bytes>) {
+        let mut table = self.0.lock();
+        if !table.lines.is_empty() {
+            for key in keys {
+                table.make_due(&(db, key.clone()));
+            }
+        }
+    }
+
+    /// Any key of the database may have changed.
+    pub fn note_gap(&self, db: usize) {
+        let mut table = self.0.lock();
+        let keys: Vec<Key> = table.lines.keys().filter(|key| key.0 == db).cloned().collect();
+        for key in &keys {
+            table.make_due(key);
+        }
+    }
+
+    pub fn status(&self, ticket: Ticket) -> Status {
+        let table = self.0.lock();
+        if matches!(table.waiters[&ticket].state, State::Served(..)) {
+            Status::Leave
+        } else if table.due_keys(ticket).is_empty() {
+            Status::Wait
+        } else {
+            Status::Lead
+        }
+    }
+
+    /// `None` unless the client is first in a due line.
+    pub fn start_round(&self, ticket: Ticket) -> Option<Round<'_>> {
+        let mut guard = self.0.lock();
+        let table = &mut *guard;
+        let keys = table.due_keys(ticket);
+        let line = &table.lines[keys.first()?];
+        let group = table.waiters[&ticket].request.group;
+        let mut members = Vec::new();
+        let mut commands = Vec::new();
+        for member in line.tickets.iter().take(line.round_commands) {
+            let Some(waiter) = table.waiters.get_mut(member) else { break };
+            if !matches!(waiter.state, State::Parked) || waiter.request.group != group {
+                break;
+            }
+            waiter.state = State::InRound;
+            members.push(*member);
+            commands.push(waiter.request.command.clone());
+        }
+        for key in &keys {
+            if let Some(line) = table.lines.get_mut(key) {
+                line.is_due = false;
+            }
+        }
+        let outcomes = vec![Outcome::Served(Reply::Error(ABANDONED)); members.len()];
+        Some(Round { lines: self, members, keys, commands, outcomes, tokens: Tokens::new() })
+    }
+
+    /// Ends a wait. `None` while its command is in a round, whose end wakes the client.
+    pub fn leave(&self, ticket: Ticket) -> Option<Departure> {
+        let mut table = self.0.lock();
+        if matches!(table.waiters[&ticket].state, State::InRound) { None } else { table.remove(ticket) }
+    }
+
+    /// Ends a wait, if it still exists, for a client that takes no reply.
+    pub fn abandon(&self, ticket: Ticket) {
+        self.0.lock().remove(ticket);
+    }
+}
+
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        let mut table = self.lines.0.lock();
+        let is_served = |outcome: &Outcome| matches!(outcome, Outcome::Served(_));
+        let next_size = if self.outcomes.iter().all(is_served) { 2 * self.outcomes.len() } else { 1 };
+        for key in &self.keys {
+            if let Some(line) = table.lines.get_mut(key) {
+                line.round_commands = next_size.min(ROUND_COMMANDS_MAX);
+            }
+        }
+        for (ticket, outcome) in self.members.iter().zip(self.outcomes.drain(..)) {
+            let Some(waiter) = table.waiters.get_mut(ticket) else { continue };
+            waiter.request.wake.notify_one();
+            waiter.state = State::Parked;
+            match outcome {
+                Outcome::Served(reply) => {
+                    waiter.state = State::Served(reply, self.tokens.clone());
+                    let keys = std::mem::take(&mut waiter.request.keys);
+                    table.unlink(*ticket, keys);
+                }
+                Outcome::Empty => {
+                    waiter.request.has_tried = true;
+                    self.keys.retain(|key| !waiter.request.keys.contains(key));
+                }
+                Outcome::NotRun => {}
+            }
+        }
+        for key in &self.keys {
+            table.make_due(key);
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Blocking pops: a command that finds its keys empty waits in their lines, and runs again when the feed reports a
+//! change.
+//!
+//! The connection waits in its own loop, so it goes on sending earlier replies, and notices a client that has left.
+//!
+//! **Invariant.** While a client waits, the feed of its database is open. Its command runs only while it waits.
+
+mod lines;
+
+pub use lines::Lines;
+
+use super::{
+    Server,
+    client::Client,
+    commands::Command,
+    evaluation::run_pure,
+    group_commit::{self, Group, Retries},
+    reply::{Code, ELEMENT_BYTES, Error, Reply, Result},
+    store::Store,
+    tracking::feed::Feed,
+    transaction::Transaction,
+    view::{Entries, View, can_exist},
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_api::Permission;
+use kvorum_server_core::access::{Denial, Need};
+use lines::{Departure, Outcome, Request, Status, Ticket};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::{self, Notify, OwnedSemaphorePermit, Semaphore},
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+/// Rounds that a node runs at once. A gap in the feed makes every line due.
+const ROUNDS_MAX: usize = 128;
+/// The pause after a round that met an outage.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
+/// A feed stays open at least this long after a client began to wait, since workers call again and again.
+const FEED_LINGER: Duration = Duration::from_secs(30);
+/// What a waiting command holds for each argument, besides its contents.
+const ARGUMENT_BYTES: usize = 6 * ELEMENT_BYTES;
+
+/// What the blocked clients of a node share.
+pub struct BlockedClients {
+    lines: Arc<Lines>,
+    rounds: Arc<Semaphore>,
+    /// By database, each with the time of its last use.
+    feeds: Mutex<BTreeMap<usize, (Arc<Feed>, Instant)>>,
+    /// Held while a feed is opened, so that many clients open one.
+    opening: sync::Mutex<()>,
+}
+
+impl BlockedClients {
+    pub fn new(lines: Arc<Lines>) -> Self {
+        let rounds = Arc::new(Semaphore::new(ROUNDS_MAX));
+        BlockedClients { lines, rounds, feeds: Mutex::default(), opening: sync::Mutex::default() }
+    }
+
+    pub fn count(&self) -> usize {
+        self.lines.count()
+    }
+}
+
+/// Closes the feeds that no client has needed for a while.
+pub async fn close_idle_feeds(server: Arc<Server>) {
+    loop {
+        sleep(FEED_LINGER).await;
+        server.blocking.feeds.lock().retain(|_, (_, used)| used.elapsed() < FEED_LINGER);
+    }
+}
+
+/// The wait of one connection, which ends when it is dropped.
+pub struct Blocked {
+    /// The memory that it holds.
+    pub bytes: usize,
+    server: Arc<Server>,
+    ticket: Ticket,
+    command: Command,
+    wake: Arc<Notify>,
+    deadline: Option<Instant>,
+    /// After an outage.
+    paused_until: Option<Instant>,
+    revoked: BoxFuture<'static, Denial>,
+    _feed: Arc<Feed>,
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        self.server.blocking.lines.abandon(self.ticket);
+    }
+}
+
+/// Why a blocked client must act.
+pub enum Wake {
+    Turn(OwnedSemaphorePermit),
+    /// It was served, or its time is over.
+    End,
+    Revoked(Denial),
+}
+
+fn is_empty(reply: &Reply) -> bool {
+    matches!(reply, Reply::Null | Reply::NullArray)
+}
+
+/// Runs a blocking pop. `None` if the client is now blocked.
+pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply>> {
+    let server = client.store.server.clone();
+    // Copies, which do not keep the input buffer alive.
+    let args: Vec<Bytes> = command.args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+    let command = Command { spec: command.spec, args: args.clone() };
+    let blocking = command.spec.blocking(&args).expect("it is a blocking pop")?;
+    let deadline = blocking.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    // Otherwise it would take an element from those who came first.
+    let has_tried = !server.blocking.lines.is_serving(client.db, blocking.keys);
+    let reply = if has_tried {
+        group_commit::run(client, &command).await?
+    } else {
+        // Only its arguments are checked.
+        run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
+    };
+    if !is_empty(&reply) {
+        return Ok(Some(reply));
+    }
+    let revoked = hold_grants(&client.store, client.db, &command)?;
+    let feed = follow(&client.store, client.db).await?;
+    let mut keys = BTreeSet::new();
+    for key in blocking.keys.iter().filter(|key| can_exist(key)) {
+        keys.insert((client.db, key.clone()));
+    }
+    let bytes = args.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum();
+    let wake = Arc::new(Notify::new());
+    let group = Group::of(&client.store, client.db)?;
+    let ticket =
+        server.blocking.lines.join(Request { command: command.clone(), group, keys, has_tried, wake: wake.clone() });
+    client.blocked =
+        Some(Blocked { bytes, server, ticket, command, wake, deadline, paused_until: None, revoked, _feed: feed });
+    Ok(None)
+}
+
+/// Checks that the caller may pop, and returns a future that completes once it may not.
+fn hold_grants(store: &Store, db: usize, command: &Command) -> Result<BoxFuture<'static, Denial>> {
+    let caller = store.new_caller();
+    let authorizer = caller.authorizer()?;
+    for key in command.spec.keys_in(&command.args) {
+        for action in [Permission::Read, Permission::Write] {
+            let need = Need { action, keyspace: &store.server.databases[db], prefix: key };
+            authorizer.require(need)?;
+            authorizer.hold_for_subscription(need);
+        }
+    }
+    Ok(Box::pin(caller.clone().revoked()))
+}
+
+async fn follow(store: &Store, db: usize) -> Result<Arc<Feed>> {
+    let mut retries = Retries::new(store);
+    let feed = loop {
+        let result = match timeout(store.timeout(), Box::pin(open_feed(&store.server, db))).await {
+            Ok(result) => result,
+            Err(_) => Err(Error::coded(Code::TryAgain, "cannot follow the changes of the keyspace: send it again")),
+        };
+        if !retries.wait_after(store, result.as_ref().err()).await {
+            break result?;
+        }
+    };
+    store.server.blocking.feeds.lock().insert(db, (feed.clone(), Instant::now()));
+    Ok(feed)
+}
+
+async fn open_feed(server: &Server, db: usize) -> Result<Arc<Feed>> {
+    let _turn = if server.feeds.follows(db) { None } else { Some(server.blocking.opening.lock().await) };
+    server.feeds.follow(&server.frontend, db, &server.databases[db]).await
+}
+
+/// Cancel-safe. It never completes for a client that is not blocked.
+pub async fn wait(blocked: &mut Option<Blocked>) -> Wake {
+    let Some(Blocked { server, ticket, wake, deadline, paused_until, revoked, .. }) = blocked else {
+        return pending().await;
+    };
+    let timed_out = async {
+        match *deadline {
+            Some(deadline) => sleep_until(deadline).await,
+            None => pending().await,
+        }
+    };
+    let called = async {
+        loop {
+            match server.blocking.lines.status(*ticket) {
+                Status::Wait => wake.notified().await,
+                Status::Leave => return Wake::End,
+                Status::Lead => break,
+            }
+        }
+        if let Some(until) = *paused_until {
+            sleep_until(until).await;
+        }
+        Wake::Turn(server.blocking.rounds.clone().acquire_owned().await.expect("it is never closed"))
+    };
+    tokio::select! {
+        biased;
+        denial = revoked => Wake::Revoked(denial),
+        () = timed_out => Wake::End,
+        called = called => called,
+    }
+}
+
+/// Acts on the result of [`wait`]. If the wait is over, it adds the reply to the output.
+pub async fn resume(client: &mut Client, wake: Wake) {
+    let denial = match wake {
+        Wake::Turn(_permit) => return lead_round(client).await,
+        Wake::End => None,
+        Wake::Revoked(denial) => Some(denial),
+    };
+    let Some(mut blocked) = client.blocked.take() else { return };
+    let reply = match (depart(&mut blocked).await, denial) {
+        (Departure::Served(reply, tokens), _) => {
+            client.store.session.adopt(tokens);
+            reply
+        }
+        (Departure::Unserved { .. }, Some(denial)) => Reply::Error(denial.into()),
+        (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
+        // Only a read can show that its keys are empty.
+        (Departure::Unserved { has_tried: false }, None) => group_commit::run(client, &blocked.command).await.into(),
+    };
+    client.output.reply(if is_empty(&reply) { &Reply::NullArray } else { &reply });
+}
+
+/// Ends the wait of a connection that closes. It gets a reply only if an element has been popped for it.
+pub async fn end(client: &mut Client) {
+    if let Some(mut blocked) = client.blocked.take()
+        && let Departure::Served(reply, _) = depart(&mut blocked).await
+    {
+        client.output.reply(&reply);
+    }
+}
+
+async fn depart(blocked: &mut Blocked) -> Departure {
+    loop {
+        if let Some(departure) = blocked.server.blocking.lines.leave(blocked.ticket) {
+            return departure;
+        }
+        blocked.wake.notified().await;
+    }
+}
+
+async fn lead_round(client: &mut Client) {
+    let Some(blocked) = &mut client.blocked else { return };
+    let store = &mut client.store;
+    let server = store.server.clone();
+    let Some(mut round) = server.blocking.lines.start_round(blocked.ticket) else { return };
+    let replies = match run_round(store, client.db, &round.commands).await {
+        Ok(replies) => replies,
+        Err(error) if error.code == Code::TryAgain => {
+            blocked.paused_until = Some(Instant::now() + OUTAGE_PAUSE);
+            Vec::new()
+        }
+        Err(error) if error.code == Code::Unknown => vec![Reply::Error(error); round.commands.len()],
+        // Each of the others gets its own refusal in its turn.
+        Err(error) => vec![Reply::Error(error)],
+    };
+    round.outcomes.fill(Outcome::NotRun);
+    for (outcome, reply) in round.outcomes.iter_mut().zip(replies) {
+        *outcome = if is_empty(&reply) { Outcome::Empty } else { Outcome::Served(reply) };
+    }
+    round.tokens = store.session.tokens();
+}
+
+/// The replies to all of the commands, or only to the first if they cannot run together.
+async fn run_round(store: &mut Store, db: usize, commands: &[Command]) -> Result<Vec<Reply>> {
+    let deadline = Instant::now() + store.timeout();
+    if let Some(replies) = Box::pin(group_commit::attempt_shared(store, db, commands, deadline)).await? {
+        return Ok(replies);
+    }
+    let transaction = Transaction { store, db, commands: &commands[..1], watches: None };
+    let evaluation = Box::pin(group_commit::attempt_in_turn(transaction, deadline)).await?;
+    Ok(evaluation.expect("no key is watched").replies)
+}

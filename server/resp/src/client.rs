@@ -1,0 +1,347 @@
+//! The state of one connection, and the dispatch of its commands.
+//!
+//! **Invariant.** Every command gets one reply, in the order of the commands.
+
+use super::{
+    Server,
+    blocking::{self, Blocked},
+    commands::{self, Command, Handler, Spec, numbers},
+    group_commit::{self, Pipelined},
+    many_keys,
+    pipeline::{Answer, Run, Write},
+    pubsub::{self, Subscriptions},
+    reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
+    store::Store,
+    tracking::{self, Tracking, redirect::Inbox},
+    transaction::{self, Watches},
+    view::{self, Entries, View},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    frame::{Condition, Operation},
+    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
+};
+use kvorum_server_core::{
+    access::{Caller, Denial},
+    tls::ClientConnection,
+};
+use std::sync::Arc;
+
+/// Two for each key of the largest transaction, such as a `SET` and an `EXPIRE`.
+const QUEUED_COMMANDS_MAX: usize = 2 * LARGE_TXN_OPERATIONS_MAX;
+/// Its keys twice, its values, and `ELEMENT_BYTES` for each argument.
+const QUEUED_BYTES_MAX: usize = 5 * TXN_BYTES_MAX;
+
+/// The commands since `MULTI`.
+#[derive(Debug, Default)]
+pub struct Queue {
+    pub commands: Vec<Command>,
+    /// Whether one was refused, so that `EXEC` must be.
+    pub has_failed: bool,
+    bytes: usize,
+}
+
+/// What `CLIENT SETINFO` has set.
+#[derive(Debug, Default)]
+pub struct Library {
+    pub name: String,
+    pub version: String,
+}
+
+pub struct Client {
+    pub store: Store,
+    pub output: Output,
+    pub db: usize,
+    pub queue: Option<Queue>,
+    pub watches: Watches,
+    /// The memory of `watches`, unless that is empty.
+    pub watched_bytes: usize,
+    pub tracking: Option<Tracking>,
+    /// Invalidations that other connections redirect to this one.
+    pub inbox: Option<Inbox>,
+    pub subscriptions: Subscriptions,
+    pub name: String,
+    pub library: Library,
+    /// Whether the connection ends once its replies are sent.
+    pub is_closing: bool,
+    /// Set while a blocking pop waits. No further command runs meanwhile.
+    pub blocked: Option<Blocked>,
+    /// At most one of these two has commands.
+    pub pipelined: Pipelined,
+    run: Run,
+}
+
+/// How a command is executed.
+enum Step {
+    Get(Bytes),
+    Write(Write),
+    /// It may share a transaction with others.
+    Shared(Command),
+    Blocking(Command),
+    /// It needs no read and no write.
+    Done(Result),
+    /// It runs alone.
+    Alone(Command),
+}
+
+impl Client {
+    pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+        Client {
+            store: Store::new(server, link),
+            output: Output::default(),
+            db: 0,
+            queue: None,
+            watches: Watches::new(),
+            watched_bytes: 0,
+            tracking: None,
+            inbox: None,
+            subscriptions: Subscriptions::default(),
+            name: String::new(),
+            library: Library::default(),
+            is_closing: false,
+            blocked: None,
+            pipelined: Pipelined::default(),
+            run: Run::default(),
+        }
+    }
+
+    /// Returns to the state of a new connection, and keeps the replies that are not sent yet.
+    pub fn reset(&mut self) {
+        let buffer = std::mem::take(&mut self.output.buffer);
+        let first_outage = self.output.first_outage;
+        let library = std::mem::take(&mut self.library);
+        *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
+        self.output.buffer = buffer;
+        self.output.first_outage = first_outage;
+    }
+
+    /// The memory that it holds for the client.
+    pub fn bytes(&self) -> usize {
+        let watched = if self.watches.is_empty() { 0 } else { self.watched_bytes };
+        let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
+        let blocked = self.blocked.as_ref().map_or(0, |blocked| blocked.bytes);
+        self.output.buffer.len() + watched + queued + blocked + self.tracking.as_ref().map_or(0, Tracking::bytes)
+    }
+
+    pub fn change_caller(&mut self, caller: Caller) {
+        self.store.caller = caller;
+        self.subscriptions.change_caller(&self.store);
+        if let Some(tracking) = &mut self.tracking
+            && tracking.authorize(&self.store).is_err()
+        {
+            self.is_closing = true;
+        }
+        if let Some(inbox) = &self.inbox
+            && let Ok(authorizer) = self.store.caller.authorizer()
+        {
+            inbox.set_user(authorizer.id_space());
+        }
+    }
+
+    pub fn open_inbox(&mut self) -> Result<()> {
+        if self.inbox.is_none() {
+            let user = self.store.caller.authorizer()?.id_space();
+            self.inbox = Some(self.store.server.inboxes.open(self.store.link.id, user));
+        }
+        Ok(())
+    }
+
+    /// Executes a command, or adds it to the run. [`Client::finish_run`] must follow before the connection waits.
+    pub async fn execute(&mut self, args: Vec<Bytes>) {
+        self.store.server.frontend.node.wait_for_clock_check(self.store.timeout()).await;
+        let step = match commands::look_up(&args) {
+            Ok(spec) => self.plan(spec, args),
+            Err(error) => Step::Done(Err(self.refuse(&args[0], error))),
+        };
+        let joins_run = match &step {
+            Step::Get(_) => !self.run.is_empty() && self.run.takes_get(),
+            Step::Write(write) => !self.run.is_empty() && self.run.takes(write),
+            Step::Shared(command) => self.pipelined.takes(command),
+            Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
+        };
+        if !joins_run {
+            self.finish_run().await;
+            if self.is_closing {
+                return;
+            }
+        }
+        if let Some(tracking) = &mut self.tracking {
+            match &step {
+                Step::Get(key) => tracking.note_key(self.db, key),
+                Step::Shared(command) | Step::Alone(command) => tracking.note_read(self.db, command),
+                Step::Write(_) | Step::Blocking(_) | Step::Done(_) => {}
+            }
+        }
+        match step {
+            Step::Get(key) => self.run.gets.push(key),
+            Step::Write(write) => self.run.add(write),
+            Step::Shared(command) => self.pipelined.add(command),
+            Step::Blocking(command) => {
+                if let Some(result) = Box::pin(blocking::start(self, command)).await.transpose() {
+                    self.output.reply(&result.into());
+                }
+            }
+            Step::Done(result) => self.output.reply(&result.into()),
+            Step::Alone(command) => {
+                let reply = Box::pin(self.run_alone(command)).await.into();
+                if let Reply::Push(_) = reply {
+                    // `CLIENT REPLY` does not suppress the confirmation of a subscription.
+                    self.output.skipped = self.output.skipped.saturating_sub(1);
+                    self.output.encode(&reply);
+                } else {
+                    self.output.reply(&reply);
+                }
+            }
+        }
+        if let (Some(tracking), None) = (&mut self.tracking, &self.queue) {
+            tracking.end_command();
+        }
+    }
+
+    /// Also sends the invalidations and messages that are waiting, among them those of the connection's own commands.
+    pub async fn finish_run(&mut self) {
+        if !self.run.is_empty() {
+            self.run.finish(&mut self.store, self.db, &mut self.output).await;
+        }
+        if !self.pipelined.is_empty() {
+            Box::pin(group_commit::finish_pipelined(self)).await;
+        }
+        tracking::deliver_waiting(self);
+        if !self.subscriptions.is_empty() {
+            pubsub::subscribe::deliver(self, usize::MAX);
+        }
+    }
+
+    /// A command that is refused inside `MULTI` fails the transaction.
+    fn refuse(&mut self, name: &[u8], error: Error) -> Error {
+        if name.eq_ignore_ascii_case(b"exec") {
+            self.queue = None;
+            self.watches = Watches::new();
+            let message = format!("Transaction discarded because of: {}", error.message).into();
+            return Error { code: Code::ExecAbort, message };
+        }
+        if let Some(queue) = &mut self.queue {
+            *queue = Queue { has_failed: true, ..Queue::default() };
+        }
+        error
+    }
+
+    fn plan(&mut self, spec: &'static Spec, mut args: Vec<Bytes>) -> Step {
+        if !self.subscriptions.is_empty() && !self.output.is_resp3 {
+            return self.plan_subscribed(spec, args);
+        }
+        if self.queue.is_some() && !matches!(spec.handler, Handler::Control(_)) {
+            return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
+        }
+        match (spec.name, spec.handler) {
+            ("get", _) if view::can_exist(&args[1]) => Step::Get(args.swap_remove(1)),
+            ("incr" | "decr" | "incrby" | "decrby", _) => match numbers::delta(&args) {
+                Ok(delta) => {
+                    let increment = Operation::Increment { key: args.swap_remove(1), delta, return_previous: false };
+                    Step::Write(Write { operations: vec![increment], answer: Answer::Sum })
+                }
+                Err(error) => Step::Done(Err(error)),
+            },
+            ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(Write::delete(&args[1..])),
+            ("set" | "setex" | "psetex" | "mset" | "msetex", Handler::Write(run)) => {
+                if let Err(error) = self.store.check_time(|| commands::uses_unix_time(spec.name, &args)) {
+                    return Step::Done(Err(error));
+                }
+                let nothing = Entries::new();
+                let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
+                let result = run(&mut view, &args);
+                if !view.reads.is_empty() {
+                    return Step::Alone(Command { spec, args });
+                }
+                let Ok(reply) = result else { return Step::Done(result) };
+                let writes = view.writes.into_iter();
+                let writes = writes.map(|((_, key), item)| view::operation(key, item.as_ref(), Condition::None));
+                Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
+            }
+            ("expire" | "pexpire" | "expireat" | "pexpireat", _) if self.pipelined.has_collections() => {
+                Step::Shared(Command { spec, args })
+            }
+            _ if spec.is_eval() && self.tracking.is_none() => Step::Shared(Command { spec, args }),
+            _ if spec.blocking(&args).is_some() => Step::Blocking(Command { spec, args }),
+            _ if spec.is_collection() => Step::Shared(Command { spec, args }),
+            _ => Step::Alone(Command { spec, args }),
+        }
+    }
+
+    /// In RESP2 a subscriber cannot tell a reply from a message.
+    fn plan_subscribed(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
+        match spec.name {
+            "subscribe" | "psubscribe" | "ssubscribe" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit"
+            | "reset" => Step::Alone(Command { spec, args }),
+            "ping" if args.len() > 2 => Step::Done(Err(Error::arity("ping"))),
+            "ping" => {
+                let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
+                Step::Done(Ok(Reply::Array(vec![Reply::text("pong"), message])))
+            }
+            name => {
+                let error = Error::new(format!(
+                    "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
+                     in this context"
+                ));
+                Step::Done(Err(self.refuse(&args[0], error)))
+            }
+        }
+    }
+
+    fn enqueue(&mut self, spec: &'static Spec, args: &[Bytes]) -> Result {
+        // Tracking follows a database from the moment it is selected, which cannot wait for the commit.
+        let is_pure =
+            matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_) | Handler::Script)
+                && (spec.name != "select" || self.tracking.is_none());
+        if !is_pure {
+            return Err(Error::new(format!("Command '{}' not allowed inside a transaction", spec.name)));
+        }
+        if let Some(queue) = self.queue.as_mut().filter(|queue| !queue.has_failed) {
+            queue.bytes += args.iter().map(|argument| ELEMENT_BYTES + argument.len()).sum::<usize>();
+            if queue.bytes > QUEUED_BYTES_MAX || queue.commands.len() == QUEUED_COMMANDS_MAX {
+                let limits = "a transaction has at most 200,000 commands and 80 MiB: split it";
+                return Err(Error::fixed(limits));
+            }
+            // Copies, which do not keep the input buffer alive.
+            let args = args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+            queue.commands.push(Command { spec, args });
+        }
+        Ok(Reply::Status("QUEUED"))
+    }
+
+    async fn run_alone(&mut self, command: Command) -> Result {
+        let spec = command.spec;
+        let args = &command.args;
+        if let Handler::Script = spec.handler {
+            return Box::pin(group_commit::run_alone(self, &command)).await;
+        }
+        if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
+            match self.store.caller.authorizer() {
+                // This may pass before the next command, which must not run outside its transaction or unguarded then.
+                Err(Denial::Stale) if matches!(spec.name, "multi" | "watch") => {}
+                authorizer => drop(authorizer?),
+            }
+        }
+        if spec.name == "ping" {
+            self.store.server.check_ready(self.db)?;
+        }
+        match (spec.name, spec.handler) {
+            (_, Handler::Session(run)) => run(self, args),
+            (_, Handler::Waiting(run) | Handler::Control(run)) => run(self, args).await,
+            ("del" | "unlink" | "mget" | "exists" | "touch", _) if args.len() > 1 + TXN_OPERATIONS_MAX => {
+                many_keys::run(&mut self.store, self.db, command).await
+            }
+            (name, _) => {
+                let mut evaluation = transaction::run_one(&mut self.store, self.db, command).await?;
+                if let Some(tracking) = &mut self.tracking {
+                    tracking.follow(&self.store, evaluation.db).await?;
+                }
+                self.db = evaluation.db;
+                if name == "unwatch" {
+                    self.watches.clear();
+                }
+                Ok(evaluation.replies.remove(0))
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The commands that set and read a key's time to live. Pure.
+
+use super::{integer, keyword};
+use crate::{
+    reply::{Error, Reply, Result, shown},
+    view::View,
+};
+use bytes::Bytes;
+use kvorum_api::{Expiry, limits::EXPIRES_MS_MAX};
+
+/// In the `name` of a command or option, a leading `p` stands for milliseconds and a final `at` for a Unix time.
+/// `None` if the time overflows.
+fn parse(name: &str, time: i64, now_ms: i64) -> Option<Expiry> {
+    let ms = if name.starts_with('p') { time } else { time.checked_mul(1_000)? };
+    let is_unix_time = name.ends_with("at");
+    let unix_ms = if is_unix_time { ms } else { ms.checked_add(now_ms)? };
+    let bounded_ms = unix_ms.clamp(0, EXPIRES_MS_MAX as i64);
+    if is_unix_time || ms <= 0 || bounded_ms != unix_ms {
+        Some(Expiry::At(bounded_ms as u64))
+    } else {
+        Some(Expiry::After(ms as u64))
+    }
+}
+
+/// Whether a command takes or returns a Unix time, which only a node that knows the time can convert.
+pub fn uses_unix_time(name: &str, args: &[Bytes]) -> bool {
+    let is_option = |arg: &Bytes| arg.eq_ignore_ascii_case(b"exat") || arg.eq_ignore_ascii_case(b"pxat");
+    matches!(name, "expireat" | "pexpireat" | "time") || args.iter().skip(2).any(is_option)
+}
+
+fn invalid_time(command: &str) -> Error {
+    Error::new(format!("invalid expire time in '{command}' command"))
+}
+
+/// The expiry that the option `ex`, `px`, `exat` or `pxat` gives a value.
+pub fn of_value(command: &str, option: &str, time: &Bytes, now_ms: i64) -> Result<Expiry> {
+    let time = integer(time)?;
+    if time <= 0 {
+        return Err(invalid_time(command));
+    }
+    parse(option, time, now_ms).ok_or_else(|| invalid_time(command))
+}
+
+/// Also `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
+pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let mut flags = [false; 4];
+    for option in &args[3..] {
+        let index = ["nx", "xx", "gt", "lt"].iter().position(|name| option.eq_ignore_ascii_case(name.as_bytes()));
+        flags[index.ok_or_else(|| Error::new(format!("Unsupported option {}", shown(option))))?] = true;
+    }
+    let [if_none, if_some, if_later, if_earlier] = flags;
+    if if_none && (if_some || if_later || if_earlier) {
+        return Err(Error::fixed("NX and XX, GT or LT options at the same time are not compatible"));
+    }
+    if if_later && if_earlier {
+        return Err(Error::fixed("GT and LT options at the same time are not compatible"));
+    }
+    let command = keyword(&args[0]);
+    let expiry = parse(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;
+    let Some(head) = view.head(&args[1]) else { return Ok(false.into()) };
+    let new = view.unix_ms(expiry);
+    let is_refused = match head.expiry.map(|old| view.unix_ms(old)) {
+        None => if_some || if_later,
+        Some(old) => if_none || (if_later && new <= old) || (if_earlier && new >= old),
+    };
+    if !is_refused {
+        view.set_expiry(&args[1], Some(expiry))?;
+    }
+    Ok((!is_refused).into())
+}
+
+pub fn persist(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let has_expiry = view.head(&args[1]).is_some_and(|head| head.expiry.is_some());
+    if has_expiry {
+        view.set_expiry(&args[1], None)?;
+    }
+    Ok(has_expiry.into())
+}
+
+/// Also `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
+pub fn ttl(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let Some(head) = view.head(&args[1]) else { return Ok(Reply::Integer(-2)) };
+    let Some(expiry) = head.expiry else { return Ok(Reply::Integer(-1)) };
+    let expires_ms = view.unix_ms(expiry);
+    let command = keyword(&args[0]);
+    let ms = if command.ends_with("ttl") { (expires_ms - view.now_ms).max(0) } else { expires_ms };
+    Ok(Reply::Integer(if command.starts_with('p') { ms } else { ms.saturating_add(500) / 1_000 }))
+}

@@ -1,0 +1,96 @@
+//! The commands that test, delete, rename and copy keys of any type, and select their database. Pure.
+
+use super::{integer, keyword, look_up};
+use crate::{
+    reply::{Error, OK, Reply, Result, SYNTAX},
+    view::View,
+};
+use bytes::Bytes;
+use kvorum_collections::Kind;
+
+const SAME_KEY: Error = Error::fixed("source and destination objects are the same");
+
+/// Parses the number of one of `count` databases.
+pub fn database(number: &Bytes, count: usize) -> Result<usize> {
+    let db = usize::try_from(integer(number)?).ok().filter(|db| *db < count);
+    db.ok_or(Error::fixed("DB index is out of range"))
+}
+
+pub fn select(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    view.db = database(&args[1], view.databases)?;
+    Ok(OK)
+}
+
+pub fn del(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    Ok(args[1..].iter().filter(|key| view.remove(key)).count().into())
+}
+
+pub fn exists(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    Ok(args[1..].iter().filter_map(|key| view.head(key)).count().into())
+}
+
+pub fn type_of(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let Some(head) = view.head(&args[1]) else { return Ok(Reply::Status("none")) };
+    Ok(Reply::Status(type_name(head.kind)))
+}
+
+/// `None` is a string.
+pub fn type_name(kind: Option<Kind>) -> &'static str {
+    kind.map_or("string", Kind::name)
+}
+
+pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
+    let command = &args[2..];
+    let spec = look_up(command)?;
+    if spec.movable_keys(command).is_none() {
+        return Err(Error::fixed("Invalid arguments specified for command"));
+    }
+    let keys: Vec<Reply> = spec.keys_in(command).cloned().map(Reply::Bulk).collect();
+    if keys.is_empty() { Err(Error::fixed("The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
+}
+
+/// Also `RENAMENX`.
+pub fn rename(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let keeps_target = args[0].eq_ignore_ascii_case(b"renamenx");
+    let is_taken = keeps_target && view.head(&args[2]).is_some();
+    view.head(&args[1]).ok_or(Error::fixed("no such key"))?;
+    if !is_taken && args[1] != args[2] {
+        view.copy(&args[1], view.db, &args[2])?;
+        view.remove(&args[1]);
+    }
+    Ok(if keeps_target { (!is_taken).into() } else { OK })
+}
+
+pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let mut db = view.db;
+    let mut replaces = false;
+    let mut options = args[3..].iter();
+    while let Some(option) = options.next() {
+        match keyword(option).as_str() {
+            "replace" => replaces = true,
+            "db" => db = database(options.next().ok_or(SYNTAX)?, view.databases)?,
+            _ => return Err(SYNTAX),
+        }
+    }
+    Ok(copy_to(view, &args[1], db, &args[2], replaces)?.into())
+}
+
+pub fn move_to(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let db = database(&args[2], view.databases)?;
+    let is_copied = copy_to(view, &args[1], db, &args[1], false)?;
+    if is_copied {
+        view.remove(&args[1]);
+    }
+    Ok(is_copied.into())
+}
+
+fn copy_to(view: &mut View<'_>, source: &Bytes, db: usize, target: &Bytes, replaces: bool) -> Result<bool> {
+    if db == view.db && target == source {
+        return Err(SAME_KEY);
+    }
+    let is_free = replaces || view.head_in(db, target).is_none();
+    if view.head(source).is_none() || !is_free {
+        return Ok(false);
+    }
+    view.copy(source, db, target)
+}

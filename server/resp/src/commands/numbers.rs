@@ -1,0 +1,87 @@
+//! The commands that add to a number. Pure.
+
+use super::{doubles::NOT_A_FLOAT, integer};
+use crate::{
+    reply::{Error, OVERFLOW, Reply, Result},
+    view::{Value, View},
+};
+use bytes::Bytes;
+
+/// The decimal places that Redis keeps of a sum.
+const PLACES: usize = 17;
+const FLOAT_BYTES_MAX: usize = 5 << 10;
+
+/// What `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
+pub fn delta(args: &[Bytes]) -> Result<i64> {
+    let amount = match args.get(2) {
+        Some(amount) => integer(amount)?,
+        None => 1,
+    };
+    let is_decrement = args[0][0].eq_ignore_ascii_case(&b'd');
+    if is_decrement { amount.checked_neg().ok_or(Error::fixed("decrement would overflow")) } else { Ok(amount) }
+}
+
+pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let delta = delta(args)?;
+    let value = view.get(&args[1])?;
+    let number = match &value {
+        Some(value) => integer(&value.bytes)?,
+        None => 0,
+    };
+    let sum = number.checked_add(delta).ok_or(OVERFLOW)?;
+    view.put(&args[1], Value { bytes: sum.to_string().into(), ..value.unwrap_or_default() });
+    Ok(Reply::Integer(sum))
+}
+
+pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let value = view.get(&args[1])?.unwrap_or(Value { bytes: "0".into(), expiry: None });
+    let bytes = Float::parse(&value.bytes)?.plus(&Float::parse(&args[2])?)?;
+    view.put(&args[1], Value { bytes: bytes.clone(), ..value });
+    Ok(Reply::Bulk(bytes))
+}
+
+/// Redis adds in the C type `long double`, so that 0.1 + 0.2 prints as 0.3. Decimal arithmetic does that on every
+/// processor; binary floating point is used only beyond its range.
+pub struct Float {
+    binary: f64,
+    /// The same in units of the last decimal place, if that fits.
+    units: Option<i128>,
+}
+
+impl Float {
+    pub fn parse(text: &[u8]) -> Result<Float> {
+        let text = if text.len() < FLOAT_BYTES_MAX { str::from_utf8(text).unwrap_or_default() } else { "" };
+        let number = text.parse().ok().filter(|number: &f64| !number.is_nan());
+        let number = number.ok_or(NOT_A_FLOAT)?;
+        let plain = if text.contains(['e', 'E']) { number.to_string() } else { text.to_owned() };
+        let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
+        let truncated: Option<i128> = format!("{whole}{fraction:0<PLACES$.PLACES$}").parse().ok();
+        let rounds_away = fraction.as_bytes().get(PLACES).is_some_and(|digit| *digit >= b'5');
+        let rounding = if rounds_away { number.signum() as i128 } else { 0 };
+        Ok(Float { binary: number, units: truncated.and_then(|units| units.checked_add(rounding)) })
+    }
+
+    pub fn is_finite(&self) -> bool {
+        self.binary.is_finite()
+    }
+
+    /// The text of the sum.
+    pub fn plus(&self, other: &Float) -> Result<Bytes> {
+        let binary = self.binary + other.binary;
+        if !binary.is_finite() {
+            return Err(Error::fixed("increment would produce NaN or Infinity"));
+        }
+        let units = self.units.zip(other.units).and_then(|(left, right)| left.checked_add(right));
+        Ok(Bytes::from(match units {
+            Some(units) => fixed_point_text(units),
+            None => binary.to_string(),
+        }))
+    }
+}
+
+fn fixed_point_text(units: i128) -> String {
+    let sign = if units < 0 { "-" } else { "" };
+    let one = 10_u128.pow(PLACES as u32);
+    let text = format!("{sign}{}.{:0PLACES$}", units.unsigned_abs() / one, units.unsigned_abs() % one);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}

@@ -1,0 +1,280 @@
+//! The commands that walk a keyspace: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
+//!
+//! **Invariant.** A complete iteration returns every key that existed throughout it.
+
+use super::{integer, keys::type_name, keyword};
+use crate::{
+    client::Client,
+    cursors::cursor_of,
+    glob,
+    pipeline::{self, Answer, Write},
+    reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
+    store::{Store, level_of_deletes, shard_of},
+};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use kvorum_api::{
+    Permission, ReadLevel,
+    collection::Descriptor,
+    frame::{Condition, Operation},
+    limits::TXN_OPERATIONS_MAX,
+    proto,
+};
+use kvorum_server_core::{
+    access::Need,
+    frontend::{KeyRange, ScanRequest, router::Keyspace},
+    services::{self, scan::ScanStream},
+};
+use std::{collections::BTreeSet, sync::Arc};
+use tokio::task::coop::consume_budget;
+
+/// Opening a scan costs more than a hundred keys do.
+const COUNT_DEFAULT: u64 = 100;
+const COUNT_MAX: u64 = 10_000;
+const PATTERN_BYTES_MAX: usize = 1 << 10;
+const RANDOM_KEY_CANDIDATES: u64 = 1_000;
+const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
+
+pub fn check_pattern(pattern: &[u8]) -> Result<()> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(Error::new(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes: use a shorter one")));
+    }
+    Ok(())
+}
+
+pub fn parse_cursor(argument: &Bytes) -> Result<u64> {
+    shown(argument).parse().map_err(|_| Error::fixed("invalid cursor"))
+}
+
+/// The options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
+pub struct Options<'a> {
+    pub pattern: &'a [u8],
+    pub count: u64,
+    /// `NOVALUES` or `NOSCORES`.
+    pub is_names_only: bool,
+    wanted_type: Option<&'static str>,
+}
+
+impl<'a> Options<'a> {
+    pub fn parse(command: &Bytes, arguments: &'a [Bytes]) -> Result<Self> {
+        let command = keyword(command);
+        let mut options = Options { pattern: b"*", count: COUNT_DEFAULT, is_names_only: false, wanted_type: None };
+        let mut arguments = arguments.iter();
+        while let Some(option) = arguments.next() {
+            match (keyword(option).as_str(), command.as_str()) {
+                ("match", _) => options.pattern = &arguments.next().ok_or(SYNTAX)?[..],
+                ("count", _) => match integer(arguments.next().ok_or(SYNTAX)?)? {
+                    count @ 1.. => options.count = COUNT_MAX.min(count as u64),
+                    _ => return Err(SYNTAX),
+                },
+                ("type", "scan") => {
+                    let name = arguments.next().ok_or(SYNTAX)?;
+                    let known = TYPES.into_iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+                    if known.is_none() {
+                        return Err(Error::new(format!("unknown type name '{}'", shown(name))));
+                    }
+                    options.wanted_type = known;
+                }
+                ("novalues", "hscan") | ("noscores", "zscan") => options.is_names_only = true,
+                ("novalues", _) => return Err(Error::fixed("NOVALUES option can only be used in HSCAN")),
+                ("noscores", _) => return Err(Error::fixed("NOSCORES option can only be used in ZSCAN")),
+                _ => return Err(SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// The keys of one scan.
+struct Keys {
+    pages: ScanStream,
+    page: std::vec::IntoIter<proto::Entry>,
+    keyspace: Arc<Keyspace>,
+    wanted_type: Option<&'static str>,
+    /// How many rows it has read, and the last one's key; both count rows that it has left out.
+    rows: u64,
+    last: Bytes,
+}
+
+impl Keys {
+    /// Scans the rows of `request` that could match `pattern`.
+    async fn open(store: &Store, db: usize, pattern: &[u8], request: ScanRequest) -> Result<Self> {
+        Keys::open_typed(store, db, pattern, request, None).await
+    }
+
+    /// The same, for the keys of one type. Only a scan with values tells the types.
+    async fn open_typed(
+        store: &Store,
+        db: usize,
+        pattern: &[u8],
+        request: ScanRequest,
+        wanted_type: Option<&'static str>,
+    ) -> Result<Self> {
+        check_pattern(pattern)?;
+        let keyspace = store.keyspace(db).await?;
+        let header = store.session.header(&keyspace);
+        let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
+        let request = ScanRequest { header, range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
+        let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
+        Ok(Keys { pages, page: Vec::new().into_iter(), keyspace, wanted_type, rows: 0, last: Bytes::new() })
+    }
+
+    async fn next(&mut self, store: &mut Store) -> Result<Option<Bytes>> {
+        loop {
+            consume_budget().await;
+            let Some(entry) = self.page.next() else {
+                let Some(page) = self.pages.next().await else { return Ok(None) };
+                let page = page?;
+                store.session.observe(&self.keyspace, page.receipt.as_ref());
+                self.page = page.entries.into_iter();
+                continue;
+            };
+            self.rows += 1;
+            let kind = Descriptor::of(&entry.value, &entry.values).map(|descriptor| descriptor.kind);
+            let is_wanted = self.wanted_type.is_none_or(|wanted| wanted == type_name(kind));
+            self.last = entry.key;
+            if is_wanted {
+                return Ok(Some(self.last.clone()));
+            }
+        }
+    }
+
+    async fn matching(&mut self, store: &mut Store, pattern: &[u8]) -> Result<Vec<Reply>> {
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        while let Some(key) = self.next(store).await? {
+            if glob::matches(pattern, &key) {
+                bytes += ELEMENT_BYTES + key.len();
+                keys.push(Reply::Bulk(Bytes::copy_from_slice(&key)));
+            }
+            if bytes > REPLY_BYTES_MAX {
+                return Err(Error::fixed("the reply would exceed 64 MiB: use SCAN"));
+            }
+        }
+        Ok(keys)
+    }
+}
+
+pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
+    let cursor = parse_cursor(&args[1])?;
+    let Options { pattern, count, wanted_type, .. } = Options::parse(&args[0], &args[2..])?;
+    let store = &mut client.store;
+    let mut next = 0;
+    let mut found = Vec::new();
+    if wanted_type != Some("stream") {
+        let after = key_of_cursor(store, client.db, pattern, cursor).await?;
+        let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
+        let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
+        found = keys.matching(store, pattern).await?;
+        if keys.rows == count {
+            next = store.server.cursors.insert(&keys.last);
+        }
+    }
+    Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
+}
+
+/// Empty for the start. If no node remembers the cursor and its key is gone, the scan starts again, since `SCAN` may
+/// repeat keys.
+async fn key_of_cursor(store: &mut Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
+    if cursor == 0 {
+        return Ok(Bytes::new());
+    }
+    if let Some(key) = store.server.cursors.find(&store.server.frontend, cursor).await {
+        return Ok(key);
+    }
+    let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
+    while let Some(key) = keys.next(store).await? {
+        if cursor_of(&key) == cursor {
+            return Ok(key);
+        }
+    }
+    Ok(Bytes::new())
+}
+
+pub async fn keys(client: &mut Client, args: &[Bytes]) -> Result {
+    let mut keys = Keys::open(&client.store, client.db, &args[1], ScanRequest::default()).await?;
+    keys.matching(&mut client.store, &args[1]).await.map(Reply::Array)
+}
+
+pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
+    let mut keys = Keys::open(&client.store, client.db, b"*", ScanRequest::default()).await?;
+    let mut count = 0;
+    while keys.next(&mut client.store).await?.is_some() {
+        count += 1;
+    }
+    Ok(Reply::Integer(count))
+}
+
+pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
+    let request = ScanRequest { limit: RANDOM_KEY_CANDIDATES, ..ScanRequest::default() };
+    let mut keys = Keys::open(&client.store, client.db, b"*", request).await?;
+    let candidates = keys.matching(&mut client.store, b"*").await?;
+    let index = client.store.server.random() as usize % candidates.len().max(1);
+    Ok(candidates.into_iter().nth(index).unwrap_or(Reply::Null))
+}
+
+/// `FLUSHDB` and `FLUSHALL`. Both delete key by key, and finish before they reply.
+pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
+    if args.len() > 2 || args.get(1).is_some_and(|mode| !matches!(keyword(mode).as_str(), "sync" | "async")) {
+        return Err(SYNTAX);
+    }
+    let store = &mut client.store;
+    let is_all = args[0].eq_ignore_ascii_case(b"flushall");
+    let databases: BTreeSet<usize> =
+        if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
+    for db in &databases {
+        for action in [Permission::Read, Permission::Write] {
+            store.caller.authorizer()?.require(Need::keyspace(action, &store.server.databases[*db]))?;
+        }
+        store.keyspace(*db).await?;
+    }
+    let mut has_deleted = false;
+    for db in databases {
+        match delete_all(store, db, &mut has_deleted).await {
+            Err(error) if has_deleted => return Err(error.after_a_write()),
+            deleted => deleted?,
+        }
+    }
+    Ok(OK)
+}
+
+async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {
+    let keyspace = store.keyspace(db).await?;
+    let level = level_of_deletes(&keyspace);
+    let weaker = match level {
+        Some(ReadLevel::All) => ReadLevel::Quorum,
+        Some(ReadLevel::Quorum) => ReadLevel::One,
+        _ => return delete_found(store, db, level, has_deleted).await,
+    };
+    match delete_found(store, db, level, has_deleted).await {
+        Err(error) if error.code == Code::TryAgain => {}
+        outcome => return outcome,
+    }
+    // A full replica refuses the read repair of a value, but not of a tombstone. So the scan can succeed once the keys
+    // that fewer replicas list are deleted, and only then is the keyspace known to be empty.
+    delete_found(store, db, Some(weaker), has_deleted).await?;
+    delete_found(store, db, level, has_deleted).await
+}
+
+/// Deletes the keys that a scan at `level` finds.
+async fn delete_found(store: &mut Store, db: usize, level: Option<ReadLevel>, has_deleted: &mut bool) -> Result<()> {
+    let keyspace = store.keyspace(db).await?;
+    let mut keys = Keys::open(store, db, b"*", ScanRequest { level, ..ScanRequest::default() }).await?;
+    let mut next = keys.next(store).await?;
+    while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
+        // Within one shard, a batch needs no transaction.
+        let mut operations = Vec::new();
+        while operations.len() < TXN_OPERATIONS_MAX
+            && let Some(key) = next.take_if(|key| shard_of(&keyspace, key) == shard)
+        {
+            operations.push(Operation::Delete { key, condition: Condition::None, return_previous: false });
+            next = keys.next(store).await?;
+        }
+        let write = Write { operations, answer: Answer::Fixed(OK) };
+        if let Some(Reply::Error(error)) = pipeline::write(store, db, &[write]).await?.pop() {
+            return Err(error);
+        }
+        *has_deleted = true;
+    }
+    Ok(())
+}

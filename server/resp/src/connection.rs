@@ -1,0 +1,311 @@
+//! Serves one connection: reads commands, sends replies, and bounds what a client can make the node hold.
+//!
+//! A client may send a long pipeline before it reads any reply, so input is still read while replies wait.
+//!
+//! A stopping node finishes the commands that have arrived, and closes the connection. It sends no error about the
+//! stop, because clients hand errors to the application but reconnect by themselves. A blocked client gets no reply.
+//!
+//! **Invariant.** A connection holds at most its own limits, and all together hold at most `SHARED_BYTES_MAX` beyond
+//! their free allowances.
+
+use super::{
+    Server,
+    blocking::{self, Wake},
+    client::Client,
+    parse::{COMMAND_BYTES_MAX, Parser},
+    pubsub::{Subscriptions, subscribe},
+    reply::{Error, Reply},
+    tracking::{self, Event},
+};
+use bytes::{Buf as _, BytesMut};
+use futures::FutureExt as _;
+use kvorum_server_core::{access::Credential, connection::Connection, tls::ClientConnection};
+use std::{
+    io,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::watch,
+    task::yield_now,
+    time::{Instant, sleep_until, timeout},
+};
+
+const READ_BYTES: usize = 16 << 10;
+/// No command runs while more than this waits to be sent.
+const OUTPUT_BYTES_MAX: usize = 16 << 20;
+/// Nothing is read while more than this waits to be run.
+const INPUT_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
+/// What a connection may hold without a share of the port's memory, and at most before it has authenticated.
+const FREE_BYTES: usize = 128 << 10;
+const SHARED_BYTES_MAX: usize = 512 << 20;
+/// Commands, and bytes of replies, after which replies are sent and other connections get their turn.
+const TURN_COMMANDS_MAX: usize = 2_000;
+const TURN_BYTES_MAX: usize = 256 << 10;
+/// How long a client may leave a command unfinished, or replies unread, without any progress.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// How long a closing connection tries to deliver its last replies.
+const LINGER_MAX: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for a client to close its side. The idle connections of a pool never do.
+const STOP_LINGER_MAX: Duration = Duration::from_millis(100);
+
+/// A connection's place in the port's counts, which ends when it is dropped.
+struct Share {
+    server: Arc<Server>,
+    bytes: usize,
+}
+
+impl Share {
+    fn new(server: Arc<Server>) -> Self {
+        server.connections.fetch_add(1, Ordering::Relaxed);
+        server.statistics.connections.add(1);
+        metrics::counter!("kv_server_redis_connections_total").increment(1);
+        Share { server, bytes: 0 }
+    }
+
+    /// Returns false if it grew, and the port is over its limit.
+    fn resize(&mut self, held_bytes: usize) -> bool {
+        let bytes = held_bytes.saturating_sub(FREE_BYTES);
+        let shared = &self.server.shared_bytes;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes < before {
+            shared.fetch_sub(before - bytes, Ordering::Relaxed);
+        }
+        bytes <= before || shared.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before <= SHARED_BYTES_MAX
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.resize(0);
+        self.server.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A client with its unparsed input.
+struct Peer {
+    client: Client,
+    share: Share,
+    input: BytesMut,
+    parser: Parser,
+    /// Whether the input may hold a complete command.
+    has_commands: bool,
+    /// Whether a buffer may have grown beyond the free allowance.
+    was_large: bool,
+}
+
+pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
+    let client = Client::new(server.clone(), socket.info.clone());
+    let share = Share::new(server.clone());
+    if matches!(client.store.caller.credential, Credential::Certificate(_))
+        && let Ok(authorizer) = client.store.caller.authorizer()
+    {
+        authorizer.record_sign_in();
+    }
+    let input = BytesMut::new();
+    let parser = Parser::default();
+    let mut peer = Peer { client, share, input, parser, has_commands: false, was_large: false };
+    let (mut reader, mut writer) = tokio::io::split(socket);
+    let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
+    let mut drained = pin!(server.frontend.wait_for_drain());
+    let mut is_flushed = true;
+    let mut is_at_end = false;
+    let mut is_stopping = false;
+    while !peer.client.is_closing {
+        if peer.can_run() {
+            peer.run_commands().await;
+        }
+        let output = &mut peer.client.output.buffer;
+        if let Some(Err(_)) = send(&mut writer, output, &mut is_flushed).now_or_never() {
+            return;
+        }
+        peer.check_memory();
+        let can_run = peer.can_run();
+        let client = &mut peer.client;
+        let input = &mut peer.input;
+        let is_sending = !client.output.buffer.is_empty() || !is_flushed;
+        let has_room = client.output.buffer.len() < OUTPUT_BYTES_MAX;
+        let takes_messages = client.output.buffer.len() < subscribe::OUTPUT_BYTES_MAX;
+        let is_sent_away = server.frontend.is_draining() || (is_stopping && input.is_empty());
+        let is_done = !peer.has_commands && (is_sent_away || (is_at_end && !is_sending));
+        let is_blocked = client.blocked.is_some();
+        if client.is_closing || is_done || (is_blocked && (is_at_end || is_stopping)) {
+            break;
+        }
+        let can_read = !can_run && !is_at_end && input.len() < INPUT_BYTES_MAX;
+        // A blocked client that is no longer read could leave unnoticed.
+        let may_stall = is_sending || if is_blocked { !can_read } else { !input.is_empty() };
+        if input.capacity() - input.len() < READ_BYTES / 4 {
+            input.reserve(READ_BYTES);
+        }
+        tokio::select! {
+            read = reader.read_buf(input), if can_read => match read {
+                Ok(count) => {
+                    server.statistics.input_bytes.add(count);
+                    is_at_end = count == 0;
+                    peer.has_commands = true;
+                }
+                Err(_) => return,
+            },
+            sent = send(&mut writer, &mut client.output.buffer, &mut is_flushed), if is_sending => if sent.is_err() {
+                return;
+            },
+            event = tracking::next_event(&mut client.tracking, &mut client.inbox, has_room) => match event {
+                Event::Revoked(denial) => {
+                    tracking::invalidate_all(client);
+                    peer.close("revoked", denial.into());
+                }
+                event => tracking::deliver(client, event),
+            },
+            () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(),
+            wake = blocking::wait(&mut client.blocked) => {
+                // Nothing is popped for a client whose departure has arrived at the same time.
+                match reader.read_buf(input).now_or_never() {
+                    Some(Ok(0) | Err(_)) => break,
+                    Some(Ok(count)) => server.statistics.input_bytes.add(count),
+                    None => {}
+                }
+                peer.resume(wake).await;
+            }
+            () = yield_now(), if can_run => {}
+            () = &mut drained, if is_stopping || is_blocked => break,
+            () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
+                let why = "no progress for 60 seconds: finish each command, and read the replies";
+                peer.close("stalled", Error::fixed(why));
+            }
+            () = &mut stopped, if !is_stopping => {
+                is_stopping = true;
+                // A command may have arrived with the signal.
+                if let Some(Ok(1..)) = reader.read_buf(input).now_or_never() {
+                    peer.has_commands = true;
+                }
+            }
+        }
+    }
+    peer.client.subscriptions = Subscriptions::default();
+    blocking::end(&mut peer.client).await;
+    let limit = if is_stopping || server.frontend.is_draining() { STOP_LINGER_MAX } else { LINGER_MAX };
+    drop(timeout(LINGER_MAX, linger(reader, writer, &peer.client.output.buffer, limit)).await);
+}
+
+/// Sends the last replies, and waits up to `limit` for the client to close its side.
+async fn linger(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    output: &[u8],
+    limit: Duration,
+) -> io::Result<u64> {
+    writer.write_all(output).await?;
+    writer.shutdown().await?;
+    // Closing with unread input resets the connection, which can destroy the replies on their way.
+    timeout(limit, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await?
+}
+
+/// Sends some of `output`. Cancel-safe.
+async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_flushed: &mut bool) -> io::Result<()> {
+    if !output.is_empty() {
+        let count = writer.write(output).await?;
+        output.advance(count);
+        *is_flushed = false;
+    }
+    if output.is_empty() && !*is_flushed {
+        writer.flush().await?;
+        *is_flushed = true;
+    }
+    Ok(())
+}
+
+impl Peer {
+    fn can_run(&self) -> bool {
+        self.has_commands && self.client.blocked.is_none() && self.client.output.buffer.len() < OUTPUT_BYTES_MAX
+    }
+
+    async fn run_commands(&mut self) {
+        let output_before = self.client.output.buffer.len();
+        let output_max = output_before + TURN_BYTES_MAX;
+        let mut count = 0;
+        while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
+            match self.parser.next(&mut self.input) {
+                Ok(Some(args)) => self.client.execute(args).await,
+                Ok(None) => {
+                    self.has_commands = false;
+                    break;
+                }
+                Err(error) => {
+                    self.client.finish_run().await;
+                    self.close("protocol", Error::new(format!("Protocol error: {error}")));
+                }
+            }
+            count += 1;
+            if self.client.blocked.is_some() {
+                break;
+            }
+        }
+        self.client.finish_run().await;
+        tracking::trim(&mut self.client);
+        self.end_turn(count, output_before);
+    }
+
+    async fn resume(&mut self, wake: Wake) {
+        let output_before = self.client.output.buffer.len();
+        Box::pin(blocking::resume(&mut self.client, wake)).await;
+        self.has_commands = true;
+        self.end_turn(0, output_before);
+    }
+
+    /// Follows the run of `count` commands, whose replies start at `output_before`.
+    fn end_turn(&mut self, count: usize, output_before: usize) {
+        if let Some(start) = self.client.output.first_outage.take()
+            && self.share.server.frontend.is_draining()
+        {
+            self.client.output.buffer.truncate(start);
+            self.client.is_closing = true;
+        }
+        let server = &self.share.server;
+        server.commands.increment(count as u64);
+        server.statistics.commands.add(count);
+        server.statistics.output_bytes.add(self.client.output.buffer.len().saturating_sub(output_before));
+        self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
+    }
+
+    fn deliver_messages(&mut self) {
+        let output_before = self.client.output.buffer.len();
+        subscribe::deliver(&mut self.client, subscribe::OUTPUT_BYTES_MAX);
+        let output_bytes = self.client.output.buffer.len();
+        self.share.server.statistics.output_bytes.add(output_bytes - output_before);
+        self.was_large |= output_bytes > FREE_BYTES;
+    }
+
+    fn check_memory(&mut self) {
+        let held_bytes = self.input.len() + self.parser.bytes() + self.client.bytes();
+        if held_bytes > FREE_BYTES {
+            self.was_large = true;
+            if let Err(denial) = self.client.store.caller.authorizer().map(drop) {
+                return self.close("unauthenticated", denial.into());
+            }
+        } else if self.was_large && self.client.output.buffer.is_empty() {
+            // An empty buffer keeps its allocation.
+            self.input = BytesMut::from(&self.input[..]);
+            self.client.output.buffer = BytesMut::new();
+            self.was_large = false;
+        }
+        if !self.share.resize(held_bytes) {
+            let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
+            self.close("memory", Error::fixed(why));
+            // One message is copied for every subscriber, so the copies must not outlast the limit.
+            if !self.client.subscriptions.is_empty() {
+                self.client.output.buffer = BytesMut::new();
+            }
+        }
+    }
+
+    /// Ends the connection after a last error.
+    fn close(&mut self, reason: &'static str, error: Error) {
+        if !std::mem::replace(&mut self.client.is_closing, true) {
+            metrics::counter!("kv_server_redis_closed_total", "reason" => reason).increment(1);
+            self.client.output.encode(&Reply::Error(error));
+        }
+    }
+}

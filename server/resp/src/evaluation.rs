@@ -1,0 +1,206 @@
+//! Evaluates commands against a view, and turns the result into a commit that checks every read.
+
+use super::{
+    Server,
+    commands::{Command, Handler, uses_unix_time},
+    pubsub::Publication,
+    reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
+    statistics::Lookups,
+    store::Commit,
+    view::{self, Content, Entries, Fetched, Item, Key, View, descriptor_of},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Expiry, Version,
+    collection::{Descriptor, Kind},
+    frame::{Condition, Entry},
+};
+use kvorum_server_core::{
+    frontend::KeyRange,
+    services::txn::{CollectionWrite, Step},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What commands do, given the state that was fetched.
+pub struct Evaluation {
+    pub replies: Vec<Reply>,
+    /// The database that is selected afterwards.
+    pub db: usize,
+    pub reads: BTreeSet<Key>,
+    /// The keys that scripts have read with commands that only read, if the connection tracks keys.
+    pub tracked: BTreeSet<Key>,
+    pub publications: Vec<Publication>,
+    pub lookups: Lookups,
+    /// Set if a command is one of a collection.
+    pub collection_kind: Option<Kind>,
+    tested: BTreeSet<Key>,
+    writes: BTreeMap<Key, Option<Item>>,
+    discarded: BTreeSet<Key>,
+}
+
+/// The replies to the commands that have run so far.
+#[derive(Default)]
+pub struct Replies {
+    replies: Vec<Reply>,
+    bytes: usize,
+    publications: usize,
+}
+
+/// Runs a command whose handler is a function over the view.
+pub fn run_pure(view: &mut View<'_>, Command { spec, args }: &Command) -> Reply {
+    let (Handler::Read(run) | Handler::Write(run) | Handler::Local(run)) = spec.handler else {
+        unreachable!("{} is not a function over the view", spec.name)
+    };
+    let lookups_before = view.lookups;
+    view.argument_bytes = args.iter().skip(2).map(Bytes::len).max().unwrap_or(0);
+    let reply = Reply::from(run(view, args));
+    if spec.is_write() {
+        view.lookups = lookups_before;
+    }
+    reply
+}
+
+/// Whether a command needs no fetch, and changes a buffered string in place unless a savepoint holds that too.
+pub fn edits_in_place(view: &View<'_>, command: &Command) -> bool {
+    matches!(command.spec.name, "setbit" | "bitfield") && view.writes.contains_key(&(view.db, command.args[1].clone()))
+}
+
+/// Whether only a node that knows the time can run a command. `has_expiry` says that a fetched key expires.
+pub fn needs_time(Command { spec, args }: &Command, has_expiry: bool) -> bool {
+    // A write may keep or compare the time of expiry.
+    let uses_expiry = spec.is_write() || matches!(spec.name, "ttl" | "pttl");
+    (has_expiry && uses_expiry) || uses_unix_time(spec.name, args)
+}
+
+pub fn has_expiry(entries: &Entries) -> bool {
+    entries.values().flatten().any(|entry| entry.expires_ms.is_some())
+}
+
+pub fn version_of(stored: &Entries, key: &Key) -> Option<Version> {
+    Some(stored.get(key)?.as_ref()?.version)
+}
+
+/// The condition that a key is still as it was fetched.
+fn unchanged(stored: &Entries, key: &Key) -> Condition {
+    match version_of(stored, key) {
+        Some(version) => Condition::Version(version),
+        None => Condition::Absent,
+    }
+}
+
+/// The size of a collection's row and pages.
+fn stored_bytes(value: &[u8], descriptor: &Descriptor) -> u64 {
+    let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
+    (value.len() + descriptor.encoded_bytes()) as u64 + page_bytes
+}
+
+/// The write of an item, if that is a collection. `old` is the row that it replaces.
+fn collection_write(
+    key: &Bytes,
+    item: &Item,
+    old: Option<&Entry>,
+    condition: Condition,
+    server: &Server,
+) -> Option<CollectionWrite> {
+    let new = item.collection()?.finish(server.random())?;
+    let mut is_shrinking = false;
+    if let Some(old) = old
+        && let Some(descriptor) = descriptor_of(old)
+    {
+        // Removals can add bytes, as when pages become JSON again.
+        let only_removes = item.element_bytes == 0 && new.descriptor.count < descriptor.count;
+        is_shrinking =
+            only_removes || stored_bytes(&new.value, &new.descriptor) <= stored_bytes(&old.value, &descriptor);
+    }
+    let write = CollectionWrite::new(key.clone(), new, item.expiry.map(Expiry::ttl_ms), condition);
+    Some(CollectionWrite { element_bytes: item.element_bytes, is_shrinking, ..write })
+}
+
+impl Replies {
+    /// Adds the reply to the command that has just run. Its error fails all commands.
+    pub fn add(&mut self, view: &mut View<'_>, command: &Command, reply: Reply) -> Result<()> {
+        if let Some(publication) = view.publications.get_mut(self.publications)
+            && !command.spec.is_eval()
+        {
+            publication.reply = Some(self.replies.len());
+        }
+        self.publications = view.publications.len();
+        self.bytes += reply.bytes();
+        if self.bytes > REPLY_BYTES_MAX {
+            return Err(REPLY_TOO_LARGE);
+        }
+        self.replies.push(reply);
+        // A transaction that ran out of working memory fails as a whole.
+        view.charge(0)
+    }
+}
+
+impl Evaluation {
+    pub fn new(view: View<'_>, replies: Replies) -> Evaluation {
+        let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, .. } = view;
+        let replies = replies.replies;
+        let tracked = BTreeSet::new();
+        Evaluation { replies, db, reads, tracked, publications, lookups, collection_kind, tested, writes, discarded }
+    }
+
+    /// A watch is a read, and a test that an absent key stays so.
+    pub fn add_watches(&mut self, keys: impl Iterator<Item = Key>) {
+        for key in keys {
+            self.reads.insert(key.clone());
+            self.tested.insert(key);
+        }
+    }
+
+    pub fn has_writes(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    /// The keys that it reads or writes, in no order and each once.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.writes.keys().chain(self.reads.iter().filter(|key| !self.writes.contains_key(*key)))
+    }
+
+    pub fn commit(&self, fetched: &Fetched, server: &Server) -> Commit {
+        let stored = &fetched.entries;
+        let mut commit = Commit::default();
+        if self.writes.is_empty() {
+            // The reads were a snapshot.
+            return commit;
+        }
+        for (key, write) in &self.writes {
+            let mut condition = if self.reads.contains(key) { unchanged(stored, key) } else { Condition::None };
+            let (db, name) = key;
+            let old = stored.get(key).and_then(Option::as_ref);
+            match write {
+                None if self.discarded.contains(key) && old.is_none() => commit.discarded.push(key.clone()),
+                None => {}
+                Some(Item { content: Content::String(_), expiry, .. }) => {
+                    // A bounded keyspace may take a put on condition of absence for a lock, and never evict it. That
+                    // suits a string with its own expiry, but not a counter without one.
+                    let may_be_lock = expiry.is_some() || self.tested.contains(key);
+                    if condition == Condition::Absent && !may_be_lock && server.max_bytes(*db) > 0 {
+                        commit.checks.push((key.clone(), Condition::Absent));
+                        condition = Condition::None;
+                    }
+                }
+                Some(item) => {
+                    if let Some(write) = collection_write(name, item, old, condition.clone(), server) {
+                        commit.collections.push((*db, write));
+                        continue;
+                    }
+                }
+            }
+            commit.writes.push((*db, view::operation(name.clone(), write.as_ref(), condition)));
+        }
+        for key in &self.reads {
+            if !self.writes.contains_key(key) {
+                commit.checks.push((key.clone(), unchanged(stored, key)));
+            }
+        }
+        for ((db, prefix), listing) in &fetched.listings {
+            let range = KeyRange::of_prefix(prefix.clone());
+            commit.range_checks.push((*db, Step::CheckRange { range, fingerprint: listing.fingerprint.clone() }));
+        }
+        commit
+    }
+}

@@ -1,0 +1,137 @@
+//! The numbers of keys that `INFO` reports. No shard keeps them, so they come from a scan in the background.
+//!
+//! **Invariant.** However often `INFO` is sent, a node runs one count of a database at a time, and spends about a
+//! twentieth of its time on long ones.
+
+use kvorum_client::ClientError;
+use kvorum_server_core::frontend::Frontend;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    task::{JoinSet, coop::consume_budget},
+    time::{Instant, timeout_at},
+};
+
+/// How long after its start a count is waited for. Client libraries send `INFO` when they connect.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+/// A count that takes less is repeated for every `INFO`.
+const SHORT_COUNT: Duration = Duration::from_millis(50);
+/// The pause after a longer count, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// Keys between two reports of a running count.
+const REPORT_KEYS: u64 = 1_024;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyCount {
+    pub keys: u64,
+    /// The keys that expire.
+    pub expires: u64,
+    ttl_ms_sum: u128,
+    /// False until a count has read the whole keyspace.
+    pub is_finished: bool,
+}
+
+impl KeyCount {
+    pub fn mean_ttl_ms(&self) -> u128 {
+        self.ttl_ms_sum / u128::from(self.expires.max(1))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    /// The last result. Before the first, the most that a count has found so far.
+    count: KeyCount,
+    started: Instant,
+    /// How long the last count took.
+    took: Duration,
+    /// When the next count may start; `None` while one runs.
+    next_start: Option<Instant>,
+}
+
+/// The latest count of one database.
+#[derive(Debug)]
+struct Counter {
+    progress: watch::Receiver<Progress>,
+    _task: JoinSet<()>,
+}
+
+/// By keyspace name.
+#[derive(Debug, Default)]
+pub struct KeyCounts(Mutex<BTreeMap<String, Counter>>);
+
+impl KeyCounts {
+    /// The caller checks that its user may know the count.
+    pub async fn get(&self, frontend: &Arc<Frontend>, keyspace: &str) -> KeyCount {
+        let mut progress = self.start_if_due(frontend, keyspace);
+        let Progress { started, took, .. } = *progress.borrow();
+        let deadline = if took < WAIT_MAX { started + WAIT_MAX } else { started };
+        drop(timeout_at(deadline, progress.wait_for(|progress| progress.next_start.is_some())).await);
+        progress.borrow().count
+    }
+
+    fn start_if_due(&self, frontend: &Arc<Frontend>, keyspace: &str) -> watch::Receiver<Progress> {
+        let now = Instant::now();
+        let mut counters = self.0.lock();
+        let mut next = Progress { count: KeyCount::default(), started: now, took: Duration::ZERO, next_start: None };
+        if let Some(counter) = counters.get(keyspace) {
+            let last = *counter.progress.borrow();
+            if last.next_start.is_none_or(|next_start| now < next_start) {
+                return counter.progress.clone();
+            }
+            next = Progress { count: last.count, took: last.took, ..next };
+        }
+        let (sender, progress) = watch::channel(next);
+        let mut task = JoinSet::new();
+        task.spawn(run(frontend.clone(), keyspace.to_owned(), sender));
+        counters.insert(keyspace.to_owned(), Counter { progress: progress.clone(), _task: task });
+        progress
+    }
+}
+
+async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<Progress>) {
+    let result = Box::pin(count_keys(&frontend, &keyspace, &progress)).await;
+    let mut last = *progress.borrow();
+    let took = last.started.elapsed();
+    let pause = match result {
+        Ok(count) => {
+            last.count = KeyCount { is_finished: true, ..count };
+            if took < SHORT_COUNT { Duration::ZERO } else { took * PAUSE_FACTOR }
+        }
+        Err(error) => {
+            tracing::debug!(%keyspace, %error, "cannot count the keys; INFO reports the last count");
+            took.max(PAUSE_AFTER_FAILURE)
+        }
+    };
+    last.took = took;
+    last.next_start = Some(Instant::now() + pause);
+    progress.send_replace(last);
+}
+
+/// It scans as the node, because several users share the result.
+async fn count_keys(
+    frontend: &Frontend,
+    keyspace: &str,
+    progress: &watch::Sender<Progress>,
+) -> Result<KeyCount, ClientError> {
+    let keyspace = frontend.forwarder.client(&frontend.router.table())?.keyspace(keyspace);
+    let mut entries = keyspace.scan().keys_only().await?;
+    let mut count = KeyCount::default();
+    while let Some(entry) = entries.next().await? {
+        consume_budget().await;
+        if let Some(expires_ms) = entry.expires_ms {
+            count.expires += 1;
+            count.ttl_ms_sum += u128::from(expires_ms.saturating_sub(frontend.access.now_ms()));
+        }
+        count.keys += 1;
+        if count.keys.is_multiple_of(REPORT_KEYS) {
+            progress.send_modify(|progress| {
+                if !progress.count.is_finished && count.keys > progress.count.keys {
+                    progress.count = count;
+                }
+            });
+        }
+    }
+    Ok(count)
+}

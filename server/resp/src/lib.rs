@@ -1,0 +1,167 @@
+//! The Redis protocol, RESP2 and RESP3, as an adapter over the frontend. `docs/guide/redis.md` states its promises.
+//!
+//! ```text
+//!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
+//!                                  ├─ transaction  pure commands over a view; MULTI ────┘
+//!                                  ├─ group_commit one transaction for the collections and scripts of many clients
+//!                                  ├─ blocking     pops that wait for an element
+//!                                  ├─ scripts      Lua, as one more command of a transaction
+//!                                  ├─ pubsub       messages between connections and nodes
+//!                                  └─ tracking     invalidations from a watch
+//! ```
+
+// Proving that a connection's future is `Send` descends through every layer.
+#![recursion_limit = "256"]
+
+mod blocking;
+mod client;
+mod commands;
+mod connection;
+mod contention;
+mod cursors;
+mod evaluation;
+mod glob;
+mod group_commit;
+mod key_counts;
+mod many_keys;
+mod pages;
+mod parse;
+mod pipeline;
+mod pubsub;
+mod reply;
+mod scripts;
+mod statistics;
+mod store;
+mod tracking;
+mod transaction;
+mod view;
+
+use cursors::Cursors;
+use futures::{Stream, StreamExt as _};
+use key_counts::KeyCounts;
+use kvorum_api::Mode;
+use kvorum_server_core::{
+    access::Caller,
+    connection::Connection,
+    frontend::Frontend,
+    services::{ServerContext, pages::PageCache, readiness::Readiness, session::RequestIds},
+    tls::ClientConnection,
+};
+use parking_lot::Mutex;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use reply::Code;
+use statistics::Statistics;
+use std::{
+    pin::pin,
+    sync::{Arc, atomic::AtomicUsize},
+};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::Instant,
+};
+
+/// What the connections of the port share.
+struct Server {
+    frontend: Arc<Frontend>,
+    readiness: Arc<Readiness>,
+    /// Keyspace names, by database number.
+    databases: Vec<String>,
+    started: Instant,
+    connections: AtomicUsize,
+    /// What the connections hold beyond their free allowances.
+    shared_bytes: AtomicUsize,
+    cursors: Cursors,
+    feeds: tracking::feed::Feeds,
+    inboxes: tracking::redirect::Inboxes,
+    broker: Arc<pubsub::Broker>,
+    scripts: scripts::Scripts,
+    queues: group_commit::Queues,
+    contention: contention::Contention,
+    blocking: blocking::BlockedClients,
+    pages: PageCache,
+    /// One permit for each transaction that holds many pages.
+    large_reads: Arc<Semaphore>,
+    request_ids: Arc<RequestIds>,
+    rng: Mutex<SmallRng>,
+    commands: metrics::Counter,
+    statistics: Statistics,
+    key_counts: KeyCounts,
+}
+
+impl Server {
+    /// The caller of a connection before `AUTH`.
+    fn caller(&self, link: &ClientConnection) -> Caller {
+        Caller::anonymous(self.frontend.access.clone(), "Redis").on(link, || None)
+    }
+
+    /// Fails `PING` while the node is not ready for the keyspace of `db`, because balancers and pools take the reply
+    /// for the node's health. redis-py treats `LOADING` as a broken connection.
+    fn check_ready(&self, db: usize) -> reply::Result<()> {
+        let mode = self.frontend.router.table().keyspace(&self.databases[db]).map_or(Mode::Cp, |it| it.row.mode);
+        if self.readiness.was_ready(mode) {
+            return Ok(());
+        }
+        // The reasons name keyspaces that the caller may have no right to see.
+        Err(reply::Error::coded(Code::Loading, "this node is not ready: /readyz on its admin port says why"))
+    }
+
+    /// The bound of a database in bytes; 0 if it has none.
+    fn max_bytes(&self, db: usize) -> u64 {
+        self.frontend.router.table().keyspace(&self.databases[db]).map_or(0, |it| it.row.options.bound.bytes_max)
+    }
+
+    fn random(&self) -> u64 {
+        self.rng.lock().random()
+    }
+}
+
+/// Serves connections until `incoming` ends. Once `stop` is set, each finishes the commands that have arrived.
+pub async fn serve(
+    incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
+    context: Arc<ServerContext>,
+    databases: Vec<String>,
+    stop: watch::Receiver<bool>,
+) {
+    let broker = pubsub::Broker::serve(&context, databases.clone());
+    let mut background = JoinSet::new();
+    background.spawn(broker.clone().watch_isolation());
+    let feeds = tracking::feed::Feeds::default();
+    let blocking = blocking::BlockedClients::new(feeds.announcer.lines.clone());
+    let server = Arc::new(Server {
+        frontend: context.frontend.clone(),
+        readiness: context.readiness.clone(),
+        databases,
+        started: context.started,
+        connections: AtomicUsize::new(0),
+        shared_bytes: AtomicUsize::new(0),
+        cursors: Cursors::serve(&context.frontend),
+        feeds,
+        inboxes: Default::default(),
+        broker,
+        scripts: scripts::Scripts::new(&context.config),
+        queues: group_commit::Queues::default(),
+        contention: contention::Contention::default(),
+        blocking,
+        pages: PageCache::default(),
+        large_reads: Arc::new(Semaphore::new(pages::LARGE_READS_MAX)),
+        request_ids: Arc::default(),
+        rng: Mutex::new(SmallRng::from_os_rng()),
+        commands: metrics::counter!("kv_server_redis_commands_total"),
+        statistics: Statistics::default(),
+        key_counts: KeyCounts::default(),
+    });
+    background.spawn(blocking::close_idle_feeds(server.clone()));
+    let mut connections = JoinSet::new();
+    let mut incoming = pin!(incoming);
+    loop {
+        tokio::select! {
+            socket = incoming.next() => match socket {
+                Some(socket) => drop(connections.spawn(connection::serve(socket, server.clone(), stop.clone()))),
+                None => break,
+            },
+            Some(_) = connections.join_next() => {}
+        }
+    }
+    while connections.join_next().await.is_some() {}
+}

@@ -1,0 +1,151 @@
+//! Fetches the pages that one attempt at a transaction needs, in bounded memory and time.
+//!
+//! **Invariant.** A row and its pages are one state, because pages never change. A page that is gone ends the attempt.
+
+use super::{
+    reply::{Code, Error, Result},
+    store::Store,
+    view::{Entries, Key, MissingPages, PageMap, descriptor_of},
+};
+use bytes::Bytes;
+use kvorum_api::{ReadLevel, Version, collection::PageId};
+use kvorum_server_core::services::{pages::PageRequest, txn::TxnCall};
+use std::{slice, time::Duration};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    task::yield_now,
+    time::{Instant, timeout},
+};
+
+/// The size of an attempt's pages, with `DECODED_ELEMENT_BYTES` for each of their elements.
+const BYTES_MAX: u64 = 128 << 20;
+const DECODED_ELEMENT_BYTES: u64 = 48;
+/// An attempt with more is large, and a node runs only `LARGE_READS_MAX` of them at once.
+const SMALL_BYTES_MAX: u64 = 8 << 20;
+pub const LARGE_READS_MAX: usize = 2;
+/// A reservation that is not renewed lasts two seconds.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an attempt that uses collections may take.
+const TIME_MAX: Duration = Duration::from_secs(60);
+/// After this long, it lets other tasks run.
+const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
+
+const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split their work");
+const TOO_LARGE: Error = Error::fixed(
+    "this reads more than 128 MiB of collections, counting 48 bytes for each element: use ranges, or a scan",
+);
+const CHANGED: Error = Error::coded(Code::TryAgain, "the collection changed while it was read: send the command again");
+const BUSY: Error = Error::coded(Code::TryAgain, "other reads of large collections took too long: send it again");
+
+pub struct PageReads {
+    /// Every page so far.
+    pub fetched: PageMap,
+    /// The collection whose change has ended the attempt.
+    pub changed: Option<Key>,
+    bytes: u64,
+    large_read: Option<OwnedSemaphorePermit>,
+    started: Instant,
+    yielded: Instant,
+    renewed: Instant,
+}
+
+impl PageReads {
+    pub fn new() -> Self {
+        let now = Instant::now();
+        let fetched = PageMap::new();
+        PageReads { fetched, changed: None, bytes: 0, large_read: None, started: now, yielded: now, renewed: now }
+    }
+
+    /// Fetches pages of the collections in `stored`, and returns them.
+    pub async fn fetch(
+        &mut self,
+        store: &mut Store,
+        stored: &Entries,
+        wanted: MissingPages,
+        reservation: Option<&Bytes>,
+    ) -> Result<PageMap> {
+        let mut added = PageMap::new();
+        for (key, ids) in wanted {
+            let entry = stored.get(&key).and_then(Option::as_ref).expect("a page is named by a fetched row");
+            let descriptor = descriptor_of(entry).expect("a page is named by a collection");
+            let paging = descriptor.paging.expect("a page is named by a large collection");
+            let ids = Vec::from_iter(ids);
+            let mut rest = &ids[..];
+            while !rest.is_empty() {
+                self.renew(store, reservation).await;
+                let mut bytes = 0;
+                for page in read(store, &key, paging.generation, rest).await? {
+                    let Some(page) = page else { return Err(self.explain_loss(store, key, entry.version).await) };
+                    bytes += page.len() as u64;
+                    added.insert((paging.generation, rest[0]), page);
+                    rest = &rest[1..];
+                }
+                let elements = bytes.saturating_mul(descriptor.count) / paging.page_bytes.max(1);
+                self.charge(store, bytes + elements.saturating_mul(DECODED_ELEMENT_BYTES)).await?;
+            }
+        }
+        self.fetched.extend(added.clone());
+        Ok(added)
+    }
+
+    /// Called between the steps of an attempt: lets other tasks run now and then, and ends it at its time limit.
+    pub async fn pace(&mut self, store: &Store, reservation: Option<&Bytes>) -> Result<()> {
+        if self.yielded.elapsed() > SLICE_TIME_MAX {
+            if self.started.elapsed() > TIME_MAX {
+                return Err(TOO_SLOW);
+            }
+            yield_now().await;
+            self.renew(store, reservation).await;
+            self.yielded = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Keeps the reservation of a slow attempt alive.
+    async fn renew(&mut self, store: &Store, reservation: Option<&Bytes>) {
+        if let Some(token) = reservation
+            && self.renewed.elapsed() >= RENEW_INTERVAL
+        {
+            // Without its reservation, the attempt may only lose one more conflict.
+            let call = TxnCall::new(&store.server.frontend, &store.caller);
+            drop(Box::pin(call.renew(token.clone())).await);
+            self.renewed = Instant::now();
+        }
+    }
+
+    async fn charge(&mut self, store: &Store, bytes: u64) -> Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > BYTES_MAX {
+            return Err(TOO_LARGE);
+        }
+        if self.bytes > SMALL_BYTES_MAX && self.large_read.is_none() {
+            let permit = timeout(store.timeout(), store.server.large_reads.clone().acquire_owned()).await;
+            self.large_read = Some(permit.map_err(|_| BUSY)?.map_err(|_| BUSY)?);
+        }
+        Ok(())
+    }
+
+    /// Why the leader lacks a page of the row with this version.
+    async fn explain_loss(&mut self, store: &mut Store, key: Key, version: Version) -> Error {
+        let (db, name) = &key;
+        let current = match store.read_each(*db, slice::from_ref(name), Some(ReadLevel::Linearizable)).await {
+            Ok(mut entries) => entries.remove(0),
+            Err(error) => return error.without_effect(),
+        };
+        if current.is_none_or(|entry| entry.version != version) {
+            self.changed = Some(key);
+            return CHANGED;
+        }
+        tracing::error!(keyspace = %store.server.databases[*db], ?version, "a collection lacks one of its pages");
+        Error::damaged("a page is missing")
+    }
+}
+
+/// The first of the pages.
+async fn read(store: &Store, (db, key): &Key, generation: u64, ids: &[PageId]) -> Result<Vec<Option<Bytes>>> {
+    let keyspace = store.keyspace(*db).await?;
+    let call = TxnCall::new(&store.server.frontend, &store.caller);
+    let request = PageRequest { keyspace: &keyspace.row.name, key, generation, ids };
+    let pages = store.server.pages.read(&call, keyspace.row.id, request).await;
+    pages.map_err(|error| Error::from(error).without_effect())
+}

@@ -1,0 +1,120 @@
+//! `PUBLISH` and `SPUBLISH`. The command only buffers its message in the view, so that a transaction or a script can
+//! run it again. The message is authorized before the commit, and sent after it.
+
+use super::{
+    PEER_TIMEOUT, TURN_MAX, check_name,
+    wire::{Kind, MESSAGE_OVERHEAD_BYTES, Message},
+};
+use crate::{
+    reply::{ELEMENT_BYTES, Error, Reply, Result},
+    store::Store,
+    tracking,
+    view::View,
+};
+use bytes::Bytes;
+use kvorum_api::Permission;
+use kvorum_server_core::{
+    access::Need,
+    frontend::{Cost, Intent},
+};
+use std::sync::Arc;
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout_at},
+};
+
+/// The default limit of a value. Every subscriber's connection copies the payload.
+const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+
+/// A message that is not sent yet.
+#[derive(Debug)]
+pub struct Publication {
+    /// The index of the reply that becomes the number of receivers. `None` in a script.
+    pub reply: Option<usize>,
+    db: usize,
+    /// Without a keyspace and an audience until it is authorized.
+    message: Message,
+}
+
+/// Also `SPUBLISH`.
+pub fn publish(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let kind = if args[0].eq_ignore_ascii_case(b"spublish") { Kind::Shard } else { Kind::Channel };
+    let channel = &args[1];
+    let payload = &args[2];
+    check_name(channel)?;
+    if channel == tracking::CHANNEL {
+        return Err(Error::fixed("only the server publishes to __redis__:invalidate: use another channel"));
+    }
+    if payload.len() > PAYLOAD_BYTES_MAX {
+        return Err(Error::fixed("a message has at most 1 MiB: store it under a key, and publish the key"));
+    }
+    view.charge(MESSAGE_OVERHEAD_BYTES + view.databases * ELEMENT_BYTES + channel.len() + payload.len())?;
+    // Copies, which do not keep the input buffer alive.
+    let channel = Bytes::copy_from_slice(channel);
+    let payload = Bytes::copy_from_slice(payload);
+    let message = Message { kind, keyspace: String::new(), audience: Vec::new(), channel, payload };
+    view.publications.push(Publication { reply: None, db: view.db, message });
+    Ok(Reply::Integer(0))
+}
+
+fn need_to_write<'a>(keyspace: &'a str, channel: &'a [u8]) -> Need<'a> {
+    Need { action: Permission::Write, keyspace, prefix: channel }
+}
+
+/// Checks the caller's grants and rate, and decides in which keyspaces each message may be received.
+pub fn authorize(store: &Store, publications: &mut [Publication]) -> Result<()> {
+    if publications.is_empty() {
+        return Ok(());
+    }
+    let server = &*store.server;
+    let authorizer = store.caller.authorizer()?;
+    server.broker.check_version()?;
+    let mut intents = Vec::with_capacity(publications.len());
+    let mut bytes = 0;
+    for Publication { db, message, .. } in publications.iter() {
+        intents.push(Intent::Data(need_to_write(&server.databases[*db], &message.channel)));
+        bytes += message.channel.len() + message.payload.len();
+    }
+    let cost = Cost::Requests { count: intents.len() as u64, bytes };
+    server.frontend.admit(&authorizer, intents.iter().copied(), cost)?;
+    for Publication { db, message, .. } in publications {
+        message.keyspace.clone_from(&server.databases[*db]);
+        let keyspaces = server.databases.iter();
+        let writable = keyspaces.filter(|keyspace| authorizer.allows(need_to_write(keyspace, &message.channel)));
+        message.audience = writable.cloned().collect();
+    }
+    Ok(())
+}
+
+/// Sends authorized messages in order, and puts the numbers of their receivers into `replies`. The subscribers of a
+/// node that does not answer in time are not counted.
+pub async fn send(store: &Store, publications: Vec<Publication>, replies: &mut [Reply]) {
+    if publications.is_empty() {
+        return;
+    }
+    metrics::counter!("kv_server_redis_published_total").increment(publications.len() as u64);
+    let broker = &store.server.broker;
+    let nodes = broker.other_nodes();
+    let mut sent = Vec::with_capacity(publications.len());
+    let mut turn_started = Instant::now();
+    for publication in publications {
+        let message = Arc::new(publication.message);
+        let remote: Vec<_> = nodes.iter().filter_map(|node| broker.outbound.push(*node, &message)).collect();
+        sent.push((publication.reply, broker.registry.deliver(&message), remote));
+        if turn_started.elapsed() > TURN_MAX {
+            yield_now().await;
+            turn_started = Instant::now();
+        }
+    }
+    let deadline = Instant::now() + PEER_TIMEOUT;
+    for (reply, mut receivers, remote) in sent {
+        for count in remote {
+            if let Ok(Ok(count)) = timeout_at(deadline, count).await {
+                receivers += count;
+            }
+        }
+        if let Some(index) = reply {
+            replies[index] = Reply::Integer(receivers as i64);
+        }
+    }
+}

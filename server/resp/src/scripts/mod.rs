@@ -1,0 +1,104 @@
+//! Lua scripts: `EVAL`, its variants and `SCRIPT`. `docs/guide/redis-scripts.md` states their promises.
+//!
+//! ```text
+//!   connection's task:  group commit, by the first key ────▶ transaction ─▶ supervisor ─▶ reads
+//!                                                                             │    ▲ fetches
+//!   thread of the pool:                                       cache ◀──── interpreter ─▶ sandbox, commands
+//! ```
+//!
+//! **Invariant.** A script never ends in `TRYAGAIN` or `UNKNOWN`. Libraries take any such reply for a server without
+//! scripts, and fall back to commands that are not atomic.
+
+mod cache;
+mod interpreter;
+mod pool;
+mod reads;
+mod supervisor;
+
+pub use supervisor::read_and_evaluate;
+
+use super::{
+    client::Client,
+    commands::{Command, Handler, integer},
+    reply::{Code, Error, OK, Result},
+};
+use bytes::Bytes;
+use cache::Cache;
+use kvorum_api::Permission;
+use kvorum_server_core::{access::Need, config::Config};
+use pool::Pool;
+use std::{sync::Arc, time::Duration};
+use supervisor::SlowRuns;
+
+/// What the scripts of a node share.
+pub struct Scripts {
+    is_enabled: bool,
+    time_max: Duration,
+    cache: Arc<Cache>,
+    pool: Pool,
+    slow_runs: SlowRuns,
+    calls: metrics::Counter,
+    runs: metrics::Counter,
+}
+
+impl Scripts {
+    pub fn new(config: &Config) -> Self {
+        Scripts {
+            is_enabled: config.redis_scripts,
+            time_max: config.redis_script_time_max,
+            cache: Arc::default(),
+            pool: Pool::new(config.redis_script_memory_max as usize),
+            slow_runs: SlowRuns::default(),
+            calls: metrics::counter!("kv_server_redis_scripts_total"),
+            runs: metrics::counter!("kv_server_redis_script_runs_total"),
+        }
+    }
+
+    pub fn count_calls(&self, commands: &[Command]) {
+        self.calls.increment(commands.iter().filter(|command| command.spec.is_eval()).count() as u64);
+    }
+}
+
+fn count_failure(reason: &'static str) {
+    metrics::counter!("kv_server_redis_script_failures_total", "reason" => reason).increment(1);
+}
+
+/// Whether one of the commands needs the script pool.
+pub fn is_among(commands: &[Command]) -> bool {
+    commands.iter().any(|command| matches!(command.spec.handler, Handler::Script))
+}
+
+/// The `KEYS` among the arguments of an `EVAL`.
+pub fn declared_keys(args: &[Bytes]) -> Result<&[Bytes]> {
+    let count = usize::try_from(integer(&args[2])?).map_err(|_| Error::fixed("Number of keys can't be negative"))?;
+    args[3..].get(..count).ok_or(Error::fixed("Number of keys can't be greater than number of args"))
+}
+
+/// `SCRIPT KILL` ends the caller's slow scripts on this node. An administrator ends those of all users.
+pub fn kill(client: &mut Client, _: &[Bytes]) -> Result {
+    let authorizer = client.store.caller.authorizer()?;
+    let only_user =
+        if authorizer.allows(Need::cluster(Permission::Admin)) { None } else { Some(authorizer.id_space()) };
+    if client.store.server.scripts.slow_runs.stop(only_user) {
+        Ok(OK)
+    } else {
+        Err(Error::coded(Code::NotBusy, "No scripts in execution right now."))
+    }
+}
+
+/// If one of the commands is a script, turns an outage into what clients take for a broken connection.
+pub fn final_error(client: &mut Client, commands: &[Command], error: Error) -> Error {
+    match error.code {
+        Code::TryAgain if is_among(commands) => {
+            count_failure("unavailable");
+            Error { code: Code::Loading, ..error }
+        }
+        Code::Unknown if is_among(commands) => {
+            count_failure("unknown");
+            client.output.is_muted = true;
+            client.is_closing = true;
+            error
+        }
+        _ => error,
+    }
+}

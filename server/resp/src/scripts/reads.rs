@@ -1,0 +1,158 @@
+//! What one attempt at a script has fetched, and whether that was one state of the database.
+
+use crate::{
+    commands::{Command, Handler},
+    evaluation::{Evaluation, run_pure, version_of},
+    reply::{Error, REPLY_BYTES_MAX, Result},
+    store::Store,
+    transaction::{fetch_each, needs_cp},
+    view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
+};
+use bytes::Bytes;
+use kvorum_api::{Mode, ReadLevel};
+use kvorum_server_core::{
+    access::Need,
+    frontend::{KeyRange, convert::from_proto},
+    services::txn::{Step, TxnRequest, check_count},
+};
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub struct Reads {
+    pub fetched: Fetched,
+    /// What was asked for. `fetched` also has the entries that came with a listing.
+    wanted: BTreeSet<Fetch>,
+    /// Whether all of it was read at one point in time.
+    is_snapshot: bool,
+    bytes: usize,
+}
+
+/// The keys that commands are likely to read: the `KEYS` of scripts, and what the others read first.
+pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTreeSet<Key>> {
+    let nothing = Entries::new();
+    let mut view = View::new(db, store.server.databases.len(), store.now_ms(), &nothing);
+    let mut databases = BTreeSet::new();
+    let mut keys = BTreeSet::new();
+    for command in commands {
+        if command.spec.is_eval() {
+            databases.insert(view.db);
+            keys.extend(command.spec.keys_in(&command.args).map(|key| (view.db, key.clone())));
+        } else if !matches!(command.spec.handler, Handler::Script) {
+            run_pure(&mut view, command);
+        }
+    }
+    for db in databases {
+        require_cp(store, db).await?;
+    }
+    // A script may only write one of its `KEYS`, or take it as a pattern.
+    let authorizer = store.caller.authorizer()?;
+    keys.retain(|(db, key)| can_exist(key) && authorizer.allows(Need::read(&store.server.databases[*db], key)));
+    keys.extend(view.reads);
+    Ok(keys)
+}
+
+async fn require_cp(store: &Store, db: usize) -> Result<()> {
+    let keyspace = store.keyspace(db).await?;
+    if keyspace.row.mode == Mode::Ap { Err(needs_cp("a script", &keyspace.row.name)) } else { Ok(()) }
+}
+
+impl Reads {
+    /// Fetches more, and returns what was added.
+    pub async fn fetch(
+        &mut self,
+        store: &mut Store,
+        wanted: Vec<Fetch>,
+        reservation: Option<Bytes>,
+    ) -> Result<Fetched> {
+        self.wanted.extend(wanted.iter().cloned());
+        check_count(self.wanted.len())?;
+        self.is_snapshot = self.wanted.len() <= 1;
+        let mut keys = BTreeSet::new();
+        let mut prefixes = Vec::new();
+        let mut databases = BTreeSet::new();
+        for fetch in wanted {
+            let (Fetch::Key((db, _)) | Fetch::Prefix((db, _))) = &fetch;
+            databases.insert(*db);
+            match fetch {
+                Fetch::Key(key) => drop(keys.insert(key)),
+                prefix @ Fetch::Prefix(_) => prefixes.push(prefix),
+            }
+        }
+        for db in databases {
+            require_cp(store, db).await?;
+        }
+        let entries = fetch_each(store, keys, Some(ReadLevel::Linearizable)).await.map_err(Error::without_effect)?;
+        let mut more = Fetched { entries, ..Fetched::default() };
+        if !prefixes.is_empty() {
+            more.extend(read_together(store, prefixes, reservation).await?);
+        }
+        for ((_, key), entry) in &more.entries {
+            self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        }
+        if self.bytes > REPLY_BYTES_MAX {
+            return Err(Error::fixed("a script may read at most 64 MiB: read fewer values"));
+        }
+        self.fetched.extend(more.clone());
+        Ok(more)
+    }
+
+    /// Whether the result of a run is valid without a commit that checks its reads. `None` if the run has failed.
+    pub fn is_consistent(&self, evaluation: Option<&Evaluation>) -> bool {
+        let has_one_read = evaluation.is_some_and(|it| it.reads.len() <= 1) && self.fetched.listings.is_empty();
+        self.is_snapshot || has_one_read
+    }
+
+    /// Reads everything again, at one point in time. Returns whether it was unchanged.
+    pub async fn confirm(&mut self, store: &mut Store) -> Result<bool> {
+        let snapshot = read_together(store, self.wanted.iter().cloned().collect(), None).await?;
+        let old = &self.fetched;
+        let is_unchanged = self.wanted.iter().all(|fetch| match fetch {
+            Fetch::Key(key) => version_of(&old.entries, key) == version_of(&snapshot.entries, key),
+            Fetch::Prefix(prefix) => {
+                old.listings.get(prefix).is_none_or(|it| it.fingerprint == snapshot.listings[prefix].fingerprint)
+            }
+        });
+        self.fetched = snapshot;
+        self.is_snapshot = true;
+        Ok(is_unchanged)
+    }
+
+    /// Forgets what a failed fetch has asked for, which no script has seen.
+    pub fn drop_unanswered(&mut self) {
+        self.wanted.retain(|fetch| match fetch {
+            Fetch::Key(key) => self.fetched.entries.contains_key(key),
+            Fetch::Prefix(prefix) => self.fetched.listings.contains_key(prefix),
+        });
+        self.is_snapshot |= self.wanted.len() <= 1;
+    }
+}
+
+/// Reads at one point in time. Only a read of prefixes alone leaves its reservation in place.
+async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Option<Bytes>) -> Result<Fetched> {
+    let mut operations = Vec::with_capacity(wanted.len());
+    for fetch in &wanted {
+        operations.push(match fetch.clone() {
+            Fetch::Key((db, key)) => store.operation(db, Step::Get(key)),
+            Fetch::Prefix((db, key)) => store.operation(db, Step::Scan { range: KeyRange::of_prefix(key), limit: 0 }),
+        });
+    }
+    let request = TxnRequest { operations, reservation, ..TxnRequest::default() };
+    let reply = store.session.transact(&store.caller, request).await;
+    let reply = reply.map_err(|error| Error::from(error).without_effect())?;
+    let mut fetched = Fetched::default();
+    for (fetch, result) in wanted.into_iter().zip(reply.results) {
+        match fetch {
+            Fetch::Key(key) => drop(fetched.entries.insert(key, result.entry.map(from_proto::entry))),
+            Fetch::Prefix((db, prefix)) => {
+                let mut keys = Vec::with_capacity(result.entries.len());
+                for entry in result.entries {
+                    keys.push(entry.key.clone());
+                    fetched.entries.insert((db, entry.key.clone()), Some(from_proto::entry(entry)));
+                }
+                let fingerprint = result.range_check.unwrap_or_default().fingerprint;
+                fetched.listings.insert((db, prefix), Listing { keys, fingerprint });
+            }
+        }
+    }
+    Ok(fetched)
+}

@@ -1,0 +1,477 @@
+//! One connection's reads and writes: maps database numbers to keyspaces, and chooses the call that serves a command.
+
+use super::{
+    Server,
+    reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
+    tracking::feed::Change,
+    view::Key,
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_api::{
+    Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
+    frame::{Condition, Entry, Operation},
+    limits::{BATCH_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
+    proto::{self, operation_result::Status},
+};
+use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, yield_if_large};
+use kvorum_server_core::{
+    access::Caller,
+    error::Reason,
+    frontend::{convert::from_proto, router::Keyspace},
+    services::{
+        session::Session,
+        txn::{CollectionWrite, Step, TxnOperation, TxnRequest},
+    },
+    tls::ClientConnection,
+};
+use kvorum_storage::planted;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// Keys that are read at once, which bounds the values in memory.
+pub const GETS_MAX: usize = 64;
+/// Writes to an AP keyspace that one connection has in flight.
+const AP_WRITES_MAX: usize = 128;
+const OWN_VERSIONS_MAX: usize = 1_024;
+
+/// What one operation did.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteResult {
+    /// The sum, for an increment.
+    pub number: i64,
+    /// For a delete that asks for the previous entry: whether there was one.
+    pub has_removed: bool,
+}
+
+/// Writes to CP keyspaces that are applied together or not at all.
+#[derive(Debug, Default)]
+pub struct Commit {
+    /// With their database numbers.
+    pub writes: Vec<(usize, Operation)>,
+    pub collections: Vec<(usize, CollectionWrite)>,
+    /// They see none of the writes.
+    pub checks: Vec<(Key, Condition)>,
+    /// [`Step::CheckRange`]s, with their database numbers.
+    pub range_checks: Vec<(usize, Step)>,
+    /// Absent keys that must not have been written since [`Store::watch_absent`].
+    pub watches: Vec<(Key, Version)>,
+    /// Absent keys whose delete stands for a put and a delete, which their watchers must notice.
+    pub discarded: Vec<Key>,
+    pub reservation: Option<Bytes>,
+}
+
+pub enum Outcome {
+    /// One result for each write.
+    Committed(Vec<WriteResult>),
+    /// A condition failed, or the reservation was lost.
+    Conflict,
+    /// One of the commit's `watches` failed.
+    WatchBroken,
+}
+
+/// A key that a commit writes, as tracking connections must learn of it.
+struct Target {
+    db: usize,
+    key: Bytes,
+    /// Whether the result of a transaction shows if the key was left as it was.
+    is_counted_delete: bool,
+}
+
+pub struct Store {
+    pub server: Arc<Server>,
+    pub link: ClientConnection,
+    pub caller: Caller,
+    pub session: Session,
+    /// Whether reads are linearizable whatever their keyspace's default.
+    pub is_tracking: bool,
+    /// The versions of its latest writes, while `CLIENT TRACKING` has `NOLOOP`.
+    pub own_versions: Option<BTreeSet<Version>>,
+}
+
+pub fn shard_of(keyspace: &Keyspace, key: &Bytes) -> ShardId {
+    match keyspace.shards() {
+        [only] => only.row.shard,
+        _ => keyspace.shard_of_key(key),
+    }
+}
+
+/// The level of a read that finds what to delete: as strong as the deletes. `None` for the keyspace's own level.
+pub fn level_of_deletes(keyspace: &Keyspace) -> Option<ReadLevel> {
+    let row = &keyspace.row;
+    match (row.mode, row.write_ack, row.read_level) {
+        (Mode::Cp, _, _) => Some(ReadLevel::Linearizable),
+        (Mode::Ap, WriteAck::One, _) | (Mode::Ap, _, ReadLevel::All | ReadLevel::Bounded(_)) => None,
+        // No level reads one zone, and the read must not make the deletes depend on the other zones.
+        (Mode::Ap, WriteAck::LocalQuorum, _) => None,
+        (Mode::Ap, WriteAck::Quorum, _) => Some(ReadLevel::Quorum),
+        (Mode::Ap, WriteAck::All, _) => Some(ReadLevel::All),
+    }
+}
+
+/// The shard that holds all of `keys`, if there is one.
+pub fn only_shard<'a>(keyspace: &Keyspace, mut keys: impl Iterator<Item = &'a Bytes>) -> Option<ShardId> {
+    let first = shard_of(keyspace, keys.next()?);
+    if keys.all(|key| shard_of(keyspace, key) == first) { Some(first) } else { None }
+}
+
+/// The outcome of a write in which an operation failed.
+fn outcome_of_failure(status: Status) -> Result<Outcome> {
+    match status {
+        Status::NotANumber => Err(NOT_AN_INTEGER),
+        Status::Overflow => Err(OVERFLOW),
+        _ => Ok(Outcome::Conflict),
+    }
+}
+
+/// A hit in a client's cache sends no command. So the invalidations of its other connections should leave before the
+/// reply to its write.
+async fn let_others_deliver(targets: &[Target]) {
+    if !targets.is_empty() {
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Store {
+    pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+        let caller = server.caller(&link);
+        let session = Session::new(server.frontend.clone(), server.request_ids.clone());
+        Store { server, link, caller, session, is_tracking: false, own_versions: None }
+    }
+
+    /// A caller with the present credential, which can hold grants of its own and is not replaced by `AUTH`.
+    pub fn new_caller(&self) -> Arc<Caller> {
+        let mut caller = self.server.caller(&self.link);
+        caller.credential = self.caller.credential.clone();
+        Arc::new(caller)
+    }
+
+    /// Unix milliseconds.
+    pub fn now_ms(&self) -> i64 {
+        self.server.frontend.access.now_ms() as i64
+    }
+
+    /// Refuses work that `needs_time`, if this node does not know the time.
+    pub fn check_time(&self, needs_time: impl FnOnce() -> bool) -> Result<()> {
+        match self.server.frontend.node.time_doubt() {
+            Some(why) if needs_time() => {
+                Err(Error { code: Code::TryAgain, message: format!("clock_suspect: {why}").into() })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub fn timeout(&self) -> Duration {
+        self.server.frontend.limits.request_timeout_default
+    }
+
+    /// The keyspace of a database.
+    pub async fn keyspace(&self, db: usize) -> Result<Arc<Keyspace>> {
+        let name = &self.server.databases[db];
+        self.caller.authorizer()?.require_visible(name)?;
+        let keyspace = self.server.frontend.keyspace(name).await?;
+        match keyspace.row.merge {
+            MergeRule::Lww | MergeRule::Counter => Ok(keyspace),
+            rule => Err(Error::new(format!(
+                "keyspace {name} merges by {rule}, so a key has several values: list another one in redis.databases"
+            ))),
+        }
+    }
+
+    /// Whether plain reads of a keyspace are linearizable.
+    pub fn is_strict(&self, keyspace: &Keyspace) -> bool {
+        keyspace.row.mode == Mode::Cp && (self.is_tracking || keyspace.row.read_level == ReadLevel::Linearizable)
+    }
+
+    /// Reads each key on its own, at `level` or else at the keyspace's default level.
+    pub async fn read_each(
+        &mut self,
+        db: usize,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<Vec<Option<Entry>>> {
+        if keys.len() > TXN_OPERATIONS_MAX && level == Some(ReadLevel::Linearizable) {
+            // Erasing the type keeps the future of every `GET` within the compiler's limit on nesting.
+            let read: BoxFuture<'_, _> = Box::pin(self.read_by_shard(db, keys));
+            return read.await;
+        }
+        self.read_with_gets(db, keys, level).await
+    }
+
+    /// Reads many keys of a CP keyspace in few round trips. A transaction that only reads in one shard is not logged,
+    /// and bounds its values by their size, not their number.
+    async fn read_by_shard(&mut self, db: usize, keys: &[Bytes]) -> Result<Vec<Option<Entry>>> {
+        let keyspace = self.keyspace(db).await?;
+        let mut shards: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        for (index, key) in keys.iter().enumerate() {
+            shards.entry(shard_of(&keyspace, key)).or_default().push(index);
+        }
+        let mut entries = vec![None; keys.len()];
+        let mut bytes = 0;
+        let groups: Vec<&[usize]> = shards.values().flat_map(|indexes| indexes.chunks(TXN_OPERATIONS_MAX)).collect();
+        for indexes in groups {
+            let names: Vec<Bytes> = indexes.iter().map(|index| keys[*index].clone()).collect();
+            let found = match self.read_together(names.iter().map(|name| (db, name.clone())).collect()).await {
+                // The values are too large for one transaction.
+                Err(error) if error.code == Code::Err => {
+                    self.read_with_gets(db, &names, Some(ReadLevel::Linearizable)).await?
+                }
+                found => found?,
+            };
+            bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
+            if bytes > REPLY_BYTES_MAX {
+                return Err(REPLY_TOO_LARGE);
+            }
+            for (index, entry) in indexes.iter().zip(found) {
+                entries[*index] = entry;
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn read_with_gets(
+        &mut self,
+        db: usize,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<Vec<Option<Entry>>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for keys in keys.chunks(GETS_MAX) {
+            let found = self.session.get_many(&self.caller, &self.server.databases[db], keys, level).await?;
+            bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
+            if bytes > REPLY_BYTES_MAX {
+                return Err(REPLY_TOO_LARGE);
+            }
+            entries.extend(found);
+        }
+        if planted!("adapter-hides-due-rows") {
+            for slot in &mut entries {
+                slot.take_if(|entry| entry.expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms() as u64));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Reads keys of CP keyspaces at one point in time.
+    pub async fn read_together(&mut self, keys: Vec<Key>) -> Result<Vec<Option<Entry>>> {
+        let operations = keys.into_iter().map(|(db, key)| self.operation(db, Step::Get(key))).collect();
+        let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await?;
+        Ok(reply.results.into_iter().map(|result| result.entry.map(from_proto::entry)).collect())
+    }
+
+    /// Applies the writes as a batch if they fit into one, and else as a transaction.
+    pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
+        let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
+        if is_plain
+            && commit.collections.is_empty()
+            && commit.range_checks.is_empty()
+            && commit.writes.len() <= BATCH_OPERATIONS_MAX
+            && commit.reservation.is_none()
+            && let Some(db) = commit.writes.first().map(|(db, _)| *db)
+            && commit.writes.iter().all(|(other, _)| *other == db)
+        {
+            let keyspace = self.keyspace(db).await?;
+            let shard = only_shard(&keyspace, commit.writes.iter().map(|(_, write)| write.key()));
+            if let Some(shard) = shard {
+                return self.commit_batch(&keyspace, shard, commit.writes).await;
+            }
+        }
+        Box::pin(self.commit_transaction(commit)).await
+    }
+
+    async fn commit_batch(
+        &mut self,
+        keyspace: &Keyspace,
+        shard: ShardId,
+        writes: Vec<(usize, Operation)>,
+    ) -> Result<Outcome> {
+        let targets = self.targets(&writes);
+        let mut operations = Vec::with_capacity(writes.len());
+        for (_, mut operation) in writes {
+            // The version in the result tells as much, and a batch returns only a few previous values.
+            if let Operation::Delete { return_previous, .. } = &mut operation {
+                *return_previous = false;
+            }
+            operations.push(operation);
+        }
+        let reply = self.session.write_batch(&self.caller, keyspace, shard, operations).await;
+        let reply = reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?;
+        let mut changes = Vec::new();
+        for (target, result) in targets.iter().zip(&reply.results) {
+            if result.version.is_some() {
+                changes.push((target, result.version));
+            }
+        }
+        self.announce(&changes);
+        let_others_deliver(&targets).await;
+        self.outcome_of(reply)
+    }
+
+    async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
+        yield_if_large(commit.writes.len() + commit.collections.len() + commit.checks.len()).await;
+        let mut targets = self.targets(&commit.writes);
+        // The watches and checks come first, because a step sees the writes of those before it.
+        let watch_count = commit.watches.len();
+        let mut operations = Vec::new();
+        for ((db, key), marker) in commit.watches {
+            operations.push(self.operation(db, Step::CheckWatch { key, marker }));
+        }
+        for (db, check) in commit.range_checks {
+            operations.push(self.operation(db, check));
+        }
+        for ((db, key), condition) in commit.checks {
+            operations.push(self.operation(db, Step::Check { key, condition }));
+        }
+        let first_write = operations.len();
+        for (db, operation) in commit.writes {
+            operations.push(self.operation(db, Step::Write { operation, lease: None }));
+        }
+        for (db, write) in &commit.collections {
+            if self.server.feeds.follows(*db) {
+                targets.push(Target { db: *db, key: write.operation.key().clone(), is_counted_delete: false });
+            }
+            operations.push(self.operation(*db, Step::PutCollection(Box::new(write.clone()))));
+        }
+        for (db, key) in commit.discarded {
+            operations.push(self.operation(db, Step::BreakWatches(key)));
+        }
+        let reservation = commit.reservation;
+        let request = TxnRequest { operations, reservation, omits_deleted_values: true, ..TxnRequest::default() };
+        let reply = match self.session.transact(&self.caller, request).await {
+            Err(error) if error.is(&Reason::TxnConflict) => return Ok(Outcome::Conflict),
+            reply => reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?,
+        };
+        if let Some(failure) = reply.failure {
+            if (failure.operation as usize) < watch_count {
+                return Ok(Outcome::WatchBroken);
+            }
+            return outcome_of_failure(failure.status());
+        }
+        self.note_own(reply.version);
+        self.cache_pages(&commit.collections);
+        let mut results = Vec::with_capacity(reply.results.len());
+        for result in reply.results.iter().skip(first_write) {
+            results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
+        }
+        let mut changes = Vec::new();
+        for (target, result) in targets.iter().zip(&results) {
+            if result.has_removed || !target.is_counted_delete {
+                changes.push((target, reply.version));
+            }
+        }
+        self.announce(&changes);
+        let_others_deliver(&targets).await;
+        Ok(Outcome::Committed(results))
+    }
+
+    fn cache_pages(&self, written: &[(usize, CollectionWrite)]) {
+        for (db, write) in written {
+            if !write.edits.added.is_empty()
+                && let Ok(keyspace) = self.server.frontend.router.table().keyspace(&self.server.databases[*db])
+            {
+                self.server.pages.add_written(keyspace.row.id, write);
+            }
+        }
+    }
+
+    /// Whether the cluster supports [`Store::watch_absent`].
+    pub fn can_watch_absent(&self) -> bool {
+        self.server.frontend.node.map().feature_version.0 >= WATCH_FEATURE_VERSION
+    }
+
+    /// Has the shards note any write to these keys from now on. Returns the version of each key's marker, or nothing if
+    /// one of the keys exists.
+    pub async fn watch_absent(&mut self, db: usize, keys: &[Bytes]) -> Result<Vec<Version>> {
+        let operations = keys.iter().map(|key| self.operation(db, Step::Watch(key.clone()))).collect();
+        let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await;
+        match reply.map_err(Error::from) {
+            Ok(reply) => {
+                let markers = reply.results.into_iter().filter_map(|result| result.entry);
+                Ok(markers.map(|marker| from_proto::entry(marker).version).collect())
+            }
+            // A marker that was written after all changes no key.
+            Err(error) if error.code == Code::Unknown => Err(Error { code: Code::TryAgain, ..error }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Applies each write to an AP keyspace on its own, in no order.
+    pub async fn write_each(&mut self, keyspace: &Keyspace, writes: &[Operation]) -> Vec<Result<WriteResult>> {
+        let mut results = Vec::with_capacity(writes.len());
+        for writes in writes.chunks(AP_WRITES_MAX) {
+            let replies = self.session.write_each(&self.caller, keyspace, writes).await;
+            for reply in replies {
+                results.push(self.result_of_ap_write(reply));
+            }
+        }
+        results
+    }
+
+    fn result_of_ap_write(
+        &mut self,
+        reply: std::result::Result<proto::WriteReply, kvorum_server_core::error::Error>,
+    ) -> Result<WriteResult> {
+        match self.outcome_of(reply?)? {
+            Outcome::Committed(mut results) => Ok(results.pop().unwrap_or_default()),
+            _ => unreachable!("an AP write has no condition"),
+        }
+    }
+
+    fn outcome_of(&mut self, reply: proto::WriteReply) -> Result<Outcome> {
+        if !reply.applied {
+            let failed = reply.results.iter().map(|result| result.status()).find(|status| *status != Status::Skipped);
+            return outcome_of_failure(failed.unwrap_or(Status::ConditionFailed));
+        }
+        let mut results = Vec::with_capacity(reply.results.len());
+        for result in reply.results {
+            self.note_own(result.version);
+            results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.version.is_some() });
+        }
+        Ok(Outcome::Committed(results))
+    }
+
+    pub fn operation(&self, db: usize, step: Step) -> TxnOperation {
+        TxnOperation { keyspace: self.server.databases[db].clone(), step }
+    }
+
+    /// Empty unless this node follows one of their databases.
+    fn targets(&self, writes: &[(usize, Operation)]) -> Vec<Target> {
+        let mut targets = Vec::new();
+        let mut databases = writes.chunk_by(|left, right| left.0 == right.0);
+        if databases.any(|writes| self.server.feeds.follows(writes[0].0)) {
+            for (db, operation) in writes {
+                let is_counted_delete = matches!(operation, Operation::Delete { return_previous: true, .. });
+                targets.push(Target { db: *db, key: operation.key().clone(), is_counted_delete });
+            }
+        }
+        targets
+    }
+
+    fn announce(&self, changes: &[(&Target, Option<proto::Version>)]) {
+        for group in changes.chunk_by(|left, right| left.0.db == right.0.db) {
+            let changes = group.iter().map(|(target, version)| Change {
+                key: target.key.clone(),
+                version: version.as_ref().map(from_proto::version),
+            });
+            self.server.feeds.announcer.announce(group[0].0.db, changes);
+        }
+    }
+
+    fn announce_if_unknown(&self, targets: &[Target], error: &kvorum_server_core::error::Error) {
+        if error.effect() == Effect::Unknown {
+            self.announce(&targets.iter().map(|target| (target, None)).collect::<Vec<_>>());
+        }
+    }
+
+    fn note_own(&mut self, version: Option<proto::Version>) {
+        let (Some(versions), Some(version)) = (&mut self.own_versions, version) else { return };
+        versions.insert(from_proto::version(&version));
+        if versions.len() > OWN_VERSIONS_MAX {
+            versions.pop_first();
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Runs commands as one attempt at an optimistic transaction: read, evaluate, and commit if nothing read has changed.
+//!
+//! **Invariant.** Replies come from one consistent state: the commit checks every read, and commands that write nothing
+//! are evaluated on a snapshot.
+
+use super::{
+    commands::Command,
+    evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
+    pages::PageReads,
+    pubsub,
+    reply::{Code, Error, Result},
+    scripts,
+    store::{Commit, Outcome, Store},
+    view::{Entries, Fetched, Key, View, can_exist, descriptor_of},
+};
+use bytes::Bytes;
+use kvorum_api::{Mode, ReadLevel, Refused, Version, collection, limits::TXN_OPERATIONS_MAX};
+use kvorum_consensus::txn::yield_if_large;
+use kvorum_server_core::{
+    frontend::KeyRange,
+    services::txn::{
+        Step, TxnCall, TxnOperation, check_count,
+        optimistic::{self, Attempt, Optimistic},
+    },
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What `WATCH` found.
+#[derive(Clone, Copy, Debug)]
+pub enum Watch {
+    Present(Version),
+    /// With the version of its marker. Without one, before feature version 5, a key that is created and deleted again
+    /// goes unnoticed.
+    Absent(Option<Version>),
+    /// It changed while `WATCH` ran, or `WATCH` failed.
+    Broken,
+}
+
+pub type Watches = BTreeMap<Key, Watch>;
+
+pub struct Transaction<'a> {
+    pub store: &'a mut Store,
+    pub db: usize,
+    pub commands: &'a [Command],
+    /// `None` outside `MULTI`: for one command, or for those that are committed together.
+    pub watches: Option<&'a Watches>,
+}
+
+/// The refusal of `what` in an AP keyspace.
+pub fn needs_cp(what: &str, keyspace: &str) -> Error {
+    Error::new(format!("{what} needs consensus, and {keyspace} is an AP keyspace: select a database that is CP"))
+}
+
+/// Runs a command outside `MULTI`.
+pub async fn run_one(store: &mut Store, db: usize, command: Command) -> Result<Evaluation> {
+    let commands = [command];
+    let evaluation = Transaction { store, db, commands: &commands, watches: None }.run().await?;
+    Ok(evaluation.expect("no key is watched"))
+}
+
+impl Optimistic for Transaction<'_> {
+    type Output = Result<Option<Evaluation>>;
+
+    fn call(&self) -> TxnCall<'_> {
+        TxnCall::new(&self.store.server.frontend, &self.store.caller)
+    }
+
+    fn contended_keys(&self) -> Vec<TxnOperation> {
+        if !self.store.server.contention.includes_any(self.keys_to_write()) {
+            return Vec::new();
+        }
+        let keys: BTreeSet<Key> = self.keys_to_write().collect();
+        keys.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key))).collect()
+    }
+
+    async fn attempt(&mut self, reservation: &mut Option<Bytes>) -> Attempt<Self::Output> {
+        let mut pages = PageReads::new();
+        match self.read_and_commit(&mut pages, reservation).await {
+            Ok(Attempt::Done(evaluation)) => Attempt::Done(Ok(evaluation)),
+            Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
+            Err(error) => match pages.changed {
+                Some((db, key)) => Attempt::Conflict(vec![self.store.operation(db, Step::Get(key))]),
+                None => Attempt::Done(Err(error)),
+            },
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// `None` if a watched key has changed.
+    pub async fn run(mut self) -> Result<Option<Evaluation>> {
+        let timeout = self.store.timeout();
+        let Some(mut output) = optimistic::run(&mut self, timeout).await else {
+            return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
+        };
+        if let Ok(Some(evaluation)) = &mut output {
+            self.store.server.statistics.add_lookups(evaluation.lookups);
+            if !evaluation.publications.is_empty() {
+                let publications = std::mem::take(&mut evaluation.publications);
+                pubsub::send(self.store, publications, &mut evaluation.replies).await;
+            }
+        }
+        output
+    }
+
+    async fn read_and_commit(
+        &mut self,
+        pages: &mut PageReads,
+        reservation: &mut Option<Bytes>,
+    ) -> Result<Attempt<Option<Evaluation>>> {
+        let (mut evaluation, fetched) = if scripts::is_among(self.commands) {
+            let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation)).await?;
+            self.check_keyspaces(&evaluation, true).await?;
+            (evaluation, fetched)
+        } else {
+            self.read_and_evaluate(pages, reservation).await?
+        };
+        if self.has_watched_change(&fetched.entries) {
+            return Ok(Attempt::Done(None));
+        }
+        pubsub::authorize(self.store, &mut evaluation.publications)?;
+        let watches = self.absent_watches();
+        if !evaluation.has_writes() && watches.is_empty() {
+            return Ok(Attempt::Done(Some(evaluation)));
+        }
+        let writes = evaluation.commit(&fetched, &self.store.server);
+        let mut commit = Commit { watches, reservation: reservation.clone(), ..writes };
+        if !self.store.can_watch_absent() {
+            commit.discarded.clear();
+        }
+        match self.store.commit(commit).await? {
+            Outcome::Committed(_) => {
+                // The commit has released it.
+                *reservation = None;
+                Ok(Attempt::Done(Some(evaluation)))
+            }
+            Outcome::WatchBroken => Ok(Attempt::Done(None)),
+            Outcome::Conflict => {
+                self.store.server.contention.note_conflict(self.keys_to_write());
+                Ok(Attempt::Conflict(self.to_reserve(&evaluation, &fetched)))
+            }
+        }
+    }
+
+    /// Which keys the commands read may depend on values, so they are evaluated until every key is fetched.
+    async fn read_and_evaluate(
+        &mut self,
+        pages: &mut PageReads,
+        reservation: &mut Option<Bytes>,
+    ) -> Result<(Evaluation, Fetched)> {
+        let may_write = self.commands.iter().any(|command| command.spec.is_write());
+        let mut stored = Entries::new();
+        let mut is_snapshot = true;
+        loop {
+            yield_if_large(self.commands.len().max(stored.len())).await;
+            let evaluation = self.evaluate(&stored, pages, reservation.as_ref()).await?;
+            yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
+            let mut level = self.check_keyspaces(&evaluation, may_write).await?;
+            if reservation.is_some() {
+                // Only the current rows are reserved.
+                level = Some(ReadLevel::Linearizable);
+            }
+            if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
+                // Keys of earlier passes stay, so that the passes end however the values change.
+                let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
+                // A snapshot would wait for the reservation, under which a large read gets its pages first.
+                is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
+                stored = if keys.len() > 1 && is_snapshot && level.is_some() {
+                    fetch_together(self.store, keys).await?
+                } else {
+                    fetch_each(self.store, keys, level).await?
+                };
+            } else if is_snapshot || evaluation.has_writes() || self.has_watched_change(&stored) {
+                return Ok((evaluation, Fetched { entries: stored, ..Fetched::default() }));
+            } else {
+                // The snapshot would wait for the reservation.
+                optimistic::release(&self.call(), reservation).await;
+                stored = fetch_together(self.store, stored.into_keys().collect()).await?;
+                is_snapshot = true;
+            }
+        }
+    }
+
+    /// The first keys that scripts and writes of collections name.
+    fn keys_to_write(&self) -> impl Iterator<Item = Key> {
+        let may_write = |command: &&Command| {
+            let spec = command.spec;
+            matches!(spec.name, "eval" | "evalsha") || (spec.is_write() && spec.is_collection())
+        };
+        let keys = self.commands.iter().filter(may_write).flat_map(|command| command.spec.keys_in(&command.args));
+        keys.filter(|key| can_exist(key)).take(TXN_OPERATIONS_MAX).map(|key| (self.db, key.clone()))
+    }
+
+    fn to_reserve(&self, evaluation: &Evaluation, fetched: &Fetched) -> Vec<TxnOperation> {
+        let mut reads = Vec::new();
+        for (db, key) in evaluation.keys() {
+            reads.push(self.store.operation(*db, Step::Get(key.clone())));
+        }
+        for (db, prefix) in fetched.listings.keys() {
+            reads.push(self.store.operation(*db, Step::Scan { range: KeyRange::of_prefix(prefix.clone()), limit: 0 }));
+        }
+        reads
+    }
+
+    pub fn watched_keys(&self) -> impl Iterator<Item = Key> {
+        self.watches.into_iter().flat_map(Watches::keys).cloned()
+    }
+
+    fn has_watched_change(&self, stored: &Entries) -> bool {
+        self.watches.into_iter().flatten().any(|(key, watch)| match watch {
+            Watch::Present(version) => version_of(stored, key) != Some(*version),
+            Watch::Absent(_) => version_of(stored, key).is_some(),
+            Watch::Broken => true,
+        })
+    }
+
+    fn absent_watches(&self) -> Vec<(Key, Version)> {
+        let mut absent = Vec::new();
+        for (key, watch) in self.watches.into_iter().flatten() {
+            if let Watch::Absent(Some(marker)) = watch {
+                absent.push((key.clone(), *marker));
+            }
+        }
+        absent
+    }
+
+    /// One pass over the commands. One that lacks a page is repeated on its own, so that a pass takes linear time.
+    async fn evaluate(
+        &mut self,
+        stored: &Entries,
+        pages: &mut PageReads,
+        reservation: Option<&Bytes>,
+    ) -> Result<Evaluation> {
+        let commands = self.commands;
+        self.store.check_time(|| {
+            let has_expiry = has_expiry(stored);
+            commands.iter().any(|command| needs_time(command, has_expiry))
+        })?;
+        let server = &self.store.server;
+        let mut view = View::new(self.db, server.databases.len(), self.store.now_ms(), stored);
+        if commands.iter().any(|command| command.spec.name == "config|get") {
+            view.bounds = (0..view.databases).map(|db| server.max_bytes(db)).collect();
+        }
+        view.seed = server.random();
+        view.add_pages(pages.fetched.clone());
+        let has_pages = stored.values().flatten().filter_map(descriptor_of).any(|it| it.paging.is_some());
+        let mut replies = Replies::default();
+        for command in commands {
+            // A missing page, or damage to the target of a move, can stop a command after its first change.
+            let may_stop = has_pages || (command.spec.is_collection() && command.spec.keys[1] == 2);
+            let reply = loop {
+                if !may_stop || edits_in_place(&view, command) {
+                    break run_pure(&mut view, command);
+                }
+                view.begin();
+                let reply = run_pure(&mut view, command);
+                if view.missing_pages.is_empty() {
+                    view.end_command(&reply);
+                    break reply;
+                }
+                view.rewind();
+                let wanted = std::mem::take(&mut view.missing_pages);
+                if !view.missing.is_empty() {
+                    // The whole pass is repeated.
+                    break reply;
+                }
+                pages.pace(self.store, reservation).await?;
+                view.add_pages(Box::pin(pages.fetch(self.store, stored, wanted, reservation)).await?);
+            };
+            replies.add(&mut view, command, reply)?;
+            if view.collection_kind.is_some() {
+                pages.pace(self.store, reservation).await?;
+            }
+        }
+        let mut evaluation = Evaluation::new(view, replies);
+        evaluation.add_watches(self.watched_keys());
+        Ok(evaluation)
+    }
+
+    /// Refuses what the keyspaces that it uses cannot do, and returns the level of the reads; `None` for the default.
+    async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
+        check_count(evaluation.keys().count())?;
+        if evaluation.collection_kind.is_some() {
+            let version = self.store.server.frontend.node.map().feature_version.0;
+            if version < collection::FEATURE_VERSION {
+                return Err(Refused::collections_not_finalized(version).into());
+            }
+        }
+        let needs_consensus = may_write || self.watches.is_some();
+        let mut level = None;
+        let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
+        for db in databases {
+            let keyspace = self.store.keyspace(db).await?;
+            if (needs_consensus || evaluation.collection_kind.is_some()) && keyspace.row.mode == Mode::Ap {
+                return Err(needs_cp(&self.name(), &keyspace.row.name));
+            }
+            if needs_consensus || self.store.is_strict(&keyspace) {
+                level = Some(ReadLevel::Linearizable);
+            }
+        }
+        Ok(level)
+    }
+
+    /// For an error message.
+    fn name(&self) -> String {
+        if self.watches.is_some() {
+            return "MULTI".to_owned();
+        }
+        match self.commands[0].spec.name {
+            "set" => "SET with NX, XX, IFEQ, GET or KEEPTTL".to_owned(),
+            _ if scripts::is_among(self.commands) => "a script".to_owned(),
+            name => name.to_uppercase(),
+        }
+    }
+}
+
+async fn fetch_together(store: &mut Store, keys: BTreeSet<Key>) -> Result<Entries> {
+    let entries = store.read_together(keys.iter().cloned().collect()).await?;
+    Ok(keys.into_iter().zip(entries).collect())
+}
+
+pub async fn fetch_each(store: &mut Store, keys: BTreeSet<Key>, level: Option<ReadLevel>) -> Result<Entries> {
+    let keys = Vec::from_iter(keys);
+    let databases: Vec<&[Key]> = keys.chunk_by(|left, right| left.0 == right.0).collect();
+    let mut entries = Vec::with_capacity(keys.len());
+    for keys in databases {
+        let names: Vec<Bytes> = keys.iter().map(|(_, key)| key.clone()).collect();
+        entries.extend(store.read_each(keys[0].0, &names, level).await?);
+    }
+    Ok(keys.into_iter().zip(entries).collect())
+}

@@ -1,0 +1,108 @@
+//! What a key holds while commands run, and the types of collections.
+
+use crate::reply::Result;
+use bytes::Bytes;
+use kvorum_api::{
+    Expiry,
+    collection::{Descriptor, Kind},
+    frame::Entry,
+    limits::EXPIRES_MS_MAX,
+};
+use kvorum_collections::{Collection, Hash, List, Set, SortedSet};
+
+/// A string.
+#[derive(Clone, Debug, Default)]
+pub struct Value {
+    pub bytes: Bytes,
+    /// A time to live stays one until it is stored, so that it is counted on the shard's clock.
+    pub expiry: Option<Expiry>,
+}
+
+/// What is known of a key without its contents.
+#[derive(Clone, Copy, Debug)]
+pub struct Head {
+    /// `None` for a string.
+    pub kind: Option<Kind>,
+    pub expiry: Option<Expiry>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Content {
+    String(Bytes),
+    Collection(Collection),
+}
+
+/// A value of any type.
+#[derive(Clone, Debug)]
+pub struct Item {
+    pub content: Content,
+    pub expiry: Option<Expiry>,
+    /// The size of the longest element that commands have added to a collection.
+    pub element_bytes: usize,
+}
+
+/// `None` for a string.
+pub fn descriptor_of(entry: &Entry) -> Option<Descriptor> {
+    Descriptor::of(&entry.value, &entry.values)
+}
+
+impl Head {
+    pub fn of(entry: &Entry) -> Head {
+        // Another protocol's time to live can end later than any time that a write may name.
+        let expiry = entry.expires_ms.map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
+        Head { kind: descriptor_of(entry).map(|descriptor| descriptor.kind), expiry }
+    }
+}
+
+impl Item {
+    pub fn new(content: Content, expiry: Option<Expiry>) -> Item {
+        Item { content, expiry, element_bytes: 0 }
+    }
+
+    /// Reads no page.
+    pub fn open(entry: &Entry) -> Result<Item> {
+        let content = match descriptor_of(entry) {
+            Some(descriptor) => Content::Collection(Collection::open(&entry.value, &descriptor)?),
+            None => Content::String(entry.value.clone()),
+        };
+        Ok(Item::new(content, Head::of(entry).expiry))
+    }
+
+    pub fn head(&self) -> Head {
+        Head { kind: self.collection().map(Collection::kind), expiry: self.expiry }
+    }
+
+    pub fn collection(&self) -> Option<&Collection> {
+        match &self.content {
+            Content::Collection(collection) => Some(collection),
+            Content::String(_) => None,
+        }
+    }
+}
+
+/// One of the four types of collections. Its default is empty.
+pub trait Typed: Default {
+    const KIND: Kind;
+
+    fn of(collection: &Collection) -> Option<&Self>;
+
+    fn of_mut(collection: &mut Collection) -> Option<&mut Self>;
+}
+
+macro_rules! typed {
+    ($($name:ident),*) => {$(
+        impl Typed for $name {
+            const KIND: Kind = Kind::$name;
+
+            fn of(collection: &Collection) -> Option<&Self> {
+                if let Collection::$name(typed) = collection { Some(typed) } else { None }
+            }
+
+            fn of_mut(collection: &mut Collection) -> Option<&mut Self> {
+                if let Collection::$name(typed) = collection { Some(typed) } else { None }
+            }
+        }
+    )*};
+}
+
+typed!(Hash, Set, SortedSet, List);

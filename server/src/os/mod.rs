@@ -1,6 +1,0 @@
-//! What the operating system tells and allows the process.
-
-pub(crate) mod cgroup;
-pub(crate) mod cpu_idle;
-pub mod open_files;
-pub(crate) mod process;
