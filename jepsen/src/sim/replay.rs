@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A failure prints the command that reproduces it.
 
-use super::{panics, report::Report, scenario::features::Feature, world::World};
+use super::{panics, report::Report, scenario::features::Feature, trace, world::World};
 use std::time::Duration;
 use tokio::{
     runtime::{Builder, RngSeed},
@@ -14,7 +14,7 @@ use tokio::{
 pub struct Options {
     /// Simulated duration of the workload and the faults.
     pub length: Duration,
-    /// Whether to print every event to stderr.
+    /// Whether to print every event, and what the nodes log, to stderr.
     pub prints: bool,
     /// The feature that the run has, whatever its seed draws.
     pub scenario: Option<Feature>,
@@ -38,7 +38,10 @@ pub fn run(seed: u64, options: Options) -> Report {
         .build()
         .expect("a runtime without I/O can always be built");
     let began = Instant::now();
-    let mut report = runtime.block_on(async move { World::new(seed, options).run(options.length).await });
+    let mut report = runtime.block_on(async move {
+        let _logs = options.prints.then(trace::print_node_logs);
+        World::new(seed, options).run(options.length).await
+    });
     report.violations.extend(panics::take());
     report.took = began.elapsed();
     report

@@ -1,12 +1,14 @@
 //! Determinism trace: hashes and optionally prints every event of a run.
 //!
-//! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are exactly the hashed
-//! ones, so two listings can be diffed.
+//! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are the hashed ones and
+//! the nodes' logs, so two listings can be diffed.
 
 use super::rare_states::{RareState, StateCounts};
 use parking_lot::Mutex;
-use std::{collections::VecDeque, fmt, sync::Arc};
+use std::{collections::VecDeque, fmt, io, sync::Arc};
 use tokio::time::Instant;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Number of recent events kept for a failure report.
@@ -25,6 +27,21 @@ struct TraceState {
     events: u64,
     newest: VecDeque<String>,
     reached: StateCounts,
+}
+
+/// Prints what the nodes of this thread log, with the simulated time, until the guard is dropped.
+pub fn print_node_logs() -> DefaultGuard {
+    let subscriber = tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false);
+    tracing::subscriber::set_default(subscriber.with_timer(SimulatedTime(Instant::now())).finish())
+}
+
+struct SimulatedTime(Instant);
+
+impl FormatTime for SimulatedTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
+        let at = self.0.elapsed();
+        write!(writer, "{:>7}.{:03}", at.as_secs(), at.subsec_millis())
+    }
 }
 
 /// Digest of a whole run.

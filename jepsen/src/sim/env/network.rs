@@ -35,7 +35,7 @@ use kvorum_consensus::{
         transport::RefusalListener,
     },
 };
-use kvorum_server::peer::backlog::Backlog;
+use kvorum_server_core::peer::backlog::Backlog;
 use kvorum_storage::journal::BatchNumber;
 use parking_lot::Mutex;
 use std::{

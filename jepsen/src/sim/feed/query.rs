@@ -18,7 +18,7 @@ use kvorum_consensus::{
     Clock,
     txn::snapshot::{KeepAlive, SnapshotError},
 };
-use kvorum_server::{
+use kvorum_server_core::{
     config::QueryConfig,
     services::query::{
         Budget, Pool, QueryFailure,

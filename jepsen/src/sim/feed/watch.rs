@@ -19,7 +19,7 @@ use kvorum_api::{KeyFilter, Mode, ReadError, ReadLevel, ShardId, Sharding};
 use kvorum_consensus::feed::{
     ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed,
 };
-use kvorum_server::services::watch::open_watch;
+use kvorum_server_core::services::watch::open_watch;
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,

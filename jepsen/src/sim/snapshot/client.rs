@@ -27,7 +27,7 @@ use kvorum_consensus::{
         snapshot::{OpenRequest, SnapshotError},
     },
 };
-use kvorum_server::{
+use kvorum_server_core::{
     error::Reason,
     services::query::{QueryFailure, isolation::Scope},
 };
