@@ -16,10 +16,12 @@ for argument in "$@"; do
   previous=$argument
 done
 
+# Model checkers are optimized even in the inner loop.
+if [[ "$crate" == *_model ]]; then exec "$@" -C opt-level=1; fi
 $is_dev_profile || exec "$@"
 case "$crate" in
-  # Kernels, model checkers, history checkers and counted instructions.
-  kvorum_analytics | memory | *_model | check | instructions) ;;
+  # Kernels, history checkers and counted instructions.
+  kvorum_analytics | memory | check | instructions) ;;
   kvload | kvquery) exec "$@" -C opt-level=0 ;;
   *) if $is_test || $is_example; then exec "$@" -C opt-level=0; fi ;;
 esac
