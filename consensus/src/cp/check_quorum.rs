@@ -6,8 +6,8 @@
 //! large append may take.
 //!
 //! If such a link leaves the leader with a slow way to a majority, such as a voter that needs a snapshot, another
-//! leader may have a fast one. So a leader whose commit index stands still beside such a link resigns too, but only
-//! after a commit in its term: its successors must let the slow transfer finish.
+//! leader may have a fast one. So a leader whose commit index stands still resigns too, if the voter behind that link
+//! could succeed it. It does so only after a commit in its term: its successors must let the slow transfer finish.
 //!
 //! openraft has no call to step down. A leader resigns by granting its vote in the next term to a replica that does
 //! not exist, which is as safe as any vote that is lost. Any leader of that term overrides it, so a replica that
@@ -78,8 +78,11 @@ impl QuorumCheck {
         };
         let is_failing = |voter: u64| core.progress.is_failing(voter, term);
         let others_answer = core.is_majority(|voter| voter != core.replica.0 && answers(voter));
+        let could_succeed = |voter: u64| {
+            answers(voter) && core.is_follower_electable(voter) && core.matched_index(voter) >= self.committed
+        };
         let is_held_up =
-            is_commit_stuck && others_answer && core.has_voter(|voter| answers(voter) && is_failing(voter));
+            is_commit_stuck && others_answer && core.has_voter(|voter| is_failing(voter) && could_succeed(voter));
         if !is_held_up && core.is_quorum(|voter| answers(voter) && !is_failing(voter)) {
             self.stalled_for = Duration::ZERO;
             return None;

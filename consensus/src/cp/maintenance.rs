@@ -168,7 +168,9 @@ pub(super) async fn check_health(group: &Group) {
         return;
     }
     let overdue = Duration::from_micros(group.core.store.journal.status().sync_pending_us);
-    if overdue > group.core.context.timing.election_max && group.core.is_leading() {
+    // If all disks are slow, a transfer only costs an election, which is slow too.
+    let is_faster = |voter: u64| voter != group.core.replica.0 && !group.core.progress.is_slow(voter);
+    if overdue > group.core.context.timing.election_max && group.core.is_leading() && group.core.has_voter(is_faster) {
         tracing::warn!(shard = %group.core.shard_id(), ?overdue, "local journal sync is overdue; transferring leadership");
         group.transfer_leadership(group.core.context.timing.heartbeat).await;
     }

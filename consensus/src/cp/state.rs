@@ -368,6 +368,12 @@ impl GroupState {
         self.with_metrics(|metrics| metrics.cluster_committed.map_or(0, |log_id| log_id.index)).unwrap_or(0)
     }
 
+    /// On the leader: the last index that `replica` is known to have.
+    pub(crate) fn matched_index(&self, replica: u64) -> u64 {
+        let matched = self.with_metrics(|metrics| *metrics.replication.as_ref()?.get(&replica)?);
+        matched.flatten().map_or(0, |log_id| log_id.index)
+    }
+
     /// A time such that every write acknowledged before it is applied here, provable without contacting another
     /// replica; `None` = unknown. Call it before the lookup it is meant to describe.
     pub(crate) fn fresh_as_of(&self) -> Option<Instant> {

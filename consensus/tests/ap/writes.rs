@@ -166,6 +166,11 @@ async fn session_does_not_depend_on_unreplicated_writes_it_never_read() {
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_longer_after_slow_disks_have_failed_one() {
+    assert_repeat_outlasts_slow_disks(WriteAck::Quorum).await;
+    assert_repeat_outlasts_slow_disks(WriteAck::All).await;
+}
+
+async fn assert_repeat_outlasts_slow_disks(ack: WriteAck) {
     let cluster = ApCluster::start_lww().await;
     for is_repeat in [false, true] {
         let slow_syncs = async {
@@ -177,7 +182,7 @@ async fn write_waits_longer_after_slow_disks_have_failed_one() {
                 sleep(Duration::from_secs(3)).await;
             }
         };
-        let ((), written) = tokio::join!(slow_syncs, cluster.put(1, "k", "v", WriteAck::Quorum));
+        let ((), written) = tokio::join!(slow_syncs, cluster.put(1, "k", "v", ack));
         assert_eq!(written.is_ok(), is_repeat, "{written:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests that a connected majority gets a leader and keeps it, while a fault lasts.
 
-use super::fixture::{GroupCluster, followers_of};
+use super::fixture::{GroupCluster, context, followers_of, put};
 use kvorum_api::{ReadError, ReadLevel, WriteError};
 use kvorum_consensus::{
     Lane, Replicator as _, health::TimeBasis, net::peers::MessageKind, node::Timing, replicator::Role,
@@ -71,6 +71,23 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
     cluster.converged().await;
     assert!(cluster.group(cluster.leader().await).transfer_leadership(Duration::from_secs(5)).await);
     assert_ne!(cluster.leader().await, leader);
+}
+
+/// No successor would be faster, and each would commit its empty first entry and so never back off.
+#[tokio::test(start_paused = true)]
+async fn leader_with_a_slow_link_stays_beside_a_full_follower() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let term = cluster.group(leader).status().term;
+    let [full, slow] = followers_of(leader);
+    cluster.running[&full].health.set_disk_full(Some("10 MiB left".into()));
+    cluster.group(full).set_electable(false).await;
+    *cluster.net.data_timeout_extension.lock() = Duration::from_secs(10);
+    cluster.net.delay_lane(leader, slow, Lane::Data, Duration::from_secs(5));
+    for _ in 0..3 {
+        cluster.group(leader).write(put("k", "v"), context(20_000)).await.unwrap();
+    }
+    assert_eq!(cluster.group(leader).status().term, term);
 }
 
 #[tokio::test(start_paused = true)]

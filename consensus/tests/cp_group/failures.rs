@@ -78,6 +78,27 @@ async fn leader_with_stalled_sync_transfers_leadership() {
     cluster.converged().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn leader_stays_if_all_disks_are_slow() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let group = cluster.group(leader);
+    let term = group.status().term;
+    for _ in 0..5 {
+        cluster.disks.values().for_each(|disk| disk.journal.stall(true));
+        let slow_syncs = async {
+            tokio::time::sleep(Duration::from_millis(2_900)).await;
+            for (node, disk) in &cluster.disks {
+                disk.journal.stall(false);
+                cluster.running[node].journal.run();
+            }
+        };
+        let (written, ()) = tokio::join!(group.write(put("k", "v"), context(20_000)), slow_syncs);
+        written.unwrap();
+    }
+    assert_eq!(group.status().term, term);
+}
+
 /// A full disk does not poison the follower.
 #[tokio::test(start_paused = true)]
 async fn full_follower_rejects_data_and_catches_up_later() {

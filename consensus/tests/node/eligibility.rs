@@ -5,6 +5,7 @@ use crate::support::{BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
+    metadata::ClusterVersion,
     net::{
         envelope::{Envelope, EnvelopeForm, Refusal},
         peers::MessageKind,
@@ -232,9 +233,11 @@ fn request(cluster: &TestCluster, kind: MessageKind, (from_replica, to_replica):
     .encode()
 }
 
-#[tokio::test(start_paused = true)]
-async fn full_follower_takes_a_snapshot_if_the_majority_needs_it() {
-    let mut cluster = TestCluster::bootstrapped_with(Setup::Static, |cluster| {
+/// Node 3 is full, and lacks entries that the others have purged.
+async fn cluster_whose_full_follower_needs_a_snapshot() -> TestCluster {
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| {
+        cluster.map.lock().feature_version = ClusterVersion(5);
+        cluster.timing.hibernate_after = Duration::ZERO;
         cluster.limits.journal_bytes_max = 0;
         cluster.limits.follower_log_bytes_max = 0;
     })
@@ -247,6 +250,21 @@ async fn full_follower_takes_a_snapshot_if_the_majority_needs_it() {
     }
     let needs_snapshot = || cluster.status(2, SHARD).purged_index > cluster.status(3, SHARD).last_log_index;
     wait_until("the log is purged", needs_snapshot).await;
+    cluster
+}
+
+/// The full follower reaches both voters with space, and so sees no need.
+#[tokio::test(start_paused = true)]
+async fn full_follower_takes_a_snapshot_if_its_leader_is_cut_off_from_the_third_replica() {
+    let cluster = cluster_whose_full_follower_needs_a_snapshot().await;
+    cluster.network.cut_pair(1, 2);
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(cluster.get(3, SHARD, "k29", ReadLevel::Local).await.unwrap().as_deref(), Some("v"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_follower_takes_a_snapshot_if_the_majority_needs_it() {
+    let mut cluster = cluster_whose_full_follower_needs_a_snapshot().await;
     cluster.crash(1).await;
     sleep(Duration::from_secs(15)).await;
     assert_eq!(cluster.get(2, SHARD, "k29", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));

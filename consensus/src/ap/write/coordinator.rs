@@ -485,6 +485,7 @@ impl WriteCoordinator {
         // Hints are recorded only after the local apply, because a full repair covers only applied rows.
         let mut missed = Vec::new();
         let mut unseen = BTreeSet::new();
+        let mut has_failed_waiter = false;
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
         match appended {
@@ -525,7 +526,7 @@ impl WriteCoordinator {
                     acks.fail(replica, error.to_string());
                     missed.push(replica);
                     if let ApError::Call(CallError::Timeout(waited)) = error
-                        && !round.waiters.is_empty()
+                        && (has_failed_waiter || !round.waiters.is_empty())
                     {
                         self.ack_timeouts.record_failed_write(replica, waited);
                     }
@@ -537,6 +538,7 @@ impl WriteCoordinator {
                 AckStatus::Pending => false,
             });
             for waiter in decided {
+                has_failed_waiter |= matches!(acks.status(waiter.ack), AckStatus::Failed);
                 waiter.respond(&self.core, &acks);
             }
             // Waiters are not delayed by recording hints: until then the log retains the round.

@@ -58,10 +58,13 @@ impl PendingDeletes {
     }
 }
 
-/// On the leader: whether `request` should announce that deletes follow its starting point.
+/// On the leader: whether `request` should announce that deletes follow its starting point. A leader that needs a
+/// full follower for its majority says so too: the follower may reach voters with space that the leader does not.
 pub(super) fn should_announce_deletes(core: &GroupState, request: &AppendEntriesRequest<Types>) -> bool {
     let last_delete = core.pending_deletes.last_index.load(Ordering::Relaxed);
-    last_delete > request.prev_log_id.map_or(0, |previous| previous.index)
+    let has_deletes_ahead = last_delete > request.prev_log_id.map_or(0, |previous| previous.index);
+    let needs_full_follower = !core.context.health.is_clear() && core.no_space_reason().is_some();
+    (has_deletes_ahead || needs_full_follower)
         && core.store.shard.state().settings.is_some_and(|settings| settings.feature_version >= FEATURE_VERSION_MIN)
 }
 

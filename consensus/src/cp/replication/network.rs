@@ -214,6 +214,12 @@ impl Route {
             Err(_) if !request.entries.is_empty() => self.core.progress.record_failure(self.target, term, Lane::Data),
             Ok(_) | Err(_) => {}
         }
+        if let (Some(first), Some(last)) = (request.entries.first(), request.entries.last()) {
+            match response {
+                Ok(_) => self.core.progress.record_append(self.target, first.log_id),
+                Err(_) => self.core.progress.record_slow(self.target, last.log_id),
+            }
+        }
         let response = self.map_call_error(response, RPCTypes::AppendEntries)?;
         let (reply, extras) = decode_append_reply(response).map_err(decode_error)?;
         self.core.record_reply(self.target, extras);

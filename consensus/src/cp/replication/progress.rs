@@ -1,6 +1,7 @@
-//! Replication progress that openraft's metrics lack: which followers take no entries, and an earlier commit index.
+//! Replication progress that openraft's metrics lack: which followers take no entries or take them slowly, and an
+//! earlier commit index.
 
-use crate::net::transport::Lane;
+use crate::{cp::types::LogId, net::transport::Lane};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
@@ -8,6 +9,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Progress {
     /// The replicas to which the last transfer of entries or a snapshot failed.
     failing: Mutex<BTreeMap<u64, Failure>>,
+    /// For each replica, the last entry that it did not take at the first attempt, until it has taken a later one.
+    slow: Mutex<BTreeMap<u64, LogId>>,
     commits: Mutex<CommitSamples>,
 }
 
@@ -38,6 +41,25 @@ impl Progress {
 
     pub(crate) fn is_failing(&self, replica: u64, term: u64) -> bool {
         self.failing.lock().get(&replica).is_some_and(|last| last.term == term)
+    }
+
+    /// Records that an append up to `last` failed.
+    pub(crate) fn record_slow(&self, replica: u64, last: LogId) {
+        let mut slow = self.slow.lock();
+        let known = slow.entry(replica).or_insert(last);
+        *known = last.max(*known);
+    }
+
+    /// Records that an append from `first` on succeeded. A retry is quick even on a slow disk, so it proves nothing.
+    pub(crate) fn record_append(&self, replica: u64, first: LogId) {
+        let mut slow = self.slow.lock();
+        if slow.get(&replica).is_some_and(|last| *last < first) {
+            slow.remove(&replica);
+        }
+    }
+
+    pub(crate) fn is_slow(&self, replica: u64) -> bool {
+        self.slow.lock().contains_key(&replica)
     }
 
     /// The lane of the last transfer to `replica` if that failed, in any term.
