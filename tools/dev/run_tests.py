@@ -171,7 +171,7 @@ def main() -> int:
     # nextest keeps its report in the checkout, whatever the target directory is.
     report = Path("target/nextest/default/junit.xml")
     report.unlink(missing_ok=True)
-    slots = os.environ.get("NEXTEST_TEST_THREADS", 2 * len(os.sched_getaffinity(0)))
+    slots = os.environ.get("NEXTEST_TEST_THREADS", 3 * len(os.sched_getaffinity(0)))
     run = ["cargo", "nextest", "run", *cargo, "--cargo-quiet", "--run-ignored=all", "-E", scope, f"--test-threads={slots}"]
     status = subprocess.run(run, check=False).returncode
     if report.exists():

@@ -1,7 +1,7 @@
 //! Determinism trace: hashes and optionally prints every event of a run.
 //!
-//! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are the hashed ones and
-//! the nodes' logs, so two listings can be diffed.
+//! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are the hashed ones
+//! and the nodes' logs, so two listings can be diffed.
 
 use super::rare_states::{RareState, StateCounts};
 use parking_lot::Mutex;

@@ -21,7 +21,7 @@ use tower::util::BoxCloneSyncService;
 pub const FLIGHT_PATH: &str = "/arrow.flight.protocol.FlightService/";
 
 /// The `kv.v1` services behind the access layer, for calls within the process. A request names its
-/// [`ClientConnection`](kvorum_server_core::tls::ClientConnection) in its extensions, and its credentials in `authorization`.
+/// `ClientConnection` in its extensions, and its credentials in `authorization`.
 pub type LocalGrpc = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>;
 
 /// The caller that the access layer found; anonymous for a request that did not pass it.

@@ -19,7 +19,7 @@ async fn files_are_served_to_any_caller_under_a_strict_policy() {
     assert!(link.get("/console/").text().contains("app.js"));
     link.get("/v1/cluster").fails(403, "CROSS_ORIGIN");
 
-    for file in Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/console").read_dir().unwrap() {
+    for file in Path::new(env!("CARGO_MANIFEST_DIR")).join("adapters/src/http/console").read_dir().unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap().replace("index.html", "");
         if name == "mod.rs" {
             continue;
