@@ -3,7 +3,8 @@
 //! A campaign begins with a pre-vote, so a hopeless one changes nothing and is repeated after one random timeout. An
 //! election that has begun needs several syncs in a row, and the next campaign would cancel it. So the wait after a
 //! vote doubles with each term that has committed nothing, until it outlasts the slowest disk of a majority. All
-//! replicas count those terms from the same log, and so back off together.
+//! replicas count those terms from the same log, and so back off together. A replica whose own vote was slow to sync
+//! does not wait for the backoff to grow: it allows for the other syncs of the election at once.
 //!
 //! **Invariant.** Being unfit to lead delays a campaign, and never forbids it: the unfit replica may have the only log
 //! that can win. Only a node that is poisoned or stopping does not campaign.
@@ -28,6 +29,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// Timeouts grow to at most two to this power times the configured ones.
 const DOUBLINGS_MAX: u64 = 3;
 
+/// A voter saves its vote and the winner its victory, each behind a sync that is under way.
+const SYNCS_PER_ELECTION: u32 = 4;
+
 /// How many maximum election timeouts a replica leaves to the others if it is unfit, or was woken as a follower.
 const DEFERRAL_TIMEOUTS: u32 = 2;
 
@@ -46,6 +50,16 @@ pub(super) fn backoff_factor(core: &GroupState, term: u64) -> u32 {
     let committed_term = committed.map_or(0, |log_id| log_id.leader_id.term);
     let failed_terms = term.saturating_sub(committed_term + 1);
     1 << failed_terms.min(DOUBLINGS_MAX)
+}
+
+/// How long the syncs of an election take, judging by that of this replica's last vote.
+pub(super) fn sync_allowance(core: &GroupState) -> Duration {
+    match core.store.vote_write() {
+        VoteWrite::Synced { took, .. } if !planted!("election-timeout-fixed") => {
+            SYNCS_PER_ELECTION * took.min(core.context.timing.election_max)
+        }
+        VoteWrite::Synced { .. } | VoteWrite::Syncing | VoteWrite::NotYet => Duration::ZERO,
+    }
 }
 
 /// Decides when one Raft instance campaigns next.
@@ -95,8 +109,10 @@ impl ElectionTimer {
         let is_resignation = core.saved_vote().is_some_and(|vote| vote.leader_id.voted_for == NO_CANDIDATE);
         let mut deadline = match core.store.vote_write() {
             VoteWrite::Syncing => return None,
-            VoteWrite::SyncedAt(_) if is_resignation => self.started_at,
-            VoteWrite::SyncedAt(voted_at) => voted_at + backoff_factor(core, term) * self.timeout,
+            VoteWrite::Synced { .. } if is_resignation => self.started_at,
+            VoteWrite::Synced { at, .. } => {
+                at + (backoff_factor(core, term) * self.timeout).max(self.timeout + sync_allowance(core))
+            }
             VoteWrite::NotYet if core.is_sole_voter() => self.started_at,
             VoteWrite::NotYet => self.started_at + self.timeout,
         };
@@ -166,7 +182,7 @@ pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64
         let has_just_voted = match core.store.vote_write() {
             VoteWrite::NotYet => false,
             VoteWrite::Syncing => true,
-            VoteWrite::SyncedAt(voted_at) => voted_at.elapsed() < EARLY_CAMPAIGN_INTERVAL / 2,
+            VoteWrite::Synced { at, .. } => at.elapsed() < EARLY_CAMPAIGN_INTERVAL / 2,
         };
         if core.is_electable.load(Ordering::Relaxed) && !has_just_voted {
             let core = Arc::clone(core);

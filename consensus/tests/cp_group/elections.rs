@@ -148,6 +148,39 @@ async fn votes_that_take_longer_than_the_election_timeout_elect_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn transfer_between_slow_disks_takes_one_term_once_a_vote_has_shown_their_speed() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let slow_syncs = async {
+        loop {
+            for (node, disk) in &cluster.disks {
+                disk.journal.stall(true);
+                sleep(Duration::from_millis(600)).await;
+                disk.journal.stall(false);
+                cluster.running[node].journal.run();
+                disk.journal.stall(true);
+            }
+        }
+    };
+    let transfers = async {
+        let mut terms = Vec::new();
+        for _ in 0..4 {
+            let leader = cluster.group(cluster.leader().await);
+            while leader.write(put("k", "v"), context(20_000)).await.is_err() {
+                sleep(Duration::from_millis(100)).await;
+            }
+            terms.push(leader.status().term);
+            leader.transfer_leadership(Duration::from_secs(20)).await;
+            sleep(Duration::from_secs(60)).await;
+        }
+        terms
+    };
+    tokio::select! {
+        () = slow_syncs => {}
+        terms = transfers => assert_eq!(terms[3], terms[1] + 2, "{terms:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn leadership_does_not_go_to_a_replica_that_lacks_committed_entries() {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;

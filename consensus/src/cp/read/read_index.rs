@@ -236,7 +236,7 @@ impl RoundRunner {
         let time_left = match self.core.store.vote_write() {
             VoteWrite::NotYet => self.core.context.timing.heartbeat,
             VoteWrite::Syncing => election_time,
-            VoteWrite::SyncedAt(voted_at) => election_time.saturating_sub(voted_at.elapsed()),
+            VoteWrite::Synced { at, .. } => election_time.saturating_sub(at.elapsed()),
         };
         wait_for_leader(&self.core, (0, None), time_left).await;
         let leader = match self.core.role() {

@@ -17,7 +17,7 @@ use crate::{
             AppendExtras, AppendReply, RequestVote, decode_append_reply, decode_transfer_reply, decode_vote_reply,
             encode_append, encode_transfer, encode_vote_request,
         },
-        election::backoff_factor,
+        election::{backoff_factor, sync_allowance},
         snapshot::send::SnapshotSender,
         state::GroupState,
         storage::state_machine::SnapshotBytes,
@@ -126,7 +126,8 @@ impl Link {
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
         let payload =
             encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
-        let timeout = backoff_factor(self.core(), vote.leader_id.term) * self.core().context.timing.election_max;
+        let election_max = self.core().context.timing.election_max;
+        let timeout = backoff_factor(self.core(), vote.leader_id.term) * election_max + sync_allowance(self.core());
         let message = self.message(lane, kind, payload, timeout);
         let deadline = Instant::now() + timeout;
         let mut response = self.call(message.clone(), RPCTypes::Vote).await;

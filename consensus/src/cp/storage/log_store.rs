@@ -191,13 +191,14 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let began = Instant::now();
         *self.store.vote_write.lock() = VoteWrite::Syncing;
         if !planted!("vote-not-kept") {
             self.store.mark_durably(MetaRecord::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
         }
         // Term checks rely on this being set before openraft grants the vote.
         self.store.with_bounds(|bounds| bounds.vote = Some(*vote));
-        *self.store.vote_write.lock() = VoteWrite::SyncedAt(Instant::now());
+        *self.store.vote_write.lock() = VoteWrite::Synced { at: Instant::now(), took: began.elapsed() };
         Ok(())
     }
 

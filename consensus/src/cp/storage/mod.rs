@@ -101,7 +101,7 @@ pub(crate) struct LogBounds {
 pub(crate) enum VoteWrite {
     NotYet,
     Syncing,
-    SyncedAt(Instant),
+    Synced { at: Instant, took: Duration },
 }
 
 /// The storage that all replicas of a node share.
