@@ -1,17 +1,30 @@
 # `./dev nightly`: everything that the gate leaves out. Sourced by ./dev.
 
-# Each is a command of ./dev, or has a function nightly_PART below.
-readonly NIGHTLY_PARTS=(docs collections clients queries cache splits scale s3 sinks monitoring console gpu engines compat
-  chaos planted soak package-check)
+# Each has a function nightly_PART below, or else is a command of ./dev.
+readonly NIGHTLY_PARTS=(docs crates collections clients queries cache splits scale s3 sinks monitoring console gpu engines
+  compat chaos planted soak packages)
 
-# The tests that are ignored only for their length.
-nightly_collections() {
-  run_tests --filter tests:: --ignored cost_at_a_million --ignored for_many_seeds -- "${BUILD[@]}" --lib
+nightly_docs() {
+  prepare
+  check_documentation
 }
 
-nightly_docs() { check_documentation; }
+nightly_crates() {
+  install_rust
+  package_crates --allow-dirty
+}
 
-nightly_planted() { jepsen/planted.sh; }
+nightly_collections() {
+  prepare
+  cargo test --locked "${BUILD[@]}" --lib -- --ignored --nocapture cost_at_a_million match_a_model_for_many_seeds
+}
+
+nightly_chaos() { ./dev chaos 300 20; }
+
+nightly_packages() {
+  ./dev package
+  ./dev package-check
+}
 
 # [PART...]: continues after a failure.
 nightly() {
@@ -45,7 +58,6 @@ nightly() {
 
 nightly_part() {
   if declare -F "nightly_$1" >/dev/null; then
-    prepare
     "nightly_$1"
   else
     ./dev "$1"

@@ -222,3 +222,10 @@ chaos() {
   build_programs kvd kvctl jepsen
   bin/jepsen campaign --seeds "${1:-200}" --runs "${2:-0}" --ledger jepsen/results/campaigns.jsonl "${@:3}"
 }
+
+# Flags are passed to `jepsen planted`. The program has a name of its own, so nothing else carries bugs afterwards.
+planted() {
+  prepare
+  cargo build --locked -q "${BUILD[@]}" --features kvorum-jepsen/bugs --example tour --bin jepsen-planted
+  "$CARGO_TARGET_DIR/debug/jepsen-planted" planted "$@"
+}
