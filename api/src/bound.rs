@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// The first feature version with bounds and a default time to live.
-pub const FEATURE_VERSION: u32 = 5;
+pub const FEATURE_VERSION: u32 = crate::Feature::Bounds.version();
 
 /// The default time to live of a keyspace that has only a bound, in milliseconds: 365 days.
 pub const TTL_MS_DEFAULT: u64 = 365 * 24 * 3_600 * 1_000;

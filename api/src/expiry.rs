@@ -14,7 +14,7 @@ pub enum Expiry {
 
 impl Expiry {
     /// The first feature version whose shards understand [`Expiry::At`].
-    pub const AT_FEATURE_VERSION: u32 = 5;
+    pub const AT_FEATURE_VERSION: u32 = crate::Feature::AbsoluteExpiry.version();
 
     /// The time of expiry that flags a row as a lock's, which queries leave out. It is a millisecond of the last day of
     /// the year 9999, and not the last one, which a program might write for "never". Unlike a new field, an expiry is

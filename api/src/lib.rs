@@ -20,6 +20,8 @@ pub mod collection;
 pub mod consumer;
 pub mod error;
 mod expiry;
+#[doc(hidden)]
+pub mod feature;
 pub mod frame;
 pub mod ids;
 pub mod level;
@@ -44,6 +46,8 @@ mod write_order;
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 #[doc(hidden)]
 pub use expiry::Expiry;
+#[doc(hidden)]
+pub use feature::Feature;
 pub use ids::{Actor, ClusterId, ConsumerId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
 pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;

@@ -38,7 +38,7 @@ pub const TXN_OPERATIONS_MAX: usize = 1_000;
 pub const LARGE_TXN_OPERATIONS_MAX: usize = 100_000;
 
 /// The first feature version with large transactions.
-pub const LARGE_TXN_FEATURE_VERSION: u32 = 5;
+pub const LARGE_TXN_FEATURE_VERSION: u32 = crate::Feature::LargeTransactions.version();
 
 /// Bytes of the values that the keys of a large transaction hold in one shard before it runs. Every replica has them
 /// in memory while it applies the transaction, and a watch may send them in one message.

@@ -15,7 +15,7 @@ pub enum WriteOrder {
 
 impl WriteOrder {
     /// The first feature version in which a keyspace can choose.
-    pub const FEATURE_VERSION: u32 = 6;
+    pub const FEATURE_VERSION: u32 = crate::Feature::WriteOrder.version();
 
     /// Its name in flags, configuration and the protocol.
     #[must_use]

@@ -12,7 +12,7 @@ use crate::{
     txn::{TxnCommand, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
+use kvorum_api::{Actor, Feature, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
 
 /// The idempotency key of a write.
@@ -125,6 +125,15 @@ pub struct Settings {
     pub history: HistorySettings,
     /// As `history`.
     pub bounds: BoundSettings,
+}
+
+impl Settings {
+    /// Whether the shard's feature version has `feature`.
+    #[inline]
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.feature_version)
+    }
 }
 
 /// Which images a change record carries.

@@ -21,9 +21,6 @@ use bytes::Bytes;
 use kvorum_api::Sharding;
 use std::collections::BTreeMap;
 
-/// The first feature version with consumers.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
 /// As [`ConsumerPosition::next_seq`]: a run from `Begin` whose first change is not logged yet. No change has this seq.
 pub const OLDEST_SEQ: u64 = 0;
 

@@ -14,9 +14,6 @@
 use bytes::Bytes;
 use kvorum_api::{LogPosition, OperatorId, PlacementRange, ShardId};
 
-/// The first feature version with splits.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
 /// One of the two shards that a split creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildPlan {

@@ -2,7 +2,11 @@
 //! `field` tells it apart, and a server gives it its own reason.
 
 use super::Refused;
-use crate::{collection, ids::ShardId};
+use crate::{
+    collection,
+    feature::{Feature, NotFinalized},
+    ids::ShardId,
+};
 
 const OUT_OF_MEMORY: &str = "out_of_memory";
 const BACKLOG_FULL: &str = "backlog_full";
@@ -64,12 +68,7 @@ impl Refused {
     /// A collection was written while the cluster is at this older feature version.
     #[must_use]
     pub fn collections_not_finalized(cluster_version: u32) -> Self {
-        let problem = format!(
-            "hashes, sets, sorted sets and lists need feature version {}, and the cluster is at {cluster_version}: \
-             upgrade every node, then run `kvctl cluster upgrade finalize`",
-            collection::FEATURE_VERSION
-        );
-        Refused::Malformed { field: "collection", problem }
+        NotFinalized { feature: Feature::Collections, cluster_version }.malformed("collection")
     }
 
     #[must_use]

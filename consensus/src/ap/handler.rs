@@ -21,16 +21,13 @@ use crate::{
     net::message::{Incoming, MessageKind},
 };
 use bytes::Bytes;
-use kvorum_api::{ReplicaId, Stamp};
+use kvorum_api::{Feature, ReplicaId, Stamp};
 use kvorum_storage::{Entry, EntryDigest, StorageError, ap_shard::ApRecord};
 use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Limit on the rows listed in one scan digest response.
 const LISTED_ROWS_MAX: usize = 4_096;
-
-/// The first feature version in which every replica decodes `ReadResponse::has_overflow`.
-const OVERFLOW_FEATURE_VERSION: u32 = 6;
 
 /// Handles one message from another replica of this shard.
 pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Bytes, ApError> {
@@ -146,8 +143,7 @@ impl<'a> PeerRead<'a> {
 async fn handle_read(core: &ReplicaCore, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {
     let ReadRequest { epoch, known_digest: has, key } = ReadRequest::decode(payload)?;
     let read = PeerRead::begin(core)?;
-    let has_overflow =
-        core.shard.has_overflow_for(from) && core.config().settings.feature_version >= OVERFLOW_FEATURE_VERSION;
+    let has_overflow = core.shard.has_overflow_for(from) && core.config().settings.has(Feature::OverflowReports);
     let covers = core.shard.vector();
     let entry = core.get_entry(key).await?;
     let digest = entry.as_ref().map(Entry::digest);

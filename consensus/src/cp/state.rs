@@ -19,7 +19,7 @@ use super::{
     types::{Metrics, Types, Vote},
 };
 use crate::{config::ShardConfig, context::NodeContext, replicator::RequestContext};
-use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
+use kvorum_api::{Feature, GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 use std::{
@@ -31,9 +31,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-
-/// The first feature version in which an append reply can decline leader transfers.
-const DECLINING_FEATURE_VERSION: u32 = 6;
 
 /// The epoch until the initial settings are applied.
 const EPOCH_UNINITIALIZED: u64 = 0;
@@ -455,8 +452,8 @@ impl GroupState {
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
         let is_declining = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
         // An older leader understands only that a replica is not eligible.
-        let can_state_it = is_declining
-            && self.store.shard.state().settings.is_some_and(|it| it.feature_version >= DECLINING_FEATURE_VERSION);
+        let can_state_it =
+            is_declining && self.store.shard.state().settings.is_some_and(|it| it.has(Feature::DeclinedTransfers));
         ReplyExtras {
             now: self.staleness.local_time(),
             is_electable: self.is_electable.load(Ordering::Relaxed) && (can_state_it || !is_declining),

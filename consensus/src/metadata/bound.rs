@@ -8,12 +8,11 @@
 //! the map does not know which of them has the rows. Until then they limit their own growth.
 
 use super::{
-    ClusterMap, ClusterVersion, KeyspaceRow, ShardRow, ShardStage,
+    ClusterMap, KeyspaceRow, ShardRow, ShardStage,
     model::layout::{HASH_POSITIONS, hash_positions},
-    options::require_version,
     plan::keyspace_spec::invalid,
 };
-use kvorum_api::{AdminError, Mode, Sharding, bound};
+use kvorum_api::{AdminError, Feature, Mode, Sharding, bound};
 use kvorum_storage::{bounds::BoundSettings, record};
 use std::collections::BTreeMap;
 
@@ -64,7 +63,7 @@ pub fn check_bound(map: &ClusterMap, row: &KeyspaceRow, options: BoundOptions) -
     if row.mode == Mode::Ap {
         return Err(invalid(field, bound::NEEDS_CP));
     }
-    require_version(map, ClusterVersion(bound::FEATURE_VERSION), field)?;
+    map.require(Feature::Bounds).map_err(|it| it.invalid(field))?;
     if let Some(problem) = bound::size_problem(options.bytes_max, map.shard_count(row.id)) {
         return Err(invalid("max_bytes", problem));
     }

@@ -32,8 +32,7 @@ pub use model::{
     RowEdit, RowKey, ShardRow, ShardStage,
 };
 pub use options::{
-    HISTORY_FEATURE_VERSION, HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history,
-    check_indexable,
+    HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history, check_indexable,
 };
 pub use plan::access::AccessChange;
 pub use plan::keyspace_spec::check_name;

@@ -2,11 +2,11 @@
 //! history, indexes, the bound and the layout, which need version 5, and the write order, which needs version 6.
 
 use super::{
-    BoundOptions, ClusterMap, ClusterVersion, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, bound::Part,
-    codec::Meta, plan::keyspace_spec::invalid,
+    BoundOptions, ClusterMap, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, bound::Part, codec::Meta,
+    plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
+    AdminError, Feature, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
     snapshot::HISTORY_BYTES_DEFAULT,
@@ -17,17 +17,11 @@ use kvorum_storage::{
         field::{DecodeResult, Field},
         flag,
     },
-    history::{self, HistorySettings},
-    index::{self, IndexSpec},
+    history::HistorySettings,
+    index::IndexSpec,
     record,
 };
 use std::collections::BTreeMap;
-
-/// The first feature version in which every node knows these options.
-const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
-
-/// The first feature version with history and snapshots.
-pub const HISTORY_FEATURE_VERSION: ClusterVersion = ClusterVersion(history::FEATURE_VERSION_MIN);
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -111,7 +105,7 @@ pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> R
     if mode == Mode::Ap {
         return Err(invalid("history", "an AP keyspace keeps none: history needs a keyspace with --mode cp"));
     }
-    require_version(map, HISTORY_FEATURE_VERSION, "history")?;
+    map.require(Feature::Snapshots).map_err(|it| it.invalid("history"))?;
     if history.keep_ms > HISTORY_KEEP_DAYS_MAX * DAY_MS {
         let problem = format!("the limit is {HISTORY_KEEP_DAYS_MAX} days: keep older data in backups");
         return Err(invalid("history", problem));
@@ -131,7 +125,7 @@ pub fn check_indexable(map: &ClusterMap, mode: Mode) -> Result<(), AdminError> {
     if mode == Mode::Ap {
         return Err(invalid("index", "an AP keyspace cannot have one: indexes need a keyspace with --mode cp"));
     }
-    require_version(map, ClusterVersion(index::FEATURE_VERSION_MIN), "index")
+    map.require(Feature::Indexes).map_err(|it| it.invalid("index"))
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -273,7 +267,7 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
     let options = &spec.options;
     super::plan::layout::check_version(map, &options.layout)?;
     if options.write_order.is_some() {
-        require_version(map, ClusterVersion(WriteOrder::FEATURE_VERSION), "write_order")?;
+        map.require(Feature::WriteOrder).map_err(|it| it.invalid("write_order"))?;
     }
     let set = [
         ("columnar", options.columnar.is_some()),
@@ -283,30 +277,15 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
         ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
     ];
     match set.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) => require_feature_version(map, field),
+        Some((field, _)) => map.require(Feature::KeyspaceOptions).map_err(|it| it.invalid(field)),
         None => Ok(()),
     }
-}
-
-pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> Result<(), AdminError> {
-    require_version(map, FEATURE_VERSION_MIN, field)
-}
-
-pub(super) fn require_version(map: &ClusterMap, needed: ClusterVersion, field: &'static str) -> Result<(), AdminError> {
-    if map.feature_version >= needed {
-        return Ok(());
-    }
-    let problem = format!(
-        "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster upgrade \
-         finalize`",
-        needed.0, map.feature_version.0
-    );
-    Err(invalid(field, problem))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metadata::ClusterVersion;
     use kvorum_storage::{
         codec::field::{decode, encode},
         golden::golden,

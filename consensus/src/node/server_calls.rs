@@ -11,12 +11,10 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId};
+use kvorum_api::{Feature, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use parking_lot::RwLock;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-
-const FEATURE_VERSION_MIN: u32 = 5;
 
 /// What a request is about. The numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +54,7 @@ impl ServerCalls {
     /// # Errors
     /// The node did not answer or does not serve the topic, or the cluster is below feature version 5.
     pub async fn call(&self, to: NodeId, topic: Topic, body: &[u8], timeout: Duration) -> Result<Bytes, CallError> {
-        if self.metadata.map().feature_version.0 < FEATURE_VERSION_MIN {
-            return Err(CallError::Unreachable(format!("this needs feature version {FEATURE_VERSION_MIN}")));
-        }
+        self.metadata.map().require(Feature::ServerCalls).map_err(|it| CallError::Unreachable(it.to_string()))?;
         if let Some(why) = self.context.peers.send_block_reason(MessageKind::Server) {
             return Err(CallError::Unreachable(why));
         }

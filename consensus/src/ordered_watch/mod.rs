@@ -14,10 +14,9 @@ use crate::{
     Node,
     feed::{Change, ChangeKind, Changes, FeedError, Subscription, WatchSpec},
     replicator::{Replicator, RequestContext},
-    txn::snapshot::check_supported,
 };
 use kvorum_api::{
-    ReadError, ReadLevel, ShardId, Sharding, Stamp, VersionVector,
+    Feature, ReadError, ReadLevel, ShardId, Sharding, Stamp, VersionVector,
     ordered_watch::{CommitOrder, OrderedPosition, OrderedUpdate, ShardCommit},
 };
 use kvorum_storage::{
@@ -126,7 +125,7 @@ impl OrderedWatch {
         start: Option<OrderedPosition>,
     ) -> Result<Self, OrderedError> {
         let map = source.node.map();
-        check_supported(&map).map_err(ReadError::from)?;
+        map.require(Feature::Snapshots).map_err(|it| ReadError::from(it.malformed("cluster")))?;
         let keyspace = map.shards.get(&source.shard).map(|row| row.keyspace);
         let shards = map.serving_shards().filter(|row| Some(row.keyspace) == keyspace).count() as u32;
         let mut anchor = source.replica.subscribe().await?;

@@ -17,8 +17,8 @@ use super::{
 use crate::{
     context::NodeContext,
     metadata::{
-        ClusterMap, ClusterVersion, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery,
-        RecoveryId, RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
+        ClusterMap, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery, RecoveryId,
+        RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
     },
     net::{
         message::{CallError, MessageKind, Outgoing},
@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{AdminError, Effect, Mode, NodeId, ReplicaId};
+use kvorum_api::{AdminError, Effect, Feature, Mode, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,9 +41,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long after the last contact with a lost node a transaction may still have been applied without it.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-
-/// An earlier build takes every shard that a recovery lists for a Raft group. It drops lost AP replicas unasked.
-const AP_RECOVERY_VERSION: ClusterVersion = ClusterVersion(6);
 
 /// The error when no metadata replica survives; the cluster's layout is then unknown.
 const NO_METADATA: &str = "nothing is left of the metadata: start one of the nodes that held it, or export what the shards still serve and \
@@ -118,7 +115,7 @@ impl<'a> Coordinator<'a> {
         reports: &BTreeMap<NodeId, NodeReport>,
         assessments: &[ShardAssessment],
     ) -> Option<TornTransactions> {
-        if !map.lists_torn_transactions() {
+        if !map.has(Feature::TornTransactions) {
             return None;
         }
         let Some(whole_until_ms) = torn::damaged_shards(assessments).into_values().min() else {
@@ -174,7 +171,7 @@ impl<'a> Coordinator<'a> {
             .survivors
             .iter()
             .copied()
-            .find(|node| map.nodes.get(node).is_some_and(|row| row.feature_version < AP_RECOVERY_VERSION));
+            .find(|node| map.nodes.get(node).is_some_and(|row| !Feature::ApRecovery.is_in(row.feature_version.0)));
         let is_empty_ap_shard = |it: &ShardAssessment| {
             it.recoverability == ShardRecoverability::NoSurvivor && map.mode_of(it.shard) == Mode::Ap
         };

@@ -14,7 +14,7 @@ use crate::metadata::{
     ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, ShardStage, service::drop_timers::FROZEN_MAX,
 };
 use futures::{StreamExt as _, stream};
-use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, ShardId};
+use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, ShardId};
 use kvorum_storage::txn::{Pending, PendingState, TxnCommand, TxnId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
@@ -134,7 +134,7 @@ impl DropAttempt<'_> {
 
     async fn run(&self) -> Result<DropOutcome, AdminError> {
         let metadata = &self.router.metadata;
-        if !self.router.map().has_drop_states() {
+        if !self.router.map().has(Feature::Undrop) {
             // The upgrade may have been finalized a moment ago, and a drop without a freeze is final.
             metadata.catch_up(self.time_left() / 2).await.map_err(|error| AdminError::Unavailable {
                 why: format!("the cluster map could not be confirmed: {error}"),
@@ -142,7 +142,7 @@ impl DropAttempt<'_> {
             })?;
         }
         let map = self.router.map();
-        if !map.has_drop_states() {
+        if !map.has(Feature::Undrop) {
             return self.drop_without_freeze(&map).await;
         }
         let row = self.begin().await?;
@@ -223,7 +223,7 @@ impl DropAttempt<'_> {
     /// holds now, passes over silent shards, and is final.
     async fn drop_without_freeze(&self, map: &ClusterMap) -> Result<DropOutcome, AdminError> {
         let name = &self.request.name;
-        let has_transactions = super::plan::check_supported(map).is_ok();
+        let has_transactions = map.has(Feature::Transactions);
         let mut awaited = Vec::new();
         if let Some(row) = map.keyspace(name).filter(|row| row.mode == Mode::Cp && has_transactions) {
             let shards = map.shards_of(row.id).iter().map(|row| row.shard).collect();

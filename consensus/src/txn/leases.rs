@@ -16,7 +16,7 @@ use super::{
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    Effect, KeyspaceId, Refused, ShardId, Version,
+    Effect, Feature, KeyspaceId, Refused, ShardId, Version,
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},
 };
 use kvorum_storage::{
@@ -24,7 +24,7 @@ use kvorum_storage::{
     command::Previous,
     txn::{
         Key, Step, StepResult, Table,
-        lease::{self, CLAIMS_FEATURE_VERSION, Checkpoint, Claim, Lease, LeaseId},
+        lease::{self, Checkpoint, Claim, Lease, LeaseId},
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -105,13 +105,7 @@ impl Leases {
     /// Reserves the lock `name` for the lease until that ends. Returns the version of the claim, or `None` if another
     /// lease has it.
     pub async fn claim(&self, id: LeaseId, name: &[u8]) -> Result<Option<Version>, TxnError> {
-        if self.coordinator.router.map().feature_version.0 < CLAIMS_FEATURE_VERSION {
-            let problem = format!(
-                "claims on locks need feature version {CLAIMS_FEATURE_VERSION}: upgrade every node, then run `kvctl \
-                 cluster upgrade finalize`"
-            );
-            return Err(Refused::Malformed { field: "cluster", problem }.into());
-        }
+        self.coordinator.router.map().require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
         let mut condition = Condition::Absent;
         if let Some(row) = self.read(Claim::row(name)).await? {
             let Claim(holder) = Claim::decode(row.value.unwrap_or_default()).map_err(unreadable)?;

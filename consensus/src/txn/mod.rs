@@ -26,7 +26,6 @@ pub use kvorum_storage::pages::{CollectionPut, PageRead};
 pub use kvorum_storage::txn::{
     Cause, Failure, PendingState, TxnId,
     lease::{Lease, LeaseId},
-    watch::FEATURE_VERSION_MIN as WATCH_FEATURE_VERSION,
 };
 pub use leases::{LeaseInfo, Leases};
 
@@ -41,7 +40,7 @@ use bytes::Bytes;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
-    AdminError, Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
+    AdminError, Effect, Feature, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
@@ -74,7 +73,7 @@ pub enum Action {
     Scan(PlacementRange, u32),
     CheckRange(RangeCheck),
     /// Fails unless the key is absent, and returns the version of its marker. It and the next two need
-    /// [`WATCH_FEATURE_VERSION`].
+    /// [`Feature::WatchMarkers`].
     Watch(Bytes),
     /// Fails if the key may have been written since `Watch` returned this version, even if it is absent again.
     CheckWatch(Bytes, Version),
@@ -282,7 +281,7 @@ impl Transactions {
 
     /// Extends a reservation, if it still exists.
     pub async fn renew(&self, reservation: &Reservation) {
-        if plan::check_supported(&self.router().map()).is_ok() {
+        if self.router().map().has(Feature::Transactions) {
             self.coordinator.renew(reservation.id, &reservation.shards, true).await;
         }
     }
@@ -290,7 +289,7 @@ impl Transactions {
     /// Ends a reservation in the background.
     pub fn release(&self, Reservation { id, shards }: Reservation) {
         // Until the upgrade is finalized any token is forged, and an older replica could not decode the command.
-        if plan::check_supported(&self.router().map()).is_ok() {
+        if self.router().map().has(Feature::Transactions) {
             self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
         }
     }
@@ -304,7 +303,7 @@ impl Transactions {
         shards: Vec<ShardId>,
         time_limit: Duration,
     ) -> Result<Vec<(ShardId, Result<Vec<PendingPart>, TxnError>)>, TxnError> {
-        plan::check_supported(&self.router().map())?;
+        self.router().map().require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         let deadline = Instant::now() + time_limit;
         let list = |shard| async move {
             let parts = match self.router().call(shard, &Call::List, deadline).await.result {
@@ -350,7 +349,7 @@ impl Transactions {
     }
 
     async fn propose(&self, shard: ShardId, command: TxnCommand, time_limit: Duration) -> Result<Answer, TxnError> {
-        plan::check_supported(&self.router().map())?;
+        self.router().map().require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         // The wait is for no lock: it gives a large command more time.
         let wait = Wait { limit_ms: time_limit.as_millis() as u64 / 2, ..Wait::default() };
         let call = Call::Propose(Arc::new(command), wait);

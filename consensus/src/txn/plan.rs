@@ -4,11 +4,8 @@ use super::{Action, ActionResult, RangeCheck, Reply, Request, TxnError, coordina
 use crate::metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
-    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, collection,
-    limits::{
-        LARGE_TXN_FEATURE_VERSION, LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX,
-        TXN_SHARDS_MAX,
-    },
+    Feature, KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
+    limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
     token::ShardPosition,
 };
 use kvorum_storage::{
@@ -16,7 +13,7 @@ use kvorum_storage::{
     command::Previous,
     cp_shard::Row,
     pages::{CollectionPut, PageRead},
-    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Span, Step, Table, fingerprint, watch},
+    txn::{Cause, Failure, Key, Span, Step, Table, fingerprint, watch},
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -49,7 +46,7 @@ impl<'a> Shards<'a> {
         if row.mode == Mode::Ap {
             return refuse(format!("{} is an AP keyspace: transactions and leases need one with --mode cp", row.name));
         }
-        check_supported(map)?;
+        map.require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         Ok(Shards { map, keyspace: row, sharding: row.sharding, rows })
     }
 
@@ -201,17 +198,6 @@ impl<'a> Shards<'a> {
     }
 }
 
-pub(super) fn check_supported(map: &ClusterMap) -> Result<(), Refused> {
-    if map.feature_version.0 >= FEATURE_VERSION_MIN {
-        return Ok(());
-    }
-    let problem = format!(
-        "transactions and leases need feature version {FEATURE_VERSION_MIN}: upgrade every node, then run `kvctl \
-         cluster upgrade finalize`"
-    );
-    Err(Refused::Malformed { field: "cluster", problem })
-}
-
 /// An unconditional put without an expiry.
 pub(super) fn put(Key(table, key): Key, value: Bytes) -> Step {
     Step::Write(
@@ -238,7 +224,7 @@ impl<'a> Plan<'a> {
         let mut range_bytes = 0;
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
         let last_writes = last_writes(&request.actions);
-        let omits_deleted_values = request.omits_deleted_values && map.feature_version.0 >= LARGE_TXN_FEATURE_VERSION;
+        let omits_deleted_values = request.omits_deleted_values && map.has(Feature::LargeTransactions);
         for (at, (keyspace, action)) in (0u32..).zip(&request.actions) {
             let shards = match keyspaces.entry(*keyspace) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -289,19 +275,17 @@ fn last_writes(actions: &[(KeyspaceId, Action)]) -> BTreeMap<(KeyspaceId, Bytes)
 fn check_watches_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
     let uses_marker =
         |action: &Action| matches!(action, Action::Watch(_) | Action::CheckWatch(..) | Action::BreakWatches(_));
-    if map.feature_version.0 >= watch::FEATURE_VERSION_MIN || !request.actions.iter().any(|(_, it)| uses_marker(it)) {
-        return Ok(());
+    if request.actions.iter().any(|(_, it)| uses_marker(it)) {
+        map.require(Feature::WatchMarkers).map_err(|it| it.malformed("cluster"))?;
     }
-    let problem = format!("watches of absent keys need feature version {}", watch::FEATURE_VERSION_MIN);
-    Err(Refused::Malformed { field: "cluster", problem })
+    Ok(())
 }
 
 /// An older replica could not decode their steps.
 fn check_collections_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
-    let version = map.feature_version.0;
     let is_new = |action: &Action| matches!(action, Action::PutCollection(_) | Action::ReadPages(_));
-    if version < collection::FEATURE_VERSION && request.actions.iter().any(|(_, action)| is_new(action)) {
-        return Err(Refused::collections_not_finalized(version));
+    if !map.has(Feature::Collections) && request.actions.iter().any(|(_, action)| is_new(action)) {
+        return Err(Refused::collections_not_finalized(map.feature_version.0));
     }
     Ok(())
 }

@@ -11,10 +11,10 @@ use super::{
     coordinator::{BACKGROUND_TIMEOUT, Coordinator},
     leases::Leases,
 };
-use kvorum_api::{ShardId, Version};
+use kvorum_api::{Feature, ShardId, Version};
 use kvorum_storage::{
     Condition, CpShard, StorageError, planted,
-    txn::lease::{CLAIMS_FEATURE_VERSION, Checkpoint, Lease, LeaseId},
+    txn::lease::{Checkpoint, Lease, LeaseId},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -85,7 +85,7 @@ impl Reaper {
             for (id, live_version) in timers.take_overdue() {
                 coordinator.spawn(end(leases(), id, live_version));
             }
-            if coordinator.router.map().feature_version.0 >= CLAIMS_FEATURE_VERSION
+            if coordinator.router.map().has(Feature::LockClaims)
                 && let Some(checkpoint) = timers.take_checkpoint(coordinator.router.context.hlc.now().ms())
             {
                 let leases = leases();

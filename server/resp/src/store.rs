@@ -9,12 +9,12 @@ use super::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
+    Effect, Feature, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
     frame::{Condition, Entry, Operation},
     limits::{BATCH_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
     proto::{self, operation_result::Status},
 };
-use kvorum_consensus::txn::{WATCH_FEATURE_VERSION, yield_if_large};
+use kvorum_consensus::txn::yield_if_large;
 use kvorum_server_core::{
     access::Caller,
     error::Reason,
@@ -380,7 +380,7 @@ impl Store {
 
     /// Whether the cluster supports [`Store::watch_absent`].
     pub fn can_watch_absent(&self) -> bool {
-        self.server.frontend.node.map().feature_version.0 >= WATCH_FEATURE_VERSION
+        self.server.frontend.node.map().has(Feature::WatchMarkers)
     }
 
     /// Has the shards note any write to these keys from now on. Returns the version of each key's marker, or nothing if

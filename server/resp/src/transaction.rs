@@ -14,7 +14,7 @@ use super::{
     view::{Entries, Fetched, Key, View, can_exist, descriptor_of},
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel, Refused, Version, collection, limits::TXN_OPERATIONS_MAX};
+use kvorum_api::{Feature, Mode, ReadLevel, Version, limits::TXN_OPERATIONS_MAX};
 use kvorum_consensus::txn::yield_if_large;
 use kvorum_server_core::{
     frontend::KeyRange,
@@ -281,10 +281,8 @@ impl Transaction<'_> {
     async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
         check_count(evaluation.keys().count())?;
         if evaluation.collection_kind.is_some() {
-            let version = self.store.server.frontend.node.map().feature_version.0;
-            if version < collection::FEATURE_VERSION {
-                return Err(Refused::collections_not_finalized(version).into());
-            }
+            let map = self.store.server.frontend.node.map();
+            map.require(Feature::Collections).map_err(|it| it.malformed("collection"))?;
         }
         let needs_consensus = may_write || self.watches.is_some();
         let mut level = None;

@@ -17,12 +17,10 @@ use crate::{
     error::StorageError,
 };
 use bytes::Bytes;
+use kvorum_api::Feature;
 
 /// The page format this build writes. It differs from every change format, so the first byte identifies a page.
 const FORMAT: u8 = 2;
-
-/// The first feature version that packs several changes into one row.
-const FEATURE_VERSION_MIN: u32 = 3;
 
 /// A page ends with the change that takes it to this size.
 const BYTES_MAX: usize = 16 << 10;
@@ -46,7 +44,7 @@ impl Page {
         }
         self.count += 1;
         self.writer.record(|writer| change.encode_into(writer));
-        feature_version < FEATURE_VERSION_MIN || self.writer.as_slice().len() >= BYTES_MAX
+        !Feature::ChangelogPages.is_in(feature_version) || self.writer.as_slice().len() >= BYTES_MAX
     }
 
     /// Returns the encoded row, or `None` if the page is empty, and resets the page.
@@ -130,7 +128,7 @@ mod tests {
     fn page(changes: &[Change]) -> Bytes {
         let mut page = Page::default();
         for change in changes {
-            page.add(change, FEATURE_VERSION_MIN);
+            page.add(change, Feature::ChangelogPages.version());
         }
         page.finish().unwrap()
     }
@@ -165,9 +163,9 @@ mod tests {
     fn page_ends_at_size_limit_or_after_each_change_on_old_versions() {
         let change = crate::changelog::tests::sample();
         let mut old = Page::default();
-        assert!(old.add(&change, FEATURE_VERSION_MIN - 1));
+        assert!(old.add(&change, Feature::ChangelogPages.version() - 1));
         let mut page = Page::default();
-        let count = 1 + (0..).take_while(|_| !page.add(&change, FEATURE_VERSION_MIN)).count();
+        let count = 1 + (0..).take_while(|_| !page.add(&change, Feature::ChangelogPages.version())).count();
         let per_change = 4 + change.encode().len();
         assert_eq!(count, (BYTES_MAX - HEADER_BYTES).div_ceil(per_change));
         assert_eq!(page.finish().unwrap().len(), HEADER_BYTES + count * per_change);

@@ -23,9 +23,6 @@ use kvorum_api::Stamp;
 use std::sync::Arc;
 use thiserror::Error;
 
-/// The first feature version with history.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
 // The limits decide what `apply` does, so changing one needs a new feature version.
 
 /// The most bytes of history in a shard whose settings name no limit.

@@ -10,9 +10,6 @@ pub(crate) mod state;
 use crate::record;
 use std::{sync::Arc, time::Duration};
 
-/// The first feature version with indexes.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
 /// The term of every large hash, whose fields are not in its row. No text or number has it.
 pub const LARGE_HASH_TERM: &[u8] = &[0xff];
 

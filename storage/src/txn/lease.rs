@@ -21,9 +21,6 @@ use std::sync::Arc;
 
 const FORMAT: u8 = 1;
 
-/// The first feature version with claims and checkpoints.
-pub const CLAIMS_FEATURE_VERSION: u32 = 5;
-
 const CLAIM: u8 = b'h';
 const CLAIMED: u8 = b'i';
 const OPEN: u8 = b'j';

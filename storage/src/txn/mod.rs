@@ -35,9 +35,6 @@ use kvorum_api::{
 use std::{fmt, sync::Arc};
 use xxhash_rust::xxh3::Xxh3;
 
-/// The first feature version with transactions and leases.
-pub const FEATURE_VERSION_MIN: u32 = 4;
-
 /// Bytes of all values that are stored with a request id. Only a large transaction can have more.
 const OUTCOME_BYTES_MAX: usize = TXN_OPERATIONS_MAX * OUTCOME_VALUE_BYTES_MAX;
 

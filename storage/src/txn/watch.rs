@@ -12,9 +12,6 @@ use kvorum_api::{Version, limits::LARGE_TXN_OPERATIONS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The first feature version with watch markers.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
 /// Markers of one shard. Beyond this the oldest goes, so the largest watch must leave room for others.
 const MARKERS_MAX: usize = LARGE_TXN_OPERATIONS_MAX + 10_000;
 /// Watchers do not remove markers, and a shard that has any pays for them in every write.

@@ -34,7 +34,7 @@ use crate::{
     net::{message::MessageKind, transport::Lane},
 };
 use bytes::Bytes;
-use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector};
+use kvorum_api::{Feature, MergeRule, NodeId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
     crdt::FIRST_CRDT_WATERMARK,
@@ -62,9 +62,6 @@ const STALE_ACTORS_MAX: usize = 8;
 /// Rows per sweep step and the delay between steps: sweeping is low-priority work.
 const SWEEP_ROWS: usize = 2_048;
 const SWEEP_STEP_DELAY: Duration = Duration::from_millis(20);
-
-/// The feature version from which deleted CRDT values are collected.
-const CRDT_FEATURE_VERSION_MIN: u32 = 5;
 
 /// Which watermark a round raises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +164,7 @@ impl TombstoneGc {
     }
 
     fn collects_crdts(&self) -> bool {
-        self.has_crdts() && self.core.config().settings.feature_version >= CRDT_FEATURE_VERSION_MIN
+        self.has_crdts() && self.core.config().settings.has(Feature::CrdtTombstoneGc)
     }
 
     /// Whether a round would let a replica collect something, if this one can at the watermark `due`.

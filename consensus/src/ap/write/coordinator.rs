@@ -20,7 +20,7 @@ use super::{
     disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     removal_read,
-    version_round::{HIGHEST_STAMP_FEATURE_VERSION, VersionRound},
+    version_round::VersionRound,
     waiter::{PlannedWrite, Waiter},
 };
 use crate::{
@@ -43,7 +43,8 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
-    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError, WriteOrder,
+    Actor, Dot, Effect, Expiry, Feature, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError,
+    WriteOrder,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
@@ -259,7 +260,7 @@ impl WriteCoordinator {
                 tokio::task::yield_now().await;
             }
             batch_delay.record_batch(self.queue.unsent_length());
-            let names_keys = self.core.config().settings.feature_version < HIGHEST_STAMP_FEATURE_VERSION;
+            let names_keys = !self.core.config().settings.has(Feature::HighestStamp);
             let key_bytes_max = if names_keys { Some(self.core.node.size_limits.proposal_bytes_max) } else { None };
             let Some(round) = self.queue.start_version_round(key_bytes_max) else { return };
             let (running, ended) = oneshot::channel();

@@ -25,9 +25,6 @@ use bytes::Bytes;
 use kvorum_api::{WriteAck, WriteError};
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-/// The first feature version in which every replica answers `HighestStamp`.
-pub(super) const HIGHEST_STAMP_FEATURE_VERSION: u32 = 6;
-
 /// One round, which queued writes of one level share.
 pub(super) struct VersionRound {
     pub(super) ack: WriteAck,

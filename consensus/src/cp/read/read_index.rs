@@ -11,7 +11,7 @@
 //! **Invariant.** A read joins a round that starts after it arrived, never one in progress. A round ends only when a
 //! majority of every voter set has answered, in this term, a request that was sent after the round began.
 
-use super::shared_round::{FEATURE_VERSION_MIN, Fanout};
+use super::shared_round::Fanout;
 use crate::{
     cp::{
         codec::read_index::{decode_read_index_reply, encode_read_index_request},
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::{ReadError, Refused, ReplicaId};
+use kvorum_api::{Feature, ReadError, Refused, ReplicaId};
 use kvorum_storage::planted;
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
 use std::{
@@ -219,7 +219,7 @@ impl RoundRunner {
     fn is_confirmed_by_appends(&self, term: u64, began: Instant) -> bool {
         let core = &self.core;
         let settings = core.store.shard.state().settings;
-        let has_term_checks = settings.is_some_and(|settings| settings.feature_version >= FEATURE_VERSION_MIN);
+        let has_term_checks = settings.is_some_and(|settings| settings.has(Feature::SharedReadRounds));
         if has_term_checks && !planted!("late-ack-confirms-read") {
             return false;
         }

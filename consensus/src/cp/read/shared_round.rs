@@ -27,7 +27,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{NodeId, ReplicaId};
+use kvorum_api::{Feature, NodeId, ReplicaId};
 use kvorum_storage::{journal::NODE_GROUP, planted};
 use openraft::ServerState;
 use std::{
@@ -41,9 +41,6 @@ use tokio::{
     task::yield_now,
     time::{Instant, sleep},
 };
-
-/// The first feature version in which every node answers term checks.
-pub(super) const FEATURE_VERSION_MIN: u32 = 4;
 
 /// The next round starts after the first response to the last, or after this long, so that a silent or distant peer
 /// does not hold up other groups.
@@ -196,7 +193,7 @@ impl Leadership {
         let state = core.store.shard.state();
         let is_current = state.applied.position?.term == term || planted!("read-before-first-commit");
         // The metrics may lag behind this replica's own vote.
-        let is_usable = state.settings?.feature_version >= FEATURE_VERSION_MIN && core.saved_term() == Some(term);
+        let is_usable = state.settings?.has(Feature::SharedReadRounds) && core.saved_term() == Some(term);
         (is_current && is_usable).then(|| Leadership {
             term,
             read_index: ReadIndexResult { index: core.commit_sent.load(Ordering::SeqCst), since },

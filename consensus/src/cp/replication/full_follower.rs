@@ -17,7 +17,7 @@ use crate::{
         write::proposer::needs_disk_space,
     },
 };
-use kvorum_api::Stamp;
+use kvorum_api::{Feature, Stamp};
 use kvorum_storage::{
     Operation,
     command::Command,
@@ -30,9 +30,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-
-/// The feature version from which an append can announce deletes.
-const FEATURE_VERSION_MIN: u32 = 5;
 
 /// An entry is written twice: to the journal, and as rows.
 const WRITES_PER_ENTRY: u64 = 2;
@@ -65,7 +62,7 @@ pub(super) fn should_announce_deletes(core: &GroupState, request: &AppendEntries
     let has_deletes_ahead = last_delete > request.prev_log_id.map_or(0, |previous| previous.index);
     let needs_full_follower = !core.context.health.is_clear() && core.no_space_reason().is_some();
     (has_deletes_ahead || needs_full_follower)
-        && core.store.shard.state().settings.is_some_and(|settings| settings.feature_version >= FEATURE_VERSION_MIN)
+        && core.store.shard.state().settings.is_some_and(|settings| settings.has(Feature::AnnouncedDeletes))
 }
 
 /// Refuses entries that a full disk must not take. `has_deletes_ahead` is the leader's announcement.

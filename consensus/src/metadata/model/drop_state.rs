@@ -10,12 +10,9 @@
 //! **Invariant.** The epoch only grows, and is odd exactly while the keyspace is frozen or dropped. A command that
 //! names an epoch changes nothing in another one.
 
-use super::{ClusterMap, ClusterVersion, KeyspaceRow};
-use kvorum_api::{AdminError, KeyspaceId, ShardId};
+use super::{ClusterMap, KeyspaceRow};
+use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::{record, tagged};
-
-/// The first feature version in which a drop can be undone.
-const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(5);
 
 /// Where a keyspace is on its way to being purged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,28 +110,6 @@ impl KeyspaceRow {
 }
 
 impl ClusterMap {
-    /// Whether every node knows drop states.
-    #[must_use]
-    pub fn has_drop_states(&self) -> bool {
-        self.feature_version >= FEATURE_VERSION_MIN
-    }
-
-    /// Refuses undrop and protection while a node may not know them.
-    ///
-    /// # Errors
-    /// The upgrade is not finalized.
-    pub fn require_drop_states(&self) -> Result<(), AdminError> {
-        if self.has_drop_states() {
-            return Ok(());
-        }
-        let problem = format!(
-            "undrop and protection need feature version {}, and the cluster is at {}: upgrade every node, then run \
-             `kvctl cluster upgrade finalize`",
-            FEATURE_VERSION_MIN.0, self.feature_version.0
-        );
-        Err(AdminError::Invalid { field: "request", problem })
-    }
-
     /// The keyspaces that can be undropped, by id.
     pub fn dropped_keyspaces(&self) -> impl Iterator<Item = (&KeyspaceRow, UndoableDrop)> {
         self.keyspaces.values().filter_map(|row| Some((row, row.options.drop.dropped?)))

@@ -15,8 +15,8 @@ use super::{METADATA_SHARD, bound};
 use bytes::Bytes;
 use consumer::ConsumerRow;
 use kvorum_api::{
-    KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
-    WriteAck, consumer::ConsumerId, limits,
+    Feature, KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId,
+    Sharding, WriteAck, consumer::ConsumerId, feature::NotFinalized, limits,
 };
 use kvorum_storage::{
     command::{ChangeImages, Settings},
@@ -313,6 +313,22 @@ pub struct ShardRow {
 }
 
 impl ClusterMap {
+    /// Whether the cluster is finalized to a feature version that has `feature`.
+    #[inline]
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.feature_version.0)
+    }
+
+    /// Refuses `feature` while a node may not support it.
+    ///
+    /// # Errors
+    /// The upgrade is not finalized.
+    #[inline]
+    pub fn require(&self, feature: Feature) -> Result<(), NotFinalized> {
+        feature.require(self.feature_version.0)
+    }
+
     /// Whether the metadata was bootstrapped. Until then the map only reflects the configuration.
     #[must_use]
     pub fn is_bootstrapped(&self) -> bool {

@@ -6,7 +6,7 @@
 //! **Invariant.** While the map lists a successor, its source is not destroyed, and the source's node hands its data
 //! over. Nodes declared lost are never admitted again.
 
-use super::{ClusterMap, ClusterVersion};
+use super::ClusterMap;
 use crate::metadata::METADATA_SHARD;
 use bytes::Bytes;
 use kvorum_api::{LogPosition, Mode, NodeId, ReplicaId, ShardId, Stamp};
@@ -98,12 +98,6 @@ impl RecoveryRow {
 }
 
 impl ClusterMap {
-    /// Whether every node can report and store the transactions that a recovery may tear.
-    #[must_use]
-    pub fn lists_torn_transactions(&self) -> bool {
-        self.feature_version >= ClusterVersion(5)
-    }
-
     /// Nodes declared permanently lost. No node communicates with them any more.
     #[must_use]
     pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {

@@ -3,9 +3,9 @@
 //! **Invariant.** A change commits only onto the map that it was computed from.
 
 use super::PlanBuilder;
-use crate::metadata::{ClusterMap, Row, RowEdit, RowKey, options::require_feature_version};
+use crate::metadata::{Row, RowEdit, RowKey};
 use bytes::Bytes;
-use kvorum_api::AdminError;
+use kvorum_api::{AdminError, Feature};
 
 /// Edits of access control rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,19 +16,9 @@ pub struct AccessChange {
     pub edits: Vec<(u128, Option<Bytes>)>,
 }
 
-impl AccessChange {
-    /// Refuses access control while the cluster may have nodes that would skip its rows and enforce nothing.
-    ///
-    /// # Errors
-    /// The upgrade is not finalized.
-    pub fn check_supported(map: &ClusterMap) -> Result<(), AdminError> {
-        require_feature_version(map, "request")
-    }
-}
-
 impl PlanBuilder<'_> {
     pub(super) fn change_access(&mut self, change: &AccessChange) -> Result<(), AdminError> {
-        AccessChange::check_supported(self.map)?;
+        self.map.require(Feature::AccessControl).map_err(|it| it.invalid("request"))?;
         if change.serial != self.map.counters.serial {
             return Err(AdminError::Exists { what: "a newer cluster map".to_owned() });
         }

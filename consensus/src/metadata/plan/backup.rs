@@ -1,13 +1,13 @@
 //! Plans what backups and restores change in the map: the time of a keyspace's last backup, and the end of a restore.
 
 use super::{PlanBuilder, keyspace_spec};
-use crate::metadata::{Row, options::require_feature_version};
-use kvorum_api::{AdminError, KeyspaceId};
+use crate::metadata::Row;
+use kvorum_api::{AdminError, Feature, KeyspaceId};
 
 impl PlanBuilder<'_> {
     /// Skips keyspaces that were dropped.
     pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)]) -> Result<(), AdminError> {
-        require_feature_version(self.map, "request")?;
+        self.map.require(Feature::Backups).map_err(|it| it.invalid("request"))?;
         for (id, time_ms) in times {
             if let Some(mut row) = self.map.keyspaces.get(id).filter(|it| it.options.backup_ms < *time_ms).cloned() {
                 row.options.backup_ms = *time_ms;

@@ -2,12 +2,12 @@
 
 use super::{PlanBuilder, keyspace_spec::invalid};
 use crate::metadata::{
-    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConsumerRow, KeyspaceRow, Row, RowEdit, RowKey,
-    RunCause, codec::unshared, options::require_version,
+    ClusterMap, ConsumerChange, ConsumerRequest, ConsumerRow, KeyspaceRow, Row, RowEdit, RowKey, RunCause,
+    codec::unshared,
 };
 use kvorum_api::{
-    AdminError, MergeRule, Mode,
-    consumer::{ConsumerId, ConsumerSpec, FEATURE_VERSION, Start},
+    AdminError, Feature, MergeRule, Mode,
+    consumer::{ConsumerId, ConsumerSpec, Start},
     limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX},
 };
 use kvorum_storage::command::ChangeImages;
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 impl PlanBuilder<'_> {
     pub(super) fn change_consumer(&mut self, change: &ConsumerChange, now_ms: u64) -> Result<(), AdminError> {
-        require_version(self.map, ClusterVersion(FEATURE_VERSION), "consumer")?;
+        self.map.require(Feature::Consumers).map_err(|it| it.invalid("consumer"))?;
         match change {
             ConsumerChange::Create(request) => self.create_consumer(request, now_ms)?,
             ConsumerChange::SetPaused { id, is_paused } => {

@@ -8,11 +8,11 @@ use super::{
     keyspace_spec::{check_name, invalid},
 };
 use crate::metadata::{DropCommand, DropId, DropState, KeyspaceRow, Row, RowEdit, RowKey, UndoableDrop};
-use kvorum_api::{AdminError, KeyspaceId};
+use kvorum_api::{AdminError, Feature, KeyspaceId};
 
 impl<'a> PlanBuilder<'a> {
     pub(super) fn change_drop_state(&mut self, command: &DropCommand, now_ms: u64) -> Result<(), AdminError> {
-        self.map.require_drop_states()?;
+        self.map.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
         match command {
             DropCommand::Protect { name, is_protected } => {
                 let row = self.existing(name)?;

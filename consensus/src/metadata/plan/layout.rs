@@ -4,20 +4,15 @@
 
 use super::{keyspace_spec::invalid, split::check_room};
 use crate::metadata::{
-    ClusterMap, ClusterVersion, KeyspaceRow, LayoutOptions, LayoutSpec, LeaderMode, NodeState, Region, SplitMode,
-    SplitNotice,
-    options::require_version,
+    ClusterMap, KeyspaceRow, LayoutOptions, LayoutSpec, LeaderMode, NodeState, Region, SplitMode, SplitNotice,
     scheduler::{
         placement::{Candidate, ShardPlacement, place_led_from},
         together::gather_new,
     },
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Mode, NodeId, PlacementRange, Sharding, limits::KEY_BYTES_MAX};
+use kvorum_api::{AdminError, Feature, Mode, NodeId, PlacementRange, Sharding, limits::KEY_BYTES_MAX};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The first feature version with splits and layout options.
-pub(super) const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(5);
 
 /// The smallest size at which shards may split automatically.
 const SPLIT_BYTES_MIN: u64 = 64 << 10;
@@ -38,7 +33,7 @@ pub(in crate::metadata) fn check_version(map: &ClusterMap, spec: &LayoutSpec) ->
         ("leaders", spec.leaders.is_some()),
     ];
     if let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) {
-        require_version(map, FEATURE_VERSION_MIN, field)?;
+        map.require(Feature::Layout).map_err(|it| it.invalid(field))?;
     }
     Ok(())
 }

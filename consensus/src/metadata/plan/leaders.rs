@@ -1,12 +1,12 @@
 //! Plans the end of a leader's pin, and the changes between together and spread of `--leaders auto`.
 
-use super::{PlanBuilder, layout::FEATURE_VERSION_MIN, split::already_split};
-use crate::metadata::{LeaderCommand, LeaderMode, METADATA_SHARD, Row, ShardRow, options::require_version};
-use kvorum_api::{AdminError, KeyspaceId, ShardId};
+use super::{PlanBuilder, split::already_split};
+use crate::metadata::{LeaderCommand, LeaderMode, METADATA_SHARD, Row, ShardRow};
+use kvorum_api::{AdminError, Feature, KeyspaceId, ShardId};
 
 impl PlanBuilder<'_> {
     pub(super) fn change_leaders(&mut self, command: LeaderCommand) -> Result<(), AdminError> {
-        require_version(self.map, FEATURE_VERSION_MIN, "leaders")?;
+        self.map.require(Feature::Layout).map_err(|it| it.invalid("leaders"))?;
         match command {
             LeaderCommand::Unpin(shard) => self.unpin_leader(shard)?,
             LeaderCommand::SetSpread { keyspace, is_spread } => self.set_spread(keyspace, is_spread),

@@ -32,21 +32,19 @@ pub(super) mod split_tests;
 use super::{
     BootstrapConfig, KeyspaceSpec, LayoutOptions, MetadataCommand, SplitMode, SplitNotice,
     model::{
-        ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit,
-        ShardRow, ShardStage,
+        ClusterMap, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit, ShardRow, ShardStage,
     },
     scheduler::placement::{Candidate, ShardPlacement},
 };
 use keyspace_spec::{CLUSTER_SHARDS_MAX, ShardLayout};
-use kvorum_api::{AdminError, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck};
+use kvorum_api::{
+    AdminError, Feature, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck,
+};
 use kvorum_storage::command::ChangeImages;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 256;
-
-/// The first feature version with AP keyspaces. An older build would treat one as a CP keyspace.
-const AP_FEATURE_VERSION: ClusterVersion = ClusterVersion(2);
 
 /// Maximum length of an address or a zone.
 const TEXT_BYTES_MAX: usize = 255;
@@ -322,16 +320,12 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn check_mode(&self, mode: Mode) -> Result<(), AdminError> {
-        let current = self.map.feature_version;
-        if mode == Mode::Cp || current >= AP_FEATURE_VERSION {
-            return Ok(());
+        match self.map.require(Feature::ApKeyspaces) {
+            Err(refusal) if mode == Mode::Ap => {
+                Err(keyspace_spec::invalid("mode", format!("{refusal}, or ask for cp")))
+            }
+            _ => Ok(()),
         }
-        let problem = format!(
-            "the cluster is at feature version {}, and ap keyspaces need {}: upgrade all nodes and run kvctl cluster \
-             upgrade finalize, or ask for cp",
-            current.0, AP_FEATURE_VERSION.0
-        );
-        Err(keyspace_spec::invalid("mode", problem))
     }
 
     /// Allocates ids for a shard and its replicas. The preferred leader comes first, so it initializes the group and

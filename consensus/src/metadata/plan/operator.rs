@@ -6,10 +6,7 @@
 //! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
 //! its replacement) has reported it removed, and the last one never does.
 
-use super::{
-    PlanBuilder, keyspace_spec::invalid, layout::FEATURE_VERSION_MIN, metadata_replicas, node::unknown_node,
-    split::already_split,
-};
+use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node, split::already_split};
 use crate::{
     metadata::{
         METADATA_SHARD, OperatorSpec,
@@ -20,7 +17,7 @@ use crate::{
     },
     net::handshake::majority,
 };
-use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId};
+use kvorum_api::{AdminError, Feature, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId};
 use kvorum_storage::planted;
 use std::collections::BTreeSet;
 
@@ -139,7 +136,7 @@ impl PlanBuilder<'_> {
         });
         self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
         let is_users_choice = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
-        let is_pinned = is_users_choice && self.map.feature_version >= FEATURE_VERSION_MIN;
+        let is_pinned = is_users_choice && self.map.has(Feature::Layout);
         self.put_replicas(row.shard, replicas, preferred_leader, is_pinned);
     }
 

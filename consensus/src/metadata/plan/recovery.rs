@@ -17,7 +17,7 @@ use crate::metadata::{
     scheduler::placement::place,
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
+use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
 use kvorum_storage::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,7 +124,7 @@ fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
 
 /// Skips the epochs of drops that only the lost nodes recorded, or a shard that one of them froze would stay frozen.
 fn skip_drop_epochs(map: &mut ClusterMap) {
-    if map.has_drop_states() {
+    if map.has(Feature::Undrop) {
         for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
             row.options.drop.epoch += 2 * u64::from(ID_GAP);
         }
@@ -142,7 +142,7 @@ fn skip_ap_epochs(map: &mut ClusterMap) {
 
 /// Skips serials, because they are the ids of consumers: a shard may have one that only the lost nodes recorded.
 fn skip_consumer_ids(map: &mut ClusterMap) {
-    if map.feature_version.0 >= consumer::FEATURE_VERSION {
+    if map.has(Feature::Consumers) {
         map.counters.serial += SERIALS_GAP;
     }
 }

@@ -6,19 +6,18 @@
 use super::{
     PlanBuilder,
     keyspace_spec::{CLUSTER_SHARDS_MAX, invalid},
-    layout::{FEATURE_VERSION_MIN, check_kept_together},
+    layout::check_kept_together,
     operator::{check_idle, check_live_majority, names, settled_shard},
 };
 use crate::metadata::{
     ClusterMap, KeyspaceRow, LostSplit, METADATA_SHARD, OperatorResult, OperatorRow, OperatorState, ReplicaRow, Row,
     RowEdit, RowKey, ShardRow, ShardStage, SplitCommand, SplitNotice, SplitRequest, Task,
     model::layout::{HASH_POSITIONS, hash_position, hash_positions},
-    options::require_version,
     scheduler::placement::ShardPlacement,
 };
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, KeyspaceId, Mode, NodeId, PlacementRange, ShardId, Sharding, bound, limits::KEY_BYTES_MAX,
+    AdminError, Feature, KeyspaceId, Mode, NodeId, PlacementRange, ShardId, Sharding, bound, limits::KEY_BYTES_MAX,
     placement::SHARDS_MAX,
 };
 use std::collections::BTreeSet;
@@ -30,7 +29,7 @@ impl PlanBuilder<'_> {
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        require_version(self.map, FEATURE_VERSION_MIN, "split")?;
+        self.map.require(Feature::Splits).map_err(|it| it.invalid("split"))?;
         match command {
             SplitCommand::Allow(keyspace) => self.allow_splits(*keyspace),
             SplitCommand::Confirm { keyspace, serial } => {
@@ -195,7 +194,7 @@ pub fn check_split(
     at: Option<&Bytes>,
     lost: &BTreeSet<NodeId>,
 ) -> Result<Bytes, AdminError> {
-    require_version(map, FEATURE_VERSION_MIN, "split")?;
+    map.require(Feature::Splits).map_err(|it| it.invalid("split"))?;
     if shard == METADATA_SHARD {
         return Err(invalid("shard", "shard 0 holds the metadata and does not split: name a shard of a keyspace"));
     }

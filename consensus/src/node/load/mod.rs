@@ -22,8 +22,11 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{AdminError, Effect, GroupId, KeyspaceId, NodeId, ShardId, Sharding, placement::HASH_BYTES};
-use kvorum_storage::{StorageError, split::FEATURE_VERSION_MIN};
+use kvorum_api::{
+    AdminError, Effect, Feature, GroupId, KeyspaceId, NodeId, ShardId, Sharding, feature::NotFinalized,
+    placement::HASH_BYTES,
+};
+use kvorum_storage::StorageError;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use sizes::SizeMonitor;
@@ -44,8 +47,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a node did not report.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    #[error("nodes exchange their load from feature version 5 on: run `kvctl cluster upgrade finalize`")]
-    NotFinalized,
+    #[error(transparent)]
+    NotFinalized(#[from] NotFinalized),
     #[error("it is unreachable")]
     Lost,
     #[error("it has no replica of shard {0} that holds the shard's rows")]
@@ -202,9 +205,7 @@ impl LoadService {
         if node == self.context.me() {
             return self.answer(request).await;
         }
-        if self.metadata.map().feature_version.0 < FEATURE_VERSION_MIN {
-            return Err(LoadError::NotFinalized);
-        }
+        self.metadata.map().require(Feature::LoadReports)?;
         if self.context.liveness.is_lost(node) {
             return Err(LoadError::Lost);
         }

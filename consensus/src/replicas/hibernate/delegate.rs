@@ -7,11 +7,9 @@ use super::policy::WakeMode;
 use crate::{cp::Group, net::peers::Incoming, replicas::cp_replica::CpReplica};
 use bytes::Bytes;
 use futures::future::join_all;
+use kvorum_api::Feature;
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
-
-/// The first feature version in which a wake request may have a payload.
-const FEATURE_VERSION_MIN: u32 = 6;
 
 const FOLLOW: &[u8] = &[1, 0];
 const CAMPAIGN: &[u8] = &[1, 1];
@@ -29,7 +27,7 @@ pub(super) fn delegated_mode(message: &Incoming) -> Option<WakeMode> {
 pub(crate) async fn delegate_if_stalled(replica: Arc<CpReplica>, group: Arc<Group>) {
     let context = &replica.context;
     let assignment = replica.assignment();
-    if assignment.config.settings.feature_version < FEATURE_VERSION_MIN {
+    if !assignment.config.settings.has(Feature::WakePayloads) {
         return;
     }
     loop {

@@ -19,11 +19,8 @@ use crate::{
     metadata::{ClusterMap, MetadataService, OperatorResult, OperatorRow, OperatorState, report_operator_result},
     replicas::{CpReplica, split::flush_until_short},
 };
-use kvorum_api::{OperatorId, ReplicaId, backoff};
-use kvorum_storage::{
-    split::{FEATURE_VERSION_MIN, SplitPlan},
-    txn::TxnOutcome,
-};
+use kvorum_api::{Feature, OperatorId, ReplicaId, backoff};
+use kvorum_storage::{split::SplitPlan, txn::TxnOutcome};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
@@ -135,8 +132,8 @@ impl CpReplica {
         if !view.is_committed || view.voters != [in_map] {
             return Some("its voters are not yet those in the map".to_owned());
         }
-        if self.shard.state().settings.is_none_or(|settings| settings.feature_version < FEATURE_VERSION_MIN) {
-            return Some(format!("it has not applied feature version {FEATURE_VERSION_MIN} yet"));
+        if self.shard.state().settings.is_none_or(|settings| !settings.has(Feature::Splits)) {
+            return Some(format!("it has not applied feature version {} yet", Feature::Splits.version()));
         }
         // A node that cannot flush cannot start the children, and then not even a delete would reach the rows.
         let causes = self.context.health.causes();

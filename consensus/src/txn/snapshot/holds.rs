@@ -5,7 +5,7 @@
 use super::{
     SnapshotError, SnapshotInfo,
     error::{Wanted, explain, has_ended},
-    moment::{check_supported, check_whole_id, cp_keyspace},
+    moment::{check_whole_id, cp_keyspace},
     replica::time_left,
     shards::{CALLS_MAX, Denial, live_shards, log_all, log_each, status_of_each},
     wire::{ShardHistory, SnapshotCall},
@@ -15,7 +15,7 @@ use crate::{
     txn::{router::Router, wire::Call},
 };
 use futures::{StreamExt as _, stream};
-use kvorum_api::{KeyspaceId, NodeId, ShardId, SnapshotId};
+use kvorum_api::{Feature, KeyspaceId, NodeId, ShardId, SnapshotId};
 use kvorum_storage::history::{FloorCause, HistoryCommand, NamedHold};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -153,7 +153,7 @@ fn owner_of(hold: &NamedHold) -> String {
 /// Asks the shards of those keyspaces that can have a history. Leaves the caller time to reply.
 async fn histories_of(router: &Router, keyspaces: &BTreeSet<KeyspaceId>, deadline: Instant) -> Histories {
     let map = router.map();
-    if check_supported(&map).is_err() {
+    if !map.has(Feature::Snapshots) {
         return Histories::new();
     }
     let keyspaces: Vec<_> = keyspaces.iter().copied().filter(|it| cp_keyspace(&map, *it).is_ok()).collect();
@@ -220,7 +220,10 @@ pub(super) async fn wait_for_settings(router: &Router, keyspace: KeyspaceId, dea
     let mut waiting = live_shards(&router.map(), &[keyspace]);
     while !waiting.is_empty() && Instant::now() < deadline {
         let map = router.map();
-        let (Ok(()), Ok(row)) = (check_supported(&map), cp_keyspace(&map, keyspace)) else { return };
+        if !map.has(Feature::Snapshots) {
+            return;
+        }
+        let Ok(row) = cp_keyspace(&map, keyspace) else { return };
         let mut answers = status_of_each(router, std::mem::take(&mut waiting), deadline);
         while let Some((shard, history)) = answers.next().await {
             if history.is_none_or(|it| it.changed_ms < row.options.history.changed_ms) {

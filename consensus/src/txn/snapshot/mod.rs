@@ -25,14 +25,13 @@ pub use commit_age::{Race, race_during};
 pub use error::SnapshotError;
 pub use holds::{HistoryStatus, SnapshotList};
 pub use keep_alive::KeepAlive;
-pub use moment::check_supported;
 pub use reader::{SnapshotReader, SnapshotScan};
 
 use super::{Action, Reply, coordinator::Coordinator, router::Router};
 use crate::replicator::{ReadResult, RequestContext, Rows};
 use bytes::Bytes;
 use keep_alive::Renewals;
-use kvorum_api::{KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
+use kvorum_api::{Feature, KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
 use kvorum_storage::{
     cp_shard::{KeyVersions, ScanRange, VersionsPage},
     txn::Footprint,
@@ -199,7 +198,7 @@ impl Snapshots {
     /// # Errors
     /// The stamp is in the future, or the shard does not answer.
     pub async fn advance(&self, shard: ShardId, at_least: Stamp, time_limit: Duration) -> Result<Stamp, SnapshotError> {
-        check_supported(&self.router().map())?;
+        self.router().map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
         read::advance(self.router(), shard, at_least, Instant::now() + time_limit).await
     }
 

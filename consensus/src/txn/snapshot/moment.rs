@@ -3,27 +3,14 @@
 use super::{SnapshotError, error::in_future, replica::time_left};
 use crate::{
     context::NodeContext,
-    metadata::{ClusterMap, HISTORY_FEATURE_VERSION, KeyspaceRow},
+    metadata::{ClusterMap, KeyspaceRow},
     txn::router::Router,
 };
-use kvorum_api::{KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX};
+use kvorum_api::{
+    Feature, KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX,
+};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// Refuses snapshots while the cluster may have nodes that cannot apply their commands.
-///
-/// # Errors
-/// The upgrade is not finalized.
-pub fn check_supported(map: &ClusterMap) -> Result<(), Refused> {
-    if map.feature_version >= HISTORY_FEATURE_VERSION {
-        return Ok(());
-    }
-    let problem = format!(
-        "snapshots and history need feature version {}: upgrade every node, then run `kvctl cluster upgrade finalize`",
-        HISTORY_FEATURE_VERSION.0
-    );
-    Err(Refused::Malformed { field: "cluster", problem })
-}
 
 /// The row of a keyspace that can have snapshots.
 pub(super) fn cp_keyspace(map: &ClusterMap, keyspace: KeyspaceId) -> Result<&KeyspaceRow, SnapshotError> {
@@ -51,7 +38,7 @@ pub(super) fn check_keyspaces(map: &ClusterMap, keyspaces: &[KeyspaceId]) -> Res
     for keyspace in &keyspaces {
         cp_keyspace(map, *keyspace)?;
     }
-    check_supported(map)?;
+    map.require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
     if keyspaces.is_empty() {
         let problem = "a snapshot needs at least one CP keyspace".to_owned();
         return Err(Refused::Malformed { field: "keyspaces", problem }.into());
@@ -83,7 +70,7 @@ pub(super) fn check_id(router: &Router, id: &SnapshotId, keyspaces: &[KeyspaceId
             return Err(SnapshotError::NotFound { why });
         }
     }
-    Ok(check_supported(&map)?)
+    Ok(map.require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?)
 }
 
 /// Checks an id whose holds are to change. A map that lacks one of its keyspaces would leave those shards out.

@@ -6,7 +6,7 @@
 use super::{
     SnapshotError, SnapshotReader,
     error::{Wanted, explain},
-    moment::{check_id, check_supported, cp_keyspace},
+    moment::{check_id, cp_keyspace},
     replica::{check_listed, check_moment, pin},
     shards::{self, Denial},
     wire::{SnapshotAnswer, SnapshotCall},
@@ -26,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
-    KeyspaceId, LogPosition, PlacementRange, ReadError, ReadLevel, Refused, ShardId, SnapshotId, Stamp,
+    Feature, KeyspaceId, LogPosition, PlacementRange, ReadError, ReadLevel, Refused, ShardId, SnapshotId, Stamp,
     limits::TXN_BYTES_MAX,
 };
 use kvorum_storage::{
@@ -232,7 +232,7 @@ pub(super) async fn key_history(
     context: RequestContext,
 ) -> Result<KeyVersions, SnapshotError> {
     let replica = local_replica(router, shard)?;
-    check_supported(&router.map())?;
+    router.map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
     let keys = Some(Arc::new(Footprint::of_get(key.clone())));
     replica.read_barrier(ReadLevel::Linearizable, RequestContext { keys, ..context }).await?;
     let versions = router.context.env.blocking.run(move || replica.shard.key_versions(&key, page)).await;

@@ -14,6 +14,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use kvorum_api::Feature;
 use kvorum_client::{
     Client, ClientError, FailureKind,
     admin::KeyspaceDescription,
@@ -173,7 +174,8 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         state.access = Some(read_access(client).await?);
     } else {
         // This caller may not ask. Access control is on, which needs version 4.
-        state.feature_version = if drops.is_enabled { 5 } else { 4 };
+        let newest = if drops.is_enabled { Feature::Undrop } else { Feature::AccessControl };
+        state.feature_version = newest.version();
     }
     state.caller = caller;
     Ok(state)

@@ -15,8 +15,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{ReadAt, ReadLevel, Stamp, WriteAck, limits};
-use kvorum_consensus::metadata::ClusterVersion;
+use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits};
 use kvorum_server_core::{
     access::{Caller, Denial},
     frontend::{Frontend, RequestHeader, RequestId},
@@ -258,7 +257,7 @@ impl<'a> Request<'a> {
 
     /// Whether every node reads the short forms of session tokens and cursors.
     pub fn may_shorten_tokens(&self) -> bool {
-        self.frontend().router.table().map.feature_version >= ClusterVersion(5)
+        self.frontend().router.table().map.has(Feature::ShortTokens)
     }
 
     pub fn session_bytes_max(&self) -> usize {

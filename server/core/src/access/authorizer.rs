@@ -14,8 +14,7 @@ use super::{
     policy::Principal,
 };
 use crate::text::quoted;
-use kvorum_api::{Permission, frame::Operation, proto::Grant};
-use kvorum_consensus::metadata::AccessChange;
+use kvorum_api::{Feature, Permission, frame::Operation, proto::Grant};
 use sha2::{Digest as _, Sha256};
 use std::{sync::Arc, time::Duration};
 
@@ -292,7 +291,7 @@ impl Authorizer<'_> {
             _ => self.principal.name.as_ref(),
         };
         match name {
-            Some(name) if AccessChange::check_supported(&self.current.map).is_ok() => Some(name.clone()),
+            Some(name) if self.current.map.has(Feature::AccessControl) => Some(name.clone()),
             _ => None,
         }
     }

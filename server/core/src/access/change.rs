@@ -9,7 +9,7 @@ use super::{
 use crate::config::KEYSPACE_NAME_BYTES_MAX;
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, Permission,
+    AdminError, Feature, Permission,
     limits::{ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, ACCESS_ROWS_MAX, KEY_BYTES_MAX},
     proto::{Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
@@ -29,9 +29,6 @@ const SCOPE_BYTES_MAX: usize = 2 << 10;
 const RULES_BYTES_MAX: usize = 32 << 20;
 /// Expired rows that one change removes.
 const PURGE_MAX: usize = 128;
-
-/// From this feature version on, every node knows the monitor grant.
-const MONITOR_FEATURE_VERSION: ClusterVersion = ClusterVersion(5);
 
 pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> AdminError {
     AdminError::Invalid { field, problem: problem.into() }
@@ -109,15 +106,10 @@ pub fn check_size(rows: &BTreeMap<u128, Bytes>, edits: &[(u128, Option<Bytes>)])
 /// # Errors
 /// The upgrade is not finalized.
 pub fn check_feature_version(version: ClusterVersion, before: &Rules, after: &Rules) -> Result<(), AdminError> {
-    if version >= MONITOR_FEATURE_VERSION || after.monitor_grants() <= before.monitor_grants() {
-        return Ok(());
+    if after.monitor_grants() > before.monitor_grants() {
+        Feature::MonitorGrant.require(version.0).map_err(|it| it.invalid("request"))?;
     }
-    let problem = format!(
-        "the monitor grant needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl \
-         cluster upgrade finalize`",
-        MONITOR_FEATURE_VERSION.0, version.0
-    );
-    Err(invalid("request", problem))
+    Ok(())
 }
 
 impl Rules {

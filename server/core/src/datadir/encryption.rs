@@ -18,6 +18,7 @@ use super::{
     storage_key::{self, StorageKey, StorageKeyError},
 };
 use crate::config::Config;
+use kvorum_api::Feature;
 use kvorum_consensus::metadata::ClusterVersion;
 use kvorum_storage::{StorageError, cipher::Cipher, copy, journal::BatchNumber};
 use std::{
@@ -34,9 +35,6 @@ use tokio::time::Instant;
 const COPYING: &str = "encrypting";
 /// The complete copy, until its parts are in their places.
 const COPIED: &str = "encrypted";
-
-/// Below it a node must be able to go back to a build that cannot decrypt.
-const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -55,7 +53,7 @@ pub(super) enum EncryptionError {
     NoKey(PathBuf),
     #[error(
         "encryption at rest needs feature version {}, and the cluster is at {}: start without [encryption], run \
-         `kvctl cluster upgrade finalize`, then switch it on", FEATURE_VERSION_MIN.0, .0.0
+         `kvctl cluster upgrade finalize`, then switch it on", Feature::Encryption.version(), .0.0
     )]
     NotFinalized(ClusterVersion),
     #[error("this node stopped while it installed a snapshot: start it once without [encryption], then switch it on")]
@@ -114,7 +112,7 @@ fn check_feature_version(directory: &Path) -> Result<(), EncryptionError> {
     // Without a map the node is about to bootstrap a cluster, which starts at the highest version.
     let map = identity::cluster(directory)?.and_then(|cluster| MapFile::new(directory, cluster).load());
     match map.map(|map| map.feature_version) {
-        Some(version) if version < FEATURE_VERSION_MIN => Err(EncryptionError::NotFinalized(version)),
+        Some(version) if !Feature::Encryption.is_in(version.0) => Err(EncryptionError::NotFinalized(version)),
         _ => Ok(()),
     }
 }

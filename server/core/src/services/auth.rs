@@ -16,7 +16,7 @@ use crate::{
     text::quoted,
 };
 use kvorum_api::{
-    AdminError, Effect, Permission,
+    AdminError, Effect, Feature, Permission,
     proto::{self, change_auth_request::Change},
 };
 use kvorum_consensus::metadata::{AccessChange, MetadataCommand};
@@ -55,7 +55,7 @@ async fn commit(
             rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
         }
         let detail = edit(&authorizer, &mut rules)?;
-        AccessChange::check_supported(&map)?;
+        map.require(Feature::AccessControl).map_err(|it| it.invalid("request"))?;
         check_feature_version(map.feature_version, &policy.rules, &rules)?;
         if !is_recorded {
             is_recorded = true;

@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
+    Expiry, Feature, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
     frame::{Entry, Operation},
     proto,
 };
@@ -171,7 +171,7 @@ impl Session {
     fn adapt_expiry(&self, operation: &mut Operation) {
         if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
             && let Expiry::At(expires_ms) = Expiry::from_ttl_ms(*ttl_ms)
-            && self.frontend.node.map().feature_version.0 < Expiry::AT_FEATURE_VERSION
+            && !self.frontend.node.map().has(Feature::AbsoluteExpiry)
         {
             *ttl_ms = expires_ms.saturating_sub(self.frontend.access.now_ms()).max(1);
         }

@@ -1,7 +1,7 @@
 //! Mutual TLS between nodes: dials and accepts connections, and decides which of them may stay open.
 //!
 //! A node always tries TLS first. Plaintext serves only the upgrade from a build without TLS: it needs a feature
-//! version below [`TLS_FEATURE_VERSION`] or no cluster map yet, and a loopback address or `node.insecure`.
+//! version without [`Feature::PeerTls`] or no cluster map yet, and a loopback address or `node.insecure`.
 //!
 //! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
 
@@ -18,9 +18,9 @@ use crate::{
     config::PeerCertificates,
     connection::{Connection, Revocation},
 };
-use kvorum_api::{AdminError, NodeId};
+use kvorum_api::{AdminError, Feature, NodeId};
 use kvorum_client::{Connector, Io};
-use kvorum_consensus::metadata::{ClusterMap, ClusterVersion};
+use kvorum_consensus::metadata::ClusterMap;
 use parking_lot::Mutex;
 use rustls::{
     CertificateError, CommonState,
@@ -29,9 +29,6 @@ use rustls::{
 use std::{io, net::SocketAddr, sync::Arc};
 use tokio::{io::AsyncBufReadExt as _, net::TcpStream};
 use tokio_rustls::{StartHandshake, TlsConnector};
-
-/// From this feature version on, every node speaks TLS.
-const TLS_FEATURE_VERSION: ClusterVersion = ClusterVersion(4);
 
 const TLS_REQUIRED: &str = "this peer port requires TLS: nodes need a newer build, and clients use the client port";
 
@@ -178,7 +175,7 @@ impl PeerTls {
     pub fn set_map(&self, map: Arc<ClusterMap>) {
         let mut state = self.0.state.lock();
         state.sessions.revoke_if(|session| match session.identity {
-            PeerIdentity::Plaintext => map.feature_version >= TLS_FEATURE_VERSION,
+            PeerIdentity::Plaintext => map.has(Feature::PeerTls),
             PeerIdentity::Node(node) => node.is_some_and(|node| map.was_removed(node)),
             PeerIdentity::Joiner | PeerIdentity::Forgotten(_) => false,
         });
@@ -324,7 +321,7 @@ impl PeerTls {
     fn admit_plaintext(&self, remote: SocketAddr) -> Option<Arc<Revocation>> {
         let mut state = self.0.state.lock();
         let is_trusted_network = self.0.is_insecure || remote.ip().to_canonical().is_loopback();
-        (is_trusted_network && state.map.feature_version < TLS_FEATURE_VERSION)
+        (is_trusted_network && !state.map.has(Feature::PeerTls))
             .then(|| state.sessions.add(Session { identity: PeerIdentity::Plaintext, proof: None }))
     }
 }
@@ -333,6 +330,7 @@ impl PeerTls {
 mod tests {
     use super::*;
     use crate::cluster_key::ClusterKey;
+    use kvorum_consensus::metadata::ClusterVersion;
     use tokio::io::AsyncReadExt as _;
 
     fn tls(is_insecure: bool) -> PeerTls {

@@ -24,7 +24,7 @@ pub use wire::Kind;
 use super::reply::{Error, Result};
 use bytes::Bytes;
 use inbound::Inbound;
-use kvorum_api::NodeId;
+use kvorum_api::{Feature, NodeId};
 use kvorum_consensus::{Node, net::peers::CallError, node::Topic};
 use kvorum_server_core::{frontend::Frontend, services::ServerContext};
 use mailbox::End;
@@ -40,7 +40,6 @@ use std::{
 use tokio::time::{Instant, sleep};
 use wire::Request;
 
-const FEATURE_VERSION_MIN: u32 = 5;
 /// Of a channel or a pattern.
 const NAME_BYTES_MAX: usize = 1 << 10;
 /// How long a command waits for another node.
@@ -122,12 +121,7 @@ impl Broker {
     }
 
     fn check_version(&self) -> Result<()> {
-        if self.frontend.node.map().feature_version.0 < FEATURE_VERSION_MIN {
-            return Err(Error::fixed(
-                "Pub/Sub needs feature version 5: upgrade every node, then run `kvctl cluster upgrade finalize`",
-            ));
-        }
-        Ok(())
+        self.frontend.node.map().require(Feature::PubSub).map_err(|it| Error::new(it.to_string()))
     }
 }
 

@@ -45,7 +45,7 @@ use crate::{
 use bytes::Bytes;
 use dedup::DedupTable;
 use evaluate::{EvalContext, RowChange, WriteRules, evaluate};
-use kvorum_api::{Stamp, Version};
+use kvorum_api::{Feature, Stamp, Version};
 use log_entry::{LogPayload, LoggedEntry};
 use overlay::BatchOverlay;
 use read_ahead::ReadAhead;
@@ -294,7 +294,7 @@ impl<'a> ApplyContext<'a> {
         if settings.history.keep_ms > 0 {
             history::start(&mut self.state, proposal);
         }
-        if settings.feature_version >= crate::split::FEATURE_VERSION_MIN {
+        if settings.has(Feature::Splits) {
             claims::put_keyspace(self.overlay.unhashed(), self.spec);
         }
         self.state.settings = Some(settings);
@@ -534,8 +534,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Whether expiries must agree with the order of stamps, in which snapshots and watches show transactions.
     fn orders_expiry(&self) -> bool {
-        let feature_version = self.state.settings.as_ref().map_or(0, |settings| settings.feature_version);
-        self.state.history.is_some() || feature_version >= crate::history::FEATURE_VERSION_MIN
+        self.state.history.is_some() || self.state.settings.as_ref().is_some_and(|it| it.has(Feature::Snapshots))
     }
 
     /// Keeps the expiry index in step with a row.

@@ -36,7 +36,7 @@ use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
 use kvorum_api::{
-    collection,
+    Feature,
     proto::{self, KeyspaceDescription},
 };
 use kvorum_client::{
@@ -130,7 +130,7 @@ impl<'a> Restore<'a> {
         let chosen = chosen?;
         if !is_finalized && let Some(name) = chosen.keyspace_with_collections() {
             let name = escaped(name.as_bytes());
-            let version = collection::FEATURE_VERSION;
+            let version = Feature::Collections.version();
             let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
             anyhow::bail!(Usage(format!("{name} has collections, which need feature version {version}: {fix}")));
         }

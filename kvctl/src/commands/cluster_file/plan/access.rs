@@ -11,13 +11,12 @@ use crate::commands::cluster_file::{
     state::Access,
     yaml::quoted,
 };
-use kvorum_api::limits::{ACCESS_LIST_MAX, ACCESS_ROWS_MAX};
+use kvorum_api::{
+    Feature,
+    limits::{ACCESS_LIST_MAX, ACCESS_ROWS_MAX},
+};
 use kvorum_client::auth::{Grant, Permission, TokenDescription};
 use std::{collections::BTreeMap, iter::successors};
-
-/// The first feature versions with access control, and with the `monitor` grant.
-const ACCESS_VERSION: u32 = 4;
-const MONITOR_VERSION: u32 = 5;
 
 struct Planner<'a> {
     input: Input<'a>,
@@ -64,7 +63,7 @@ fn is_unlisted<Entry>(section: &Section<Entry>, name: &str) -> bool {
 
 impl Planner<'_> {
     fn add(&mut self, name: &str, line: usize, action: Action) {
-        self.plan.require_version(self.input.state, ACCESS_VERSION, line, "a role, user or quota");
+        self.plan.require(self.input.state, Feature::AccessControl, line, "a role, user or quota");
         self.plan.changes.push(Change::new(name, action));
     }
 
@@ -116,7 +115,7 @@ impl Planner<'_> {
     fn check_grants(&mut self, subject: &str, line: usize, grants: &[Grant]) {
         let Input { file, state, .. } = self.input;
         if grants.iter().any(|grant| Permission::of(grant) == Some(Permission::Monitor)) {
-            self.plan.require_version(state, MONITOR_VERSION, line, &format!("{subject}: monitor"));
+            self.plan.require(state, Feature::MonitorGrant, line, &format!("{subject}: monitor"));
         }
         for same in grants.chunk_by(|one, next| one.keyspace == next.keyspace) {
             let keyspace = &same[0].keyspace;

@@ -10,7 +10,7 @@ use crate::commands::cluster_file::{
     yaml::{flow, quoted},
 };
 use kvorum_api::{
-    consumer::FEATURE_VERSION,
+    Feature,
     limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX},
 };
 use kvorum_client::{
@@ -76,7 +76,7 @@ pub fn check_drops(input: Input<'_>, plan: &mut Plan) {
 
 fn create(input: Input<'_>, entry: &ConsumerEntry, plan: &mut Plan) {
     let spec = &entry.spec;
-    plan.require_version(input.state, FEATURE_VERSION, entry.line, &format!("consumer {}", spec.name));
+    plan.require(input.state, Feature::Consumers, entry.line, &format!("consumer {}", spec.name));
     if let Some(problem) = source_problem(input, &spec.keyspace) {
         refuse(entry, "keyspace", &problem, plan);
     }

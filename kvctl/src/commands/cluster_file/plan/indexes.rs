@@ -11,9 +11,7 @@ use crate::commands::{
     index::Definition,
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::limits::INDEXES_MAX;
-
-const FEATURE_VERSION_MIN: u32 = 5;
+use kvorum_api::{Feature, limits::INDEXES_MAX};
 
 /// Drops the indexes whose type changes. That comes before their keyspaces are altered, since a schema must agree with
 /// the indexes.
@@ -44,7 +42,7 @@ pub fn create_and_prune(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
         }
         let new: Vec<&Definition> = listed.definitions.iter().filter(|wanted| !current.contains(wanted)).collect();
         if !new.is_empty() {
-            plan.require_version(state, FEATURE_VERSION_MIN, listed.line, &subject);
+            plan.require(state, Feature::Indexes, listed.line, &subject);
         }
         for wanted in new {
             plan.changes.push(Change::new(name, Action::CreateIndex(wanted.clone())));

@@ -8,7 +8,7 @@ use crate::commands::cluster_file::{
     state::{Keyspace, State},
     yaml::{flow, quoted},
 };
-use kvorum_api::{Mode, limits::CLUSTER_SHARDS_MAX};
+use kvorum_api::{Feature, Mode, limits::CLUSTER_SHARDS_MAX};
 use kvorum_client::{auth::Permission, doctor::restore_target};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -205,8 +205,9 @@ impl FileKeyspace<'_> {
             if let Some(problem) = keyspace.problem(name) {
                 self.refuse(*line, &format!("{name}: {problem}"), plan);
             }
-            let what = format!("keyspace {}: {name}", quoted(self.name));
-            plan.require_version(self.state, keyspace.feature_version(name), *line, &what);
+            if let Some(feature) = keyspace.feature(name) {
+                plan.require(self.state, feature, *line, &format!("keyspace {}: {name}", quoted(self.name)));
+            }
         }
     }
 
@@ -234,7 +235,7 @@ pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Pl
         plan.kept.push(Change::new(name, Action::DropKeyspace));
         has_drops = true;
     }
-    if is_pruning && has_drops && state.feature_version < 5 {
+    if is_pruning && has_drops && !Feature::Undrop.is_in(state.feature_version) {
         plan.warnings.push("a drop is final until `kvctl cluster upgrade finalize` has been run".to_owned());
     }
     let keeps_one = listed.keys().any(|name| name != DEFAULT_KEYSPACE && state.keyspaces.contains_key(name));

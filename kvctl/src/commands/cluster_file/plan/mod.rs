@@ -17,6 +17,7 @@ use super::{
     problems::Problems,
     state::State,
 };
+use kvorum_api::Feature;
 
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -62,13 +63,10 @@ impl Plan {
         plan
     }
 
-    /// Refuses `what` unless the cluster has that feature version.
-    fn require_version(&mut self, state: &State, version: u32, line: usize, what: &str) {
-        if state.feature_version < version {
-            let current = state.feature_version;
-            let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
-            let message = format!("{what} needs feature version {version}, and the cluster is at {current}: {fix}");
-            self.problems.add(line, message);
+    /// Refuses `what` unless the cluster has `feature`.
+    fn require(&mut self, state: &State, feature: Feature, line: usize, what: &str) {
+        if let Err(refusal) = feature.require(state.feature_version) {
+            self.problems.add(line, format!("{what}: {refusal}"));
         }
     }
 }

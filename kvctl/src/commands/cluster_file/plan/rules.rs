@@ -9,6 +9,7 @@ use crate::commands::{
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
+    Feature,
     limits::{SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
     placement::SHARDS_MAX,
 };
@@ -78,20 +79,20 @@ impl Keyspace<'_> {
         Some(problem.to_owned())
     }
 
-    /// The feature version from which the cluster accepts this setting.
-    pub fn feature_version(&self, setting: &str) -> u32 {
+    /// The feature that the cluster needs to accept this setting.
+    pub fn feature(&self, setting: &str) -> Option<Feature> {
         match setting {
-            "mode" if self.is("mode", &["ap"]) => 2,
-            "changes" if self.is("mode", &["ap"]) => 4,
-            "columnar" | "schema" | "row-cache" => 4,
-            "protect" if self.after["protect"] == true => 5,
-            "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => 5,
-            "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => 5,
-            "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => 5,
-            "leaders" if !self.is(setting, &["spread"]) => 5,
-            "region" if self.wanted.placement.regions.is_some() => 5,
-            "write-order" => 6,
-            _ => 0,
+            "mode" if self.is("mode", &["ap"]) => Some(Feature::ApKeyspaces),
+            "changes" if self.is("mode", &["ap"]) => Some(Feature::KeyspaceOptions),
+            "columnar" | "schema" | "row-cache" => Some(Feature::KeyspaceOptions),
+            "protect" if self.after["protect"] == true => Some(Feature::Undrop),
+            "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => Some(Feature::Snapshots),
+            "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => Some(Feature::Bounds),
+            "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => Some(Feature::Layout),
+            "leaders" if !self.is(setting, &["spread"]) => Some(Feature::Layout),
+            "region" if self.wanted.placement.regions.is_some() => Some(Feature::Layout),
+            "write-order" => Some(Feature::WriteOrder),
+            _ => None,
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{crdt, malformed};
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
+    Expiry, Feature, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
 };
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
@@ -64,11 +64,8 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
 pub(crate) fn check_expiry_supported(operation: &Operation, map: &ClusterMap) -> Result<(), Refused> {
     if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
         && matches!(Expiry::from_ttl_ms(*ttl_ms), Expiry::At(_))
-        && map.feature_version.0 < Expiry::AT_FEATURE_VERSION
     {
-        let problem = "is a Unix time, which needs feature version 5: upgrade every node, then run `kvctl cluster \
-                       upgrade finalize`";
-        return Err(malformed("ttl_ms", problem));
+        map.require(Feature::AbsoluteExpiry).map_err(|it| it.malformed("ttl_ms"))?;
     }
     Ok(())
 }

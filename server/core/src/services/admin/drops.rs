@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::{AdminError, proto};
+use kvorum_api::{AdminError, Feature, proto};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},
     txn::DropRequest,
@@ -71,7 +71,7 @@ pub async fn undrop(call: &AdminCall, request: proto::UndropRequest) -> Result<p
         call.authorize(&request, &request.new_name).await?;
     }
     let map = fresh_map(call).await;
-    map.require_drop_states()?;
+    map.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
     let row = dropped(&map, &request.name, request.id)?.pop().expect("there is at least one");
     if row.options.drop.dropped.is_some_and(|dropped| dropped.is_forced) && !request.accept_data_loss {
         let problem = format!(
@@ -110,7 +110,7 @@ pub async fn protect(call: &AdminCall, request: proto::ProtectRequest) -> Result
             AdminError::Invalid { field: "protect", problem: "is missing: give true or false".to_owned() }.into()
         );
     };
-    fresh_map(call).await.require_drop_states()?;
+    fresh_map(call).await.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
     let protect = DropCommand::Protect { name: request.name, is_protected };
     let (reply, _) = call.change(MetadataCommand::Drop(protect)).await?;
     Ok(proto::ProtectReply { map_revision: reply.revision })
@@ -134,7 +134,7 @@ pub async fn list_drops(call: &AdminCall, _: proto::ListDropsRequest) -> Result<
     let node = &call.frontend().node;
     let authorizer = call.caller.authorizer()?;
     let map = node.map();
-    let mut reply = proto::ListDropsReply { enabled: map.has_drop_states(), ..Default::default() };
+    let mut reply = proto::ListDropsReply { enabled: map.has(Feature::Undrop), ..Default::default() };
     for row in map.keyspaces.values().filter(|row| authorizer.lists(&row.name)) {
         if row.options.drop.is_protected {
             reply.protected.push(row.name.clone());

@@ -6,11 +6,8 @@ use crate::{
     frontend::{Cost, Frontend},
     services::snapshot::moment::refresh_map,
 };
-use kvorum_api::{Mode, proto};
-use kvorum_consensus::{
-    metadata::{HistoryOptions, KeyspaceRow, MetadataCommand, check_history},
-    txn::snapshot::check_supported,
-};
+use kvorum_api::{Feature, Mode, proto};
+use kvorum_consensus::metadata::{HistoryOptions, KeyspaceRow, MetadataCommand, check_history};
 use std::time::Duration;
 
 #[must_use]
@@ -26,7 +23,7 @@ pub async fn check(
     request: &proto::ConfigureHistoryRequest,
     timeout: Duration,
 ) -> Result<(), Error> {
-    if check_supported(&frontend.node.map()).is_err() {
+    if !frontend.node.map().has(Feature::Snapshots) {
         refresh_map(frontend, timeout).await;
     }
     let history = HistoryOptions {
@@ -69,7 +66,7 @@ pub async fn describe(
     let deadline = call.deadline();
     let keyspace = frontend.table_with(name, deadline.time_left()).await.keyspace(name)?.clone();
     let settings = Some(settings(&keyspace.row));
-    if request.settings_only || keyspace.row.mode == Mode::Ap || check_supported(&frontend.node.map()).is_err() {
+    if request.settings_only || keyspace.row.mode == Mode::Ap || !frontend.node.map().has(Feature::Snapshots) {
         return Ok(proto::HistoryDescription { settings, ..Default::default() });
     }
     let status = frontend.node.snapshots().history_status(keyspace.row.id, deadline.time_left()).await?;

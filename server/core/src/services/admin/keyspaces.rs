@@ -6,7 +6,7 @@ use crate::{
     services::{describe, query::shard::check_merge_rule, row_cache},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
+use kvorum_api::{AdminError, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -129,17 +129,11 @@ pub fn parsed(
 /// # Errors
 /// The schema has such a type.
 pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(), AdminError> {
-    const LOGICAL_TYPES_VERSION: u32 = 5;
     let schema = parse_schema(spec.options.schema.as_deref().unwrap_or_default()).ok().flatten();
-    if map.feature_version.0 >= LOGICAL_TYPES_VERSION || !schema.is_some_and(|schema| schema.has_logical_types()) {
-        return Ok(());
+    if schema.is_some_and(|schema| schema.has_logical_types()) {
+        map.require(Feature::LogicalTypes).map_err(|it| it.invalid("schema"))?;
     }
-    let problem = format!(
-        "date, time, interval, decimal and json need feature version {LOGICAL_TYPES_VERSION}, and the cluster is at {}: \
-         upgrade every node, then run `kvctl cluster upgrade finalize`",
-        map.feature_version.0
-    );
-    Err(AdminError::Invalid { field: "schema", problem })
+    Ok(())
 }
 
 /// The options of a keyspace. All that apply to it are set.
@@ -171,7 +165,7 @@ pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Res
     let keyspaces = rows.map(|row| {
         let mut options = options(row);
         // What is listed can be passed back.
-        if table.map.feature_version.0 < WriteOrder::FEATURE_VERSION {
+        if !table.map.has(Feature::WriteOrder) {
             options.write_order = None;
         }
         (row.name.clone(), options)

@@ -23,13 +23,13 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId, collection, live,
+    AdminError, Effect, Feature, KeyspaceId, ReadError, Refused, ShardId, live,
     proto::{self, BackupPageFlag},
 };
 use kvorum_consensus::{
     backup::{self, BackupError, Page, ShardReader},
     feed::FeedError,
-    metadata::{AccessChange, ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
+    metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
 };
 use prost::Message as _;
 use std::{
@@ -61,7 +61,7 @@ async fn newest_table(call: &AdminCall) -> Result<Arc<RoutingTable>, Error> {
     let unavailable = |why: String| AdminError::Unavailable { why, effect: Effect::None };
     node.catch_up_with_map(MAP_TIMEOUT).await.map_err(|error| unavailable(error.to_string()))?;
     let table = call.frontend().refresh_routes();
-    AccessChange::check_supported(&table.map)?;
+    table.map.require(Feature::Backups).map_err(|it| it.invalid("request"))?;
     Ok(table)
 }
 
@@ -72,7 +72,7 @@ async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<Sh
     };
     let table = call.frontend().router.table();
     let found = match find_in(&table) {
-        Some(found) if AccessChange::check_supported(&table.map).is_ok() => Some(found),
+        Some(found) if table.map.has(Feature::Backups) => Some(found),
         _ => find_in(&*newest_table(call).await?),
     };
     let what = format!("shard {shard}: it was split, or its keyspace was dropped");
@@ -247,11 +247,8 @@ pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto
 }
 
 pub async fn load_records(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
-    if call.frontend().node.map().feature_version.0 < collection::FEATURE_VERSION {
-        let version = newest_table(call).await?.map.feature_version.0;
-        if version < collection::FEATURE_VERSION {
-            return Err(Refused::collections_not_finalized(version).into());
-        }
+    if !call.frontend().node.map().has(Feature::Collections) {
+        newest_table(call).await?.map.require(Feature::Collections).map_err(|it| it.malformed("collection"))?;
     }
     store(call, request).await
 }

@@ -5,12 +5,9 @@ use crate::{
     frontend::Frontend,
     gossip::{Condition, Summary, SummaryFn, digest::Digests},
 };
-use kvorum_api::NodeId;
-use kvorum_consensus::metadata::{ClusterVersion, NodeState};
+use kvorum_api::{Feature, NodeId};
+use kvorum_consensus::metadata::NodeState;
 use std::{collections::BTreeMap, sync::Arc};
-
-/// The feature version from which a summary has a condition and digests.
-const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(5);
 
 /// Describes the node behind `frontend` each time it is called.
 #[must_use]
@@ -26,7 +23,7 @@ pub fn summary_fn(frontend: Arc<Frontend>, zone: String) -> SummaryFn {
             zone: zone.clone(),
             ..Summary::default()
         };
-        if map.feature_version >= FEATURE_VERSION_MIN {
+        if map.has(Feature::GossipedConditions) {
             let is_being_emptied = map.nodes.get(&frontend.id).is_some_and(|row| row.state != NodeState::Active);
             summary.condition = Some(Condition {
                 is_draining: frontend.is_draining() || is_being_emptied,

@@ -28,7 +28,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{
-    Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
+    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -121,11 +121,11 @@ impl PreparedQuery {
                 (Parsed { plan: plan?, constant: None }, bindings)
             }
             BindingSource::Coordinator(parameters) => {
-                let is_finalized = resolved.table.map.feature_version.0 >= parse::FEATURE_VERSION_MIN;
+                let support = resolved.table.map.require(Feature::QueryRules);
                 let bindings = wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes);
-                let job = move || (parse::for_coordinator(&text, &name, &bindings, is_finalized), bindings);
+                let job = move || (parse::for_coordinator(&text, &name, &bindings, support), bindings);
                 let (parsed, bindings) = pool.run(job).await;
-                (parsed?, if is_finalized { Some(bindings) } else { None })
+                (parsed?, if support.is_ok() { Some(bindings) } else { None })
             }
         };
         let plan = Arc::new(parsed.plan);

@@ -13,13 +13,8 @@ use kvorum_analytics::{
     result::ResultSet,
     schema::Schema,
 };
-use kvorum_api::proto;
+use kvorum_api::{Feature, feature::NotFinalized, proto};
 use kvorum_storage::index::IndexSpec;
-
-/// The first feature version whose nodes know the current rules.
-pub const FEATURE_VERSION_MIN: u32 = 5;
-
-const FINALIZE: &str = "needs feature version 5: upgrade every node, then run `kvctl cluster upgrade finalize`";
 
 /// What a coordinator makes of a request.
 pub(super) struct Parsed {
@@ -37,27 +32,29 @@ pub fn plan(
     plan_of(statement(request, keyspace, bindings)?, request, bindings)
 }
 
-/// As [`plan`]. Unless the cluster `is_finalized`, it uses the released rules, and refuses what only the current ones
-/// can answer.
+/// As [`plan`]. Without the cluster's `support` for the current rules it uses the released ones, and refuses what
+/// only the current ones can answer.
 pub(super) fn for_coordinator(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
     bindings: &proto::QueryBindings,
-    is_finalized: bool,
+    support: Result<(), NotFinalized>,
 ) -> Result<Parsed, QueryFailure> {
     let current = statement(request, keyspace, Some(bindings));
     let constant = match &current {
         Ok(statement) if !request.statement.is_empty() && statement.reads_no_table() => Some(statement.evaluate()?),
         _ => None,
     };
-    if is_finalized || constant.is_some() {
-        return Ok(Parsed { plan: plan_of(current?, request, Some(bindings))?, constant });
-    }
+    let not_finalized = match support {
+        Err(not_finalized) if constant.is_none() => not_finalized,
+        _ => return Ok(Parsed { plan: plan_of(current?, request, Some(bindings))?, constant }),
+    };
     if !bindings.parameters.is_empty() {
-        return Err(QueryFailure::Invalid(format!("a query with parameters {FINALIZE}")));
+        return Err(QueryFailure::Invalid(not_finalized.to_string()));
     }
     if schema(request)?.is_some_and(|schema| schema.has_logical_types()) {
-        return Err(QueryFailure::Invalid(format!("a schema with date, time, interval, decimal or json {FINALIZE}")));
+        let refusal = NotFinalized { feature: Feature::LogicalTypes, ..not_finalized };
+        return Err(QueryFailure::Invalid(refusal.to_string()));
     }
     let refusal = match (plan(request, keyspace, None), current) {
         (Err(QueryFailure::Invalid(refusal)), Ok(_)) => refusal,
@@ -69,7 +66,7 @@ pub(super) fn for_coordinator(
         }
         (plan, _) => return Ok(Parsed { plan: plan?, constant }),
     };
-    Err(QueryFailure::Invalid(format!("{refusal}. As written, the query {FINALIZE}")))
+    Err(QueryFailure::Invalid(format!("{refusal}. To run the query as written, {not_finalized}")))
 }
 
 /// The field and type of each index whose type this build knows.

@@ -5,8 +5,7 @@ use crate::{
     error::{Error, Reason},
     frontend::{Frontend, convert::malformed, router::Keyspace},
 };
-use kvorum_api::{Mode, ReadAt, ReadLevel, Retry, SnapshotId, proto};
-use kvorum_consensus::txn::snapshot::check_supported;
+use kvorum_api::{Feature, Mode, ReadAt, ReadLevel, Retry, SnapshotId, proto};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -108,10 +107,10 @@ pub async fn prepare(
 
 pub async fn check_finalized(frontend: &Frontend, timeout: Duration) -> Result<(), Error> {
     // The upgrade may have been finalized a moment ago.
-    if check_supported(&frontend.node.map()).is_err() {
+    if !frontend.node.map().has(Feature::Snapshots) {
         refresh_map(frontend, timeout).await;
     }
-    Ok(check_supported(&frontend.node.map())?)
+    Ok(frontend.node.map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?)
 }
 
 /// Fetches a newer map, if one can be had in a small part of `timeout`.

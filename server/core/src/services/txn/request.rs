@@ -11,11 +11,11 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Permission, PlacementRange, Refused, Stamp, Version,
+    Feature, Permission, PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
     limits::{
-        KEY_BYTES_MAX, LARGE_TXN_FEATURE_VERSION, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX,
-        TXN_RANGES_MAX, large_txn_overhead_bytes,
+        KEY_BYTES_MAX, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGES_MAX,
+        large_txn_overhead_bytes,
     },
 };
 use kvorum_consensus::{
@@ -188,7 +188,7 @@ pub fn check_count(count: usize) -> Result<(), Refused> {
 /// # Errors
 /// There are more than a transaction takes in this cluster.
 pub fn check_count_in(map: &ClusterMap, count: usize) -> Result<(), Refused> {
-    if count > TXN_OPERATIONS_MAX && map.feature_version.0 < LARGE_TXN_FEATURE_VERSION {
+    if count > TXN_OPERATIONS_MAX && !map.has(Feature::LargeTransactions) {
         let fix = "split the transaction, or upgrade every node and run `kvctl cluster upgrade finalize`, which raises \
                    the limit to 100000";
         return Err(over_limit("operations", count, "txn_operations_max", TXN_OPERATIONS_MAX, fix));

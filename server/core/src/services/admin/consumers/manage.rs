@@ -11,8 +11,8 @@ use crate::{
 };
 use futures::future::join_all;
 use kvorum_api::{
-    AdminError, Retry,
-    consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, FEATURE_VERSION, SinkKind, Start},
+    AdminError, Feature, Retry,
+    consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
     proto,
 };
 use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, MetadataCommand, RunCause};
@@ -40,18 +40,10 @@ pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<pr
 /// The metadata leader checks this too, but one of an older build could not even decode the command.
 async fn require_feature(call: &AdminCall, deadline: Deadline) -> Result<(), AdminError> {
     let frontend = call.frontend();
-    if frontend.node.map().feature_version.0 < FEATURE_VERSION {
+    if !frontend.node.map().has(Feature::Consumers) {
         refresh_map(frontend, deadline.time_left()).await;
     }
-    let version = frontend.node.map().feature_version.0;
-    if version >= FEATURE_VERSION {
-        return Ok(());
-    }
-    let problem = format!(
-        "needs feature version {FEATURE_VERSION}, and the cluster is at {version}: upgrade every node, then run \
-         `kvctl cluster upgrade finalize`"
-    );
-    Err(AdminError::Invalid { field: "consumer", problem })
+    frontend.node.map().require(Feature::Consumers).map_err(|it| it.invalid("consumer"))
 }
 
 fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError> {
