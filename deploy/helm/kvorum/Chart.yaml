@@ -3,5 +3,5 @@ name: kvorum
 description: A distributed key-value store with Raft and quorum replication
 type: application
 version: 0.2.0
-appVersion: 0.1.0
+appVersion: 0.1.1
 kubeVersion: ">=1.27.0-0"
