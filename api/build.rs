@@ -4,59 +4,82 @@
 //! would break the struct literals of its users. The `.proto` files may grow: what differs goes to the module `live`.
 
 use prost::Message;
-use std::{env, fs, path::PathBuf};
-
-const FILES: &[&str] = &[
-    "kv.proto",
-    "admin.proto",
-    "auth.proto",
-    "backup.proto",
-    "backup_records.proto",
-    "bounds.proto",
-    "collections.proto",
-    "consumers.proto",
-    "diagnostics.proto",
-    "drops.proto",
-    "gossip.proto",
-    "hot.proto",
-    "indexes.proto",
-    "keyspaces.proto",
-    "monitor.proto",
-    "peer.proto",
-    "query.proto",
-    "recovery.proto",
-    "snapshots.proto",
-    "splits.proto",
-    "sql.proto",
-    "transaction_watch.proto",
-    "txn.proto",
-    "watch.proto",
-];
-
-/// The messages with new fields, and those that carry them to the services below.
-const LIVE_MESSAGES: &[&str] =
-    &["KeyspaceOptions", "ChangeKeyspaceRequest", "ListOptionsReply", "PlaceKeyspaceRequest"];
-const LIVE_SERVICES: &[&str] = &["Keyspaces", "Splits"];
+use prost_types::{DescriptorProto, FileDescriptorSet, ServiceDescriptorProto};
+use std::{collections::BTreeSet, env, fs, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=released.descriptors");
-    let released = Message::decode(&fs::read("released.descriptors")?[..])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(released)?;
+    let released = FileDescriptorSet::decode(&fs::read("released.descriptors")?[..])?;
+    tonic_prost_build::configure().bytes(".").compile_fds(released.clone())?;
 
-    let mut descriptors = protox::compile(FILES, ["proto"])?;
+    let mut files = Vec::new();
+    for entry in fs::read_dir("proto")? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "proto") {
+            files.push(path);
+        }
+    }
+    files.sort();
+    let mut descriptors = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?).join("live");
     fs::create_dir_all(&out)?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut live = tonic_prost_build::configure().bytes(".").out_dir(out);
+
+    let changed = changed_types(&released, &descriptors);
+    let mut live = tonic_prost_build::configure().bytes(".").build_server(false).out_dir(out);
     for file in &mut descriptors.file {
-        file.service.retain(|service| LIVE_SERVICES.contains(&service.name()));
+        file.service.retain(|service| is_changed(service, &released, &changed));
+        for service in &mut file.service {
+            // Our own client must call deprecated methods, because older nodes have no others.
+            service.options = None;
+            service.method.iter_mut().for_each(|method| method.options = None);
+        }
         file.source_code_info = None;
         let names = file.message_type.iter().map(|it| it.name()).chain(file.enum_type.iter().map(|it| it.name()));
-        for name in names.filter(|name| !LIVE_MESSAGES.contains(name)) {
+        for name in names.filter(|name| !changed.contains(*name)) {
             live = live.extern_path(format!(".kv.v1.{name}"), format!("crate::proto::{name}"));
         }
     }
     live.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// The messages and enums that are new or have grown, and the messages that contain any of those.
+fn changed_types(released: &FileDescriptorSet, live: &FileDescriptorSet) -> BTreeSet<String> {
+    let mut changed = BTreeSet::new();
+    for declared in live.file.iter().flat_map(|file| &file.enum_type) {
+        if !released.file.iter().any(|file| file.enum_type.contains(declared)) {
+            changed.insert(declared.name().to_owned());
+        }
+    }
+    loop {
+        let before = changed.len();
+        for message in live.file.iter().flat_map(|file| &file.message_type) {
+            let is_released = released.file.iter().any(|file| file.message_type.contains(message));
+            if !is_released || contains_any(message, &changed) {
+                changed.insert(message.name().to_owned());
+            }
+        }
+        if changed.len() == before {
+            return changed;
+        }
+    }
+}
+
+fn contains_any(message: &DescriptorProto, types: &BTreeSet<String>) -> bool {
+    message.field.iter().any(|field| types.contains(outermost(field.type_name())))
+        || message.nested_type.iter().any(|nested| contains_any(nested, types))
+}
+
+fn is_changed(service: &ServiceDescriptorProto, released: &FileDescriptorSet, changed: &BTreeSet<String>) -> bool {
+    let mut released = released.file.iter().flat_map(|file| &file.service);
+    let mut types = service.method.iter().flat_map(|method| [method.input_type(), method.output_type()]);
+    !released.any(|old| old.name == service.name && old.method.len() == service.method.len())
+        || types.any(|name| changed.contains(outermost(name)))
+}
+
+/// `Outer` of `.kv.v1.Outer.Inner`.
+fn outermost(full_name: &str) -> &str {
+    full_name.split('.').nth(3).unwrap_or_default()
 }

@@ -85,6 +85,7 @@ features! {
     DeclinedTransfers = 6, "append replies that decline leader transfers";
     HighestStamp = 6, "AP version rounds that name no keys";
     LeasePromises = 6, "followers' stated promises for leader leases";
+    MetadataBatches = 6, "several changes of the cluster map in one";
     OverflowReports = 6, "AP read replies that report a hint overflow";
     WakePayloads = 6, "wake requests with a payload";
     WriteOrder = 6, "a choice of write order";

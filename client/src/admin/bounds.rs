@@ -3,7 +3,7 @@
 use super::keyspace_options::needs_upgrade;
 use crate::{admin::Admin, error::ClientError, kv::write::with_timeout, retry::RetryPolicy};
 use kvorum_api::{
-    ShardId,
+    ShardId, live,
     proto::{self, bounds_client::BoundsClient},
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -29,6 +29,12 @@ impl BoundOptions {
     #[must_use]
     pub fn default_ttl(self, default_ttl: Duration) -> Self {
         BoundOptions { default_ttl: Some(default_ttl), ..self }
+    }
+
+    pub(super) fn into_proto(self) -> live::BoundOptions {
+        // Rounded up, because zero would remove it.
+        let millis = |time: Duration| u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        live::BoundOptions { max_bytes: self.max_bytes, default_ttl_ms: self.default_ttl.map(millis) }
     }
 }
 
@@ -120,13 +126,8 @@ impl Admin {
     /// As [`Admin::alter_keyspace`]. It is refused in AP, in a keyspace with leases, below 64 KiB for each shard, and
     /// until the cluster's upgrade is finalized.
     pub async fn configure_bound(&self, keyspace: &str, options: BoundOptions) -> Result<BoundSettings, ClientError> {
-        // Rounded up, because zero would remove it.
-        let millis = |time: Duration| u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        let request = proto::ConfigureBoundRequest {
-            keyspace: keyspace.to_owned(),
-            max_bytes: options.max_bytes,
-            default_ttl_ms: options.default_ttl.map(millis),
-        };
+        let live::BoundOptions { max_bytes, default_ttl_ms } = options.into_proto();
+        let request = proto::ConfigureBoundRequest { keyspace: keyspace.to_owned(), max_bytes, default_ttl_ms };
         let send = async |channel, budget| {
             BoundsClient::new(channel).configure_bound(with_timeout(request.clone(), budget)).await
         };

@@ -2,13 +2,13 @@
 
 use super::status::broadcast;
 use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceSpec},
+    admin::{Admin, KeyspaceDescription, KeyspaceSpec, PlacementOptions},
     error::ClientError,
-    failure::{Failure, FailureKind},
+    failure::Failure,
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{NodeId, Retry, RowCachePolicy, WriteOrder, live as proto};
+use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, live as proto};
 use proto::keyspaces_client::KeyspacesClient;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,11 +61,10 @@ impl KeyspaceOptions {
         KeyspaceOptions { write_order: Some(order), ..self }
     }
 
-    fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
+    pub(super) fn into_proto(self) -> proto::KeyspaceOptions {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
         let write_order = self.write_order.map(|order| order.to_string());
-        let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache, write_order };
-        proto::ChangeKeyspaceRequest { name: name.to_owned(), spec: Some(spec), options: Some(options) }
+        proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache, write_order }
     }
 }
 
@@ -113,27 +112,6 @@ impl KeyspaceRowCache {
 }
 
 impl Admin {
-    /// Refuses an option that a node of an earlier release would ignore.
-    pub(super) async fn change_request(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        options: KeyspaceOptions,
-    ) -> Result<proto::ChangeKeyspaceRequest, ClientError> {
-        if options.write_order.is_some()
-            && let Some(node) = self.nodes().await?.iter().find(|node| node.behaviour < WriteOrder::FEATURE_VERSION)
-        {
-            let message = format!(
-                "write_order: node {} runs an older build: upgrade every node, then run `kvctl cluster upgrade \
-                 finalize`",
-                node.id
-            );
-            let failure = Failure::not_sent("UNIMPLEMENTED", message, None);
-            return Err(Failure { kind: FailureKind::Request, retry: Retry::Never, ..failure }.into());
-        }
-        Ok(options.into_request(name, spec))
-    }
-
     /// As [`Admin::create_keyspace`], with options.
     ///
     /// # Errors
@@ -144,13 +122,7 @@ impl Admin {
         spec: KeyspaceSpec,
         options: KeyspaceOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        if options == KeyspaceOptions::default() {
-            return self.create_keyspace(name, spec).await;
-        }
-        let request = self.change_request(name, spec, options).await?;
-        let send =
-            async |channel, budget| KeyspacesClient::new(channel).create(with_timeout(request.clone(), budget)).await;
-        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+        self.create_keyspace_placed(name, spec, options, PlacementOptions::default()).await
     }
 
     /// As [`Admin::alter_keyspace`], with options.
@@ -163,13 +135,7 @@ impl Admin {
         spec: KeyspaceSpec,
         options: KeyspaceOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        if options == KeyspaceOptions::default() {
-            return self.alter_keyspace(name, spec).await;
-        }
-        let request = self.change_request(name, spec, options).await?;
-        let send =
-            async |channel, budget| KeyspacesClient::new(channel).alter(with_timeout(request.clone(), budget)).await;
-        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+        self.alter_keyspace_placed(name, spec, options, PlacementOptions::default()).await
     }
 
     /// The options of every keyspace, by name. Empty if the answering node is too old to know any.

@@ -17,6 +17,7 @@ pub mod gossip;
 pub mod hot;
 mod indexes;
 pub(crate) mod keyspace_options;
+mod keyspace_settings;
 pub mod monitor;
 pub mod operators;
 mod placement;
@@ -47,6 +48,7 @@ pub use bounds::{BoundDescription, BoundOptions, BoundSettings, ShardBound};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
+pub use keyspace_settings::KeyspaceSettings;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };

@@ -1,8 +1,8 @@
 //! A keyspace's placement settings, through [`Admin`]: when its shards split, and where replicas and leaders go.
 
-use super::keyspace_options::needs_upgrade;
+use super::{keyspace_options::needs_upgrade, keyspace_settings::Change};
 use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec, ShardDescription},
+    admin::{Admin, KeyspaceDescription, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, ShardDescription},
     error::ClientError,
     kv::write::with_timeout,
     retry::RetryPolicy,
@@ -11,7 +11,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     NodeId, ShardId,
-    live::{self as proto, splits_client::SplitsClient},
+    proto::{self, splits_client::SplitsClient},
 };
 use std::{collections::BTreeMap, fmt};
 
@@ -164,11 +164,6 @@ impl PlacementOptions {
     pub fn leaders(self, leaders: LeaderMode) -> Self {
         PlacementOptions { leaders: Some(leaders), ..self }
     }
-
-    fn into_request(self, change: proto::ChangeKeyspaceRequest) -> proto::PlaceKeyspaceRequest {
-        let proto::ChangeKeyspaceRequest { name, spec, options } = change;
-        proto::PlaceKeyspaceRequest { name, spec, options, placement: Some(self.into()) }
-    }
 }
 
 impl From<PlacementOptions> for proto::PlacementOptions {
@@ -309,14 +304,8 @@ impl Admin {
         options: KeyspaceOptions,
         placement: PlacementOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        if placement == PlacementOptions::default() {
-            return self.create_keyspace_with(name, spec, options).await;
-        }
-        let request = placement.into_request(self.change_request(name, spec, options).await?);
-        let send = async |channel, budget| {
-            SplitsClient::new(channel).create_placed(with_timeout(request.clone(), budget)).await
-        };
-        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+        let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
+        self.change_keyspace(Change::Create, name, settings).await
     }
 
     /// As [`Admin::alter_keyspace_with`], with placement settings. Replicas and leaders follow in the background.
@@ -330,14 +319,8 @@ impl Admin {
         options: KeyspaceOptions,
         placement: PlacementOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        if placement == PlacementOptions::default() {
-            return self.alter_keyspace_with(name, spec, options).await;
-        }
-        let request = placement.into_request(self.change_request(name, spec, options).await?);
-        let send = async |channel, budget| {
-            SplitsClient::new(channel).alter_placed(with_timeout(request.clone(), budget)).await
-        };
-        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+        let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
+        self.change_keyspace(Change::Alter, name, settings).await
     }
 
     /// Lets the balancer move a leader that [`Admin::transfer_leader`] has pinned. Returns whether it was pinned.

@@ -11,7 +11,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    ReadLevel, ShardId,
+    ReadLevel, ShardId, live,
     proto::{self, history_client::HistoryClient},
 };
 use std::{sync::Arc, time::Duration};
@@ -37,6 +37,10 @@ impl HistoryOptions {
     #[must_use]
     pub fn bytes_max(self, bytes_max: u64) -> Self {
         HistoryOptions { bytes_max: Some(bytes_max), ..self }
+    }
+
+    pub(crate) fn into_proto(self) -> live::HistoryOptions {
+        live::HistoryOptions { keep_ms: self.keep.map(millis), bytes_max: self.bytes_max }
     }
 }
 
@@ -82,11 +86,8 @@ impl Admin {
         keyspace: &str,
         options: HistoryOptions,
     ) -> Result<HistorySettings, ClientError> {
-        let request = proto::ConfigureHistoryRequest {
-            keyspace: keyspace.to_owned(),
-            keep_ms: options.keep.map(millis),
-            bytes_max: options.bytes_max,
-        };
+        let live::HistoryOptions { keep_ms, bytes_max } = options.into_proto();
+        let request = proto::ConfigureHistoryRequest { keyspace: keyspace.to_owned(), keep_ms, bytes_max };
         let send = async |channel, budget| {
             HistoryClient::new(channel).configure_history(with_timeout(request.clone(), budget)).await
         };

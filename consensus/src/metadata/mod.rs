@@ -70,6 +70,8 @@ pub enum MetadataCommand {
         /// The settings to change.
         spec: KeyspaceSpec,
     },
+    /// Makes all these changes, in order, or none. No batch contains another.
+    Batch(Vec<MetadataCommand>),
     /// Changes how much history a CP keyspace keeps. `None` keeps a value.
     ConfigureHistory {
         /// Its name.

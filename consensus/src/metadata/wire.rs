@@ -228,14 +228,17 @@ tagged!(MetadataCommand {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
     Self::Recover(request) => put_recover(writer, request),
+    Self::Batch(commands) => put_tagged(writer, BATCH, commands),
 } get(reader) {
     tag @ (1 | 2 | 12 | 13 | 15 | 16) => keyspace_command(reader, tag, OptionsSpec::default())?,
     WITH_OPTIONS => keyspace_command_with_options(reader)?,
     tag @ (RECOVER | RECOVER_WITH_TORN) => recover(reader, tag)?,
+    BATCH => batch(reader)?,
 });
 
 const RECOVER: u8 = 14;
 const RECOVER_WITH_TORN: u8 = 22;
+const BATCH: u8 = 31;
 
 /// Keyspace options, followed by the create or alter command that they belong to.
 const WITH_OPTIONS: u8 = 17;
@@ -330,6 +333,18 @@ fn put_keyspace_command(writer: &mut Writer, tags: &SpecTags, name: &str, spec: 
     if let Some(ack) = spec.write_ack {
         ack.put(writer);
     }
+}
+
+fn batch(reader: &mut Reader) -> DecodeResult<MetadataCommand> {
+    let mut commands = Vec::new();
+    for _ in 0..reader.count(1)? {
+        // Nesting could exhaust the stack.
+        if reader.clone().u8()? == BATCH {
+            return Err(reader.format_error("a batch within a batch"));
+        }
+        commands.push(Field::get(reader)?);
+    }
+    Ok(MetadataCommand::Batch(commands))
 }
 
 fn keyspace_command_with_options(reader: &mut Reader) -> DecodeResult<MetadataCommand> {
@@ -791,6 +806,15 @@ mod tests {
         assert_command_bytes(recover(None), &format!("14 {row} {rest}"));
         let torn = TornTransactions { omitted: 8, ..TornTransactions::default() };
         assert_command_bytes(recover(Some(torn)), &format!("22 {row} u32:0 u64:8 u32:0 {rest}"));
+    }
+
+    #[test]
+    fn batch_golden_bytes() {
+        let drop = MetadataCommand::DropKeyspace { name: "k".into() };
+        let batch = MetadataCommand::Batch(vec![drop.clone(), drop]);
+        assert_command_bytes(batch.clone(), "31 u32:2 3 text:k 3 text:k");
+        let nested = kvorum_storage::codec::field::encode(1, &MetadataCommand::Batch(vec![batch]));
+        assert!(kvorum_storage::codec::field::decode::<MetadataCommand, _>("command", nested, 1).is_err());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use kvorum_api::proto::{self, peer_server::PeerServer};
 use kvorum_server_adapters::{
     flight::FlightService,
     grpc, http, probes,
-    rpc::{AccessLayer, LocalGrpc, decode_error_layer},
+    rpc::{LocalGrpc, decode_error_layer},
 };
 use kvorum_server_core::{
     acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
@@ -169,7 +169,7 @@ pub async fn serve_clients(
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
     server(context.config.limits.streams_per_connection_max)
         .layer(decode_error_layer())
-        .layer(AccessLayer(context.frontend.access.clone()))
+        .layer(grpc::access_layer(&context))
         .add_routes(grpc::routes(&context))
         .add_service(FlightService::new(context))
         .add_service(health)
@@ -188,7 +188,7 @@ pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
     let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().http, 0);
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
-    let services = AccessLayer(context.frontend.access.clone()).layer(grpc::routes(&context).prepare());
+    let services = grpc::access_layer(&context).layer(grpc::routes(&context).prepare());
     http::serve(incoming, context.clone(), LocalGrpc::new(services), &context.config, stop).await;
 }
 

@@ -27,7 +27,7 @@ use std::{
 
 const FIRST: &str = "6dbf6f1";
 pub(crate) const SECOND: &str = "b1764067";
-const THIRD: &str = "79f1e03a";
+pub(crate) const THIRD: &str = "79f1e03a";
 const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 fn released(release: &str, extension: &str) -> PathBuf {
@@ -127,18 +127,27 @@ fn released_protobuf_messages_and_methods_are_unchanged() {
 #[test]
 fn live_protocol_only_adds_to_the_released_one() {
     let live = FileDescriptorSet::decode(kvorum_api::live::DESCRIPTORS).unwrap();
+    let file = |name: &str| live.file.iter().find(|file| file.name() == name).unwrap();
     for old in FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file {
-        let new = live.file.iter().find(|new| new.name == old.name).unwrap();
-        assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
+        // A type may move to a file that its old file imports publicly. Generated stubs would not follow a service.
+        let new = file(old.name());
+        let public = new.public_dependency.iter().map(|index| file(&new.dependency[*index as usize]));
+        let visible: Vec<_> = public.chain([new]).collect();
+        assert!(old.enum_type.iter().all(|old| visible.iter().any(|file| file.enum_type.contains(old))));
         for old in &old.message_type {
-            let new = new.message_type.iter().find(|new| new.name == old.name).unwrap();
+            let new = visible.iter().flat_map(|file| &file.message_type).find(|new| new.name == old.name).unwrap();
             let keeps_types =
                 new.nested_type.starts_with(&old.nested_type) && new.enum_type.starts_with(&old.enum_type);
             assert!(new.field.starts_with(&old.field) && keeps_types, "message {} has changed", old.name());
         }
         for old in &old.service {
             let new = new.service.iter().find(|new| new.name == old.name).unwrap();
-            assert!(old.method.iter().all(|old| new.method.contains(old)), "service {} has changed", old.name());
+            let signature = |it: &prost_types::MethodDescriptorProto| prost_types::MethodDescriptorProto {
+                options: None,
+                ..it.clone()
+            };
+            let keeps = |old| new.method.iter().any(|new| signature(new) == signature(old));
+            assert!(old.method.iter().all(keeps), "service {} has changed", old.name());
         }
     }
 }

@@ -32,6 +32,7 @@ mod image;
 mod in_doubt;
 mod indexes;
 mod joining;
+mod keyspace_settings;
 mod kvctl;
 mod leaderless;
 mod manual;

@@ -347,3 +347,46 @@ async fn what_a_moment_cannot_honour_is_refused(node: &Kvd, client: &Client) {
         assert_refused(transact(node, request, at("now")).await, "MALFORMED", field);
     }
 }
+
+#[tokio::test]
+async fn at_is_a_field_of_every_read_and_the_reply_confirms_it() {
+    use kvorum_api::live::{self, kv_client::KvClient, sql_client::SqlClient, txn_client::TxnClient};
+    let (cluster, client) = start(1).await;
+    let node = &cluster.nodes[0];
+    create_keyspace(&client, "shop", 2, 1).await;
+    client.keyspace("shop").put("k", "old").await.unwrap();
+    let id = create(node, snapshot_of(&["shop"])).await.unwrap().id;
+    client.keyspace("shop").put("k", "new").await.unwrap();
+    let header = calls::header_of("shop");
+    let mut kv = KvClient::new(node.channel());
+    for (at, value) in [(at(&id), "old"), (None, "new")] {
+        let snapshot = at.as_ref().map(|_| id.clone());
+        let get = live::GetRequest { header: header.clone(), key: "k".into(), level: None, at: at.clone() };
+        let got = kv.get(get).await.unwrap().into_inner();
+        assert_eq!((got.entry.unwrap().value, got.scope.map(|it| it.snapshot)), (value.into(), snapshot.clone()));
+
+        let scan = live::ScanRequest { header: header.clone(), at: at.clone(), ..Default::default() };
+        let mut pages = kv.scan(scan).await.unwrap().into_inner();
+        let mut first = pages.message().await.unwrap().unwrap();
+        while let Some(page) = pages.message().await.unwrap() {
+            first.entries.extend(page.entries);
+        }
+        assert_eq!(
+            (first.entries.remove(0).value, first.scope.map(|it| it.snapshot)),
+            (value.into(), snapshot.clone())
+        );
+
+        let kind = Some(proto::txn_operation::Kind::Get(proto::TxnGet { key: "k".into() }));
+        let operations = vec![proto::TxnOperation { keyspace: "shop".to_owned(), kind, lease: 0 }];
+        let transact = live::TransactRequest { operations, at, ..Default::default() };
+        let read = TxnClient::new(node.channel()).transact(transact).await.unwrap().into_inner();
+        assert_eq!(read.results[0].entry.as_ref().unwrap().value, value);
+        assert_eq!(read.scope.map(|it| it.snapshot), snapshot);
+    }
+
+    // Where a scan is a part of another request, that one has the field.
+    let scan = Some(live::ScanRequest { header, at: at(&id), ..Default::default() });
+    let filter = Some(live::FilterRequest { scan, ..Default::default() });
+    let nested = live::FilterRowsRequest { filter, ..Default::default() };
+    assert_eq!(calls::refusal(SqlClient::new(node.channel()).filter_rows(nested).await).reason, "MALFORMED");
+}

@@ -10,6 +10,7 @@ pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
 mod backup;
+mod batch;
 mod bound;
 mod consumer;
 #[cfg(test)]
@@ -76,6 +77,7 @@ pub fn plan(
     match command {
         MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
+        MetadataCommand::Batch(commands) => builder.batch(commands, now_ms, lost)?,
         MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
             builder.configure_history(name, *keep_ms, *bytes_max, now_ms)?;
         }

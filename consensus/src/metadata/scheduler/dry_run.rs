@@ -62,6 +62,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         MetadataCommand::SetNodeState { state: NodeState::Active, .. }
         | MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
+        | MetadataCommand::Batch(_)
         | MetadataCommand::DropKeyspace { .. }
         | MetadataCommand::Drop(_)
         | MetadataCommand::Split(_)

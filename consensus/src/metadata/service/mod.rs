@@ -544,6 +544,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
+        | MetadataCommand::Batch(_)
         | MetadataCommand::Operate { .. }
         | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::CreateIndex { .. }

@@ -17,12 +17,11 @@ use crate::{
     exit::{NotFound, Usage, print_stderr},
     output::{Output, table::table},
 };
-use anyhow::Context as _;
 pub use describe::{keyspace_json, level_text, point_text, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,
-    admin::{Admin, BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions},
+    admin::{Admin, BoundOptions, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, PlacementOptions},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -103,23 +102,15 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     if let Some(flag) = bound_flag {
         require_version_5(&admin, flag).await?;
     }
-    let created = admin.create_keyspace_placed(&name, spec, options.clone(), placement).await?;
-    if protect {
-        let unprotected =
-            || format!("{name} was created, but not protected: run `kvctl keyspace alter {name} --protect`");
-        admin.protect_keyspace(&name, true).await.with_context(unprotected)?;
-    }
+    let mut settings = KeyspaceSettings::from(spec).options(options.clone()).placement(placement).protect(protect);
     if has_history {
-        let flags =
-            format!("--history {} --history-bytes-max {}", history::keep_text(history), history::bytes_limit(history));
-        let without = || format!("{name} was created, but keeps no history: run `kvctl keyspace alter {name} {flags}`");
-        admin.configure_history(&name, history).await.with_context(without)?;
+        settings = settings.history(history);
     }
+    if bound_flag.is_some() {
+        settings = settings.bound(bound);
+    }
+    let created = admin.create_keyspace_from(&name, settings).await?;
     let ready = ready::wait(&admin, created, timeout, output).await?;
-    if let Some(flag) = bound_flag {
-        let without = || format!("{name} was created, but may lack {flag}: set it with `kvctl keyspace alter {name}`");
-        admin.configure_bound(&name, bound).await.with_context(without)?;
-    }
     match output.format {
         OutputFormat::Json => {
             let mut document = options::add_to(keyspace_json(&ready, None), &options);

@@ -1,17 +1,18 @@
 //! Frontend tests for AP keyspaces: what reaches the replica, and what is refused.
 
-use super::{kv::KvService, stream::tests as stream};
+use super::{call, kv, stream::tests as stream};
+use crate::rpc;
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Sharding, WriteAck,
     frame::{Body, Call, Condition, Operation, Outcome, RequestIdSuffix},
-    proto::{self, kv_server::Kv as _, read_level::Kind},
+    live::{self as proto, read_level::Kind},
 };
 use kvorum_server_core::frontend::{
     testing::Fixture,
     testing::maps::{add, add_leaderless, map},
 };
-use tonic::{Request, Status};
+use tonic::Status;
 use tonic_types::StatusExt as _;
 
 /// Keyspaces: `cp` of shard 1, `ap` of shard 2 here, `far` of shard 3 on nodes 2 and 3.
@@ -23,24 +24,29 @@ fn fixture() -> Fixture {
     Fixture::new(map, "")
 }
 
+fn call(fixture: &Fixture) -> call::Call {
+    let caller = rpc::caller(&fixture.frontend.access, &Default::default());
+    call::Call { frontend: fixture.frontend.clone(), caller, metadata: Default::default() }
+}
+
 fn header(keyspace: &str, write_ack: &str) -> Option<proto::RequestHeader> {
     let keyspace = keyspace.to_owned();
     let write_ack = write_ack.to_owned();
     Some(proto::RequestHeader { keyspace, write_ack, ..proto::RequestHeader::default() })
 }
 
-fn put(keyspace: &str, ack: &str, put: proto::Put) -> Request<proto::PutRequest> {
+fn put(keyspace: &str, ack: &str, put: proto::Put) -> proto::PutRequest {
     let put = Some(proto::Put { key: "k".into(), value: "v".into(), ..put });
-    Request::new(proto::PutRequest { header: header(keyspace, ack), request_id: None, put })
+    proto::PutRequest { header: header(keyspace, ack), request_id: None, put }
 }
 
-fn get(keyspace: &str, ack: &str, kind: Kind) -> Request<proto::GetRequest> {
+fn get(keyspace: &str, ack: &str, kind: Kind) -> proto::GetRequest {
     let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
-    Request::new(proto::GetRequest { header: header(keyspace, ack), key: "k".into(), level })
+    proto::GetRequest { header: header(keyspace, ack), key: "k".into(), level, at: None }
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (String, String) {
-    let status = result.expect_err("must be refused");
+fn refused<T: std::fmt::Debug>(result: Result<T, impl Into<Status>>) -> (String, String) {
+    let status: Status = result.expect_err("must be refused").into();
     let info = status.get_details_error_info().unwrap();
     assert_eq!(info.metadata["effect"], "none", "{status:?}");
     (info.reason, status.message().to_owned())
@@ -49,30 +55,30 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (String, String) {
 #[tokio::test]
 async fn write_uses_requested_ack_or_keyspace_default() {
     let fixture = fixture();
-    let kv = KvService(fixture.frontend.clone());
+    let call = call(&fixture);
     for (requested, expected) in [("", "quorum"), ("one", "one"), ("local_quorum", "local_quorum"), ("all", "all")] {
-        let reply = kv.put(put("ap", requested, proto::Put::default())).await.unwrap().into_inner();
+        let reply = kv::put(&call, put("ap", requested, proto::Put::default())).await.unwrap();
         let receipt = reply.receipt.unwrap();
         assert_eq!((receipt.mode.as_str(), receipt.ack.as_str(), receipt.position), ("ap", expected, None));
         assert_eq!(fixture.shard(2).write_calls.lock().last().unwrap().1.ack.to_string(), expected);
     }
-    let reply = kv.put(put("cp", "", proto::Put::default())).await.unwrap().into_inner();
+    let reply = kv::put(&call, put("cp", "", proto::Put::default())).await.unwrap();
     assert_eq!(reply.receipt.unwrap().ack, "majority");
-    let (reason, message) = refused(kv.put(put("cp", "one", proto::Put::default())).await);
+    let (reason, message) = refused(kv::put(&call, put("cp", "one", proto::Put::default())).await);
     assert_eq!(reason, "MALFORMED");
     assert!(message.contains("always acknowledges by a majority: leave it out"), "{message}");
-    let (_, message) = refused(kv.put(put("ap", "two", proto::Put::default())).await);
+    let (_, message) = refused(kv::put(&call, put("ap", "two", proto::Put::default())).await);
     assert!(message.contains("is \"two\", which is unknown: use one, local_quorum, quorum or all"), "{message}");
-    let (_, message) = refused(kv.get(get("ap", "one", Kind::Default)).await);
+    let (_, message) = refused(kv::get(&call, get("ap", "one", Kind::Default)).await);
     assert!(message.contains("this is a read"), "{message}");
 }
 
 #[tokio::test]
 async fn read_levels_depend_on_the_mode() {
     let fixture = fixture();
-    let kv = KvService(fixture.frontend.clone());
+    let call = call(&fixture);
     for kind in [Kind::Default, Kind::Session, Kind::One, Kind::Quorum, Kind::All] {
-        let receipt = kv.get(get("ap", "", kind)).await.unwrap().into_inner().receipt.unwrap();
+        let receipt = kv::get(&call, get("ap", "", kind)).await.unwrap().receipt.unwrap();
         let expected = if kind == Kind::Default { "session".to_owned() } else { format!("{kind:?}").to_lowercase() };
         assert_eq!(receipt.level, expected);
     }
@@ -81,10 +87,10 @@ async fn read_levels_depend_on_the_mode() {
         ("ap", Kind::Local, "session, bounded, one, quorum or all"),
         ("cp", Kind::Quorum, "linearizable, session, bounded or local"),
     ] {
-        let (reason, message) = refused(kv.get(get(keyspace, "", kind)).await);
+        let (reason, message) = refused(kv::get(&call, get(keyspace, "", kind)).await);
         assert!(reason == "LEVEL_NOT_OFFERED" && message.contains(supported), "{message}");
     }
-    let (_, message) = refused(kv.get(get("ap", "", Kind::Bounded)).await);
+    let (_, message) = refused(kv::get(&call, get("ap", "", Kind::Bounded)).await);
     assert!(message.contains("or use all"), "{message}");
 }
 
@@ -92,10 +98,10 @@ async fn read_levels_depend_on_the_mode() {
 #[tokio::test]
 async fn node_without_replica_redirects_to_one() {
     let fixture = fixture();
-    let kv = KvService(fixture.frontend.clone());
+    let call = call(&fixture);
     let mut routed = put("far", "", proto::Put::default());
-    routed.get_mut().header.as_mut().unwrap().epoch = 2;
-    let status = kv.put(routed).await.unwrap_err();
+    routed.header.as_mut().unwrap().epoch = 2;
+    let status = Status::from(kv::put(&call, routed).await.unwrap_err());
     let metadata = status.get_details_error_info().unwrap().metadata;
     assert_eq!((metadata["leader"].as_str(), metadata["leader_address"].as_str()), ("3", "127.0.0.1:7103"));
 }

@@ -1,26 +1,30 @@
 //! The `kv.v1.Collections` service.
 
-use super::{Reply, parsed};
-use crate::rpc;
+use super::call::Call;
 use kvorum_api::{Refused, Stamp, collection::Kind, frame::Condition, proto};
 use kvorum_collections::Element;
 use kvorum_server_core::{
     error::Error,
-    frontend::{
-        Frontend,
-        convert::{from_proto, malformed},
-    },
+    frontend::convert::{from_proto, malformed},
     observability::metrics::Op,
     services::{
         collections::{self, Part, ReadRequest, WriteRequest},
         snapshot,
-        txn::TxnCall,
     },
 };
-use std::sync::Arc;
-use tonic::{Request, Response};
 
-pub struct CollectionsService(pub Arc<Frontend>);
+pub async fn read(call: &Call, request: proto::ReadCollectionRequest) -> Result<proto::ReadCollectionReply, Error> {
+    let request = call.parsed(Op::Txn, read_request(request))?;
+    Box::pin(collections::read(&call.txn()?, request)).await
+}
+
+pub async fn write(
+    call: &Call,
+    request: proto::WriteCollectionsRequest,
+) -> Result<proto::WriteCollectionsReply, Error> {
+    let request = call.parsed(Op::Txn, write_request(request))?;
+    Box::pin(collections::write(&call.txn()?, request)).await
+}
 
 fn read_request(request: proto::ReadCollectionRequest) -> Result<ReadRequest, Error> {
     if request.offset > 0 && request.version.is_none() {
@@ -63,31 +67,4 @@ fn part(part: proto::CollectionPart) -> Result<Part, Refused> {
         elements.push(Element { name, value, score });
     }
     Ok(Part { key: part.key, kind, elements, condition, ttl_ms: part.ttl_ms, total: part.total })
-}
-
-#[tonic::async_trait]
-impl proto::collections_server::Collections for CollectionsService {
-    async fn read_collection(
-        &self,
-        request: Request<proto::ReadCollectionRequest>,
-    ) -> Reply<proto::ReadCollectionReply> {
-        let (metadata, extensions, request) = request.into_parts();
-        let request = parsed(&self.0, Op::Txn, read_request(request))?;
-        let caller = rpc::caller(&self.0.access, &extensions);
-        let timeout = rpc::timeout(&metadata)?;
-        let call = TxnCall { frontend: &self.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
-        Ok(Response::new(Box::pin(collections::read(&call, request)).await?))
-    }
-
-    async fn write_collections(
-        &self,
-        request: Request<proto::WriteCollectionsRequest>,
-    ) -> Reply<proto::WriteCollectionsReply> {
-        let (metadata, extensions, request) = request.into_parts();
-        let request = parsed(&self.0, Op::Txn, write_request(request))?;
-        let caller = rpc::caller(&self.0.access, &extensions);
-        let timeout = rpc::timeout(&metadata)?;
-        let call = TxnCall { frontend: &self.0, caller: &caller, timeout, trace: rpc::traceparent(&metadata) };
-        Ok(Response::new(Box::pin(collections::write(&call, request)).await?))
-    }
 }

@@ -1,80 +1,77 @@
-//! The unary `kv.v1.Kv` service: handshake, get, put, delete, increment, batch and scan.
+//! The `kv.v1.Kv` service: handshake, get, put, delete, increment, batch and scan; and the versions of a key.
 
-use super::{Replies, Reply, parsed};
-use crate::rpc;
+use super::{Replies, Reply, call::Call};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kvorum_api::proto::{self, operation::Kind};
+use kvorum_api::{
+    ReadAt, live,
+    proto::{self, operation::Kind},
+};
 use kvorum_client::forward::SKIP_LEASED;
 use kvorum_server_core::{
     error::Error,
     frontend::{
-        Frontend, GetRequest, RequestHeader, ScanRequest, WriteRequest,
+        GetRequest, ScanRequest, WriteRequest,
         convert::{collection, from_proto},
     },
     observability::metrics::Op,
     services::{
-        handshake::handshake,
-        scan::{self, ScanStream},
+        handshake, scan,
+        snapshot::{
+            point_read::{self, VersionsRequest},
+            read_at,
+        },
     },
 };
-use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::{
-    Request, Response,
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::{Response, metadata::MetadataValue};
 
-pub struct KvService(pub Arc<Frontend>);
-
-/// Adds what travels as the call's metadata: the timeout, and the trace context unless the header has one.
-pub(super) fn complete(header: &mut RequestHeader, metadata: &MetadataMap) -> Result<(), Error> {
-    header.timeout = rpc::timeout(metadata)?;
-    if header.trace.is_empty() {
-        header.trace = rpc::traceparent(metadata);
-    }
-    Ok(())
+pub async fn handshake(call: &Call, request: proto::HandshakeRequest) -> Result<proto::HandshakeReply, Error> {
+    let started = Instant::now();
+    let reply = handshake::handshake(&call.frontend, &call.caller, &request, call.timeout()?).await;
+    call.frontend.metrics.record_result(Op::Handshake, started, &reply);
+    reply
 }
 
-pub(super) fn get_request(request: proto::GetRequest, metadata: &MetadataMap) -> Result<GetRequest, Error> {
-    let mut header = from_proto::read_header(request.header)?;
-    complete(&mut header, metadata)?;
-    Ok(GetRequest { header, key: request.key, level: from_proto::read_level(request.level)? })
-}
-
-fn write_request(op: Op, request: proto::BatchRequest, metadata: &MetadataMap) -> Result<WriteRequest, Error> {
-    let (mut header, ack) = from_proto::write_header(request.header)?;
-    complete(&mut header, metadata)?;
-    let id = request.request_id.as_ref().map(from_proto::request_id).transpose()?;
-    let operations = request.operations.into_iter().map(from_proto::operation).collect::<Result<_, _>>()?;
-    Ok(WriteRequest { header, operations, id, ack, op })
-}
-
-pub(super) fn scan_request(request: proto::ScanRequest, metadata: &MetadataMap) -> Result<ScanRequest, Error> {
-    let mut request = ScanRequest { skips_leased: metadata.contains_key(SKIP_LEASED), ..from_proto::scan(request)? };
-    complete(&mut request.header, metadata)?;
-    Ok(request)
-}
-
-/// Ends a scan at the first collection, unless the caller accepts those.
-pub(super) fn screen_scan(pages: ScanStream, metadata: &MetadataMap) -> ScanStream {
-    if rpc::accepts_collections(metadata) {
-        return pages;
-    }
-    let screen = |page: Result<proto::ScanReply, Error>| -> Result<proto::ScanReply, Error> {
-        let page = page?;
-        collection::refuse(&page.entries)?;
-        Ok(page)
+pub async fn get(call: &Call, request: live::GetRequest) -> Result<live::GetReply, Error> {
+    let (request, at) = call.parsed(Op::Get, get_request(call, request))?;
+    let (reply, scope) = match at {
+        None => (call.frontend.get(&call.caller, request).await?, None),
+        Some(at) => {
+            let reply = Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await?;
+            (reply.get.unwrap_or_default(), reply.scope)
+        }
     };
-    pages.map(screen).boxed()
+    if !call.accepts_collections() {
+        collection::refuse(&reply.entry)?;
+    }
+    let proto::GetReply { receipt, entry, context } = reply;
+    Ok(live::GetReply { receipt, entry, context, scope })
 }
 
-/// Confirms that leased keys are left out, which an older node would not.
-pub(super) fn scan_response<T>(replies: Replies<T>, skips_leased: bool) -> Response<Replies<T>> {
-    let mut response = Response::new(replies);
-    if skips_leased {
-        response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
-    }
-    response
+fn get_request(call: &Call, request: live::GetRequest) -> Result<(GetRequest, Option<ReadAt>), Error> {
+    let live::GetRequest { header, key, level, at } = request;
+    let mut header = from_proto::read_header(header)?;
+    call.complete(&mut header)?;
+    Ok((GetRequest { header, key, level: from_proto::read_level(level)? }, read_at(at.as_ref())?))
+}
+
+pub async fn put(call: &Call, request: proto::PutRequest) -> Result<proto::WriteReply, Error> {
+    let kind = Kind::Put(request.put.unwrap_or_default());
+    write(call, Op::Put, batch_of(request.header, request.request_id, kind)).await
+}
+
+pub async fn delete(call: &Call, request: proto::DeleteRequest) -> Result<proto::WriteReply, Error> {
+    let kind = Kind::Delete(request.delete.unwrap_or_default());
+    write(call, Op::Delete, batch_of(request.header, request.request_id, kind)).await
+}
+
+pub async fn increment(call: &Call, request: proto::IncrementRequest) -> Result<proto::WriteReply, Error> {
+    let kind = Kind::Increment(request.increment.unwrap_or_default());
+    write(call, Op::Increment, batch_of(request.header, request.request_id, kind)).await
+}
+
+pub async fn batch(call: &Call, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
+    write(call, Op::Batch, request).await
 }
 
 fn batch_of(
@@ -85,65 +82,65 @@ fn batch_of(
     proto::BatchRequest { header, request_id, operations: vec![proto::Operation { kind: Some(kind) }] }
 }
 
-impl KvService {
-    async fn write(&self, op: Op, request: Request<proto::BatchRequest>) -> Reply<proto::WriteReply> {
-        let (metadata, extensions, request) = request.into_parts();
-        let request = parsed(&self.0, op, write_request(op, request, &metadata))?;
-        let mut reply = self.0.write(&rpc::caller(&self.0.access, &extensions), request).await?;
-        if !rpc::accepts_collections(&metadata) {
-            collection::screen_write(&mut reply);
-        }
-        Ok(Response::new(reply))
+async fn write(call: &Call, op: Op, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
+    let request = call.parsed(op, write_request(call, op, request))?;
+    let mut reply = call.frontend.write(&call.caller, request).await?;
+    if !call.accepts_collections() {
+        collection::screen_write(&mut reply);
     }
+    Ok(reply)
 }
 
-#[tonic::async_trait]
-impl proto::kv_server::Kv for KvService {
-    async fn handshake(&self, request: Request<proto::HandshakeRequest>) -> Reply<proto::HandshakeReply> {
-        let started = Instant::now();
-        let caller = rpc::caller(&self.0.access, request.extensions());
-        let reply = handshake(&self.0, &caller, request.get_ref(), rpc::timeout(request.metadata())?).await;
-        self.0.metrics.record_result(Op::Handshake, started, &reply);
-        Ok(Response::new(reply?))
-    }
+fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<WriteRequest, Error> {
+    let (mut header, ack) = from_proto::write_header(request.header)?;
+    call.complete(&mut header)?;
+    let id = request.request_id.as_ref().map(from_proto::request_id).transpose()?;
+    let operations = request.operations.into_iter().map(from_proto::operation).collect::<Result<_, _>>()?;
+    Ok(WriteRequest { header, operations, id, ack, op })
+}
 
-    async fn get(&self, request: Request<proto::GetRequest>) -> Reply<proto::GetReply> {
-        let (metadata, extensions, request) = request.into_parts();
-        let request = parsed(&self.0, Op::Get, get_request(request, &metadata))?;
-        let reply = self.0.get(&rpc::caller(&self.0.access, &extensions), request).await?;
-        if !rpc::accepts_collections(&metadata) {
-            collection::refuse(&reply.entry).map_err(Error::from)?;
+pub async fn scan(call: &Call, request: live::ScanRequest) -> Reply<Replies<live::ScanReply>> {
+    let (request, at) = call.parsed(Op::Scan, scan_request(call, request))?;
+    let skips_leased = request.skips_leased;
+    let accepts_collections = call.accepts_collections();
+    let (pages, moment) = scan::open_at(&call.frontend, &call.caller, request, at.as_ref()).await?;
+    let mut scope = moment.map(|moment| moment.scope());
+    let replies = pages.map(move |page| -> Result<live::ScanReply, Error> {
+        let proto::ScanReply { receipt, entries } = page?;
+        if !accepts_collections {
+            collection::refuse(&entries)?;
         }
-        Ok(Response::new(reply))
+        Ok(live::ScanReply { receipt, entries, scope: scope.take() })
+    });
+    let mut response = Response::new(replies.err_into().boxed());
+    if skips_leased {
+        // An older node would not leave them out.
+        response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
     }
+    Ok(response)
+}
 
-    async fn put(&self, request: Request<proto::PutRequest>) -> Reply<proto::WriteReply> {
-        let batch = request.map(|it| batch_of(it.header, it.request_id, Kind::Put(it.put.unwrap_or_default())));
-        self.write(Op::Put, batch).await
+fn scan_request(call: &Call, request: live::ScanRequest) -> Result<(ScanRequest, Option<ReadAt>), Error> {
+    let live::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after, at } =
+        request;
+    let request = proto::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after };
+    let skips_leased = call.metadata.contains_key(SKIP_LEASED);
+    let mut request = ScanRequest { skips_leased, ..from_proto::scan(request)? };
+    call.complete(&mut request.header)?;
+    Ok((request, read_at(at.as_ref())?))
+}
+
+pub async fn key_history(call: &Call, request: proto::KeyHistoryRequest) -> Result<proto::KeyHistoryReply, Error> {
+    let request = call.parsed(Op::Get, versions_request(call, request))?;
+    let reply = point_read::versions(&call.frontend, &call.caller, request).await?;
+    if !call.accepts_collections() {
+        collection::refuse(reply.versions.iter().filter_map(|it| it.entry.as_ref()))?;
     }
+    Ok(reply)
+}
 
-    async fn delete(&self, request: Request<proto::DeleteRequest>) -> Reply<proto::WriteReply> {
-        let batch = request.map(|it| batch_of(it.header, it.request_id, Kind::Delete(it.delete.unwrap_or_default())));
-        self.write(Op::Delete, batch).await
-    }
-
-    async fn increment(&self, request: Request<proto::IncrementRequest>) -> Reply<proto::WriteReply> {
-        let batch =
-            request.map(|it| batch_of(it.header, it.request_id, Kind::Increment(it.increment.unwrap_or_default())));
-        self.write(Op::Increment, batch).await
-    }
-
-    async fn batch(&self, request: Request<proto::BatchRequest>) -> Reply<proto::WriteReply> {
-        self.write(Op::Batch, request).await
-    }
-
-    type ScanStream = Replies<proto::ScanReply>;
-
-    async fn scan(&self, request: Request<proto::ScanRequest>) -> Reply<Self::ScanStream> {
-        let (metadata, extensions, request) = request.into_parts();
-        let request = parsed(&self.0, Op::Scan, scan_request(request, &metadata))?;
-        let skips_leased = request.skips_leased;
-        let stream = scan::open(&self.0, &rpc::caller(&self.0.access, &extensions), request).await?;
-        Ok(scan_response(screen_scan(stream, &metadata).err_into().boxed(), skips_leased))
-    }
+fn versions_request(call: &Call, request: proto::KeyHistoryRequest) -> Result<VersionsRequest, Error> {
+    let mut header = from_proto::read_header(request.header)?;
+    call.complete(&mut header)?;
+    Ok(VersionsRequest { header, key: request.key, limit: request.limit, before: request.before })
 }

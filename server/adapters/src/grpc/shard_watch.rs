@@ -11,57 +11,25 @@ use futures::{
     future::{self, BoxFuture, Either, Ready},
     stream::{self, Stream},
 };
-use kvorum_api::proto::{self, shard_watch_server::SERVICE_NAME};
+use kvorum_api::proto;
 use kvorum_server_core::{
     frontend::convert::collection,
     services::{ServerContext, watch::Outgoing},
 };
 use prost::Message as _;
-use std::{
-    convert::Infallible,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Request, Response, Status, Streaming,
     body::Body,
     codec::{Codec, EncodeBuf, Encoder},
     codegen::http,
-    server::{Grpc, NamedService, StreamingService},
+    server::{Grpc, StreamingService},
 };
 use tonic_prost::{ProstCodec, ProstDecoder};
-use tower::Service;
 
-const METHOD: &str = "/kv.v1.ShardWatch/Follow";
-
-/// Serves `kv.v1.ShardWatch`.
-#[derive(Clone)]
-pub struct ShardWatchService(pub Arc<ServerContext>);
-
-impl NamedService for ShardWatchService {
-    const NAME: &'static str = SERVICE_NAME;
-}
-
-impl Service<http::Request<Body>> for ShardWatchService {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let follow = Follow(self.0.clone());
-        Box::pin(async move {
-            if request.uri().path() != METHOD {
-                return Ok(Status::unimplemented(format!("{SERVICE_NAME} has one method, Follow")).into_http());
-            }
-            let mut grpc = Grpc::new(UpdateCodec);
-            Ok(grpc.streaming(follow, request).await)
-        })
-    }
+pub fn follow(context: Arc<ServerContext>, request: http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> {
+    Box::pin(async move { Grpc::new(UpdateCodec).streaming(Follow(context), request).await })
 }
 
 struct Follow(Arc<ServerContext>);

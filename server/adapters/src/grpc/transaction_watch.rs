@@ -1,10 +1,10 @@
-//! The `kv.v1.TransactionWatch` service.
+//! Watches that deliver whole transactions: `kv.v1.Watch/WatchTransactions`.
 
 use super::{
     Replies, Reply,
-    watch::{REPLY_BYTES, WatchService, event, last_reply, request_from},
+    call::Call,
+    watch::{REPLY_BYTES, event, last_reply, request_from},
 };
-use crate::rpc;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_api::{Refused, proto};
 use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
@@ -15,39 +15,33 @@ use kvorum_server_core::{
 };
 use prost::Message as _;
 use std::time::Duration;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 type Message = Result<proto::WatchTransactionsReply, Status>;
 
-#[tonic::async_trait]
-impl proto::transaction_watch_server::TransactionWatch for WatchService {
-    type WatchTransactionsStream = Replies<proto::WatchTransactionsReply>;
-
-    async fn watch_transactions(
-        &self,
-        request: Request<proto::WatchTransactionsRequest>,
-    ) -> Reply<Self::WatchTransactionsStream> {
-        let frontend = &self.0.frontend;
-        let caller = rpc::caller(&frontend.access, request.extensions());
-        let accepts_collections = rpc::accepts_collections(request.metadata());
-        let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request.into_inner();
-        let resolved_every = resolved_every_ms.map(Duration::from_millis);
-        let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
-        let watch = match watch::open(frontend, &caller, request).await {
-            Ok(watch) => watch,
-            Err(failure) => return Ok(Response::new(stream::iter([Ok(wrap(last_reply(failure)?))]).boxed())),
-        };
-        let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
-        let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
-        let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
-        let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
-            if !accepts_collections && let Some(watch) = &mut reply.watch {
-                collection::screen_events(&mut watch.events);
-            }
-            reply
-        });
-        Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
-    }
+pub async fn watch(
+    call: &Call,
+    request: proto::WatchTransactionsRequest,
+) -> Reply<Replies<proto::WatchTransactionsReply>> {
+    let frontend = &call.frontend;
+    let accepts_collections = call.accepts_collections();
+    let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request;
+    let resolved_every = resolved_every_ms.map(Duration::from_millis);
+    let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
+    let watch = match watch::open(frontend, &call.caller, request).await {
+        Ok(watch) => watch,
+        Err(failure) => return Ok(Response::new(stream::iter([Ok(wrap(last_reply(failure)?))]).boxed())),
+    };
+    let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
+    let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
+    let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
+    let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
+        if !accepts_collections && let Some(watch) = &mut reply.watch {
+            collection::screen_events(&mut watch.events);
+        }
+        reply
+    });
+    Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
 }
 
 struct OpenWatch {

@@ -1,7 +1,6 @@
 //! The `kv.v1.Watch` service.
 
-use super::{Replies, Reply};
-use crate::rpc;
+use super::{Replies, Reply, call::Call};
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{self, BoxFuture},
@@ -18,46 +17,32 @@ use kvorum_client::{
 use kvorum_server_core::{
     error::Error,
     frontend::convert::{collection, to_proto},
-    services::{
-        ServerContext,
-        watch::{self, Watch, WatchFailure, WatchRequest},
-    },
+    services::watch::{self, Watch, WatchFailure, WatchRequest},
 };
 use prost::Message as _;
-use std::sync::Arc;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 /// Bytes of events after which a reply is sent even though more are ready.
 pub(super) const REPLY_BYTES: usize = 256 << 10;
 
-/// Serves the services of watches.
-#[derive(Clone)]
-pub struct WatchService(pub Arc<ServerContext>);
-
-#[tonic::async_trait]
-impl proto::watch_server::Watch for WatchService {
-    type WatchStream = Replies<proto::WatchReply>;
-
-    async fn watch(&self, request: Request<proto::WatchRequest>) -> Reply<Self::WatchStream> {
-        let frontend = &self.0.frontend;
-        let caller = rpc::caller(&frontend.access, request.extensions());
-        let accepts_collections = rpc::accepts_collections(request.metadata());
-        let request = request_from(request.into_inner());
-        let watch = match watch::open(frontend, &caller, request).await {
-            Ok(watch) => watch,
-            Err(failure) => return Ok(Response::new(stream::iter([Ok(last_reply(failure)?)]).boxed())),
-        };
-        let first = proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() };
-        let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
-        let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
-        let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
-            if !accepts_collections {
-                collection::screen_events(&mut reply.events);
-            }
-            reply
-        });
-        Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
-    }
+pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<proto::WatchReply>> {
+    let frontend = &call.frontend;
+    let accepts_collections = call.accepts_collections();
+    let request = request_from(request);
+    let watch = match watch::open(frontend, &call.caller, request).await {
+        Ok(watch) => watch,
+        Err(failure) => return Ok(Response::new(stream::iter([Ok(last_reply(failure)?)]).boxed())),
+    };
+    let first = proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() };
+    let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
+    let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
+    let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
+        if !accepts_collections {
+            collection::screen_events(&mut reply.events);
+        }
+        reply
+    });
+    Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
 }
 
 pub(super) fn request_from(request: proto::WatchRequest) -> WatchRequest {

@@ -5,7 +5,6 @@
 
 use super::{
     body::{self, Response},
-    history::{self, HistoryChange},
     json::{self, Object},
     problem::Problem,
     request::Request,
@@ -59,14 +58,9 @@ pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Proble
             add_parameter(&mut document, &field, text)?;
         }
     }
-    let history_change = HistoryChange::take(request.route, &mut document)?;
     let message = message(&method.input(), document)?.encode_to_vec();
-    let reply = match history_change {
-        Some(change) => Box::pin(change.apply_with(request, message)).await?,
-        None => rpc::call(request, request.route.call, message).await?,
-    };
-    let mut reply = message_json(&DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?);
-    history::add_settings(request, &mut reply);
+    let reply = rpc::call(request, request.route.call, message).await?;
+    let reply = message_json(&DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?);
     Ok(body::json_response(&reply, HeaderMap::new()))
 }
 

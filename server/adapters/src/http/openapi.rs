@@ -2,7 +2,7 @@
 //! those of the admin routes from the protobuf descriptors.
 
 use super::{
-    admin, body, history,
+    admin, body,
     routes::{Handler, Input, KEY_IN_QUERY, ROUTES, Route},
 };
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
@@ -59,13 +59,7 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
         let reply = message_schema(&admin::method(route).output(), schemas);
         responses["200"] = json!({ "description": "The reply", "content": { body::JSON: { "schema": reply } } });
         match &mut content {
-            Some(content) => {
-                let mut schema = object_schema(&fields, schemas);
-                if history::is_taken_by(route) {
-                    schema["properties"]["history"] = reference("schemas", "HistorySettings");
-                }
-                content[body::JSON]["schema"] = schema;
-            }
+            Some(content) => content[body::JSON]["schema"] = object_schema(&fields, schemas),
             None => {
                 parameters.extend(fields.iter().map(
                     |field| json!({ "name": field.name(), "in": "query", "schema": field_schema(field, schemas) }),
@@ -141,9 +135,6 @@ fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
         // Ends the recursion of a message that contains itself.
         schemas[name] = Value::Null;
         schemas[name] = object_schema(&message.fields().collect::<Vec<_>>(), schemas);
-        if name == "kv.v1.KeyspaceDescription" {
-            schemas[name]["properties"]["history"] = reference("schemas", "HistorySettings");
-        }
     }
     reference("schemas", name)
 }

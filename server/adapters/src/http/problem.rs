@@ -72,12 +72,6 @@ impl Problem {
         self
     }
 
-    /// Begins the detail with `context`.
-    pub fn with_context(self, context: &str) -> Self {
-        let detail = format!("{context}: {}", self.0.members["detail"].as_str().unwrap_or_default());
-        self.with("detail", detail)
-    }
-
     pub fn with_headers(mut self, headers: HeaderMap) -> Self {
         self.0.headers.extend(headers);
         self

@@ -1,6 +1,6 @@
 //! Middleware that authenticates every call of the client port, and ends streams whose rights are revoked.
 //!
-//! **Invariant.** A method that neither [`METHODS`] nor [`FLIGHT_METHODS`] lists needs the admin grant on the cluster.
+//! **Invariant.** A method that is not listed needs the admin grant on the cluster.
 
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
@@ -32,7 +32,7 @@ const PUBLIC: [&str; 2] = ["/grpc.health.v1.", "/grpc.reflection."];
 
 /// Who judges a call once its caller is authenticated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Judge {
+pub enum Judge {
     /// Its handler, by the request.
     Handler,
     /// Its handler; the response is a stream, which ends with the denial after a revocation.
@@ -42,127 +42,6 @@ enum Judge {
     /// This layer: it needs the action on the cluster.
     Cluster(Permission),
 }
-
-/// The methods of `kv.v1`, the most frequent first.
-const METHODS: &[(&str, Judge)] = &[
-    ("Kv/Get", Judge::Handler),
-    ("Kv/Put", Judge::Handler),
-    ("Kv/Delete", Judge::Handler),
-    ("Kv/Increment", Judge::Handler),
-    ("Kv/Batch", Judge::Handler),
-    ("Kv/Scan", Judge::Stream),
-    ("Kv/Handshake", Judge::Handler),
-    ("KvStream/Exchange", Judge::Handler),
-    ("Txn/Transact", Judge::Handler),
-    ("Txn/Reserve", Judge::Handler),
-    ("Txn/Renew", Judge::Handler),
-    ("Txn/Release", Judge::Handler),
-    ("Txn/ListTransactions", Judge::Handler),
-    ("Leases/GrantLease", Judge::Handler),
-    ("Leases/KeepLeaseAlive", Judge::Handler),
-    ("Leases/RevokeLease", Judge::Handler),
-    ("Leases/ListLeases", Judge::Handler),
-    ("Locks/ClaimLock", Judge::Handler),
-    ("Collections/ReadCollection", Judge::Handler),
-    ("Collections/WriteCollections", Judge::Handler),
-    ("Watch/Watch", Judge::Stream),
-    ("TransactionWatch/WatchTransactions", Judge::Stream),
-    ("ShardWatch/Follow", Judge::Subscriptions),
-    ("Sql/Select", Judge::Stream),
-    ("Sql/FilterRows", Judge::Stream),
-    ("Sql/RunShardTask", Judge::Cluster(Permission::Admin)),
-    ("Query/Aggregate", Judge::Stream),
-    ("Query/Filter", Judge::Stream),
-    ("Query/Mirrors", Judge::Handler),
-    ("Query/RunShard", Judge::Cluster(Permission::Admin)),
-    ("SnapshotReads/GetAt", Judge::Handler),
-    ("SnapshotReads/ScanAt", Judge::Stream),
-    ("SnapshotReads/TransactAt", Judge::Handler),
-    ("SnapshotQueries/AggregateAt", Judge::Stream),
-    ("SnapshotQueries/FilterAt", Judge::Stream),
-    ("SnapshotQueries/RunShardAt", Judge::Cluster(Permission::Admin)),
-    ("Snapshots/CreateSnapshot", Judge::Handler),
-    ("Snapshots/RenewSnapshot", Judge::Handler),
-    ("Snapshots/ReleaseSnapshot", Judge::Handler),
-    ("Snapshots/ListSnapshots", Judge::Handler),
-    ("History/KeyHistory", Judge::Handler),
-    ("History/DescribeHistory", Judge::Handler),
-    ("History/ConfigureHistory", Judge::Handler),
-    ("Indexes/CreateIndex", Judge::Handler),
-    ("Indexes/DropIndex", Judge::Handler),
-    ("Indexes/ListIndexes", Judge::Handler),
-    ("Bounds/ConfigureBound", Judge::Handler),
-    ("Bounds/DescribeBound", Judge::Handler),
-    ("Bounds/ListBounds", Judge::Handler),
-    ("Splits/CreatePlaced", Judge::Handler),
-    ("Splits/AlterPlaced", Judge::Handler),
-    ("Splits/ListPlacements", Judge::Handler),
-    ("Splits/SplitShard", Judge::Cluster(Permission::Admin)),
-    ("Splits/UnpinLeader", Judge::Cluster(Permission::Admin)),
-    ("Consumers/Fetch", Judge::Handler),
-    ("Consumers/Ack", Judge::Handler),
-    ("Consumers/Nack", Judge::Handler),
-    ("Consumers/Extend", Judge::Handler),
-    ("Consumers/Create", Judge::Handler),
-    ("Consumers/Reset", Judge::Handler),
-    ("Consumers/Alter", Judge::Handler),
-    ("Consumers/Pause", Judge::Handler),
-    ("Consumers/Resume", Judge::Handler),
-    ("Consumers/Delete", Judge::Handler),
-    ("Consumers/Describe", Judge::Handler),
-    ("Consumers/List", Judge::Handler),
-    ("Hotspots/ListHot", Judge::Handler),
-    ("Auth/WhoAmI", Judge::Handler),
-    ("Auth/CanI", Judge::Handler),
-    ("Auth/CreateToken", Judge::Handler),
-    ("Auth/Change", Judge::Handler),
-    ("Auth/Describe", Judge::Cluster(Permission::Admin)),
-    ("Keyspaces/Create", Judge::Handler),
-    ("Keyspaces/Alter", Judge::Handler),
-    ("Keyspaces/ListOptions", Judge::Handler),
-    ("Keyspaces/RowCacheStats", Judge::Cluster(Permission::Monitor)),
-    ("Drops/DropWith", Judge::Handler),
-    ("Drops/Undrop", Judge::Handler),
-    ("Drops/Purge", Judge::Handler),
-    ("Drops/Protect", Judge::Handler),
-    ("Drops/ListDrops", Judge::Handler),
-    ("Backup/Catalog", Judge::Cluster(Permission::Admin)),
-    ("Backup/Read", Judge::Stream),
-    ("Backup/Record", Judge::Cluster(Permission::Admin)),
-    ("Backup/Last", Judge::Cluster(Permission::Monitor)),
-    ("Backup/BeginRestore", Judge::Cluster(Permission::Admin)),
-    ("Backup/Load", Judge::Cluster(Permission::Admin)),
-    ("Restores/BeginPlaced", Judge::Cluster(Permission::Admin)),
-    ("Restores/LoadRecords", Judge::Cluster(Permission::Admin)),
-    ("Backup/FinishRestore", Judge::Cluster(Permission::Admin)),
-    ("Backup/RestoreAccess", Judge::Cluster(Permission::Admin)),
-    ("Admin/ListKeyspaces", Judge::Handler),
-    ("Admin/ListNodes", Judge::Handler),
-    ("Admin/Capabilities", Judge::Handler),
-    ("Admin/CreateKeyspace", Judge::Handler),
-    ("Admin/AlterKeyspace", Judge::Handler),
-    ("Admin/DropKeyspace", Judge::Handler),
-    ("Admin/NodeStatus", Judge::Cluster(Permission::Monitor)),
-    ("Monitor/Sample", Judge::Cluster(Permission::Monitor)),
-    ("Diagnostics/Check", Judge::Cluster(Permission::Monitor)),
-    ("Diagnostics/InspectNode", Judge::Cluster(Permission::Monitor)),
-    ("Diagnostics/BackupStatus", Judge::Cluster(Permission::Monitor)),
-    ("Diagnostics/ListEvents", Judge::Cluster(Permission::Monitor)),
-    ("Diagnostics/ListEventRecords", Judge::Cluster(Permission::Monitor)),
-    ("Gossip/View", Judge::Cluster(Permission::Monitor)),
-    ("Admin/ListOperators", Judge::Cluster(Permission::Monitor)),
-    ("Admin/UpgradeStatus", Judge::Cluster(Permission::Monitor)),
-    ("Admin/ListRecoveries", Judge::Cluster(Permission::Monitor)),
-    ("Admin/MoveReplica", Judge::Cluster(Permission::Admin)),
-    ("Admin/TransferLeader", Judge::Cluster(Permission::Admin)),
-    ("Admin/CancelOperator", Judge::Cluster(Permission::Admin)),
-    ("Admin/ChangeNode", Judge::Cluster(Permission::Admin)),
-    ("Admin/FinalizeUpgrade", Judge::Cluster(Permission::Admin)),
-    ("Admin/StartRepair", Judge::Cluster(Permission::Admin)),
-    ("Admin/ForeseeRecovery", Judge::Cluster(Permission::Admin)),
-    ("Admin/Recover", Judge::Cluster(Permission::Admin)),
-    ("Recoveries/ListTorn", Judge::Cluster(Permission::Admin)),
-];
 
 /// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.
 const FLIGHT_METHODS: &[(&str, Judge)] = &[
@@ -176,12 +55,16 @@ const FLIGHT_METHODS: &[(&str, Judge)] = &[
 
 /// Wraps a service in [`AccessService`].
 #[derive(Clone)]
-pub struct AccessLayer(pub Arc<Access>);
+pub struct AccessLayer {
+    pub access: Arc<Access>,
+    /// The name and the judge of a method of `kv.v1`, by a path such as `Kv/Get`.
+    pub find_method: fn(&str) -> Option<(&'static str, Judge)>,
+}
 
 /// Passes on the calls of authenticated callers, with an `Arc<Caller>` in their extensions.
 #[derive(Clone)]
 pub struct AccessService<S> {
-    access: Arc<Access>,
+    layer: AccessLayer,
     inner: S,
 }
 
@@ -189,7 +72,7 @@ impl<S> Layer<S> for AccessLayer {
     type Service = AccessService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        AccessService { access: self.0.clone(), inner }
+        AccessService { layer: self.clone(), inner }
     }
 }
 
@@ -208,7 +91,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let access = self.access.clone();
+        let layer = self.layer.clone();
         let clone = self.inner.clone();
         // The instance that was found ready takes the call.
         let mut inner = std::mem::replace(&mut self.inner, clone);
@@ -217,7 +100,7 @@ where
             if PUBLIC.iter().any(|prefix| head.uri.path().starts_with(prefix)) {
                 return inner.call(http::Request::from_parts(head, body)).await;
             }
-            let (caller, judge) = match authenticate(access, &mut head).await {
+            let (caller, judge) = match authenticate(layer, &mut head).await {
                 Ok(found) => found,
                 Err(denial) => return Ok(Status::from(Error::from(denial)).into_http()),
             };
@@ -233,14 +116,14 @@ where
     }
 }
 
-async fn authenticate(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(Arc<Caller>, Judge), Denial> {
+async fn authenticate(layer: AccessLayer, head: &mut http::request::Parts) -> Result<(Arc<Caller>, Judge), Denial> {
     let method = head.uri.path().strip_prefix("/kv.v1.");
-    let listed = METHODS.iter().find(|(name, _)| Some(*name) == method).or_else(|| {
+    let listed = method.and_then(layer.find_method).or_else(|| {
         let method = head.uri.path().strip_prefix(super::FLIGHT_PATH)?;
-        FLIGHT_METHODS.iter().find(|(name, _)| name.strip_prefix("Flight/") == Some(method))
+        FLIGHT_METHODS.iter().find(|(name, _)| name.strip_prefix("Flight/") == Some(method)).copied()
     });
-    let (name, judge) = listed.copied().unwrap_or(("unknown", Judge::Cluster(Permission::Admin)));
-    let mut caller = Caller::anonymous(access, name);
+    let (name, judge) = listed.unwrap_or(("unknown", Judge::Cluster(Permission::Admin)));
+    let mut caller = Caller::anonymous(layer.access, name);
     if let Some(connection) = head.extensions.get::<ClientConnection>() {
         caller = caller.on(connection, || forwarded_for(&head.headers));
     }

@@ -3,7 +3,7 @@
 mod access_layer;
 mod decode_error_layer;
 
-pub use access_layer::AccessLayer;
+pub use access_layer::{AccessLayer, Judge};
 pub use decode_error_layer::{decode_error_layer, rewrite_status};
 pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
 

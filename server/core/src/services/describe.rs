@@ -1,11 +1,11 @@
 //! Converts the cluster map to the descriptions of the admin API.
 
-use super::context::ServerContext;
+use super::{bounds, context::ServerContext};
 use crate::{
     frontend::router::{Keyspace, RoutingTable, ShardRoute},
     text::images_name,
 };
-use kvorum_api::{Mode, NodeId, ReadLevel, proto};
+use kvorum_api::{Mode, NodeId, ReadLevel, live as proto};
 use kvorum_consensus::{
     Node,
     metadata::{KeyspaceRow, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
@@ -28,14 +28,23 @@ pub fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterat
 /// A keyspace, for the admin API.
 #[must_use]
 pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::KeyspaceDescription {
+    let row = &keyspace.row;
     proto::KeyspaceDescription {
-        name: keyspace.row.name.clone(),
-        id: keyspace.row.id.0,
+        name: row.name.clone(),
+        id: row.id.0,
         wish: Some(spec(keyspace)),
-        created_ms: keyspace.row.created_ms,
+        created_ms: row.created_ms,
         shards: keyspace.shards().iter().map(|route| shard_description(route)).collect(),
         map_revision: table.map.revision,
+        history: if row.mode == Mode::Cp { Some(history(row)) } else { None },
+        bound: if row.options.bound.is_set() { Some(bounds::settings(row)) } else { None },
+        protected: Some(row.options.drop.is_protected),
     }
+}
+
+#[must_use]
+pub fn history(row: &KeyspaceRow) -> proto::HistorySettings {
+    proto::HistorySettings { keep_ms: row.options.history.keep_ms, bytes_max: row.options.history.bytes_max }
 }
 
 /// Replaces the bounds of range shards, which are keys. An empty bound would read as no bound at all.

@@ -86,6 +86,27 @@ async fn rego_policy_denies_further() {
     secured.admin.admin().sample(false).await.expect("without that grant, a policy sees the call as `read`");
 }
 
+#[cfg(feature = "rego")]
+#[tokio::test]
+async fn policy_that_names_a_released_call_also_covers_its_replacements() {
+    use kvorum_api::live;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let policy = "package kvorum\ndeny if input.call in {\"Drops/DropWith\", \"Bounds/ConfigureBound\"}\n";
+    std::fs::write(file.path(), policy).unwrap();
+    let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
+    let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
+    let drop = proto::DropWithRequest { name: SHOP.to_owned(), ..Default::default() };
+    let bound = Some(live::BoundOptions { max_bytes: Some(1 << 20), default_ttl_ms: None });
+    let alter = live::ChangeKeyspaceRequest { name: SHOP.to_owned(), bound, ..Default::default() };
+    let dropped = secured.call::<()>(&owner, "Keyspaces/Drop", drop).await;
+    let bounded = secured.call::<()>(&owner, "Keyspaces/Alter", alter.clone()).await;
+    for refused in [dropped, bounded] {
+        assert!(refused.unwrap_err().message().contains("auth.policy_file"));
+    }
+    let protect = live::ChangeKeyspaceRequest { bound: None, protect: Some(true), ..alter };
+    secured.call::<()>(&owner, "Keyspaces/Alter", protect).await.unwrap();
+}
+
 #[tokio::test]
 async fn change_before_the_cluster_has_formed_says_so() {
     let mut cluster = crate::cluster::Cluster::prepare(tempfile::tempdir().unwrap(), 3);

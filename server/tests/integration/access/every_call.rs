@@ -110,6 +110,37 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Admin/DropKeyspace",
 ];
 
+/// The methods that have moved, and their released names, by which the lists above know them.
+const MOVED: &[(&str, &str)] = &[
+    ("Leases/ClaimLock", "Locks/ClaimLock"),
+    ("Watch/WatchTransactions", "TransactionWatch/WatchTransactions"),
+    ("Snapshots/KeyHistory", "History/KeyHistory"),
+    ("Keyspaces/Mirrors", "Query/Mirrors"),
+    ("Keyspaces/DescribeHistory", "History/DescribeHistory"),
+    ("Keyspaces/CreateIndex", "Indexes/CreateIndex"),
+    ("Keyspaces/DropIndex", "Indexes/DropIndex"),
+    ("Keyspaces/ListIndexes", "Indexes/ListIndexes"),
+    ("Keyspaces/DescribeBound", "Bounds/DescribeBound"),
+    ("Keyspaces/ListPlacements", "Splits/ListPlacements"),
+    ("Keyspaces/Drop", "Drops/DropWith"),
+    ("Keyspaces/Undrop", "Drops/Undrop"),
+    ("Keyspaces/Purge", "Drops/Purge"),
+    ("Keyspaces/ListDrops", "Drops/ListDrops"),
+    ("Keyspaces/List", "Admin/ListKeyspaces"),
+    ("Admin/SplitShard", "Splits/SplitShard"),
+    ("Admin/UnpinLeader", "Splits/UnpinLeader"),
+    ("Admin/ListTorn", "Recoveries/ListTorn"),
+    ("Diagnostics/ListHot", "Hotspots/ListHot"),
+    ("Diagnostics/Sample", "Monitor/Sample"),
+    ("Diagnostics/ViewGossip", "Gossip/View"),
+    ("Backup/BeginPlaced", "Restores/BeginPlaced"),
+    ("Backup/LoadRecords", "Restores/LoadRecords"),
+];
+
+fn released_name(method: &str) -> &str {
+    MOVED.iter().find(|(path, _)| *path == method).map_or(method, |(_, released)| released)
+}
+
 /// Arrow Flight, which reflection does not list.
 const FLIGHT: [&str; 10] = [
     "Flight/Handshake",
@@ -208,6 +239,7 @@ fn request(method: &str) -> Vec<u8> {
     let delete = proto::Delete { key: key.clone(), ..Default::default() };
     // A descriptor of the kind `PATH`.
     let descriptor = [vec![8, 1], field(3, SHOP)].concat();
+    let method = released_name(method);
     match method {
         "Flight/GetFlightInfo" | "Flight/GetSchema" => descriptor,
         "Flight/DoPut" => field(1, descriptor),
@@ -352,11 +384,11 @@ async fn no_method_lets_a_user_past_its_grants() {
     for method in &secured.methods().await {
         for (name, token) in &callers {
             let who = Who::token(token);
-            let is_read = READS.contains(&method.as_str());
+            let is_read = READS.contains(&released_name(method));
             let is_for_writer =
-                FOR_ANY_WRITER.contains(&method.as_str()) && !["wrong keyspace", "read-only"].contains(name);
-            let is_for_reader = FOR_ANY_READER.contains(&method.as_str()) && *name != "wrong keyspace";
-            if FOR_ANY_USER.contains(&method.as_str()) {
+                FOR_ANY_WRITER.contains(&released_name(method)) && !["wrong keyspace", "read-only"].contains(name);
+            let is_for_reader = FOR_ANY_READER.contains(&released_name(method)) && *name != "wrong keyspace";
+            if FOR_ANY_USER.contains(&released_name(method)) {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");
             } else if is_for_writer || is_for_reader {

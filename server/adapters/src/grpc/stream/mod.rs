@@ -25,19 +25,15 @@ use crate::rpc::{REQUEST_BYTES_MAX, caller};
 use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;
+use futures::future::BoxFuture;
 use kvorum_api::{
     collection,
     frame::{REPLIES, ReplyFormat},
-    proto::{StreamFrame, kv_stream_server::SERVICE_NAME},
+    proto::StreamFrame,
 };
-use kvorum_server_core::frontend::Frontend;
+use kvorum_server_core::{frontend::Frontend, services::ServerContext};
 use replies::ReplyBody;
-use std::{
-    convert::Infallible,
-    future::{Ready, ready},
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::{future::ready, sync::Arc};
 use tokio::sync::mpsc;
 use tonic::{
     Status, Streaming,
@@ -45,15 +41,11 @@ use tonic::{
     codec::Codec as _,
     codegen::http::{self, header::CONTENT_TYPE},
     metadata::{GRPC_CONTENT_TYPE, MetadataValue},
-    server::NamedService,
 };
 use tonic_prost::ProstCodec;
-use tower::Service;
 
 /// Response frames queued for sending; the next fills while one is sent.
 const FRAMES_WAITING_MAX: usize = 1;
-
-const METHOD: &str = "/kv.v1.KvStream/Exchange";
 
 /// Request header that names the client's compression.
 const ENCODING: &str = "grpc-encoding";
@@ -61,58 +53,29 @@ const ENCODING: &str = "grpc-encoding";
 /// Response header that lists the supported encodings.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
-/// Serves `kv.v1.KvStream`.
-#[derive(Clone)]
-pub struct StreamService {
-    frontend: Arc<Frontend>,
+pub fn exchange(context: Arc<ServerContext>, request: http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> {
+    let (head, body) = request.into_parts();
+    let response = if head.headers.get(ENCODING).is_some_and(|encoding| encoding != "identity") {
+        let mut refused = Status::unimplemented("compressed frames are not supported: send them uncompressed");
+        refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
+        refused.into_http()
+    } else {
+        let mut response = http::Response::new(Body::new(start(&context.frontend, &head, body)));
+        response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        response
+    };
+    Box::pin(ready(response))
 }
 
-impl StreamService {
-    #[must_use]
-    pub fn new(frontend: Arc<Frontend>) -> Self {
-        StreamService { frontend }
-    }
-
-    /// Spawns the task of a stream and returns its response body.
-    fn start(&self, head: &http::request::Parts, body: Body) -> ReplyBody {
-        let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
-        let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
-        let caller = caller(&self.frontend.access, &head.extensions);
-        let accepts_collections = head.headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1");
-        let format = ReplyFormat::negotiate(replies);
-        let exchange = Exchange::new(self.frontend.clone(), caller, sender, format, accepts_collections);
-        let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
-        self.frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
-        ReplyBody::new(frames)
-    }
-}
-
-impl NamedService for StreamService {
-    const NAME: &'static str = SERVICE_NAME;
-}
-
-impl Service<http::Request<Body>> for StreamService {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (head, body) = request.into_parts();
-        let encoding = head.headers.get(ENCODING).filter(|encoding| *encoding != "identity");
-        ready(Ok(if head.uri.path() != METHOD {
-            Status::unimplemented(format!("{SERVICE_NAME} has one method, Exchange")).into_http()
-        } else if encoding.is_some() {
-            let mut refused = Status::unimplemented("compressed frames are not supported: send them uncompressed");
-            refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
-            refused.into_http()
-        } else {
-            let mut response = http::Response::new(Body::new(self.start(&head, body)));
-            response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-            response
-        }))
-    }
+/// Spawns the task of a stream and returns its response body.
+fn start(frontend: &Arc<Frontend>, head: &http::request::Parts, body: Body) -> ReplyBody {
+    let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
+    let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
+    let caller = caller(&frontend.access, &head.extensions);
+    let accepts_collections = head.headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1");
+    let format = ReplyFormat::negotiate(replies);
+    let exchange = Exchange::new(frontend.clone(), caller, sender, format, accepts_collections);
+    let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
+    frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
+    ReplyBody::new(frames)
 }

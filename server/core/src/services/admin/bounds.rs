@@ -7,7 +7,7 @@ use crate::{
     services::{bounds, snapshot::moment::refresh_map},
 };
 use kvorum_api::{AdminError, Retry, ShardId, proto, text};
-use kvorum_consensus::metadata::{KeyspaceRow, MetadataCommand, check_bound};
+use kvorum_consensus::metadata::{BoundOptions, ClusterMap, KeyspaceRow, MetadataCommand, check_bound};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
@@ -24,23 +24,28 @@ pub async fn configure(call: &AdminCall, request: proto::ConfigureBoundRequest) 
     let deadline = call.deadline();
     refresh_map(frontend, deadline.time_left()).await;
     let keyspace = frontend.keyspace(&name).await?;
-    let before = keyspace.row.options.bound;
-    let after = before.with(max_bytes, default_ttl_ms);
-    // The metadata leader checks this too, but one of an older build could not even decode the command.
-    check_bound(&frontend.node.map(), &keyspace.row, after)?;
-    if after.is_set() && !before.is_set() {
-        Box::pin(refuse_leases(frontend, &keyspace.row, deadline)).await?;
-    }
+    let after = keyspace.row.options.bound.with(max_bytes, default_ttl_ms);
+    Box::pin(check(frontend, &keyspace.row, after, deadline)).await?;
     let command = MetadataCommand::ConfigureBound { name: name.clone(), bytes_max: max_bytes, default_ttl_ms };
     let (_, table) = call.change(command).await?;
     let row = &table.keyspace(&name)?.row;
-    let shards = table.map.shards_of(row.id).iter().map(|row| row.shard).collect();
-    Box::pin(wait_for_shards(frontend, row, shards, deadline)).await?;
+    Box::pin(wait_for_shards(frontend, &table.map, row, deadline)).await?;
     Ok(bounds::settings(row))
 }
 
-/// The keys of a lease would get the default time to live, and could end before it.
-async fn refuse_leases(frontend: &Frontend, row: &KeyspaceRow, deadline: Deadline) -> Result<(), Error> {
+/// Refuses new settings that the keyspace cannot have.
+pub(super) async fn check(
+    frontend: &Frontend,
+    row: &KeyspaceRow,
+    after: BoundOptions,
+    deadline: Deadline,
+) -> Result<(), Error> {
+    // The metadata leader checks this too, but one of an older build could not even decode the command.
+    check_bound(&frontend.node.map(), row, after)?;
+    if !after.is_set() || row.options.bound.is_set() {
+        return Ok(());
+    }
+    // The keys of a lease would get the default time to live, and could end before it.
     let leases = frontend.node.transactions().leases(row.id, deadline.time_left()).list().await?;
     if leases.is_empty() {
         return Ok(());
@@ -55,12 +60,13 @@ async fn refuse_leases(frontend: &Frontend, row: &KeyspaceRow, deadline: Deadlin
 }
 
 /// Settings that one replica has applied are committed, so every later write follows them in the log.
-async fn wait_for_shards(
+pub(super) async fn wait_for_shards(
     frontend: &Frontend,
+    map: &ClusterMap,
     row: &KeyspaceRow,
-    mut waiting: Vec<ShardId>,
     deadline: Deadline,
 ) -> Result<(), Error> {
+    let mut waiting: Vec<ShardId> = map.shards_of(row.id).iter().map(|row| row.shard).collect();
     // Only the last leader of a hibernated shard would wake it for new settings, and that node may be down.
     for replica in waiting.iter().filter_map(|shard| frontend.node.replica(*shard)) {
         replica.wake_group();

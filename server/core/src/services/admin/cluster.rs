@@ -5,7 +5,7 @@ use crate::{error::Error, services::describe};
 use kvorum_api::{
     AdminError, Effect, OperatorId,
     capabilities::{CAPABILITIES, Capability},
-    proto,
+    live as proto,
 };
 use kvorum_consensus::metadata::MetadataCommand;
 
@@ -16,7 +16,7 @@ pub async fn node_status(call: &AdminCall, _: proto::NodeStatusRequest) -> Resul
 pub async fn list_nodes(call: &AdminCall, _: proto::ListNodesRequest) -> Result<proto::ListNodesReply, Error> {
     let table = call.frontend().router.table();
     let nodes = describe::node_descriptions(&call.context, &table);
-    Ok(proto::ListNodesReply { nodes, map_revision: table.map.revision })
+    Ok(proto::ListNodesReply { nodes, map_revision: table.map.revision, feature_version: table.map.feature_version.0 })
 }
 
 pub async fn capabilities(_: &AdminCall, _: proto::CapabilitiesRequest) -> Result<proto::CapabilitiesReply, Error> {

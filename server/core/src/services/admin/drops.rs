@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::{AdminError, Feature, proto};
+use kvorum_api::{AdminError, Feature, live as proto};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},
     txn::DropRequest,

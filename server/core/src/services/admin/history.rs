@@ -4,20 +4,15 @@ use super::AdminCall;
 use crate::{
     error::Error,
     frontend::{Cost, Frontend},
-    services::snapshot::moment::refresh_map,
+    services::{describe, snapshot::moment::refresh_map},
 };
 use kvorum_api::{Feature, Mode, proto};
-use kvorum_consensus::metadata::{HistoryOptions, KeyspaceRow, MetadataCommand, check_history};
+use kvorum_consensus::metadata::{HistoryOptions, MetadataCommand, check_history};
 use std::time::Duration;
-
-#[must_use]
-pub fn settings(row: &KeyspaceRow) -> proto::HistorySettings {
-    proto::HistorySettings { keep_ms: row.options.history.keep_ms, bytes_max: row.options.history.bytes_max }
-}
 
 /// Refuses settings that a keyspace of this mode cannot have. The metadata leader checks them again, but one of an
 /// older build could not even decode the command.
-pub async fn check(
+async fn check(
     frontend: &Frontend,
     mode: Mode,
     request: &proto::ConfigureHistoryRequest,
@@ -48,7 +43,7 @@ pub async fn configure(
     let (_, table) = call.change(MetadataCommand::ConfigureHistory { name: name.clone(), keep_ms, bytes_max }).await?;
     let row = &table.keyspace(&name)?.row;
     Box::pin(frontend.node.snapshots().wait_for_history_settings(row.id, deadline.time_left())).await;
-    Ok(settings(row))
+    Ok(describe::history(row))
 }
 
 /// For a caller that may list the keyspace: it shows no key or value.
@@ -65,7 +60,7 @@ pub async fn describe(
     let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
     let deadline = call.deadline();
     let keyspace = frontend.table_with(name, deadline.time_left()).await.keyspace(name)?.clone();
-    let settings = Some(settings(&keyspace.row));
+    let settings = Some(describe::history(&keyspace.row));
     if request.settings_only || keyspace.row.mode == Mode::Ap || !frontend.node.map().has(Feature::Snapshots) {
         return Ok(proto::HistoryDescription { settings, ..Default::default() });
     }

@@ -1,13 +1,16 @@
 //! The admin API for keyspaces: listing, creating and altering them, and their row cache statistics.
 
-use super::{AdminCall, indexes, keyspace_spec};
+use super::{AdminCall, bounds, indexes, keyspace_spec, splits};
 use crate::{
+    access::Need,
     error::Error,
-    services::{describe, query::shard::check_merge_rule, row_cache},
+    services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
-use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand};
+use kvorum_api::{
+    AdminError, Feature, MergeRule, Mode, Permission, Refused, RowCachePolicy, WriteOrder, live as proto,
+};
+use kvorum_consensus::metadata::{ClusterMap, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
     let frontend = call.frontend();
@@ -38,48 +41,95 @@ pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Res
 
 pub async fn create(
     call: &AdminCall,
-    request: proto::CreateKeyspaceRequest,
+    request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    call.authorize(&request, &request.name).await?;
-    let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
-    Ok(call.change_keyspace(MetadataCommand::CreateKeyspace { name: request.name, spec }).await?)
+    let spec = authorized_spec(call, &request).await?;
+    let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
+    change(call, Some(create), &request).await
 }
 
 pub async fn alter(
     call: &AdminCall,
-    request: proto::AlterKeyspaceRequest,
-) -> Result<proto::KeyspaceDescription, Error> {
-    call.authorize(&request, &request.name).await?;
-    let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
-    Ok(call.change_keyspace(MetadataCommand::AlterKeyspace { name: request.name, spec }).await?)
-}
-
-pub async fn create_with_options(
-    call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    change_with_options(call, request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await
+    let spec = authorized_spec(call, &request).await?;
+    // An empty command is refused, which is right only if the request has nothing else.
+    if spec == KeyspaceSpec::default() && !further_commands(&request).is_empty() {
+        return change(call, None, &request).await;
+    }
+    let alter = MetadataCommand::AlterKeyspace { name: request.name.clone(), spec };
+    change(call, Some(alter), &request).await
 }
 
-pub async fn alter_with_options(
-    call: &AdminCall,
-    request: proto::ChangeKeyspaceRequest,
-) -> Result<proto::KeyspaceDescription, Error> {
-    change_with_options(call, request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await
+async fn authorized_spec(call: &AdminCall, request: &proto::ChangeKeyspaceRequest) -> Result<KeyspaceSpec, Error> {
+    for (name, _) in further_commands(request) {
+        call.caller.authorizer()?.require_as(name, Need::keyspace(Permission::Admin, &request.name))?;
+    }
+    call.authorize(request, &request.name).await?;
+    let mut spec = parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
+    spec.options.layout = splits::layout_spec(request.placement.clone().unwrap_or_default())?;
+    Ok(spec)
 }
 
-async fn change_with_options(
+/// The settings that have metadata commands of their own, each with the deprecated call that changes it alone.
+/// Protection comes first, and what discards data last.
+fn further_commands(request: &proto::ChangeKeyspaceRequest) -> Vec<(&'static str, MetadataCommand)> {
+    let name = || request.name.clone();
+    let mut commands = Vec::new();
+    if let Some(is_protected) = request.protect {
+        commands.push(("Drops/Protect", MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected })));
+    }
+    if let Some(proto::HistoryOptions { keep_ms, bytes_max }) = request.history {
+        let command = MetadataCommand::ConfigureHistory { name: name(), keep_ms, bytes_max };
+        commands.push(("History/ConfigureHistory", command));
+    }
+    if let Some(proto::BoundOptions { max_bytes, default_ttl_ms }) = request.bound {
+        let command = MetadataCommand::ConfigureBound { name: name(), bytes_max: max_bytes, default_ttl_ms };
+        commands.push(("Bounds/ConfigureBound", command));
+    }
+    commands
+}
+
+/// Applies `first` and the request's further settings, and waits until the shards have those.
+async fn change(
     call: &AdminCall,
-    request: proto::ChangeKeyspaceRequest,
-    command: fn(String, KeyspaceSpec) -> MetadataCommand,
+    first: Option<MetadataCommand>,
+    request: &proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    call.authorize(&request, &request.name).await?;
-    let spec = parsed_for(call, &request.name, request.spec, request.options)?;
-    Ok(call.change_keyspace(command(request.name, spec)).await?)
+    let further = further_commands(request);
+    if further.is_empty()
+        && let Some(command) = first
+    {
+        return Ok(call.change_keyspace(command).await?);
+    }
+    let frontend = call.frontend();
+    let deadline = call.deadline();
+    refresh_map(frontend, deadline.time_left()).await;
+    let map = frontend.node.map();
+    if let Some(MetadataCommand::CreateKeyspace { spec, .. } | MetadataCommand::AlterKeyspace { spec, .. }) = &first {
+        check_schema_version(&map, spec)?;
+    }
+    if let Some(bound) = request.bound
+        && let Some(row) = map.keyspace(&request.name)
+    {
+        let after = row.options.bound.with(bound.max_bytes, bound.default_ttl_ms);
+        Box::pin(bounds::check(frontend, row, after, deadline)).await?;
+    }
+    let commands = first.into_iter().chain(further.into_iter().map(|(_, command)| command)).collect();
+    Box::pin(call.change_all(commands)).await?;
+    let table = frontend.refresh_routes();
+    let keyspace = table.keyspace(&request.name).map_err(|gone| Error::from(gone).with_unknown_effect())?;
+    if request.history.is_some() {
+        Box::pin(frontend.node.snapshots().wait_for_history_settings(keyspace.row.id, deadline.time_left())).await;
+    }
+    if request.bound.is_some() {
+        Box::pin(bounds::wait_for_shards(frontend, &table.map, &keyspace.row, deadline)).await?;
+    }
+    Ok(describe::description(&table, keyspace))
 }
 
 /// As [`parsed`], checked against the keyspace `name` if it exists.
-pub(super) fn parsed_for(
+fn parsed_for(
     call: &AdminCall,
     name: &str,
     spec: Option<proto::KeyspaceSpec>,
@@ -136,10 +186,10 @@ pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(),
     Ok(())
 }
 
-/// The options of a keyspace. All that apply to it are set.
+/// The options of a keyspace. All that apply to it are set, and can be passed back.
 #[must_use]
-pub fn options(KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
-    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww;
+pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
+    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww && map.has(Feature::WriteOrder);
     proto::KeyspaceOptions {
         columnar: Some(options.columnar),
         schema: Some(options.schema.clone()),
@@ -162,14 +212,7 @@ pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Res
     let table = call.context.frontend.router.table();
     let authorizer = call.caller.authorizer()?;
     let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| authorizer.lists(&row.name));
-    let keyspaces = rows.map(|row| {
-        let mut options = options(row);
-        // What is listed can be passed back.
-        if !table.map.has(Feature::WriteOrder) {
-            options.write_order = None;
-        }
-        (row.name.clone(), options)
-    });
+    let keyspaces = rows.map(|row| (row.name.clone(), options(&table.map, row)));
     Ok(proto::ListOptionsReply { keyspaces: keyspaces.collect() })
 }
 

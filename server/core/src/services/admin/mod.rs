@@ -37,10 +37,10 @@ use crate::{
     access::{Caller, Denial, Need, detail},
     frontend::{Deadline, Frontend, router::RoutingTable},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, Permission, proto};
-use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version};
+use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, Permission, live as proto};
+use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version, plan::plan};
 use prost::Message;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// One call of the admin, auth or backup API. What needs a right on the whole cluster was judged before it was made.
@@ -78,6 +78,27 @@ impl AdminCall {
         let reply = frontend.node.change_metadata(command, deadline.shard_timeout).await?;
         let table = self.table_with(reply.revision, deadline).await?;
         Ok((reply, table))
+    }
+
+    /// Makes all changes or none. Before feature version 6 it checks them all, and then makes them one by one.
+    async fn change_all(&self, commands: Vec<MetadataCommand>) -> Result<(), AdminError> {
+        let map = self.frontend().node.map();
+        let batch = MetadataCommand::Batch(commands.clone());
+        if map.has(Feature::MetadataBatches) {
+            return self.change(batch).await.map(drop);
+        }
+        self.context.blocking.run(move || plan(&map, &batch, 0, &BTreeSet::new())).await?;
+        for (done, command) in commands.into_iter().enumerate() {
+            match self.change(command).await {
+                Ok(_) => {}
+                Err(error) if done == 0 => return Err(error),
+                Err(error) => {
+                    let why = format!("only some of the settings were applied, so alter the keyspace again: {error}");
+                    return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The routing table, once it includes the committed change with this revision.

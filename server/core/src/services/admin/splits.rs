@@ -1,6 +1,6 @@
 //! The admin API for shard splits, and for the settings that place a keyspace's shards and leaders.
 
-use super::{AdminCall, keyspaces, operator};
+use super::{AdminCall, operator};
 use crate::{
     error::Error,
     frontend::{Deadline, Frontend},
@@ -9,8 +9,8 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, live as proto};
 use kvorum_consensus::metadata::{
-    ClusterMap, KeyspaceRow, KeyspaceSpec, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, Origin, Region,
-    SplitMode, SplitRequest, Task, check_split, plan::plan,
+    ClusterMap, KeyspaceRow, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, Origin, Region, SplitMode,
+    SplitRequest, Task, check_split, plan::plan,
 };
 use std::collections::BTreeSet;
 
@@ -90,31 +90,6 @@ pub async fn unpin_leader(
     let was_pinned = !plan(&frontend.node.map(), &command, 0, &BTreeSet::new())?.edits.is_empty();
     call.change(command).await?;
     Ok(proto::UnpinLeaderReply { was_pinned })
-}
-
-pub async fn create(
-    call: &AdminCall,
-    request: proto::PlaceKeyspaceRequest,
-) -> Result<proto::KeyspaceDescription, Error> {
-    change(call, request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await
-}
-
-pub async fn alter(
-    call: &AdminCall,
-    request: proto::PlaceKeyspaceRequest,
-) -> Result<proto::KeyspaceDescription, Error> {
-    change(call, request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await
-}
-
-async fn change(
-    call: &AdminCall,
-    request: proto::PlaceKeyspaceRequest,
-    command: fn(String, KeyspaceSpec) -> MetadataCommand,
-) -> Result<proto::KeyspaceDescription, Error> {
-    call.authorize(&request, &request.name).await?;
-    let mut spec = keyspaces::parsed_for(call, &request.name, request.spec, request.options)?;
-    spec.options.layout = layout_spec(request.placement.unwrap_or_default())?;
-    Ok(call.change_keyspace(command(request.name, spec)).await?)
 }
 
 /// Parses placement options. Whether they suit the keyspace and the cluster is checked by the metadata service.

@@ -23,8 +23,8 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, ReadError, Refused, ShardId, live,
-    proto::{self, BackupPageFlag},
+    AdminError, Effect, Feature, KeyspaceId, ReadError, Refused, ShardId,
+    live::{self as proto, BackupPageFlag},
 };
 use kvorum_consensus::{
     backup::{self, BackupError, Page, ShardReader},
@@ -83,7 +83,7 @@ fn keyspace_entry(table: &RoutingTable, keyspace: &Keyspace) -> proto::BackupKey
     let row = &keyspace.row;
     let settings = proto::BackupSettings {
         spec: Some(describe::spec(keyspace)),
-        options: Some(live::convert(&keyspaces::options(row))),
+        options: Some(keyspaces::options(&table.map, row)),
     };
     proto::BackupKeyspace {
         id: row.id.0,
@@ -227,7 +227,7 @@ pub async fn begin_placed_restore(
     let name = temporary_name(&request.name);
     let settings = request.settings.unwrap_or_default();
     check_name(&request.name)?;
-    let mut spec = keyspaces::parsed(settings.spec, settings.options.as_ref().map(live::convert), None)?;
+    let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
     keyspaces::check_schema_version(&table.map, &spec)?;
     spec.options.is_restoring = true;
     if let Some(placement) = placement {

@@ -1,0 +1,103 @@
+//! A keyspace's settings in one call, against real nodes.
+
+use crate::{
+    cluster::{
+        Cluster,
+        calls::{get_from, put_in, refusal},
+        program::{kvctl, kvctl_json},
+    },
+    compatibility::{THIRD, read_with, start_on_released_data},
+};
+use kvorum_api::live::{self, keyspaces_client::KeyspacesClient};
+use std::time::Duration;
+use tonic::{Request, Status};
+
+fn settings(name: &str, max_bytes: u64) -> live::ChangeKeyspaceRequest {
+    live::ChangeKeyspaceRequest {
+        name: name.to_owned(),
+        spec: Some(live::KeyspaceWish { shard_by: "hash:2".to_owned(), ..Default::default() }),
+        options: Some(live::KeyspaceOptions { row_cache: Some("off".to_owned()), ..Default::default() }),
+        placement: Some(live::PlacementOptions { split: Some("manual".to_owned()), ..Default::default() }),
+        history: Some(live::HistoryOptions { keep_ms: Some(60_000), bytes_max: None }),
+        bound: Some(live::BoundOptions { max_bytes: Some(max_bytes), default_ttl_ms: Some(3_600_000) }),
+        protect: Some(true),
+    }
+}
+
+/// With the administrator's token, if the cluster has one.
+fn request<T>(cluster: &Cluster, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(Duration::from_secs(50));
+    if let Ok(token) = std::fs::read_to_string(cluster.root().join("admin.token")) {
+        request.metadata_mut().insert("authorization", format!("Bearer {}", token.trim()).parse().unwrap());
+    }
+    request
+}
+
+async fn describe(cluster: &Cluster, name: &str) -> Result<live::KeyspaceDescription, Status> {
+    let list = request(cluster, live::ListKeyspacesRequest { names: vec![name.to_owned()] });
+    Ok(KeyspacesClient::new(cluster.nodes[0].channel()).list(list).await?.into_inner().keyspaces.remove(0))
+}
+
+async fn assert_all_settings_or_none(cluster: &Cluster) {
+    // Through every node, so that the command also travels to the metadata leader.
+    for node in &cluster.nodes {
+        let name = format!("all{}", node.id);
+        let mut keyspaces = KeyspacesClient::new(node.channel());
+        let too_small = refusal(keyspaces.create(request(cluster, settings(&name, 1))).await);
+        assert_eq!((too_small.reason.as_str(), too_small.effect()), ("INVALID", "none"));
+        assert_eq!(refusal(describe(cluster, &name).await).reason, "NOT_FOUND");
+
+        let created = keyspaces.create(request(cluster, settings(&name, 1 << 20))).await.unwrap().into_inner();
+        assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (60_000, 1 << 20));
+        assert_eq!((created.protected, created.shards.len()), (Some(true), 2));
+        node.kv().put(request(cluster, put_in(&name, "k", "v"))).await.unwrap();
+        let entry = node.kv().get(request(cluster, get_from(&name, "k"))).await.unwrap().into_inner().entry;
+        assert!(entry.unwrap().expires_ms.is_some(), "the first write has the default time to live");
+
+        let history = Some(live::HistoryOptions { keep_ms: Some(u64::MAX), bytes_max: None });
+        let alter = live::ChangeKeyspaceRequest { name, history, protect: Some(false), ..Default::default() };
+        assert_eq!(refusal(keyspaces.alter(request(cluster, alter.clone())).await).reason, "INVALID");
+        let list = request(cluster, live::ListKeyspacesRequest { names: vec![alter.name.clone()] });
+        assert_eq!(keyspaces.list(list).await.unwrap().into_inner().keyspaces[0].protected, Some(true));
+        let unprotect = live::ChangeKeyspaceRequest { history: None, ..alter };
+        assert_eq!(keyspaces.alter(request(cluster, unprotect)).await.unwrap().into_inner().protected, Some(false));
+    }
+}
+
+const FLAGS: [&str; 7] = ["--protect", "--history", "1h", "--max-bytes", "1MiB", "--split", "manual"];
+
+#[tokio::test]
+async fn keyspace_gets_all_its_settings_or_none() {
+    let mut cluster = Cluster::start(3).await;
+    assert_all_settings_or_none(&cluster).await;
+
+    kvctl(&cluster, &[&["keyspace", "create", "cli"][..], &FLAGS].concat()).await.ok();
+    let settings = async |cluster: &Cluster| {
+        let described = kvctl_json(cluster, &["keyspace", "describe", "cli"]).await;
+        (
+            described["protected"].clone(),
+            described["history"]["keep_ms"].clone(),
+            described["bound"]["max_bytes"].clone(),
+        )
+    };
+    let expected = (true.into(), 3_600_000.into(), (1 << 20).into());
+    assert_eq!(settings(&cluster).await, expected);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.start());
+    read_with(&cluster, &["-k", "cli", "put", "k", "v"]).await;
+    assert_eq!(settings(&cluster).await, expected);
+}
+
+#[tokio::test]
+async fn settings_are_applied_in_steps_before_feature_version_6() {
+    let cluster = start_on_released_data(THIRD);
+    for node in &cluster.nodes {
+        node.serving().await;
+    }
+    read_with(&cluster, &[&["keyspace", "create", "cli"][..], &FLAGS].concat()).await;
+    let created = describe(&cluster, "cli").await.unwrap();
+    assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (3_600_000, 1 << 20));
+    assert_eq!(created.protected, Some(true));
+    assert_all_settings_or_none(&cluster).await;
+}
