@@ -23,7 +23,15 @@ use args::{Cli, Command, Globals, TransportArg};
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
-use std::{process::ExitCode, time::Duration};
+use std::{process::ExitCode, sync::LazyLock, time::Duration};
+
+const COMMIT: Option<&str> = option_env!("KVORUM_COMMIT");
+
+/// With the commit, if that is known.
+static VERSION: LazyLock<String> = LazyLock::new(|| match COMMIT {
+    Some(commit) => format!("{} ({commit})", env!("CARGO_PKG_VERSION")),
+    None => env!("CARGO_PKG_VERSION").to_owned(),
+});
 
 /// Default total timeout of one request.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);

@@ -15,6 +15,7 @@ use clap::{CommandFactory as _, Parser};
 use kvorum_analytics::executor::check_device;
 use kvorum_server_core::{
     access::token::admin_token,
+    build,
     cluster_key::{self, ClusterKey, KeyError},
     config::{self, Config, ConfigError},
     observability::{logging::Logger, metrics},
@@ -39,7 +40,7 @@ const EXIT_USAGE: u8 = 2;
 
 /// Runs one node of a Kvorum cluster. Without arguments: a single node on loopback, with data in ./kvorum-data.
 #[derive(Parser)]
-#[command(version)]
+#[command(name = "kvd", version = build::version())]
 struct Arguments {
     /// The configuration file (TOML); every field can be overridden by KV__SECTION__FIELD.
     #[arg(long, value_name = "FILE")]
@@ -83,6 +84,9 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    if let Some(commit) = option_env!("KVORUM_COMMIT") {
+        build::set_commit(commit);
+    }
     let arguments = Arguments::parse();
     let bugs = match planted::active() {
         Ok(bugs) => bugs,
@@ -102,7 +106,7 @@ fn main() -> ExitCode {
         };
     }
     if let Some(directory) = arguments.manual {
-        return match clap_mangen::Man::new(Arguments::command().name("kvd")).section("8").generate_to(&directory) {
+        return match clap_mangen::Man::new(Arguments::command()).section("8").generate_to(&directory) {
             Ok(_) => ExitCode::SUCCESS,
             Err(error) => fail(1, &format!("cannot write into {}: {error}", directory.display())),
         };

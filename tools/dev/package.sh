@@ -80,6 +80,7 @@ debian_package() {
   control=$(<deploy/debian/control)
   control=${control/@VERSION@/"$3"} control=${control/@ARCHITECTURE@/"$architecture"} control=${control/@SIZE@/"$size"}
   control=${control/@MAINTAINER@/"$maintainer"} control=${control/@LIBRARIES@/"${libraries#*Depends=}"}
+  control=${control/@BUILD@/"$("$root/usr/bin/kvctl" version | cut -d' ' -f2-)"}
   echo "$control" >"$root/DEBIAN/control"
   dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$4/kvorum_$3_$architecture.deb" >/dev/null
 }

@@ -10,6 +10,8 @@ prepare() {
   install_packages
   install_rust
   choose_compiler
+  # For --version. A source archive has none.
+  if KVORUM_COMMIT=$(git rev-parse --short=8 HEAD 2>/dev/null); then export KVORUM_COMMIT; fi
   export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/tools/dev/rustc-wrapper.sh}"
 }
 

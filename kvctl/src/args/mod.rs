@@ -48,7 +48,7 @@ use std::{path::PathBuf, time::Duration};
 
 /// Command-line client for a Kvorum cluster.
 #[derive(Debug, Parser)]
-#[command(name = "kvctl", version, about, long_about = None, after_help = EXIT_CODES)]
+#[command(name = "kvctl", version = crate::VERSION.as_str(), long_about = None, after_help = EXIT_CODES)]
 pub struct Cli {
     /// Use the endpoints and credentials of this context; write it before the command [default: the current one]
     // Not global, because `put` and `del` have a `--context` of their own.

@@ -135,8 +135,10 @@ impl Output {
     pub fn version(&self) -> anyhow::Result<ExitCode> {
         let version = env!("CARGO_PKG_VERSION");
         match self.format {
-            OutputFormat::Json => self.json(&json!({ "name": "kvctl", "version": version }))?,
-            OutputFormat::Table | OutputFormat::Raw => self.line(&format!("kvctl {version}"))?,
+            OutputFormat::Json => {
+                self.json(&json!({ "name": "kvctl", "version": version, "commit": crate::COMMIT }))?
+            }
+            OutputFormat::Table | OutputFormat::Raw => self.line(&format!("kvctl {}", *crate::VERSION))?,
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -19,6 +19,7 @@
 
 pub mod acceptor;
 pub mod access;
+pub mod build;
 pub mod cluster_key;
 pub mod config;
 pub mod connection;
@@ -34,6 +35,3 @@ pub mod peer;
 pub mod services;
 pub mod text;
 pub mod tls;
-
-/// The build name reported in status and handshakes.
-pub const BUILD: &str = concat!("kvd ", env!("CARGO_PKG_VERSION"));

@@ -19,7 +19,7 @@ pub mod startup;
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
 use kvorum_server_core::{
-    BUILD,
+    build,
     cluster_key::KeyFile,
     config::Config,
     datadir::{
@@ -167,7 +167,7 @@ pub fn wall_clock(offset_ms: i64) -> Clock {
 fn log_startup(config: &Config, identity: &Identity) {
     let node = &config.node;
     tracing::info!(
-        build = BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
+        build = build::name(), cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
         data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
         zone = %node.zone, "node starts"
     );

@@ -419,3 +419,23 @@ fn bash_completions_are_valid_syntax() {
     fs::write(&script, output.stdout).unwrap();
     assert!(Command::new("bash").arg("-n").arg(&script).status().unwrap().success());
 }
+
+#[tokio::test]
+async fn programs_and_upgrade_status_name_the_version_and_the_commit() {
+    let cluster = Cluster::start(3).await;
+    let own = kvctl_json(&cluster, &["version"]).await;
+    assert_eq!(own["version"], env!("CARGO_PKG_VERSION"));
+    // `./dev` sets it, in a checkout.
+    let version = match std::env::var("KVORUM_COMMIT") {
+        Ok(commit) => format!("{} ({commit})", env!("CARGO_PKG_VERSION")),
+        Err(_) => env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    assert!(kvctl(&cluster, &["--version"]).await.ok().out.starts_with(&format!("kvctl {version}")));
+    let printed = crate::cluster::kvd().arg("--version").output().unwrap().stdout;
+    assert!(String::from_utf8(printed).unwrap().starts_with(&format!("kvd {version}")));
+    wait_until("every node to announce its build", || async {
+        let status = kvctl(&cluster, &["cluster", "upgrade", "status"]).await.ok();
+        (status.out.matches(&version).count() == 3).then_some(())
+    })
+    .await;
+}

@@ -103,6 +103,28 @@ fn every_workspace_member_has_dependency_rules() {
 }
 
 #[test]
+fn deployment_files_and_the_changelog_name_the_current_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    let places = [
+        ("CHANGELOG.md", "\n## VERSION ("),
+        ("deploy/Containerfile", "kvorum:VERSION "),
+        ("deploy/compose.yaml", "kvorum:VERSION}"),
+        ("deploy/helm/kvorum/Chart.yaml", "appVersion: VERSION\n"),
+        ("docs/operations/install.md", "kvorum_VERSION_amd64.deb"),
+        ("docs/operations/install.md", "kvorum-VERSION-linux"),
+        ("docs/operations/install.md", "kvorum:VERSION "),
+    ];
+    let mut violations = Vec::new();
+    for (path, pattern) in places {
+        let expected = pattern.replace("VERSION", version);
+        if !fs::read_to_string(root().join(path)).expect("the project can be read").contains(&expected) {
+            violations.push(format!("{path}: lacks {expected:?}"));
+        }
+    }
+    assert_tidy(&violations);
+}
+
+#[test]
 fn consensus_modules_import_only_downwards() {
     assert_tidy(&sources().iter().flat_map(layers::check_consensus).collect::<Vec<_>>());
 }

@@ -73,7 +73,7 @@ pub fn start(tracing: &Tracing, cluster: ClusterId, node: NodeId) -> Result<Join
     let mut exporter = builder.with_retry_policy(RetryPolicy::disabled()).build()?;
     let identity = [
         KeyValue::new("service.instance.id", node.to_string()),
-        KeyValue::new("service.version", crate::BUILD),
+        KeyValue::new("service.version", crate::build::name()),
         KeyValue::new("kvorum.cluster", cluster.to_string()),
     ];
     exporter.set_resource(&Resource::builder().with_service_name("kvd").with_attributes(identity).build());

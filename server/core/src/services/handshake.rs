@@ -55,7 +55,7 @@ pub async fn handshake(
         node: frontend.id.0,
         stamp: node.stamp().0,
         keyspaces: visible.map(|it| keyspace(&table, it)).collect(),
-        build: crate::BUILD.to_owned(),
+        build: crate::build::name(),
         nodes: nodes(&table),
         map_revision: table.routing_revision(),
     })

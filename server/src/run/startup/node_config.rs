@@ -11,7 +11,7 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
     node::{SizeLimits, Timing},
 };
-use kvorum_server_core::config::Config;
+use kvorum_server_core::{build, config::Config};
 use std::{collections::BTreeMap, time::Duration};
 
 /// How long erased data may wait for a flush. A growing cluster moves a replica every few seconds, so one flush covers
@@ -25,12 +25,16 @@ pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConf
     let client = startup.client.clone();
     let peer = startup.peer.clone();
     let zone = config.node.zone.clone();
-    let local = NodeRow::of_this_build(me, client, peer, zone, 0);
+    let row = |node, client, peer, zone| NodeRow {
+        build: build::version().to_owned(),
+        ..NodeRow::of_this_build(node, client, peer, zone, 0)
+    };
+    let local = row(me, client, peer, zone);
     let others = config.initial_members.iter().filter(|member| member.id != me).map(|member| {
         let client = member.client.clone();
         let peer = member.peer.clone();
         let zone = member.zone.clone();
-        NodeRow::of_this_build(member.id, client, peer, zone, 0)
+        row(member.id, client, peer, zone)
     });
     let mut nodes: Vec<NodeRow> = others.chain([local]).collect();
     nodes.sort_by_key(|row| row.node);

@@ -25,7 +25,7 @@ pub async fn node_status(context: &ServerContext) -> proto::NodeStatusReply {
         cluster: context.frontend.cluster.to_string(),
         node: context.frontend.id.0,
         start_count: context.start.count(),
-        build: crate::BUILD.to_owned(),
+        build: crate::build::name(),
         uptime_ms: context.started.elapsed().as_millis() as u64,
         ready: context.unready_reasons(&status).is_empty(),
         replicas: status

@@ -18,7 +18,7 @@ pub fn summary_fn(frontend: Arc<Frontend>, zone: String) -> SummaryFn {
         let replicas = map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata);
         let mut summary = Summary {
             map_revision: map.revision,
-            build: crate::BUILD.into(),
+            build: crate::build::name(),
             replicas: replicas.filter(|row| row.node == frontend.id).count() as u64,
             zone: zone.clone(),
             ..Summary::default()
