@@ -6,86 +6,52 @@ use super::{
     wire::{self, Answer, Call, Request, Response, ShardError},
 };
 use crate::{
-    metadata::ShardRow,
-    net::{
-        peers::{MessageKind, Outgoing},
-        transport::Lane,
+    net::{peers::MessageKind, transport::Lane},
+    replicas::{
+        CpReplica,
+        leader_router::{Guess, LeaderRouter, NO_NODE, SendError},
     },
-    replicas::CpReplica,
-    replicator::Replicator as _,
 };
 use kvorum_api::{
-    ConsumerId, NodeId, ReplicaId, ShardId,
+    ConsumerId, NodeId, ShardId,
     limits::{CONSUMER_BATCH_EVENTS_MAX, CONSUMER_LEASE_MS_MAX, CONSUMER_WAIT_MS_MAX},
 };
-use kvorum_storage::{consumer::ConsumerCommand, journal::NODE_GROUP};
-use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout_at};
+use kvorum_storage::consumer::ConsumerCommand;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
 
 /// How long a leader may take for one call, besides the wait that the call asks for.
 const TRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time for a leader's answer to arrive.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-
-const PAUSE_STEP: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-
 pub(super) struct Router {
     pub(super) leader: Arc<Leader>,
     pub(super) sinks: SinkReports,
-    /// Where a shard last answered.
-    last_nodes: Mutex<BTreeMap<ShardId, NodeId>>,
+    leaders: LeaderRouter,
 }
 
 impl Router {
     pub(super) fn new(leader: Leader) -> Self {
-        Router { leader: Arc::new(leader), sinks: SinkReports::default(), last_nodes: Mutex::default() }
+        let leaders = LeaderRouter::new(leader.replicas.clone(), MessageKind::Consumer, Guess::FirstTry);
+        Router { leader: Arc::new(leader), sinks: SinkReports::default(), leaders }
     }
 
     /// Calls the shard's leader, and tries again until `deadline`.
     pub(super) async fn call(&self, consumer: ConsumerId, shard: ShardId, call: Call, deadline: Instant) -> Response {
-        let mut hint = None;
-        let mut tries = 0;
+        let mut tries = self.leaders.tries(shard, deadline);
         loop {
-            let map = self.leader.metadata.routing_map();
-            let node = map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries));
-            drop(map);
+            let node = tries.next_node(&self.leader.metadata.routing_map());
             let response = match node {
                 Some(node) => self.try_node(node, consumer, shard, call.clone(), deadline).await,
-                None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
+                None => Err(ShardError::Unavailable(NO_NODE.to_owned())),
             };
             match &response {
-                Err(ShardError::NotLeader(leader)) => hint = *leader,
+                Err(ShardError::NotLeader(leader)) => tries.hint = *leader,
                 Err(ShardError::Unavailable(_)) => {}
                 Ok(_) | Err(ShardError::Split(..) | ShardError::Lost) => return response,
             }
-            let pause = PAUSE_MAX.min(PAUSE_STEP * tries);
-            if Instant::now() + pause >= deadline {
+            if !tries.pause().await {
                 return response;
             }
-            sleep(pause).await;
-            tries += 1;
-        }
-    }
-
-    /// The hint, or at first the best guess; otherwise each live replica in turn.
-    fn choose_node(&self, row: &ShardRow, hint: Option<NodeId>, tries: u32) -> Option<NodeId> {
-        let mut nodes: Vec<NodeId> = row.replicas.iter().map(|replica| replica.node).collect();
-        nodes.retain(|node| !self.leader.context.liveness.is_lost(*node));
-        let mut guess = hint;
-        if tries == 0 {
-            guess = self.last_nodes.lock().get(&row.shard).copied();
-            if guess.is_none() {
-                let local = self.leader.replicas.get(row.shard.into()).and_then(|replica| replica.status().leader);
-                guess = Some(local.unwrap_or(row.preferred_leader));
-            }
-        }
-        match guess {
-            Some(node) if nodes.contains(&node) => Some(node),
-            _ if nodes.is_empty() => None,
-            _ => Some(nodes[tries as usize % nodes.len()]),
         }
     }
 
@@ -98,35 +64,23 @@ impl Router {
         call: Call,
         deadline: Instant,
     ) -> Response {
-        let context = &self.leader.context;
         let wait = if let Call::Wait { wait_ms } = call { Duration::from_millis(wait_ms) } else { Duration::ZERO };
         let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + TRY_TIMEOUT);
         // A large batch must not hold up Raft's messages.
         let lane = if matches!(call, Call::Take { .. }) { Lane::Bulk } else { Lane::Data };
         let revision = self.leader.metadata.map().revision;
         let request = Request { shard, consumer, revision, timeout_ms: timeout.as_millis() as u64, call };
-        let response = if node == context.me() {
+        let response = if node == self.leader.context.me() {
             self.serve(request).await
         } else {
-            if let Some(why) = context.peers.send_block_reason(MessageKind::Consumer) {
-                return Err(ShardError::Unavailable(why));
+            match self.leaders.send(node, lane, request.encode(), timeout, wire::decode_response).await {
+                Ok(response) => response,
+                // Every call may be repeated.
+                Err(SendError::NotSent(why) | SendError::Unanswered(why)) => Err(ShardError::Unavailable(why)),
             }
-            let answer = context.peers.call(Outgoing {
-                to: node,
-                lane,
-                group: NODE_GROUP,
-                from_replica: ReplicaId(0),
-                to_replica: ReplicaId(0),
-                kind: MessageKind::Consumer,
-                payload: request.encode(),
-                timeout: timeout + ANSWER_MARGIN,
-            });
-            let failed = |why: String| ShardError::Unavailable(format!("node {node}: {why}"));
-            let answer = answer.await.map_err(|error| failed(error.to_string()))?;
-            wire::decode_response(answer).map_err(|error| failed(error.to_string()))?
         };
         if response.is_ok() {
-            self.last_nodes.lock().insert(shard, node);
+            self.leaders.note_answer(shard, node);
         }
         response
     }
@@ -191,8 +145,7 @@ impl Router {
 
     /// Drops what it knows about shards and consumers that are gone.
     pub(super) fn forget_ended(&self) {
-        let map = self.leader.metadata.map();
-        self.last_nodes.lock().retain(|shard, _| map.shards.contains_key(shard));
+        self.leaders.forget_dropped_shards(&self.leader.metadata.map());
         self.leader.forget_ended_cursors();
         self.sinks.forget_ended(&self.leader);
     }

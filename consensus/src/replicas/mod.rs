@@ -16,6 +16,7 @@ pub(crate) mod cp_replica;
 mod gc;
 pub(crate) mod hibernate;
 mod indexes;
+pub(crate) mod leader_router;
 pub mod operator;
 mod reconciler;
 mod service;

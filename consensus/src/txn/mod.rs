@@ -49,7 +49,6 @@ use kvorum_storage::{
     pages::StoredPage,
     txn::{Pending, TxnCommand, TxnOutcome},
 };
-use participant::Participant;
 use plan::Plan;
 use router::Router;
 use run::Run;
@@ -204,7 +203,7 @@ pub struct Transactions {
 
 impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
-        let router = Router::new(context.clone(), map.clone(), Participant::new(replicas.clone(), map.clone()));
+        let router = Router::new(context.clone(), replicas.clone(), map.clone());
         let coordinator = Arc::new(Coordinator::new(router));
         let snapshots = Snapshots::new(coordinator.clone());
         Transactions { coordinator, reaper: reaper::Reaper::default(), snapshots }

@@ -43,7 +43,7 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
     for (primary, ids) in std::mem::take(&mut *coordinator.forgettable.lock()) {
         coordinator.spawn_broadcast(vec![primary], TxnCommand::Forget { ids });
     }
-    coordinator.router.forget_dropped_shards();
+    coordinator.router.leaders.forget_dropped_shards(&coordinator.router.map());
 }
 
 fn end_outdated_freeze(coordinator: &Arc<Coordinator>, store: &CpShard) {

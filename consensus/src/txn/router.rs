@@ -1,4 +1,4 @@
-//! Finds a shard's leader and delivers a transaction call to it, on this node or over the peer connections.
+//! Delivers a transaction call to the leader of a shard, on this node or over the peer connections.
 //!
 //! **Invariant.** A command that takes locks is sent again only if the last try certainly had no effect.
 
@@ -9,32 +9,23 @@ use super::{
 };
 use crate::{
     context::NodeContext,
-    metadata::{ClusterMap, MetadataService, ShardRow},
-    net::{
-        peers::{MessageKind, Outgoing},
-        transport::Lane,
+    metadata::{ClusterMap, MetadataService},
+    net::{peers::MessageKind, transport::Lane},
+    replicas::{
+        ReplicaRegistry,
+        leader_router::{Guess, LeaderRouter, NO_NODE, SendError},
     },
 };
 use kvorum_api::{
-    NodeId, ReplicaId, ShardId,
+    NodeId, ShardId,
     limits::{large_txn_overhead_bytes, transfer_time},
 };
-use kvorum_storage::{
-    journal::NODE_GROUP,
-    txn::{Part, Step, TxnCommand},
-};
-use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout_at};
+use kvorum_storage::txn::{Part, Step, TxnCommand};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
 
 /// How long a leader may take for one call, besides its wait for locks and the transfer of large values.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The time for a leader's answer to arrive, so that a call that times out there reports its exact effect.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-
-const PAUSE_STEP: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Larger calls travel with snapshots, so that one that waits for a lock cannot hold up Raft's messages.
 const DATA_LANE_BYTES_MAX: usize = 2 << 10;
@@ -50,13 +41,18 @@ pub(super) struct Router {
     pub(super) context: Arc<NodeContext>,
     pub(super) participant: Participant,
     pub(super) metadata: Arc<MetadataService>,
-    /// Where a shard last answered.
-    leaders: Mutex<BTreeMap<ShardId, NodeId>>,
+    pub(super) leaders: LeaderRouter,
 }
 
 impl Router {
-    pub(super) fn new(context: Arc<NodeContext>, metadata: Arc<MetadataService>, participant: Participant) -> Self {
-        Router { context, participant, metadata, leaders: Mutex::default() }
+    pub(super) fn new(
+        context: Arc<NodeContext>,
+        replicas: Arc<ReplicaRegistry>,
+        metadata: Arc<MetadataService>,
+    ) -> Self {
+        let participant = Participant::new(replicas.clone(), metadata.clone());
+        let leaders = LeaderRouter::new(replicas, MessageKind::Transaction, Guess::EveryOtherTry);
+        Router { context, participant, metadata, leaders }
     }
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
@@ -91,25 +87,25 @@ impl Router {
     pub(super) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
         let takes_locks = matches!(call, Call::Propose(command, _)
             if matches!(**command, TxnCommand::Prepare { .. } | TxnCommand::Reserve { .. }));
-        let mut hint = None;
+        let mut tries = self.leaders.tries(shard, deadline);
         let mut has_unknown_try = false;
         let mut allowance = CALL_TIMEOUT;
-        for tries in 0.. {
+        loop {
             let map = self.map();
             if let Some(split) = map.splits.get(&shard).filter(|_| !call.reaches_retired()) {
                 let [low, high] = split.children;
                 return Delivery { result: Err(ShardError::Split(low, high)), has_unknown_try };
             }
-            let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
+            let result = match tries.next_node(&map) {
                 Some(node) => self.try_node(node, shard, call, allowance, deadline).await,
                 // A shard's row is written with its id, so a map that is merely old never gets here.
                 None if shard < map.counters.next_shard && !map.shards.contains_key(&shard) => Err(ShardError::Dropped),
-                None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
+                None => Err(ShardError::Unavailable(NO_NODE.to_owned())),
             };
             has_unknown_try |= matches!(result, Err(ShardError::Unknown(_)));
             let is_final = match &result {
                 Err(ShardError::NotLeader(leader)) => {
-                    hint = leader.map(NodeId);
+                    tries.hint = leader.map(NodeId);
                     false
                 }
                 Err(ShardError::Unavailable(_)) => false,
@@ -125,35 +121,10 @@ impl Router {
                 Ok(_) => true,
                 Err(error) => error.is_final(),
             };
-            let pause = PAUSE_MAX.min(PAUSE_STEP * tries);
-            if is_final || Instant::now() + pause >= deadline {
+            if is_final || !tries.pause().await {
                 return Delivery { result, has_unknown_try };
             }
-            sleep(pause).await;
         }
-        unreachable!("the deadline ends the loop")
-    }
-
-    /// The best guess at the leader; after that has failed, each live replica in turn.
-    fn choose_node(&self, row: &ShardRow, hint: Option<NodeId>, tries: u32) -> Option<NodeId> {
-        let is_reachable = |node: &NodeId| !self.context.liveness.is_lost(*node);
-        let known = || {
-            let replica = self.participant.replica(row.shard);
-            let local = replica.and_then(|replica| replica.node_of(replica.group()?.core.known_leader().1?));
-            local.or_else(|| self.leaders.lock().get(&row.shard).copied()).or(Some(row.preferred_leader))
-        };
-        let guess = if hint.is_none() && tries.is_multiple_of(2) { known() } else { hint };
-        if let Some(node) = guess
-            && is_reachable(&node)
-            && row.replicas.iter().any(|it| it.node == node)
-        {
-            return Some(node);
-        }
-        let nodes: Vec<NodeId> = row.replicas.iter().map(|it| it.node).filter(is_reachable).collect();
-        if nodes.is_empty() {
-            return None;
-        }
-        Some(nodes[tries as usize / 2 % nodes.len()])
     }
 
     /// One try, which may take `allowance` besides the call's own waits.
@@ -175,34 +146,15 @@ impl Router {
         if node == self.context.me() {
             return self.participant.serve(shard, call, timeout).await;
         }
-        if let Some(why) = self.context.peers.send_block_reason(MessageKind::Transaction) {
-            return Err(ShardError::Unavailable(why));
-        }
         let payload = wire::encode_call(shard, timeout, call);
-        let answer = self.context.peers.call(Outgoing {
-            to: node,
-            lane: if payload.len() <= DATA_LANE_BYTES_MAX { Lane::Data } else { Lane::Bulk },
-            group: NODE_GROUP,
-            from_replica: ReplicaId(0),
-            to_replica: ReplicaId(0),
-            kind: MessageKind::Transaction,
-            payload,
-            timeout: timeout + ANSWER_MARGIN,
-        });
-        let unknown = |why: String| ShardError::Unknown(format!("node {node}: {why}"));
-        let answer = answer.await.map_err(|error| unknown(error.to_string()))?;
-        let answer = wire::decode_answer(answer).map_err(|error| unknown(error.to_string()))??;
-        self.leaders.lock().insert(shard, node);
+        let lane = if payload.len() <= DATA_LANE_BYTES_MAX { Lane::Data } else { Lane::Bulk };
+        let answer = match self.leaders.send(node, lane, payload, timeout, wire::decode_answer).await {
+            Ok(response) => response?,
+            Err(SendError::NotSent(why)) => return Err(ShardError::Unavailable(why)),
+            Err(SendError::Unanswered(why)) => return Err(ShardError::Unknown(why)),
+        };
+        self.leaders.note_answer(shard, node);
         Ok(answer)
-    }
-
-    /// Drops the leaders of shards that no longer exist.
-    pub(super) fn forget_dropped_shards(&self) {
-        let map = self.map();
-        let mut leaders = self.leaders.lock();
-        if leaders.len() > map.shards.len() {
-            leaders.retain(|shard, _| map.shards.contains_key(shard));
-        }
     }
 }
 
