@@ -156,7 +156,7 @@ impl Consumers {
         let mut responses = stream::iter(shards).map(ask).buffer_unordered(CONCURRENCY);
         let mut failure = None;
         while let Some((shard, mut response)) = responses.next().await {
-            if response == Ok(Answer::Flag(true)) {
+            if response == Ok(Answer::Done) {
                 response = router.call(id, shard, take_call(options), deadline).await;
             }
             match self.to_batch(id, shard, response) {
@@ -186,7 +186,7 @@ impl Consumers {
             let deadline = Instant::now() + wait + FETCH_MARGIN;
             let call = Call::Wait { wait_ms: wait.as_micros().div_ceil(1_000) as u64 };
             let mut response = self.router.try_node(me, id, shard, call, deadline).await;
-            let is_ready = response == Ok(Answer::Flag(true));
+            let is_ready = response == Ok(Answer::Done);
             if is_ready {
                 response = self.router.try_node(me, id, shard, take_call(options), deadline).await;
             }
@@ -248,7 +248,7 @@ impl Consumers {
             return Ok(false);
         }
         match self.router.call(consumer.id, token.shard, call, Instant::now() + time_limit).await {
-            Ok(answer) => Ok(answer == Answer::Flag(true)),
+            Ok(answer) => Ok(answer == Answer::Done),
             Err(error) => Err(self.to_error(token.consumer, token.shard, error)),
         }
     }

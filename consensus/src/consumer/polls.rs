@@ -77,7 +77,7 @@ impl Polls {
                 let _ = caller.call(polls.consumer, shard, Call::Wake, Instant::now() + POLL_WAIT).await;
             }
             let mut state = polls.state.lock();
-            if matches!(response, Ok(Answer::Flag(true)) | Err(ShardError::Lost)) {
+            if matches!(response, Ok(Answer::Done) | Err(ShardError::Lost)) {
                 state.ready.push_back(shard);
             } else {
                 state.tracked.remove(&shard);

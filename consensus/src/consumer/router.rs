@@ -99,32 +99,32 @@ impl Router {
             }
         }
         match request.call {
-            Call::Open => leader.open(&replica, id, deadline).await.map(|()| Answer::Flag(true)),
+            Call::Open => leader.open(&replica, id, deadline).await.map(|()| Answer::Done),
             Call::Wait { wait_ms } => {
                 let until = deadline.min(Instant::now() + Duration::from_millis(wait_ms.min(CONSUMER_WAIT_MS_MAX)));
-                leader.wait(&replica, id, until).await.map(Answer::Flag)
+                leader.wait(&replica, id, until).await.map(Answer::done_if)
             }
             Call::Take { events_max, lease_ms } => {
                 let events_max = events_max.clamp(1, CONSUMER_BATCH_EVENTS_MAX as u64) as usize;
                 let lease = Duration::from_millis(lease_ms.min(CONSUMER_LEASE_MS_MAX));
                 leader.take(&replica, id, events_max, lease, deadline).await.map(Answer::Batch)
             }
-            Call::Ack { lease } => leader.settle(&replica, id, lease, None).map(Answer::Flag),
+            Call::Ack { lease } => leader.settle(&replica, id, lease, None).map(Answer::done_if),
             Call::Hold { lease, hold_ms } => {
                 // The worker goes on with its batch, so a deposed leader must not answer.
                 if hold_ms > 0 {
                     confirm_leadership(&replica, deadline).await?;
                 }
                 let hold = Duration::from_millis(hold_ms.min(CONSUMER_LEASE_MS_MAX));
-                leader.settle(&replica, id, lease, Some(hold)).map(Answer::Flag)
+                leader.settle(&replica, id, lease, Some(hold)).map(Answer::done_if)
             }
-            Call::Wake => confirm_leadership(&replica, deadline).await.map(|_| Answer::Flag(true)),
+            Call::Wake => confirm_leadership(&replica, deadline).await.map(|_| Answer::Done),
             Call::Status => self.status(&replica, id, deadline).await,
             Call::Log { run, action } => {
                 log(&replica, ConsumerCommand { id: id.0, run, action }, deadline).await?;
                 // A child that is sealed too may now be able to release its own children.
                 leader.work.notify_one();
-                Ok(Answer::Flag(true))
+                Ok(Answer::Done)
             }
         }
     }

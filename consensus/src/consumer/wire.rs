@@ -4,7 +4,7 @@
 //!   request  │ 1 │ shard │ consumer │ map revision │ timeout ms │ call │
 //!   call     1 open   2 wait: ms   3 take: events, lease ms   4 ack: lease   5 hold: lease, ms   6 status
 //!            7 log: run, action   8 wake
-//!   answer   │ 1 │ 0 │ 1 flag   2 batch?   3 status?, children │            │ 1 │ 1 │ error │
+//!   answer   │ 1 │ 0 │ 1 done: flag   2 batch?   3 status?, children │      │ 1 │ 1 │ error │
 //! ```
 
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(super) struct Request {
 pub(super) enum Call {
     /// Gives the shard a row for the consumer's current run.
     Open,
-    /// Answers true as soon as a `Take` is worthwhile, and false after the time. Takes no lease and wakes no shard.
+    /// Is done as soon as a `Take` is worthwhile, and declined after the time. Takes no lease and wakes no shard.
     Wait {
         wait_ms: u64,
     },
@@ -71,10 +71,18 @@ pub(super) enum Call {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    Flag(bool),
+    Done,
+    /// A `Wait` has found nothing to take, or the lease of an `Ack` or a `Hold` is stale.
+    Declined,
     Batch(Option<LeasedBatch>),
     /// No status if the shard is sealed and has nothing more to deliver. A sealed shard names its children.
     Status(Option<ShardStatus>, Vec<ShardId>),
+}
+
+impl Answer {
+    pub(super) fn done_if(is_done: bool) -> Self {
+        if is_done { Answer::Done } else { Answer::Declined }
+    }
 }
 
 /// Changes, and then rows of the scan. Keys are placement keys.
@@ -140,9 +148,13 @@ tagged!(Call {
     8 => Wake {},
 });
 tagged!(Answer {
-    1 => Flag { 0: flag },
     2 => Batch { 0: batch },
     3 => Status { 0: status as Wire, 1: children },
+} put(writer) {
+    Answer::Done => writer.rest(&[1, 1]),
+    Answer::Declined => writer.rest(&[1, 0]),
+} get(reader) {
+    1 => Answer::done_if(<bool as Field>::get(reader)?),
 });
 tagged!(ShardError {
     1 => NotLeader { 0: node },
@@ -243,7 +255,8 @@ mod tests {
             [vec![1, 0, 3, 1], numbers(&[2]), vec![9, 0, 0, 0, 0, 1, b'x', 1], numbers(&[3, 4, 5, 6]), vec![0; 4]];
         let batch = LeasedBatch { run: 2, lease: 3, next_seq: 4, changes: Vec::new(), rows: Vec::new() };
         let responses = [
-            (Ok(Answer::Flag(true)), vec![1, 0, 1, 1]),
+            (Ok(Answer::Done), vec![1, 0, 1, 1]),
+            (Ok(Answer::Declined), vec![1, 0, 1, 0]),
             (Ok(Answer::Batch(Some(batch))), [vec![1, 0, 2, 1], numbers(&[2, 3, 4]), vec![0; 8]].concat()),
             (Ok(Answer::Status(Some(status), Vec::new())), status_bytes.concat()),
             (Err(ShardError::NotLeader(None)), vec![1, 1, 1, 0]),
