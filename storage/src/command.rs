@@ -94,7 +94,7 @@ pub enum Command {
     Write(WriteCommand),
     /// Advances the shard's logged time and removes a bounded number of entries that expire at or before `up_to_ms`.
     /// It also takes one step of sweeping pages, counting rows, shrinking to a bound, and rebuilding after a split.
-    Expire {
+    Maintain {
         /// Unix milliseconds by the leader's clock.
         up_to_ms: u64,
     },
@@ -175,8 +175,8 @@ pub enum Outcome {
     },
     /// The request can no longer be deduplicated. This attempt had no effect, but an earlier one may have been applied.
     RequestIdExpired { why: RequestExpiry },
-    /// The result of `Expire`.
-    Expired {
+    /// The result of `Maintain`.
+    Maintained {
         /// Entries removed by this command.
         removed: u32,
         /// Whether more entries, or more steps of other work, are due.

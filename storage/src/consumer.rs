@@ -163,7 +163,7 @@ pub fn is_refused_when_full(command: &Command) -> bool {
     };
     match command {
         Command::Write(_) => true,
-        Command::Expire { .. } | Command::Configure(_) => false,
+        Command::Maintain { .. } | Command::Configure(_) => false,
         Command::Txn(command) => match command.part() {
             Some(part) => part.steps.iter().any(|(_, step)| changes_row(step)),
             None => matches!(**command, TxnCommand::Load { .. }),

@@ -95,7 +95,7 @@ pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
         }
         Outcome::OutOfMemory => return Refused::out_of_memory(shard).into(),
         Outcome::Written { .. } | Outcome::Txn(_) => "it was used for another kind of request",
-        Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } | Outcome::Locked(_) => {
+        Outcome::Maintained { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } | Outcome::Locked(_) => {
             unreachable!("not the final outcome of a request")
         }
     };

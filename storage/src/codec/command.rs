@@ -1,7 +1,7 @@
 //! Binary encoding of proposals and commands.
 //!
 //! ```text
-//!   command    1 write │ request? │ count │ operation …      2 expire │ up_to_ms      3 configure │ settings
+//!   command    1 write │ request? │ count │ operation …      2 maintain │ up_to_ms    3 configure │ settings
 //!              4 write │ principal │ request? │ count │ operation …           5 transaction │ see `txn`
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
@@ -29,7 +29,7 @@ const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 16 + 4;
 
 const WRITE: u8 = 1;
-const EXPIRE: u8 = 2;
+const MAINTAIN: u8 = 2;
 const CONFIGURE: u8 = 3;
 const WRITE_WITH_PRINCIPAL: u8 = 4;
 const TXN: u8 = 5;
@@ -79,7 +79,7 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
             let principal = principal_of(write).map_or(0, |principal| 4 + principal.len());
             1 + principal + request + 4 + write.operations.iter().map(operation_bytes).sum::<usize>()
         }
-        Command::Expire { .. } => 1 + 8,
+        Command::Maintain { .. } => 1 + 8,
         Command::Configure(settings) => 1 + settings_bytes(settings),
         Command::Txn(command) => 1 + txn::command_bytes(command),
     }
@@ -124,8 +124,8 @@ pub(super) fn put_command(writer: &mut Writer, command: &Command) {
                 put_operation(writer, operation);
             }
         }
-        Command::Expire { up_to_ms } => {
-            writer.u8(EXPIRE);
+        Command::Maintain { up_to_ms } => {
+            writer.u8(MAINTAIN);
             writer.u64(*up_to_ms);
         }
         Command::Configure(settings) => {
@@ -151,7 +151,7 @@ pub(super) fn command(reader: &mut Reader) -> Result<Command, StorageError> {
             let operations = (0..count).map(|_| operation(reader)).collect::<Result<_, _>>()?;
             Command::Write(WriteCommand { request, principal, operations })
         }
-        EXPIRE => Command::Expire { up_to_ms: reader.u64()? },
+        MAINTAIN => Command::Maintain { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
         TXN => Command::Txn(Field::get(reader)?),
         other => return Err(reader.format_error(format!("command {other}"))),
@@ -328,7 +328,7 @@ mod tests {
             (request, principal, proptest::collection::vec(any_operation(), 0..4)).prop_map(
                 |(request, principal, operations)| Command::Write(WriteCommand { request, principal, operations })
             ),
-            any::<u64>().prop_map(|up_to_ms| Command::Expire { up_to_ms }),
+            any::<u64>().prop_map(|up_to_ms| Command::Maintain { up_to_ms }),
             any_settings().prop_map(Command::Configure),
         ]
     }
@@ -399,7 +399,7 @@ mod tests {
                         Operation::Increment { key: "i".into(), delta: -1, return_previous: true },
                     ],
                 }),
-                Command::Expire { up_to_ms: 12 },
+                Command::Maintain { up_to_ms: 12 },
                 Command::Configure(Settings {
                     feature_version: 1,
                     images: ChangeImages::New,

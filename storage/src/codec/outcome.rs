@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   outcome    1 written │ flags │ count │ result …     2 request id expired │ why
-//!              3 expired │ removed │ more               4 configured
+//!              3 maintained │ removed │ more            4 configured
 //!              5 out of range │ epoch                   6 configure refused │ epoch
 //!              7 locked │ command                       8 transaction │ see `txn`
 //!              9 out of memory
@@ -27,7 +27,7 @@ const FORMAT: u8 = 1;
 
 const WRITTEN: u8 = 1;
 const REQUEST_ID_EXPIRED: u8 = 2;
-const EXPIRED: u8 = 3;
+const MAINTAINED: u8 = 3;
 const CONFIGURED: u8 = 4;
 const OUT_OF_RANGE: u8 = 5;
 const CONFIGURE_REFUSED: u8 = 6;
@@ -73,8 +73,8 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
                 RequestExpiry::BelowWatermark => 2,
             });
         }
-        Outcome::Expired { removed, more } => {
-            writer.u8(EXPIRED);
+        Outcome::Maintained { removed, more } => {
+            writer.u8(MAINTAINED);
             writer.u32(*removed);
             writer.u8(u8::from(*more));
         }
@@ -124,7 +124,7 @@ pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {
                 other => return Err(reader.format_error(format!("reason {other}"))),
             },
         },
-        EXPIRED => Outcome::Expired { removed: reader.u32()?, more: reader.flags(1)? != 0 },
+        MAINTAINED => Outcome::Maintained { removed: reader.u32()?, more: reader.flags(1)? != 0 },
         CONFIGURED => Outcome::Configured,
         OUT_OF_RANGE => Outcome::OutOfRange { epoch: reader.u64()? },
         CONFIGURE_REFUSED => Outcome::ConfigureRefused { epoch: reader.u64()? },
@@ -230,7 +230,7 @@ mod tests {
                 .prop_map(|(applied, repeated, results)| Outcome::Written { applied, repeated, results }),
             Just(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }),
             Just(Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark }),
-            (any::<u32>(), any::<bool>()).prop_map(|(removed, more)| Outcome::Expired { removed, more }),
+            (any::<u32>(), any::<bool>()).prop_map(|(removed, more)| Outcome::Maintained { removed, more }),
             Just(Outcome::Configured),
             Just(Outcome::OutOfMemory),
             any::<u64>().prop_map(|epoch| Outcome::OutOfRange { epoch }),
@@ -277,7 +277,7 @@ mod tests {
         let valid = encode_outcomes(&[
             Outcome::Written { applied: true, repeated: false, results },
             Outcome::RequestIdExpired { why: RequestExpiry::TooOld },
-            Outcome::Expired { removed: 5, more: true },
+            Outcome::Maintained { removed: 5, more: true },
             Outcome::OutOfRange { epoch: 6 },
         ]);
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {
@@ -313,7 +313,7 @@ mod tests {
                 ],
             },
             Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark },
-            Outcome::Expired { removed: 5, more: true },
+            Outcome::Maintained { removed: 5, more: true },
             Outcome::Configured,
             Outcome::OutOfRange { epoch: 6 },
             Outcome::ConfigureRefused { epoch: 7 },

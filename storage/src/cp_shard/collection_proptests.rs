@@ -186,7 +186,7 @@ impl Run<'_> {
             Action::Pass { ms, expires } => {
                 self.replica.time_ms += ms;
                 if expires {
-                    self.apply(Command::Expire { up_to_ms: self.replica.time_ms });
+                    self.apply(Command::Maintain { up_to_ms: self.replica.time_ms });
                 }
             }
             Action::Bound(bytes_max) => {

@@ -169,7 +169,7 @@ impl Model {
                     self.write(&operations, version.stamp, 0);
                 }
             }
-            Action::Expire => drop(leader.apply(vec![Command::Expire { up_to_ms: leader.time_ms }])),
+            Action::Expire => drop(leader.apply(vec![Command::Maintain { up_to_ms: leader.time_ms }])),
             Action::Configure(history) => {
                 drop(leader.apply(vec![Command::Configure(Settings { history, ..settings() })]))
             }

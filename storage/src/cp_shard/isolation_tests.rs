@@ -45,7 +45,7 @@ impl Model {
                     let expires_ms = ttl_ms.map(|ttl_ms| self.time_ms + ttl_ms);
                     self.rows.insert(key.clone(), (value.clone(), expires_ms));
                 }
-                // A delete ignores an expired entry; `Expire` removes it.
+                // A delete ignores an expired entry; `Maintain` removes it.
                 Operation::Delete { key, .. } => {
                     let is_due = |(_, expires_ms): &(Bytes, Option<u64>)| {
                         expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms)
@@ -157,7 +157,7 @@ impl ShardPair {
             }
             Step::Expire { after_ms } => {
                 let up_to_ms = self.models[side].time_ms.max(BEGIN_MS) + after_ms;
-                self.apply(side, Command::Expire { up_to_ms });
+                self.apply(side, Command::Maintain { up_to_ms });
                 let model = &mut self.models[side];
                 model.time_ms = up_to_ms;
                 model.rows.retain(|_, (_, expires_ms)| expires_ms.is_none_or(|expires_ms| expires_ms > up_to_ms));

@@ -293,7 +293,7 @@ impl CpShard {
                             && !matches!(step, Step::PutCollection(put) if reads_pages(&put.edits))
                     }),
                 },
-                Command::Expire { .. } | Command::Configure(_) => false,
+                Command::Maintain { .. } | Command::Configure(_) => false,
             }),
         })
     }

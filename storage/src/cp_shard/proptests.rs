@@ -65,7 +65,7 @@ fn command() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         8 => write,
-        2 => (0..100u64).prop_map(|ahead_ms| Command::Expire { up_to_ms: super::suite::BEGIN_MS + ahead_ms }),
+        2 => (0..100u64).prop_map(|ahead_ms| Command::Maintain { up_to_ms: super::suite::BEGIN_MS + ahead_ms }),
         1 => (0..4u32).prop_map(|request_outcomes_max| Command::Configure(Settings {
             request_outcomes_max,
             request_window_ms: 30,

@@ -155,8 +155,8 @@ proptest! {
                 }
                 Action::Expire(passed_ms) => {
                     time_ms += passed_ms;
-                    split.apply_to_all(time_ms, &Command::Expire { up_to_ms: time_ms });
-                    whole.apply_to_all(time_ms, &Command::Expire { up_to_ms: time_ms });
+                    split.apply_to_all(time_ms, &Command::Maintain { up_to_ms: time_ms });
+                    whole.apply_to_all(time_ms, &Command::Maintain { up_to_ms: time_ms });
                     prop_assert_eq!(stored_rows(&split.shards[0]), stored_rows(&whole.shards[0]));
                 }
                 Action::Split(key) => split.split(time_ms, &key),

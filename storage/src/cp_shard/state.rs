@@ -234,7 +234,7 @@ impl ShardState {
         }
     }
 
-    /// The logged time at which an `Expire` next has an effect: an entry expires, a hold ends, or history ages out.
+    /// The logged time at which a `Maintain` next has an effect: an entry expires, a hold ends, or history ages out.
     /// It is 0 while the shard [has cleanup](ShardState::has_cleanup).
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
@@ -245,7 +245,7 @@ impl ShardState {
         self.next_expiry_ms.into_iter().chain(history_ms).min()
     }
 
-    /// Whether an `Expire` would sweep pages, count or index rows, or evict some to shrink the shard to its bound.
+    /// Whether a `Maintain` would sweep pages, count or index rows, or evict some to shrink the shard to its bound.
     #[must_use]
     pub fn has_cleanup(&self) -> bool {
         self.pages.marks > 0

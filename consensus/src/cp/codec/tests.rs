@@ -34,7 +34,7 @@ fn proposal() -> Proposal {
         time_ms: 1,
         stamp: Stamp(2),
         actor: Actor { node: NodeId(3), start: StartCount(4) },
-        commands: vec![Command::Expire { up_to_ms: 5 }],
+        commands: vec![Command::Maintain { up_to_ms: 5 }],
     }
 }
 

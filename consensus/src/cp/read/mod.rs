@@ -396,7 +396,7 @@ impl ReadPath {
             return Ok(());
         }
         let up_to_ms = self.core.context.hlc.physical_ms();
-        match self.writes.propose(Command::Expire { up_to_ms }, time_left(), Bytes::new()).await {
+        match self.writes.propose(Command::Maintain { up_to_ms }, time_left(), Bytes::new()).await {
             Ok(_) => Ok(()),
             Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
             Err(WriteError::ClockSuspect { why, .. }) => Err(ReadError::ClockSuspect { why }),

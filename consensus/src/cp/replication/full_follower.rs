@@ -135,14 +135,14 @@ pub(crate) fn is_recording_by_request(core: &GroupState) -> bool {
 
 /// Whether a command can free disk space.
 pub(crate) fn deletes_rows(command: &Command) -> bool {
-    matches!(command, Command::Expire { .. }) || deletes_keys(command)
+    matches!(command, Command::Maintain { .. }) || deletes_keys(command)
 }
 
 /// Whether a command has a client's delete.
 pub(crate) fn deletes_keys(command: &Command) -> bool {
     match command {
         Command::Write(write) => write.operations.iter().any(|operation| matches!(operation, Operation::Delete { .. })),
-        Command::Expire { .. } | Command::Configure(_) => false,
+        Command::Maintain { .. } | Command::Configure(_) => false,
         Command::Txn(command) => command
             .part()
             .iter()

@@ -182,7 +182,7 @@ fn history_reset(
         may_record |= proposal.commands.iter().any(|command| match command {
             Command::Configure(settings) => settings.history.keep_ms > 0,
             Command::Txn(command) => matches!(**command, TxnCommand::History(_)),
-            Command::Write(_) | Command::Expire { .. } => false,
+            Command::Write(_) | Command::Maintain { .. } => false,
         });
     })?;
     if !may_record {

@@ -109,8 +109,8 @@ impl WritePath {
             if self.core.store.shard.state().next_due_ms().is_none_or(|due_ms| due_ms > now_ms) {
                 return;
             }
-            match self.propose(Command::Expire { up_to_ms: now_ms }, EXPIRE_TIMEOUT, Bytes::new()).await {
-                Ok(decided) if matches!(decided.outcome, Outcome::Expired { more: true, .. }) => {}
+            match self.propose(Command::Maintain { up_to_ms: now_ms }, EXPIRE_TIMEOUT, Bytes::new()).await {
+                Ok(decided) if matches!(decided.outcome, Outcome::Maintained { more: true, .. }) => {}
                 Ok(_) => return,
                 Err(error) => {
                     tracing::debug!(shard = %self.core.shard_id(), %error, "could not propose expiry of due keys");

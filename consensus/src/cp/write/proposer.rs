@@ -370,7 +370,7 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Write(write) => {
             write.operations.iter().any(|operation| !matches!(operation, Operation::Delete { .. }))
         }
-        Command::Expire { .. } => false,
+        Command::Maintain { .. } => false,
         Command::Configure(_) => true,
         Command::Txn(command) => match &**command {
             TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } => true,

@@ -3,7 +3,7 @@
 //! ```text
 //!   a write that adds bytes ─▶ find_room ─▶ enough:  the write, then evict
 //!                                           too few: refused, and no row changes
-//!   Expire ─▶ maintain ─▶ counts the rows from before the bound, then shrinks the shard to it
+//!   Maintain ─▶ counts the rows from before the bound, then shrinks the shard to it
 //! ```
 //!
 //! **Invariant.** A row is not evicted while a transaction holds it, nor by a command that names it. The rows that an
@@ -76,7 +76,7 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
                 Command::Txn(command) => {
                     command.part().iter().flat_map(|part| &part.steps).map(step_bytes).map(with_overhead).sum()
                 }
-                Command::Expire { .. } | Command::Configure(_) => 0,
+                Command::Maintain { .. } | Command::Configure(_) => 0,
             };
         }
     }

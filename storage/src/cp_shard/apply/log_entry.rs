@@ -27,7 +27,7 @@ impl LoggedEntry {
                 TxnCommand::History(_) | TxnCommand::Barrier | TxnCommand::Consumer(_) | TxnCommand::Forget { .. }
             ),
             Command::Write(_) => true,
-            Command::Expire { .. } | Command::Configure(_) => false,
+            Command::Maintain { .. } | Command::Configure(_) => false,
         })
     }
 
@@ -40,7 +40,7 @@ impl LoggedEntry {
                 TxnCommand::Commit(commit) => !commit.participants.is_empty(),
                 other => matches!(other, TxnCommand::Resolve { commit: Some(_), .. }),
             },
-            Command::Write(_) | Command::Expire { .. } | Command::Configure(_) => false,
+            Command::Write(_) | Command::Maintain { .. } | Command::Configure(_) => false,
         })
     }
 }

@@ -63,7 +63,7 @@ use undo::UndoWriter;
 /// - 6: applies like 5; every node reads the promises that followers state for leader leases.
 pub const FEATURE_VERSION: u32 = 6;
 
-/// The most entries that one `Expire` removes.
+/// The most entries that one `Maintain` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
 
 /// The state of applying log entries into one batch.
@@ -254,12 +254,12 @@ impl<'a> ApplyContext<'a> {
         }
         match command {
             Command::Write(write) => self.request(proposal, write, images),
-            Command::Expire { up_to_ms } => {
+            Command::Maintain { up_to_ms } => {
                 let is_rebuilding = rebuild::step(self)?;
                 let (removed, has_expired) = self.expire(proposal, *up_to_ms, images)?;
                 let has_excess = bounds::maintain(self, proposal, images)?;
                 let has_garbage = pages::sweep(self)?;
-                Ok(Outcome::Expired { removed, more: is_rebuilding || has_expired || has_excess || has_garbage })
+                Ok(Outcome::Maintained { removed, more: is_rebuilding || has_expired || has_excess || has_garbage })
             }
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Configure(_) => unreachable!("handled above"),

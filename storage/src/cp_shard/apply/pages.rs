@@ -15,7 +15,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Stamp, collection::PageId};
 
-/// The most pages and marks that one `Expire` removes.
+/// The most pages and marks that one `Maintain` removes.
 pub const SWEPT_PER_COMMAND_MAX: usize = 1_024;
 
 /// A sweep ends with the page that brings it to this size.

@@ -1,4 +1,4 @@
-//! Rebuilds the expiry index and the page count of a split's child, one step in each `Expire`.
+//! Rebuilds the expiry index and the page count of a split's child, one step in each `Maintain`.
 //!
 //! Writes maintain the expiry index for all keys meanwhile: adding a row twice, or removing one that it lacks, is
 //! harmless. They count only the pages below the cursor.

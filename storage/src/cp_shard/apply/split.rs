@@ -46,7 +46,7 @@ pub(super) fn answer_sealed(state: &mut ShardState, command: &Command) -> Result
     Ok(match command {
         Command::Write(_) if planted!("sealed-parent-takes-writes") => None,
         Command::Write(_) => Some(refused),
-        Command::Expire { .. } => Some(Outcome::Expired { removed: 0, more: false }),
+        Command::Maintain { .. } => Some(Outcome::Maintained { removed: 0, more: false }),
         Command::Configure(settings) => Some(configure_sealed(state, settings)?),
         Command::Txn(command) => match &**command {
             TxnCommand::Seal(_) | TxnCommand::CancelSplit { .. } => {

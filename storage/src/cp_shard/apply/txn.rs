@@ -347,7 +347,7 @@ impl TxnApply<'_, '_> {
             let stored = self.context.stored(&intent.key.1)?;
             let after = intent.entry(Version::default());
             let is_alive = |entry: &Entry| !entry.is_expired_at(self.context.state.logged_time_ms);
-            // A delete leaves an expired row to `Expire`.
+            // A delete leaves an expired row to `Maintain`.
             if after.is_some() || stored.as_ref().is_some_and(is_alive) {
                 growth = growth.saturating_add(bounds::growth(&intent.key.1, stored.as_ref(), after.as_ref()));
             }

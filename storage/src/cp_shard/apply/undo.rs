@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 // A delete or an expiry of a few logged bytes copies a whole value, so the size of the log does not bound these.
 
-/// An `Expire` stops once its entry has this many bytes of undo rows.
+/// A `Maintain` stops once its entry has this many bytes of undo rows.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// A batch takes no further entry once it has this many.

@@ -176,7 +176,7 @@ fn check_stored(replica: &TestReplica<'_>) {
 /// Logs and applies one random command.
 fn write(leader: &mut TestReplica<'_>, rng: &mut Rng, prepared: &mut Vec<(TxnId, Stamp)>) {
     let command = match rng.below(24) {
-        0 | 1 => Command::Expire { up_to_ms: leader.time_ms },
+        0 | 1 => Command::Maintain { up_to_ms: leader.time_ms },
         2..=4 => {
             let id = TxnId(Version { stamp: Stamp(leader.log.len() as u64), ..Version::default() });
             let steps = rng.operations().into_iter().map(|operation| (0, Step::Write(Table::Data, operation)));
@@ -366,7 +366,7 @@ fn only_a_hash_has_a_term_and_eviction_removes_it() {
         assert_eq!(keys, expected);
     }
     let bounds = BoundSettings { bytes_max: 1, ..BoundSettings::default() };
-    replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Expire { up_to_ms: 0 }]);
+    replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Maintain { up_to_ms: 0 }]);
     assert_eq!(index_rows(&*replica.engine), []);
     assert_eq!(replica.shard.index_progress()[0].counts, IndexCounts::default());
 }

@@ -181,7 +181,7 @@ fn prepared_part_keeps_its_rows_and_its_room(fixture: &mut dyn Fixture) {
     assert_eq!(replica.shard.pending_transactions().len(), 1);
 
     replica.apply(vec![Command::Configure(bounded(1))]);
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: false });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: false });
     run(&mut replica, TxnCommand::Resolve { id: txn, commit: Some(txn.0) });
     assert_eq!(keys(&replica), "ac");
     pass(&mut replica, 0);
@@ -212,12 +212,12 @@ fn existing_rows_are_counted_and_shrunk_in_steps(fixture: &mut dyn Fixture) {
     assert!(replica.state().usage.unwrap().is_counting() && replica.state().has_cleanup());
     // On both sides of the count's position.
     replica.write_ok(vec![delete("0001"), put("000a", ""), delete("4200"), put("420a", "")]);
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: true });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: true });
     assert_eq!(replica.state().usage.unwrap().bytes, rows * row);
     replica.write_ok(vec![put("zzzz", "")]);
     assert_eq!(replica.state().usage.unwrap().evicted_rows, 2, "a write frees little more than it adds");
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: true });
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: false });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: true });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: false });
     assert_eq!(keys(&replica), "000a420a4289429042914292429342944295zzzz");
     assert!(!replica.state().has_cleanup());
 }

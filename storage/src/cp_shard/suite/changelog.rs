@@ -60,7 +60,7 @@ fn every_change_is_recorded_once_and_in_order(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![delete("b")]);
     replica.write_ok(vec![put_ttl("c", "", 1)]);
     let up_to_ms = replica.time_ms + 1;
-    assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 1, more: false }]);
+    assert_eq!(replica.apply(vec![Command::Maintain { up_to_ms }]), [Outcome::Maintained { removed: 1, more: false }]);
     let changes = replica.changes(1);
     let actual: Vec<_> = changes
         .iter()

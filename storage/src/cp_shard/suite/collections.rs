@@ -187,7 +187,7 @@ fn every_removal_of_a_root_is_swept(fixture: &mut dyn Fixture) {
     commit(&mut replica, vec![step(paged("brief", 5, &[], &[1])), write(put("brief", "v"))]).unwrap();
     assert_eq!(audit(&replica.shard), PageCounts { pages: 15, marks: 6 });
     assert_eq!(replica.state().next_due_ms(), Some(0));
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 1, more: false });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 1, more: false });
     assert_eq!(audit(&replica.shard), PageCounts { pages: 1, marks: 0 });
     assert_eq!(replica.state().next_due_ms(), None);
 }
@@ -197,11 +197,11 @@ fn sweep_is_bounded_and_continues_after_a_restart(fixture: &mut dyn Fixture) {
     let ids: Vec<PageId> = (0..SWEPT_PER_COMMAND_MAX as u64 + 10).collect();
     put_ok(&mut replica, paged("k", 5, &[], &ids));
     replica.write_ok(vec![delete("k")]);
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: true });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: true });
     replica.engine.flush().unwrap();
     replica.lose_power();
     assert_eq!(audit(&replica.shard), PageCounts { pages: 10, marks: 1 });
-    assert_eq!(pass(&mut replica, 0), Outcome::Expired { removed: 0, more: false });
+    assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: false });
     assert_eq!(audit(&replica.shard), PageCounts::default());
 }
 

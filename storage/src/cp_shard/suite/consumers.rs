@@ -221,7 +221,7 @@ fn full_backlog_loses_or_refuses(fixture: &mut dyn Fixture) {
         prepare(Step::Touch(Key(Table::Leases, bytes("a")))),
         Command::Txn(Arc::new(TxnCommand::Resolve { id, commit: Some(id.0) })),
         command(1, RUN, ConsumerAction::Ack(at(4))),
-        Command::Expire { up_to_ms: 0 },
+        Command::Maintain { up_to_ms: 0 },
     ];
     assert!(!accepted.iter().any(is_refused_when_full));
 }

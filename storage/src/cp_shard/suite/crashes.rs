@@ -33,7 +33,7 @@ fn apply_mixed_entry(replica: &mut TestReplica<'_>, number: u64) {
     ];
     let write = Command::Write(crate::WriteCommand { request: Some(id), principal: None, operations });
     let up_to_ms = replica.time_ms;
-    replica.apply(vec![write.clone(), Command::Expire { up_to_ms }, write]);
+    replica.apply(vec![write.clone(), Command::Maintain { up_to_ms }, write]);
 }
 
 fn crash_restores_all_state_to_the_last_flush(fixture: &mut dyn Fixture) {

@@ -20,8 +20,8 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn expire(replica: &mut TestReplica<'_>, up_to_ms: u64) -> (u32, bool) {
-    match replica.apply(vec![Command::Expire { up_to_ms }]).remove(0) {
-        Outcome::Expired { removed, more } => (removed, more),
+    match replica.apply(vec![Command::Maintain { up_to_ms }]).remove(0) {
+        Outcome::Maintained { removed, more } => (removed, more),
         other => panic!("{other:?}"),
     }
 }
@@ -130,12 +130,16 @@ fn expire_sees_writes_of_the_same_batch(fixture: &mut dyn Fixture) {
     let write = |operations| Command::Write(crate::WriteCommand { request: None, principal: None, operations });
     let entries = [
         replica.log(vec![write(vec![put_ttl("fresh", "", 5), put_ttl("kept", "", 90)])]),
-        replica.log(vec![Command::Expire { up_to_ms: begin_ms + 20 }, write(vec![put_ttl("fresh", "", 70)])]),
-        replica.log(vec![Command::Expire { up_to_ms: begin_ms + 89 }]),
+        replica.log(vec![Command::Maintain { up_to_ms: begin_ms + 20 }, write(vec![put_ttl("fresh", "", 70)])]),
+        replica.log(vec![Command::Maintain { up_to_ms: begin_ms + 89 }]),
     ];
     let outcomes = replica.shard.apply(&entries).unwrap();
-    assert_eq!(outcomes[1][0], Outcome::Expired { removed: 2, more: false });
-    assert_eq!(outcomes[2][0], Outcome::Expired { removed: 0, more: false }, "the new TTL counts from the logged time");
+    assert_eq!(outcomes[1][0], Outcome::Maintained { removed: 2, more: false });
+    assert_eq!(
+        outcomes[2][0],
+        Outcome::Maintained { removed: 0, more: false },
+        "the new TTL counts from the logged time"
+    );
     assert_eq!(replica.shard.get(b"fresh").unwrap().entry.unwrap().expires_ms, Some(begin_ms + 90));
     assert_eq!(replica.state().next_expiry_ms, Some(begin_ms + 90));
     assert_eq!((replica.value("stored"), replica.value("kept").as_deref()), (None, Some("")));

@@ -86,7 +86,7 @@ fn rows_at(replica: &TestReplica<'_>, stamp: Stamp) -> String {
 /// Moves the clock and the logged time forward, and removes what has expired.
 pub(super) fn pass(replica: &mut TestReplica<'_>, ms: u64) -> Outcome {
     replica.time_ms += ms;
-    replica.apply(vec![Command::Expire { up_to_ms: replica.time_ms }]).remove(0)
+    replica.apply(vec![Command::Maintain { up_to_ms: replica.time_ms }]).remove(0)
 }
 
 /// Sweeps all that can be, and returns how many undo rows, index rows and rows of holds are left.
@@ -186,7 +186,7 @@ fn expiry_changes_no_moment(fixture: &mut dyn Fixture) {
         assert_eq!(rows_at(&replica, written), "a=1 b=1");
         assert_eq!(rows_at(&replica, Stamp(expiry.0 - 1)), "a=1 b=1");
         assert_eq!(rows_at(&replica, expiry), "");
-        assert_eq!(pass(&mut replica, 1), Outcome::Expired { removed, more: false });
+        assert_eq!(pass(&mut replica, 1), Outcome::Maintained { removed, more: false });
     }
 }
 
@@ -195,10 +195,10 @@ fn large_undo_rows_end_commands_and_batches(fixture: &mut dyn Fixture) {
     let large = "v".repeat(1 << 20);
     replica.write_ok((0..18).map(|number| put_ttl(&number.to_string(), &large, 10)).collect());
     let stamp = last(&replica);
-    let expire = Command::Expire { up_to_ms: replica.time_ms + 10 };
+    let expire = Command::Maintain { up_to_ms: replica.time_ms + 10 };
     let entries: Vec<_> = (0..5).map(|_| replica.log(vec![expire.clone()])).collect();
-    let mut expected = vec![Outcome::Expired { removed: 4, more: true }; 4];
-    expected.push(Outcome::Expired { removed: 2, more: false });
+    let mut expected = vec![Outcome::Maintained { removed: 4, more: true }; 4];
+    expected.push(Outcome::Maintained { removed: 2, more: false });
     assert_eq!(replica.shard.apply(&entries).unwrap().concat(), expected);
     let past = replica.shard.read_at(Moment { stamp, hold: None }).unwrap().unwrap();
     assert_eq!(scan_all(&past, &ScanRange { keys_only: true, ..ScanRange::default() }, 99).len(), 18);
@@ -226,7 +226,7 @@ fn expiry_does_not_overtake_a_transaction(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put_ttl("a", "0", 10), put_ttl("b", "0", 100)]);
     replica.time_ms += 20;
     let (id, commit) = prepared(&mut replica, vec![write(put("a", "1")), write(delete("b"))]);
-    assert_eq!(pass(&mut replica, 200), Outcome::Expired { removed: 0, more: false });
+    assert_eq!(pass(&mut replica, 200), Outcome::Maintained { removed: 0, more: false });
     resolve(&mut replica, id, commit);
     assert_eq!(rows_at(&replica, Stamp(commit.0 - 1)), "b=0");
     assert_eq!(rows_at(&replica, commit), "a=1");

@@ -201,7 +201,7 @@ fn neighbours_expire_crash_and_log_independently(fixture: &mut dyn Fixture) {
     replica.apply(vec![ttl("l")]);
     apply_next(&high, replica.time_ms, vec![ttl("n")]);
     let up_to_ms = replica.time_ms + 10;
-    assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 1, more: false }]);
+    assert_eq!(replica.apply(vec![Command::Maintain { up_to_ms }]), [Outcome::Maintained { removed: 1, more: false }]);
     assert_eq!(replica.state().next_expiry_ms, None);
     assert_eq!(high.state().next_expiry_ms, Some(up_to_ms));
     assert!(high.get(b"n").unwrap().entry.is_some(), "by its own logged time it is not due");
@@ -212,7 +212,7 @@ fn neighbours_expire_crash_and_log_independently(fixture: &mut dyn Fixture) {
     replica.engine.flush().unwrap();
     let kept = (replica.contents(), contents_of(&high));
     replica.write_ok(vec![put("late", "")]);
-    apply_next(&high, replica.time_ms, vec![Command::Expire { up_to_ms }]);
+    apply_next(&high, replica.time_ms, vec![Command::Maintain { up_to_ms }]);
     replica.lose_power();
     let high = CpShard::open(replica.engine.clone(), HIGH).unwrap();
     assert_eq!((replica.contents(), contents_of(&high)), kept);
@@ -225,10 +225,10 @@ fn key_that_left_the_range_is_not_expired_here(fixture: &mut dyn Fixture) {
     let row = keys::data_key(SPEC.keyspace, b"z");
     replica.apply(vec![Command::Configure(low())]);
     let up_to_ms = replica.time_ms + 10;
-    assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 1, more: false }]);
+    assert_eq!(replica.apply(vec![Command::Maintain { up_to_ms }]), [Outcome::Maintained { removed: 1, more: false }]);
     assert!(replica.engine.get(ColumnFamily::Data, &row).unwrap().is_some());
     assert_eq!(replica.state().next_expiry_ms, None, "the stale index entry is gone");
-    assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 0, more: false }]);
+    assert_eq!(replica.apply(vec![Command::Maintain { up_to_ms }]), [Outcome::Maintained { removed: 0, more: false }]);
 }
 
 /// After a power loss at any step, the neighbour keeps its rows and the shard ends with the snapshot's.

@@ -101,11 +101,11 @@ fn snapshot_carries_all_replicated_state(fixture: &mut dyn Fixture) {
     // Both continue identically: the duplicate is detected, expiry works and the hashes stay equal.
     let up_to_ms = replica.time_ms + 500;
     let write = crate::WriteCommand { request: Some(request), principal: None, operations: vec![increment("n", 1)] };
-    let entry = replica.log(vec![Command::Write(write), Command::Expire { up_to_ms }]);
+    let entry = replica.log(vec![Command::Write(write), Command::Maintain { up_to_ms }]);
     let outcomes = source.apply(std::slice::from_ref(&entry)).unwrap();
     assert_eq!(outcomes, replica.shard.apply(&[entry]).unwrap());
     assert!(matches!(outcomes[0][0], Outcome::Written { repeated: true, .. }));
-    assert_eq!(outcomes[0][1], Outcome::Expired { removed: 1, more: false });
+    assert_eq!(outcomes[0][1], Outcome::Maintained { removed: 1, more: false });
     assert_eq!(contents(&source), contents(&replica.shard));
     // And back again, onto this engine.
     let chunks = chunks_of(source.snapshot().unwrap(), 1_000);

@@ -90,10 +90,10 @@ fn write_ok(shard: &CpShard, time_ms: u64, operations: Vec<Operation>) {
     assert!(matches!(outcome, Outcome::Written { applied: true, .. }), "{outcome:?}");
 }
 
-/// Applies `Expire` until nothing is due.
+/// Applies `Maintain` until nothing is due.
 fn settle(shard: &CpShard, time_ms: u64) {
     while shard.state().next_due_ms().is_some_and(|due_ms| due_ms <= time_ms) {
-        apply_one(shard, time_ms, Command::Expire { up_to_ms: time_ms });
+        apply_one(shard, time_ms, Command::Maintain { up_to_ms: time_ms });
     }
 }
 
@@ -124,7 +124,7 @@ fn children_take_over_at_the_seal_across_a_crash(fixture: &mut dyn Fixture) {
     let sealed = replica.shard.sealed().unwrap();
     assert_eq!(outcomes[1..], [Outcome::Txn(Box::new(TxnOutcome::Sealed(sealed.clone()))), REFUSED]);
     assert_eq!((sealed.index, sealed.last_seq), (4, 3));
-    replica.apply(vec![Command::Expire { up_to_ms: replica.time_ms }]);
+    replica.apply(vec![Command::Maintain { up_to_ms: replica.time_ms }]);
     let written = everything(&replica);
 
     replica.lose_power();
@@ -309,8 +309,8 @@ fn expiry_is_rebuilt_across_a_crash_and_another_split(fixture: &mut dyn Fixture)
     let [low, _] = split(&mut replica);
     assert_eq!(meta_rows(&replica, MetaKind::Expiry, SPEC.shard), 0);
     let now_ms = replica.time_ms;
-    let expire = Command::Expire { up_to_ms: now_ms };
-    assert_eq!(apply_one(&low, now_ms, expire), Outcome::Expired { removed: 0, more: true });
+    let expire = Command::Maintain { up_to_ms: now_ms };
+    assert_eq!(apply_one(&low, now_ms, expire), Outcome::Maintained { removed: 0, more: true });
     // One key on each side of the cursor loses its expiry.
     write_ok(&low, now_ms, vec![put("k0000", "2"), put("l", "2")]);
     replica.engine.flush().unwrap();
@@ -344,7 +344,7 @@ fn full_cache_takes_writes_while_it_is_counted(fixture: &mut dyn Fixture) {
     while low.state().has_cleanup() {
         write_ok(&low, now_ms, vec![put_ttl(&format!("a{steps:04}"), "1", 2 * HOUR_MS)]);
         write_ok(&low, now_ms, vec![put_ttl(&format!("l{steps:04}"), "1", 2 * HOUR_MS)]);
-        apply_one(&low, now_ms, Command::Expire { up_to_ms: now_ms });
+        apply_one(&low, now_ms, Command::Maintain { up_to_ms: now_ms });
         steps += 1;
     }
     assert!(steps > 1);
@@ -377,7 +377,7 @@ fn full_cache_stays_near_its_bound_across_a_split(fixture: &mut dyn Fixture) {
         assert!((share..=share + share / 8).contains(&rows), "{rows} rows after those with {prefix}");
     };
     write_ok(&high, now_ms, batch('x', 0..200));
-    apply_one(&low, now_ms, Command::Expire { up_to_ms: now_ms });
+    apply_one(&low, now_ms, Command::Maintain { up_to_ms: now_ms });
     assert!(low.state().usage.unwrap().is_counting());
     // On both sides of the count's position.
     fill(&low, 'a');
@@ -406,7 +406,7 @@ fn pages_and_marks_are_counted_again(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![delete("z")]);
     let [low, high] = split(&mut replica);
     let now_ms = replica.time_ms;
-    apply_one(&low, now_ms, Command::Expire { up_to_ms: now_ms });
+    apply_one(&low, now_ms, Command::Maintain { up_to_ms: now_ms });
     assert!(low.state().is_rebuilding());
     // Removes a page that is counted, and adds two that are not.
     let edited = [&ids[1..], &[9_000, 9_001]].concat();
@@ -533,7 +533,7 @@ fn sealed_snapshot_keeps_the_rows_of_a_late_replica(fixture: &mut dyn Fixture) {
     open(&replica, LOW).apply(&replica.log[..1]).unwrap();
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 1);
     for _rebuild_then_expiry in 0..3 {
-        apply_one(&high, replica.time_ms + 200, Command::Expire { up_to_ms: replica.time_ms + 200 });
+        apply_one(&high, replica.time_ms + 200, Command::Maintain { up_to_ms: replica.time_ms + 200 });
     }
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 0);
 }

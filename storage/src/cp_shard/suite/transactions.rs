@@ -214,12 +214,12 @@ fn locked_entry_does_not_expire(fixture: &mut dyn Fixture) {
     let second = id(&replica, 2);
     prepare(&mut replica, first, vec![get("a"), write(put_ttl("b", "1", 100))]);
     replica.time_ms += 200;
-    let expire = || vec![Command::Expire { up_to_ms: super::BEGIN_MS + 200 }];
-    assert_eq!(replica.apply(expire()), [Outcome::Expired { removed: 0, more: false }]);
+    let expire = || vec![Command::Maintain { up_to_ms: super::BEGIN_MS + 200 }];
+    assert_eq!(replica.apply(expire()), [Outcome::Maintained { removed: 0, more: false }]);
     assert_eq!(replica.value("a").unwrap(), "1");
     assert_eq!(prepare(&mut replica, second, vec![get("a")]), TxnOutcome::Locked);
     run(&mut replica, TxnCommand::Resolve { id: first, commit: Some(second.0) });
-    assert_eq!(replica.apply(expire()), [Outcome::Expired { removed: 1, more: false }]);
+    assert_eq!(replica.apply(expire()), [Outcome::Maintained { removed: 1, more: false }]);
     assert_eq!((replica.value("a"), replica.value("b")), (None, Some("1".to_owned())), "its ttl starts at the commit");
 }
 
@@ -328,6 +328,6 @@ fn load_keeps_versions_and_replaces_nothing(fixture: &mut dyn Fixture) {
     run(&mut replica, load("2", None));
     assert_eq!((replica.value("a"), replica.changes(1)[0].version), (Some("1".to_owned()), version));
     assert!(replica.write_ok(vec![put("b", "1")])[0].version > Some(version));
-    let expired = replica.apply(vec![Command::Expire { up_to_ms: now_ms + 100 }]);
-    assert_eq!(expired, [Outcome::Expired { removed: 1, more: false }]);
+    let expired = replica.apply(vec![Command::Maintain { up_to_ms: now_ms + 100 }]);
+    assert_eq!(expired, [Outcome::Maintained { removed: 1, more: false }]);
 }

@@ -72,7 +72,7 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
         }
         Outcome::OutOfMemory => Refused::out_of_memory(shard).into(),
         Outcome::Written { .. }
-        | Outcome::Expired { .. }
+        | Outcome::Maintained { .. }
         | Outcome::Configured
         | Outcome::ConfigureRefused { .. }
         | Outcome::Locked(_)
