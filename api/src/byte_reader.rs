@@ -64,6 +64,11 @@ impl<E: FromLengthError> ByteReader<E> {
         self.take().map(u8::from_be_bytes)
     }
 
+    /// The next byte, which stays unread.
+    pub fn peek(&self) -> Option<u8> {
+        self.unread.first().copied()
+    }
+
     pub fn u32(&mut self) -> Result<u32, E> {
         self.take().map(u32::from_be_bytes)
     }

@@ -26,6 +26,7 @@ pub(crate) mod txn;
 
 pub use command::{decode_proposal, encode_proposal, encoded_command_bytes};
 pub use outcome::{decode_outcomes, encode_outcomes};
+pub use txn::is_backup_next;
 
 use crate::error::StorageError;
 use bytes::Bytes;

@@ -7,9 +7,12 @@
 //! placement keys, and log entries must stay readable forever, while frames evolve with clients.
 
 use crate::{
+    backup::BackupCommand,
     bounds::BoundSettings,
-    history::HistorySettings,
-    txn::{TxnCommand, TxnOutcome},
+    consumer::ConsumerCommand,
+    history::{HistoryCommand, HistorySettings},
+    split::SplitCommand,
+    txn::{Step, TxnCommand, TxnOutcome},
 };
 use bytes::Bytes;
 use kvorum_api::{Actor, Feature, PlacementRange, Stamp, Version, VersionVector};
@@ -102,6 +105,26 @@ pub enum Command {
     Configure(Settings),
     /// A step of a transaction. Needs the cluster to be at feature version 4, as a principal does.
     Txn(Arc<TxnCommand>),
+    Backup(Arc<BackupCommand>),
+    /// A barrier or hold of a snapshot. Needs feature version 5.
+    History(HistoryCommand),
+    Split(Arc<SplitCommand>),
+    /// Changes a row of the consumer table. Needs feature version 5.
+    Consumer(ConsumerCommand),
+}
+
+impl Command {
+    /// The steps of a transaction that it evaluates.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        let part = if let Command::Txn(command) = self { command.part() } else { None };
+        part.into_iter().flat_map(|part| &part.steps).map(|(_, step)| step)
+    }
+}
+
+impl From<TxnCommand> for Command {
+    fn from(command: TxnCommand) -> Self {
+        Command::Txn(Arc::new(command))
+    }
 }
 
 /// Settings that change what `apply` does: replicated state, changed only by a logged `Configure`.
@@ -198,10 +221,16 @@ pub enum Outcome {
     /// A transaction holds a key of this write. It had no effect and its request id is not recorded; the command is
     /// returned so that the leader can propose it again.
     Locked(Box<WriteCommand>),
-    /// The result of a transaction command.
+    /// The result of a command of a transaction, a backup, a snapshot, a split or a consumer.
     Txn(Box<TxnOutcome>),
     /// A write adds more bytes than eviction can make room for. It had no effect.
     OutOfMemory,
+}
+
+impl From<TxnOutcome> for Outcome {
+    fn from(outcome: TxnOutcome) -> Self {
+        Outcome::Txn(Box::new(outcome))
+    }
 }
 
 /// Why a request id was refused.

@@ -12,10 +12,11 @@
 //! drops some, and only of rows with the policy `Lose`.
 
 use crate::{
+    backup::BackupCommand,
     changelog::Change,
     command::Command,
     cp_shard::Row,
-    txn::{Step, Table, Target, TxnCommand},
+    txn::{Step, Table, Target},
 };
 use bytes::Bytes;
 use kvorum_api::Sharding;
@@ -163,11 +164,13 @@ pub fn is_refused_when_full(command: &Command) -> bool {
     };
     match command {
         Command::Write(_) => true,
-        Command::Maintain { .. } | Command::Configure(_) => false,
-        Command::Txn(command) => match command.part() {
-            Some(part) => part.steps.iter().any(|(_, step)| changes_row(step)),
-            None => matches!(**command, TxnCommand::Load { .. }),
-        },
+        Command::Txn(_) => command.steps().any(changes_row),
+        Command::Backup(command) => matches!(**command, BackupCommand::Load { .. }),
+        Command::Maintain { .. }
+        | Command::Configure(_)
+        | Command::History(_)
+        | Command::Split(_)
+        | Command::Consumer(_) => false,
     }
 }
 

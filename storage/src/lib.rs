@@ -24,6 +24,7 @@
 //! This crate does no network I/O and reads no wall clock: time arrives in the commands.
 
 pub mod ap_shard;
+pub mod backup;
 pub mod bounds;
 pub mod changelog;
 pub mod cipher;

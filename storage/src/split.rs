@@ -14,6 +14,15 @@
 use bytes::Bytes;
 use kvorum_api::{LogPosition, OperatorId, PlacementRange, ShardId};
 
+/// A command of a split. Needs feature version 5.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SplitCommand {
+    /// Hands the shard's range to two children, unless a transaction holds anything.
+    Seal(SplitPlan),
+    /// Makes sure that no `Seal` of this or an earlier operator is applied, unless one was.
+    CancelSplit { operator: OperatorId },
+}
+
 /// One of the two shards that a split creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildPlan {

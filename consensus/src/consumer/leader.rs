@@ -32,7 +32,7 @@ use kvorum_storage::{
         FullPolicy, LossCause, OLDEST_SEQ, StartAt,
     },
     planted,
-    txn::{TxnCommand, TxnOutcome},
+    txn::TxnOutcome,
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
@@ -487,7 +487,7 @@ pub(super) async fn log(replica: &CpReplica, command: ConsumerCommand, deadline:
 }
 
 async fn propose(group: &Group, command: ConsumerCommand, timeout: Duration) -> Result<(), ShardError> {
-    let command = Command::Txn(Arc::new(TxnCommand::Consumer(command)));
+    let command = Command::Consumer(command);
     match group.writes.propose(command, timeout, Bytes::new()).await?.outcome {
         Outcome::Txn(outcome) if matches!(*outcome, TxnOutcome::KeepsOnlyKeys) => {
             Err(ShardError::Unavailable("its changelog does not keep values yet".to_owned()))

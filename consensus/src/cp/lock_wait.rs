@@ -297,7 +297,7 @@ pub(super) async fn with_whole_shard<T>(
 
 /// An outcome that the leader gives without a log entry.
 fn unlogged(group: &Group, outcome: TxnOutcome) -> AppliedCommand {
-    AppliedCommand { outcome: Outcome::Txn(Box::new(outcome)), position: group.core.applied() }
+    AppliedCommand { outcome: outcome.into(), position: group.core.applied() }
 }
 
 /// Reserves keys once they are free. The outcome is `Locked` if they are not by `wait_until`.
@@ -326,7 +326,7 @@ pub(crate) async fn reserve(
     // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a
     // steady writer could change a key after every read of the holder.
     if queue.writes_in_flight.load(Ordering::SeqCst) > 0 {
-        let nothing = Command::Txn(Arc::new(TxnCommand::Forget { ids: Vec::new() }));
+        let nothing = Command::from(TxnCommand::Forget { ids: Vec::new() });
         if let Err(error) = group.writes.propose(nothing, left(deadline), span::current()).await {
             queue.reservations.release(id);
             return Err(error);

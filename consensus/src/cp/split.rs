@@ -20,8 +20,8 @@ use kvorum_api::{GroupId, LogPosition, NodeId, OperatorId, ReplicaId, ShardId, W
 use kvorum_storage::{
     Command, CpShard, Journal, Outcome, StorageError,
     journal::{Completion, MetaRecord},
-    split::{ChildPlan, Sealed, SplitPlan},
-    txn::{TxnCommand, TxnOutcome},
+    split::{ChildPlan, Sealed, SplitCommand, SplitPlan},
+    txn::TxnOutcome,
 };
 use std::{
     collections::BTreeMap,
@@ -119,7 +119,7 @@ pub(crate) async fn seal(group: &Group, plan: SplitPlan) -> Result<TxnOutcome, W
     }
     let log_seal = async {
         core.sealing_term.store(core.known_leader().0, Ordering::SeqCst);
-        let outcome = propose(group, TxnCommand::Seal(plan)).await?;
+        let outcome = propose(group, SplitCommand::Seal(plan)).await?;
         if matches!(outcome, TxnOutcome::Sealed(_)) {
             group.lock_queue.reservations.release_all();
             // The followers learn of the commit only from the next append.
@@ -133,11 +133,11 @@ pub(crate) async fn seal(group: &Group, plan: SplitPlan) -> Result<TxnOutcome, W
 
 /// Makes every later `Seal` of this operator fail. The outcome is `Sealed` if it is too late.
 pub(crate) async fn cancel(group: &Group, operator: OperatorId) -> Result<TxnOutcome, WriteError> {
-    propose(group, TxnCommand::CancelSplit { operator }).await
+    propose(group, SplitCommand::CancelSplit { operator }).await
 }
 
-async fn propose(group: &Group, command: TxnCommand) -> Result<TxnOutcome, WriteError> {
-    let applied = group.writes.propose(Command::Txn(Arc::new(command)), COMMIT_TIMEOUT, Bytes::new()).await?;
+async fn propose(group: &Group, command: SplitCommand) -> Result<TxnOutcome, WriteError> {
+    let applied = group.writes.propose(Command::Split(Arc::new(command)), COMMIT_TIMEOUT, Bytes::new()).await?;
     // Every earlier `Seal` of this leader is applied too, also one that timed out.
     group.core.sealing_term.store(0, Ordering::SeqCst);
     match applied.outcome {

@@ -44,6 +44,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
+    backup::BackupCommand,
     command::Previous,
     cp_shard::Row,
     pages::StoredPage,
@@ -326,7 +327,7 @@ impl Transactions {
 
     /// Logs a barrier in a shard, and returns its stamp.
     pub(crate) async fn barrier(&self, shard: ShardId, time_limit: Duration) -> Result<Stamp, TxnError> {
-        match self.propose(shard, TxnCommand::Barrier, time_limit).await? {
+        match self.propose(shard, BackupCommand::Barrier, time_limit).await? {
             Answer::Outcome(TxnOutcome::Prepared { stamp, .. }, _) => Ok(stamp),
             other => Err(ShardError::Unavailable(format!("a barrier got the answer {other:?}")).into_txn_error(shard)),
         }
@@ -334,7 +335,7 @@ impl Transactions {
 
     /// Stores restored rows in a shard.
     pub(crate) async fn load(&self, shard: ShardId, rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
-        self.propose(shard, TxnCommand::Load { rows }, time_limit).await.map(drop)
+        self.propose(shard, BackupCommand::Load { rows }, time_limit).await.map(drop)
     }
 
     /// Stores the pages of restored collections, after their rows.
@@ -344,14 +345,14 @@ impl Transactions {
         pages: Vec<StoredPage>,
         time_limit: Duration,
     ) -> Result<(), TxnError> {
-        self.propose(shard, TxnCommand::LoadPages { pages }, time_limit).await.map(drop)
+        self.propose(shard, BackupCommand::LoadPages { pages }, time_limit).await.map(drop)
     }
 
-    async fn propose(&self, shard: ShardId, command: TxnCommand, time_limit: Duration) -> Result<Answer, TxnError> {
+    async fn propose(&self, shard: ShardId, command: BackupCommand, time_limit: Duration) -> Result<Answer, TxnError> {
         self.router().map().require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         // The wait is for no lock: it gives a large command more time.
         let wait = Wait { limit_ms: time_limit.as_millis() as u64 / 2, ..Wait::default() };
-        let call = Call::Propose(Arc::new(command), wait);
+        let call = Call::Backup(Arc::new(command), wait);
         let deadline = Instant::now() + time_limit;
         self.router().call(shard, &call, deadline).await.result.map_err(|error| error.into_txn_error(shard))
     }

@@ -9,10 +9,11 @@ use crate::{
     metadata::MetadataService,
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
+    span,
 };
 use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
 use kvorum_storage::{
-    CpShard, Outcome,
+    Command, CpShard, Outcome,
     codec::encode_outcomes,
     command::Previous,
     txn::{Footprint, Hold, Part, Pending, Step, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict},
@@ -100,7 +101,7 @@ impl Participant {
                 let answer = Box::pin(snapshot::replica::serve(replica, &map, call, now + timeout)).await?;
                 return Ok(Answer::Snapshot(answer));
             }
-            Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
+            Call::Propose(..) | Call::Backup(..) | Call::Read(_) => replica.hibernation.touch(),
         }
         if let Some(part) = part_of(call) {
             replica.context.load.count_part(shard, part, is_leading);
@@ -134,6 +135,15 @@ impl Participant {
                     stored @ Outcome::Written { .. } if self.metadata.map().parent_of(shard).is_some() => {
                         Ok(Answer::StoredBatch(encode_outcomes(&[stored]), applied.position))
                     }
+                    Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
+                    other => Err(refuse_outcome(&active.group, &other).into()),
+                }
+            }
+            Call::Backup(command, _) => {
+                let left = timeout.saturating_sub(now.elapsed());
+                let applied =
+                    active.group.writes.propose(Command::Backup(command.clone()), left, span::current()).await?;
+                match applied.outcome {
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(refuse_outcome(&active.group, &other).into()),
                 }

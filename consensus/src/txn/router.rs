@@ -138,6 +138,7 @@ impl Router {
     ) -> Result<Answer, ShardError> {
         let (wait, bytes) = match call {
             Call::Propose(command, wait) => (wait.limit(), command.part().map_or(0, timed_bytes)),
+            Call::Backup(_, wait) => (wait.limit(), 0),
             Call::Read(part) => (CALL_TIMEOUT, timed_bytes(part)),
             Call::Snapshot(call) if let SnapshotCall::Read(_, part) = &**call => (CALL_TIMEOUT, timed_bytes(part)),
             Call::Renew(..) | Call::List | Call::Snapshot(_) => (Duration::ZERO, 0),

@@ -15,7 +15,12 @@ use bytes::Bytes;
 use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
     StorageError,
-    codec::field::{decode, encode, encode_with_capacity},
+    backup::BackupCommand,
+    codec::{
+        Writer,
+        field::{Field, decode, encode, encode_with_capacity},
+        is_backup_next,
+    },
     record, tagged,
     txn::{Part, Pending, TxnCommand, TxnId, TxnOutcome},
 };
@@ -48,6 +53,8 @@ impl Wait {
 pub(super) enum Call {
     /// Logs a command once its keys are free.
     Propose(Arc<TxnCommand>, Wait),
+    /// Logs a command that needs no lock.
+    Backup(Arc<BackupCommand>, Wait),
     /// Evaluates a read-only part without a log entry.
     Read(Arc<Part>),
     /// Shows that a transaction is not abandoned. The flag limits it to a reservation.
@@ -69,7 +76,7 @@ impl Call {
                     | TxnCommand::SetDropEpoch { .. }
             ),
             Call::List => true,
-            Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) => false,
+            Call::Backup(..) | Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) => false,
         }
     }
 }
@@ -110,11 +117,19 @@ type Response = Result<Answer, ShardError>;
 record!(Wait { limit_ms, began });
 record!(Reservation { id, shards });
 tagged!(Call {
-    1 => Propose { 0: command, 1: wait },
     2 => Read { 0: part },
     3 => Renew { 0: id, 1: is_reservation },
     4 => List {},
     5 => Snapshot { 0: call },
+} put(writer) {
+    Call::Propose(command, wait) => put_proposal(writer, command, *wait),
+    Call::Backup(command, wait) => put_proposal(writer, command, *wait),
+} get(reader) {
+    1 => if is_backup_next(reader) {
+        Call::Backup(Field::get(reader)?, Field::get(reader)?)
+    } else {
+        Call::Propose(Field::get(reader)?, Field::get(reader)?)
+    },
 });
 tagged!(Answer {
     1 => Outcome { 0: outcome, 1: position },
@@ -133,6 +148,12 @@ tagged!(ShardError {
     7 => Split { 0: low, 1: high },
     8 => BacklogFull {},
 });
+
+fn put_proposal(writer: &mut Writer, command: &impl Field, wait: Wait) {
+    writer.u8(1);
+    command.put(writer);
+    wait.put(writer);
+}
 
 impl From<WriteError> for ShardError {
     fn from(error: WriteError) -> Self {
@@ -226,6 +247,18 @@ mod tests {
         let call = encode_call(ShardId(2), Duration::from_millis(3), &Call::List);
         assert_eq!(call, [1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 4][..]);
         assert_eq!(decode_call(call).unwrap(), (ShardId(2), Duration::from_millis(3), Call::List));
+        let wait = Wait { limit_ms: 4, began: Stamp(5) };
+        let proposals = [
+            (Call::Backup(Arc::new(BackupCommand::Barrier), wait), "8"),
+            (Call::Backup(Arc::new(BackupCommand::Load { rows: Vec::new() }), wait), "9 u32:0"),
+            (Call::Propose(Arc::new(TxnCommand::SetDropEpoch { epoch: 6 }), wait), "10 u64:6"),
+            (Call::Backup(Arc::new(BackupCommand::LoadPages { pages: Vec::new() }), wait), "12 u32:0"),
+        ];
+        for (call, words) in proposals {
+            let bytes = kvorum_storage::golden::golden(&format!("1 u64:2 u32:3 1 {words} u64:4 u64:5"));
+            assert_eq!(encode_call(ShardId(2), Duration::from_millis(3), &call), bytes);
+            assert_eq!(decode_call(bytes).unwrap().2, call);
+        }
         let error = Err(ShardError::Unknown("x".to_owned()));
         assert_eq!(encode_answer(error.clone()), [1, 1, 3, 0, 0, 0, 1, b'x'][..]);
         assert_eq!(decode_answer(encode_answer(error.clone())).unwrap(), error);

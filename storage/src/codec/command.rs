@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   command    1 write │ request? │ count │ operation …      2 maintain │ up_to_ms    3 configure │ settings
-//!              4 write │ principal │ request? │ count │ operation …           5 transaction │ see `txn`
+//!              4 write │ principal │ request? │ count │ operation …           5 any other │ see `txn`
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
@@ -17,6 +17,7 @@ use super::{
     txn,
 };
 use crate::{
+    backup::BackupCommand,
     command::{Command, Condition, Operation, Proposal, RequestId, WriteCommand},
     error::StorageError,
 };
@@ -81,7 +82,14 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
         }
         Command::Maintain { .. } => 1 + 8,
         Command::Configure(settings) => 1 + settings_bytes(settings),
-        Command::Txn(command) => 1 + txn::command_bytes(command),
+        Command::Backup(command) if let BackupCommand::Load { rows } = &**command => {
+            2 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>()
+        }
+        Command::Txn(_) | Command::Backup(_) | Command::History(_) | Command::Split(_) | Command::Consumer(_) => {
+            let mut writer = Writer::with_capacity(512);
+            put_command(&mut writer, command);
+            writer.as_slice().len()
+        }
     }
 }
 
@@ -132,11 +140,28 @@ pub(super) fn put_command(writer: &mut Writer, command: &Command) {
             writer.u8(CONFIGURE);
             put_settings(writer, settings);
         }
-        Command::Txn(command) => {
-            writer.u8(TXN);
-            command.put(writer);
-        }
+        Command::Txn(command) => put_tagged(writer, &[TXN], command),
+        Command::Backup(command) => put_tagged(writer, &[TXN], command),
+        Command::History(command) => put_tagged(writer, &[TXN, txn::HISTORY], command),
+        Command::Split(command) => put_tagged(writer, &[TXN], command),
+        Command::Consumer(command) => put_tagged(writer, &[TXN, txn::CONSUMER], command),
     }
+}
+
+fn put_tagged(writer: &mut Writer, tags: &[u8], command: &impl Field) {
+    writer.rest(tags);
+    command.put(writer);
+}
+
+/// Checks a command that is numbered as in `txn` against its golden bytes, in both directions.
+#[cfg(test)]
+pub(super) fn assert_golden_command(value: &Command, words: &str) {
+    let bytes = crate::golden::golden(&format!("{TXN} {words}"));
+    let mut writer = Writer::with_capacity(0);
+    put_command(&mut writer, value);
+    assert_eq!(writer.finish(), bytes, "{value:?}");
+    assert_eq!(encoded_command_bytes(value), bytes.len());
+    assert_eq!(&command(&mut Reader::without_format("", bytes)).unwrap(), value);
 }
 
 pub(super) fn command(reader: &mut Reader) -> Result<Command, StorageError> {
@@ -153,7 +178,7 @@ pub(super) fn command(reader: &mut Reader) -> Result<Command, StorageError> {
         }
         MAINTAIN => Command::Maintain { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
-        TXN => Command::Txn(Field::get(reader)?),
+        TXN => txn::command(reader)?,
         other => return Err(reader.format_error(format!("command {other}"))),
     })
 }

@@ -47,9 +47,7 @@ pub(crate) fn decode_table(bytes: Bytes) -> DecodeResult<ConsumerTable> {
 mod tests {
     use super::*;
     use crate::{
-        golden::golden,
-        mutate::raw_and_mutated,
-        txn::{TxnCommand, TxnOutcome},
+        Command, codec::command::assert_golden_command, golden::golden, mutate::raw_and_mutated, txn::TxnOutcome,
     };
 
     fn position() -> ConsumerPosition {
@@ -89,10 +87,8 @@ mod tests {
             (ConsumerAction::SetStart(4), "6 u64:4"),
         ];
         for (action, words) in actions {
-            let command = TxnCommand::Consumer(ConsumerCommand { id: 1, run: 2, action });
-            let bytes = golden(&format!("1 15 u64:1 u64:2 {words}"));
-            assert_eq!(field::encode(1, &command), bytes);
-            assert_eq!(field::decode::<TxnCommand, _>("", bytes, 1).unwrap(), command);
+            let command = Command::Consumer(ConsumerCommand { id: 1, run: 2, action });
+            assert_golden_command(&command, &format!("15 u64:1 u64:2 {words}"));
         }
         assert_eq!(field::encode(1, &TxnOutcome::KeepsOnlyKeys), golden("1 11"));
     }

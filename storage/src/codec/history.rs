@@ -96,10 +96,11 @@ pub(crate) fn decode_undo(bytes: Bytes) -> DecodeResult<Option<Entry>> {
 mod tests {
     use super::*;
     use crate::{
-        codec::field::Field,
+        Command,
+        codec::{command::assert_golden_command, field::Field},
         golden::golden,
         mutate::raw_and_mutated,
-        txn::{TxnCommand, TxnOutcome},
+        txn::TxnOutcome,
     };
     use kvorum_api::{KeyspaceId, Stamp, Version};
     use std::fmt::Debug;
@@ -108,8 +109,8 @@ mod tests {
         HoldName { id: 7, owner: Some("al".into()), keyspaces: vec![KeyspaceId(2)] }
     }
 
-    fn commands() -> Vec<(TxnCommand, &'static str)> {
-        let commands = [
+    fn commands() -> Vec<(HistoryCommand, &'static str)> {
+        vec![
             (HistoryCommand::Keep { at: None, keep_ms: 9, name: None }, "11 1 0 u64:9 0"),
             (
                 HistoryCommand::Keep { at: Some(Stamp(8)), keep_ms: 9, name: Some(name()) },
@@ -120,8 +121,7 @@ mod tests {
             (HistoryCommand::Release { hold: 7, owner: Some("al".into()) }, "11 4 u64:7 text:al"),
             (HistoryCommand::Reset, "11 5"),
             (HistoryCommand::EndTransient, "11 6"),
-        ];
-        commands.into_iter().map(|(command, words)| (TxnCommand::History(command), words)).collect()
+        ]
     }
 
     fn outcomes() -> Vec<(TxnOutcome, &'static str)> {
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn commands_and_outcomes_golden_bytes() {
         for (command, words) in commands() {
-            assert_golden(&command, words);
+            assert_golden_command(&Command::History(command), words);
         }
         for (outcome, words) in outcomes() {
             assert_golden(&outcome, words);

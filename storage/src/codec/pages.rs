@@ -72,9 +72,11 @@ pub(crate) fn decode_mark(bytes: Bytes) -> DecodeResult<GarbageMark> {
 mod tests {
     use super::*;
     use crate::{
-        Condition, Entry, Outcome,
+        Command, Condition, Entry, Outcome,
+        backup::BackupCommand,
         bounds::{BoundSettings, Usage},
         changelog::{Change, tests::sample},
+        codec::command::assert_golden_command,
         codec::{
             encode_outcomes,
             txn::{decode_prepared, encode_prepared, encode_row},
@@ -83,7 +85,7 @@ mod tests {
         golden::golden,
         mutate::raw_and_mutated,
         txn::{
-            Cause, Footprint, Hold, Key, Step, StepResult, Table, TxnCommand,
+            Cause, Footprint, Hold, Key, Step, StepResult, Table,
             table::{Intent, PreparedPart},
         },
     };
@@ -182,7 +184,10 @@ mod tests {
         let put = format!("11 text:k text:v {DESCRIPTOR} {EDITS} 1 u64:6 1");
         check_field(&steps(), &format!("u32:2 {put} 12 text:k u64:2 u32:1 u64:4 u32:7"));
         let pages = vec![StoredPage { key: "k".into(), generation: 2, id: 4, bytes: "p".into() }];
-        check_field(&TxnCommand::LoadPages { pages }, "12 u32:1 text:k u64:2 u64:4 text:p");
+        assert_golden_command(
+            &Command::Backup(BackupCommand::LoadPages { pages }.into()),
+            "12 u32:1 text:k u64:2 u64:4 text:p",
+        );
         let pages = vec![None, Some("p".into())];
         let result = StepResult { at: 6, found: Previous::NotRequested, number: None, rows: Vec::new(), pages };
         check_field(&result, "u32:6 0 2 u32:0 u32:2 0 1 text:p");

@@ -38,10 +38,15 @@ tagged!(SplitRefusal { 1 => Cancelled {}, 2 => KeyOutside {}, 3 => InvalidChildr
 mod tests {
     use super::*;
     use crate::{
-        codec::field::{decode, encode},
+        Command,
+        codec::{
+            command::assert_golden_command,
+            field::{decode, encode},
+        },
         golden::golden,
         mutate::raw_and_mutated,
-        txn::{TxnCommand, TxnOutcome},
+        split::SplitCommand,
+        txn::TxnOutcome,
     };
     use kvorum_api::{LogPosition, OperatorId, ShardId};
     use std::{fmt::Debug, sync::Arc};
@@ -66,8 +71,11 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        check(TxnCommand::Seal(plan()), &format!("13 {PLAN}"));
-        check(TxnCommand::CancelSplit { operator: OperatorId(1) }, "14 u64:1");
+        assert_golden_command(&Command::Split(SplitCommand::Seal(plan()).into()), &format!("13 {PLAN}"));
+        assert_golden_command(
+            &Command::Split(SplitCommand::CancelSplit { operator: OperatorId(1) }.into()),
+            "14 u64:1",
+        );
         check(sealed(), &format!("9 {PLAN} u64:7 u64:8"));
         check(TxnOutcome::SplitRefused(SplitRefusal::Cancelled), "10 1");
         check(TxnOutcome::SplitRefused(SplitRefusal::KeyOutside), "10 2");

@@ -1,4 +1,5 @@
-//! Binary encoding of transaction commands, their outcomes and their rows.
+//! Binary encoding of transaction commands, their outcomes and their rows. The commands of backups, snapshots, splits
+//! and consumers share their numbering.
 //!
 //! ```text
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
@@ -30,9 +31,13 @@ use super::{
     outcome::{previous, put_previous},
 };
 use crate::{
+    backup::BackupCommand,
+    command::Command,
     cp_shard::Row,
     entry::Entry,
-    record, tagged,
+    record,
+    split::SplitCommand,
+    tagged,
     txn::{
         Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Key, Part, Pending, PendingState, Span, Step,
         StepResult, Table, TxnCommand, TxnId, TxnOutcome,
@@ -46,6 +51,9 @@ use kvorum_api::Sharding;
 const FORMAT: u8 = 1;
 /// A prepared row that reserves bytes.
 const FORMAT_WITH_RESERVED: u8 = 2;
+
+pub(super) const HISTORY: u8 = 11;
+pub(super) const CONSUMER: u8 = 15;
 
 const HAS_NUMBER: u8 = 1;
 const HAS_PAGES: u8 = 2;
@@ -191,15 +199,10 @@ tagged!(TxnCommand {
     5 => Forget { ids },
     6 => Reserve { id, footprint },
     7 => Release { id },
-    8 => Barrier {},
-    9 => Load { rows },
     10 => SetDropEpoch { epoch },
-    11 => History { 0: command },
-    12 => LoadPages { pages },
-    13 => Seal { 0: plan },
-    14 => CancelSplit { operator },
-    15 => Consumer { 0: command },
 });
+tagged!(BackupCommand { 8 => Barrier {}, 9 => Load { rows }, 12 => LoadPages { pages } });
+tagged!(SplitCommand { 13 => Seal { 0: plan }, 14 => CancelSplit { operator } });
 tagged!(TxnOutcome {
     1 => Prepared { stamp, verdict },
     2 => Finished { 0: finished },
@@ -252,20 +255,35 @@ pub(crate) fn decode_decision(bytes: Bytes) -> DecodeResult<Option<CommitRecord>
     decode_row("transaction decision", bytes)
 }
 
-/// The size of an encoded command.
-pub(super) fn command_bytes(command: &TxnCommand) -> usize {
-    if let TxnCommand::Load { rows } = command {
-        return 1 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>();
-    }
-    let mut writer = Writer::with_capacity(512);
-    command.put(&mut writer);
-    writer.as_slice().len()
+/// Whether a [`BackupCommand`] follows, where a [`TxnCommand`] could too.
+#[must_use]
+pub fn is_backup_next(reader: &Reader) -> bool {
+    matches!(reader.peek(), Some(8 | 9 | 12))
+}
+
+/// Reads a command of this file's numbering.
+pub(super) fn command(reader: &mut Reader) -> DecodeResult<Command> {
+    Ok(match reader.peek() {
+        Some(HISTORY) => {
+            reader.u8()?;
+            Command::History(Field::get(reader)?)
+        }
+        Some(CONSUMER) => {
+            reader.u8()?;
+            Command::Consumer(Field::get(reader)?)
+        }
+        Some(13 | 14) => Command::Split(Field::get(reader)?),
+        _ if is_backup_next(reader) => Command::Backup(Field::get(reader)?),
+        _ => Command::Txn(Field::get(reader)?),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Condition, Operation, command::Previous, mutate::raw_and_mutated};
+    use crate::{
+        Condition, Operation, codec::command::encoded_command_bytes, command::Previous, mutate::raw_and_mutated,
+    };
     use kvorum_api::{PlacementRange, ShardId, Stamp, Version};
 
     const ID: TxnId = TxnId(Version {
@@ -346,13 +364,13 @@ mod tests {
         assert_eq!(hex(encode_row(&Step::Ensure(Key(Table::Leases, "w".into())))), "0109010000000177");
         assert_eq!(hex(encode_row(&Step::Remove(Key(Table::Data, "k".into())))), "010a00000000016b");
         assert_eq!(hex(encode_row(&Cause::TooManyStoredBytes)), "0108");
-        assert_eq!(hex(encode_row(&TxnCommand::Barrier)), "0108");
+        assert_eq!(hex(encode_row(&BackupCommand::Barrier)), "0108");
         assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");
         assert_eq!(hex(encode_row(&TxnOutcome::Frozen)), "0107");
         let rule = kvorum_api::MergeRule::Lww;
         let entry = Entry { rule, ..Entry::plain(ID.0, Some("v".into()), None) };
-        let load = TxnCommand::Load { rows: vec![Row { key: "k".into(), entry }] };
+        let load = BackupCommand::Load { rows: vec![Row { key: "k".into(), entry }] };
         assert_eq!(hex(encode_row(&load)), format!("010900000001000000016b0000001b0101{version}76"));
-        assert_eq!(command_bytes(&load), encode_row(&load).len() - 1);
+        assert_eq!(encode_row(&load).len(), encoded_command_bytes(&Command::Backup(load.into())));
     }
 }

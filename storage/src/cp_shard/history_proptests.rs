@@ -175,12 +175,12 @@ impl Model {
             }
             Action::Keep { hold, keep_ms } => {
                 let name = hold.map(|id| HoldName { id, owner: None, keyspaces: Vec::new() });
-                let outcome = run(leader, TxnCommand::History(HistoryCommand::Keep { at: None, keep_ms, name }));
+                let outcome = run(leader, Command::History(HistoryCommand::Keep { at: None, keep_ms, name }));
                 let TxnOutcome::History(Ok(grant)) = outcome else { panic!("{outcome:?}") };
                 self.promises.push((Moment { stamp: grant.stamp, hold }, leader.state().logged_time_ms + keep_ms));
             }
             Action::Release(hold) => {
-                run(leader, TxnCommand::History(HistoryCommand::Release { hold, owner: None }));
+                run(leader, Command::History(HistoryCommand::Release { hold, owner: None }));
                 self.promises.retain(|(moment, _)| moment.hold != Some(hold));
             }
         }
@@ -237,8 +237,8 @@ fn operations_of(leader: &TestReplica<'_>, edits: &[(usize, Edit)]) -> Vec<Opera
     edits.iter().enumerate().map(operation).collect()
 }
 
-fn run(leader: &mut TestReplica<'_>, command: TxnCommand) -> TxnOutcome {
-    match leader.apply(vec![Command::Txn(command.into())]).remove(0) {
+fn run(leader: &mut TestReplica<'_>, command: impl Into<Command>) -> TxnOutcome {
+    match leader.apply(vec![command.into()]).remove(0) {
         Outcome::Txn(outcome) => *outcome,
         other => panic!("{other:?}"),
     }

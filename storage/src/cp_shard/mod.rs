@@ -72,13 +72,14 @@ pub mod suite;
 mod txn_history;
 
 use crate::{
+    backup::BackupCommand,
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
     command::{Command, Outcome, RequestId},
     engine::{CachedRead, ColumnFamily, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
-    split::Sealed,
+    split::{Sealed, SplitCommand},
     txn::{
         Step, Table, Target, TxnCommand,
         table::{Records, TxnTable},
@@ -280,7 +281,6 @@ impl CpShard {
                 }
                 Command::Txn(command) => match &**command {
                     TxnCommand::Commit(commit) if !is_known(&commit.request) => false,
-                    TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } | TxnCommand::Seal(_) => false,
                     TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
                         prepared.intents.iter().all(|intent| {
                             intent.key.0 == Table::Data
@@ -293,6 +293,9 @@ impl CpShard {
                             && !matches!(step, Step::PutCollection(put) if reads_pages(&put.edits))
                     }),
                 },
+                Command::Backup(command) => matches!(**command, BackupCommand::Barrier),
+                Command::Split(command) => matches!(**command, SplitCommand::CancelSplit { .. }),
+                Command::History(_) | Command::Consumer(_) => true,
                 Command::Maintain { .. } | Command::Configure(_) => false,
             }),
         })

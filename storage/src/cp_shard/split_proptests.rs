@@ -16,7 +16,6 @@ use crate::{
     engine::{Buffer, BufferOptions, Engine, mem::MemDisk},
     history::{HistoryCommand, Moment},
     journal::BatchNumber,
-    txn::TxnCommand,
 };
 use kvorum_api::{Actor, LogPosition, ShardId, Stamp};
 use proptest::{prelude::*, sample::Index};
@@ -162,8 +161,7 @@ proptest! {
                 Action::Split(key) => split.split(time_ms, &key),
             }
         }
-        let barrier = TxnCommand::History(HistoryCommand::AtLeast { stamp: Stamp::from_ms(time_ms), hold: None });
-        let barrier = Command::Txn(Arc::new(barrier));
+        let barrier = Command::History(HistoryCommand::AtLeast { stamp: Stamp::from_ms(time_ms), hold: None });
         split.apply_to_all(time_ms, &barrier);
         whole.apply_to_all(time_ms, &barrier);
         for past_ms in BEGIN_MS + 1..=time_ms {

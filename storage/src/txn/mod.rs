@@ -21,15 +21,14 @@ pub use table::{Pending, PendingState, Release};
 
 use crate::{
     command::{Condition, Operation, OperationStatus, Previous, RequestId},
-    consumer::ConsumerCommand,
     cp_shard::Row,
-    history::{HistoryCommand, HistoryGrant, HistoryRefusal},
-    pages::{CollectionPut, PageRead, StoredPage},
-    split::{Sealed, SplitPlan, SplitRefusal},
+    history::{HistoryGrant, HistoryRefusal},
+    pages::{CollectionPut, PageRead},
+    split::{Sealed, SplitRefusal},
 };
 use bytes::Bytes;
 use kvorum_api::{
-    OperatorId, PlacementRange, ShardId, Sharding, Stamp, Version,
+    PlacementRange, ShardId, Sharding, Stamp, Version,
     limits::{OUTCOME_VALUE_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
 use std::{fmt, sync::Arc};
@@ -238,31 +237,11 @@ pub enum TxnCommand {
     Release {
         id: TxnId,
     },
-    /// Backup: every version assigned or prepared after it is in a later millisecond than those before it.
-    Barrier,
-    /// Restore: stores the rows whose keys are absent, with their versions.
-    Load {
-        rows: Vec<Row>,
-    },
     /// Raises the shard's drop epoch. While that is odd the shard is frozen: it takes no new intent or commit record.
     /// Needs feature version 5.
     SetDropEpoch {
         epoch: u64,
     },
-    /// A barrier or hold of a snapshot. Needs feature version 5.
-    History(HistoryCommand),
-    /// Restore: stores the pages whose rows are loaded and have their generation. Needs feature version 5.
-    LoadPages {
-        pages: Vec<StoredPage>,
-    },
-    /// Hands the shard's range to two children, unless a transaction holds anything. Needs feature version 5.
-    Seal(SplitPlan),
-    /// Makes sure that no `Seal` of this or an earlier operator is applied, unless one was. Needs feature version 5.
-    CancelSplit {
-        operator: OperatorId,
-    },
-    /// Changes a row of the consumer table. Needs feature version 5.
-    Consumer(ConsumerCommand),
 }
 
 impl TxnCommand {
@@ -276,14 +255,7 @@ impl TxnCommand {
             | TxnCommand::Forget { .. }
             | TxnCommand::Reserve { .. }
             | TxnCommand::Release { .. }
-            | TxnCommand::Barrier
-            | TxnCommand::Load { .. }
-            | TxnCommand::LoadPages { .. }
-            | TxnCommand::SetDropEpoch { .. }
-            | TxnCommand::Seal(_)
-            | TxnCommand::CancelSplit { .. }
-            | TxnCommand::Consumer(_)
-            | TxnCommand::History(_) => None,
+            | TxnCommand::SetDropEpoch { .. } => None,
         }
     }
 
@@ -292,9 +264,6 @@ impl TxnCommand {
     pub fn footprint(&self) -> Option<Footprint> {
         if let TxnCommand::Reserve { footprint, .. } = self {
             return Some(footprint.clone());
-        }
-        if let TxnCommand::Seal(_) = self {
-            return Some(Footprint::whole_shard());
         }
         let hold = if matches!(self, TxnCommand::Prepare { .. }) { Hold::Locks } else { Hold::Nothing };
         self.part().map(|part| Footprint::of_steps(&part.steps, hold))
@@ -414,7 +383,7 @@ pub struct FinalOutcome {
     pub verdict: Verdict,
 }
 
-/// The outcome of a [`TxnCommand`].
+/// The outcome of a [`TxnCommand`], and of the commands of backups, snapshots, splits and consumers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnOutcome {
     /// A part was evaluated. It holds locks only if it passed. Every version in the shard is at most `stamp`.

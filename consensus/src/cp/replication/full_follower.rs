@@ -142,11 +142,8 @@ pub(crate) fn deletes_rows(command: &Command) -> bool {
 pub(crate) fn deletes_keys(command: &Command) -> bool {
     match command {
         Command::Write(write) => write.operations.iter().any(|operation| matches!(operation, Operation::Delete { .. })),
-        Command::Maintain { .. } | Command::Configure(_) => false,
-        Command::Txn(command) => command
-            .part()
-            .iter()
-            .flat_map(|part| &part.steps)
-            .any(|(_, step)| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }) | Step::Remove(_))),
+        other => other
+            .steps()
+            .any(|step| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }) | Step::Remove(_))),
     }
 }

@@ -27,7 +27,6 @@ use crate::{
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
 use kvorum_storage::{
     Command, CpShard, Journal, StorageError, command::Proposal, history::HistoryCommand, journal::MetaRecord,
-    txn::TxnCommand,
 };
 use openraft::{
     EntryPayload,
@@ -181,14 +180,13 @@ fn history_reset(
     visit_unapplied_proposals(&*context.env.journal, shard, state.applied.position, |proposal| {
         may_record |= proposal.commands.iter().any(|command| match command {
             Command::Configure(settings) => settings.history.keep_ms > 0,
-            Command::Txn(command) => matches!(**command, TxnCommand::History(_)),
-            Command::Write(_) | Command::Maintain { .. } => false,
+            other => matches!(other, Command::History(_)),
         });
     })?;
     if !may_record {
         return Ok(None);
     }
-    let commands = vec![Command::Txn(Arc::new(TxnCommand::History(HistoryCommand::Reset)))];
+    let commands = vec![Command::History(HistoryCommand::Reset)];
     Ok(Some(Proposal { time_ms: context.hlc.physical_ms(), stamp: context.hlc.now(), actor: context.actor, commands }))
 }
 

@@ -39,10 +39,11 @@ use futures::{
 use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
+    backup::BackupCommand,
     command::{Command, Proposal},
     consumer::is_refused_when_full,
     history::HistoryCommand,
-    txn::{Step, Table, TxnCommand},
+    txn::{Step, Table},
 };
 use openraft::{
     Raft, ReadPolicy,
@@ -257,7 +258,7 @@ impl Proposer {
         let is_healthy = self.core.context.health.is_clear();
         let ends_holds = !is_healthy && self.must_end_transient_holds(&commands);
         if ends_holds {
-            commands.insert(0, Command::Txn(Arc::new(TxnCommand::History(HistoryCommand::EndTransient))));
+            commands.insert(0, Command::History(HistoryCommand::EndTransient));
         }
         let hlc = &self.core.context.hlc;
         let proposal =
@@ -370,21 +371,18 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Write(write) => {
             write.operations.iter().any(|operation| !matches!(operation, Operation::Delete { .. }))
         }
-        Command::Maintain { .. } => false,
+        Command::Maintain { .. } | Command::Split(_) | Command::Consumer(_) => false,
         Command::Configure(_) => true,
-        Command::Txn(command) => match &**command {
-            TxnCommand::Load { .. } | TxnCommand::LoadPages { .. } => true,
-            // A hold would keep the rows that deletes are meant to free.
-            TxnCommand::History(HistoryCommand::Keep { .. }) => true,
-            // Ending a transaction or a lease must be possible on a full disk.
-            other => other.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
-                matches!(
-                    step,
-                    Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. })
-                        | Step::PutCollection(_)
-                )
-            }),
-        },
+        Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
+        // A hold would keep the rows that deletes are meant to free.
+        Command::History(command) => matches!(command, HistoryCommand::Keep { .. }),
+        // Ending a transaction or a lease must be possible on a full disk.
+        Command::Txn(_) => command.steps().any(|step| {
+            matches!(
+                step,
+                Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }) | Step::PutCollection(_)
+            )
+        }),
     }
 }
 

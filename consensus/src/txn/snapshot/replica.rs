@@ -25,7 +25,7 @@ use kvorum_storage::{
     cp_shard::{PastView, ShardState},
     history::{FloorCause, History, HistoryCommand, HistoryRefusal, Moment},
     planted,
-    txn::{Footprint, Hold, Pending, PendingState, TxnCommand, TxnOutcome},
+    txn::{Footprint, Hold, Pending, PendingState, TxnOutcome},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -111,7 +111,7 @@ async fn log(
     if group.core.is_leading() && is_in_future(&replica.context, stamp) {
         return Ok(SnapshotAnswer::Refused(HistoryRefusal::Future));
     }
-    let logged = Command::Txn(Arc::new(TxnCommand::History(command.clone())));
+    let logged = Command::History(command.clone());
     let applied = group.writes.propose(logged, time_left(deadline), span::current()).await?;
     let Outcome::Txn(outcome) = applied.outcome else { return Err(refuse_outcome(group, &applied.outcome).into()) };
     let mut grant = match *outcome {

@@ -60,7 +60,7 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
         Operation::Put { key, value, .. } => key.len() + value.len(),
         Operation::Delete { key, .. } | Operation::Increment { key, .. } => key.len() + NUMBER_BYTES_MAX,
     };
-    let step_bytes = |(_, step): &(u32, Step)| match step {
+    let step_bytes = |step: &Step| match step {
         Step::Write(_, operation) => operation_bytes(operation),
         Step::PutCollection(put) => put.bytes(),
         Step::Ensure(Key(_, key)) => key.len(),
@@ -73,10 +73,7 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
         for command in &proposal.commands {
             total += match command {
                 Command::Write(write) => write.operations.iter().map(operation_bytes).map(with_overhead).sum(),
-                Command::Txn(command) => {
-                    command.part().iter().flat_map(|part| &part.steps).map(step_bytes).map(with_overhead).sum()
-                }
-                Command::Maintain { .. } | Command::Configure(_) => 0,
+                other => other.steps().map(step_bytes).map(with_overhead).sum::<u64>(),
             };
         }
     }

@@ -50,7 +50,7 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
                 return Outcome::OutOfRange { epoch: sealed.epoch() };
             }
             if state.settings.as_ref().is_none_or(|settings| settings.images == ChangeImages::Keys) {
-                return Outcome::Txn(Box::new(TxnOutcome::KeepsOnlyKeys));
+                return TxnOutcome::KeepsOnlyKeys.into();
             }
             *slot = Some(ConsumerRow {
                 run,
@@ -71,7 +71,7 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
         (ConsumerAction::Release, Some(row)) => row.waits_for_parent = false,
         (ConsumerAction::Close, Some(_)) => *slot = None,
     }
-    Outcome::Txn(Box::new(TxnOutcome::Done))
+    TxnOutcome::Done.into()
 }
 
 fn first_position(start: StartAt, state: &ShardState) -> ConsumerPosition {

@@ -1,6 +1,7 @@
 //! A decoded Raft log entry, ready to be applied.
 
 use crate::{
+    backup::BackupCommand,
     command::{Command, Proposal},
     journal::BatchNumber,
     txn::TxnCommand,
@@ -22,12 +23,10 @@ impl LoggedEntry {
     pub fn may_write(&self) -> bool {
         let LogPayload::Commands(proposal) = &self.payload else { return false };
         proposal.commands.iter().any(|command| match command {
-            Command::Txn(command) => !matches!(
-                **command,
-                TxnCommand::History(_) | TxnCommand::Barrier | TxnCommand::Consumer(_) | TxnCommand::Forget { .. }
-            ),
-            Command::Write(_) => true,
-            Command::Maintain { .. } | Command::Configure(_) => false,
+            Command::Txn(command) => !matches!(**command, TxnCommand::Forget { .. }),
+            Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
+            Command::Write(_) | Command::Split(_) => true,
+            Command::Maintain { .. } | Command::Configure(_) | Command::History(_) | Command::Consumer(_) => false,
         })
     }
 
@@ -40,7 +39,7 @@ impl LoggedEntry {
                 TxnCommand::Commit(commit) => !commit.participants.is_empty(),
                 other => matches!(other, TxnCommand::Resolve { commit: Some(_), .. }),
             },
-            Command::Write(_) | Command::Maintain { .. } | Command::Configure(_) => false,
+            _ => false,
         })
     }
 }

@@ -9,6 +9,7 @@
 //! **Invariant.** An entry's effect depends only on the entry and the replicated state, never on batch boundaries:
 //! replicas are byte-identical whether they apply one entry at a time or a thousand.
 
+mod backup;
 pub(super) mod bounds;
 mod consumer;
 pub(crate) mod dedup;
@@ -40,7 +41,7 @@ use crate::{
     keys,
     pages::PageChange,
     planted,
-    txn::{Footprint, TxnId, table::TxnTable, watch},
+    txn::{Footprint, TxnId, TxnOutcome, table::TxnTable, watch},
 };
 use bytes::Bytes;
 use dedup::DedupTable;
@@ -252,6 +253,9 @@ impl<'a> ApplyContext<'a> {
         {
             images = ChangeImages::New;
         }
+        if !matches!(command, Command::Write(_) | Command::Maintain { .. }) {
+            txn::drop_old_aborts(self);
+        }
         match command {
             Command::Write(write) => self.request(proposal, write, images),
             Command::Maintain { up_to_ms } => {
@@ -262,6 +266,12 @@ impl<'a> ApplyContext<'a> {
                 Ok(Outcome::Maintained { removed, more: is_rebuilding || has_expired || has_excess || has_garbage })
             }
             Command::Txn(command) => txn::apply(self, proposal, command, images),
+            Command::Backup(command) => backup::apply(self, proposal, command, images),
+            Command::History(command) => {
+                Ok(TxnOutcome::History(history::apply(&mut self.state, proposal, command)).into())
+            }
+            Command::Split(command) => split::apply(self, proposal, command).map(Outcome::from),
+            Command::Consumer(command) => Ok(consumer::apply(self, command)),
             Command::Configure(_) => unreachable!("handled above"),
         }
     }

@@ -59,7 +59,7 @@ impl<'a> ReadAhead<'a> {
 fn written_keys(commands: &[Command]) -> impl Iterator<Item = &Bytes> {
     let writes = commands.iter().map_while(|command| match command {
         Command::Write(write) => Some(&write.operations),
-        Command::Txn(_) | Command::Maintain { .. } | Command::Configure(_) => None,
+        _ => None,
     });
     writes.flatten().map(|operation| operation.key())
 }

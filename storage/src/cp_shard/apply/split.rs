@@ -20,11 +20,11 @@ use crate::{
     keys::{self, MetaKind},
     pages::PageCounts,
     planted,
-    split::{ChildPlan, Rebuild, Sealed, SplitPlan, SplitRefusal},
+    split::{ChildPlan, Rebuild, Sealed, SplitCommand, SplitPlan, SplitRefusal},
     txn::{TxnCommand, TxnOutcome, watch::is_marker},
 };
 use bytes::Bytes;
-use kvorum_api::{OperatorId, PlacementRange, ShardId, Stamp};
+use kvorum_api::{PlacementRange, ShardId, Stamp};
 use std::sync::Arc;
 
 /// The watch markers that the children inherit. A watcher whose marker is missing sees a conflict.
@@ -45,26 +45,18 @@ pub(super) fn answer_sealed(state: &mut ShardState, command: &Command) -> Result
     let refused = Outcome::OutOfRange { epoch: sealed.epoch() };
     Ok(match command {
         Command::Write(_) if planted!("sealed-parent-takes-writes") => None,
-        Command::Write(_) => Some(refused),
+        Command::Write(_) | Command::Backup(_) | Command::History(_) => Some(refused),
         Command::Maintain { .. } => Some(Outcome::Maintained { removed: 0, more: false }),
         Command::Configure(settings) => Some(configure_sealed(state, settings)?),
+        Command::Split(_) => Some(TxnOutcome::Sealed(sealed.clone()).into()),
+        Command::Consumer(_) => None,
         Command::Txn(command) => match &**command {
-            TxnCommand::Seal(_) | TxnCommand::CancelSplit { .. } => {
-                Some(Outcome::Txn(Box::new(TxnOutcome::Sealed(sealed.clone()))))
-            }
             TxnCommand::Abort { .. }
             | TxnCommand::Resolve { .. }
             | TxnCommand::Release { .. }
             | TxnCommand::Forget { .. }
-            | TxnCommand::Consumer(_)
             | TxnCommand::SetDropEpoch { .. } => None,
-            TxnCommand::Prepare { .. }
-            | TxnCommand::Commit(_)
-            | TxnCommand::Reserve { .. }
-            | TxnCommand::Barrier
-            | TxnCommand::Load { .. }
-            | TxnCommand::LoadPages { .. }
-            | TxnCommand::History(_) => Some(refused),
+            TxnCommand::Prepare { .. } | TxnCommand::Commit(_) | TxnCommand::Reserve { .. } => Some(refused),
         },
     })
 }
@@ -81,18 +73,23 @@ fn configure_sealed(state: &mut ShardState, settings: &Settings) -> Result<Outco
     Ok(Outcome::Configured)
 }
 
-/// Operator ids only grow, and a shard has one operator at a time, so the highest id stands for all earlier ones.
-pub(super) fn cancel(state: &mut ShardState, operator: OperatorId) -> TxnOutcome {
-    state.cancelled_split = state.cancelled_split.max(Some(operator));
-    TxnOutcome::Done
+pub(super) fn apply(
+    context: &mut ApplyContext<'_>,
+    proposal: &Proposal,
+    command: &SplitCommand,
+) -> Result<TxnOutcome, StorageError> {
+    match command {
+        SplitCommand::Seal(plan) => seal(context, proposal, plan),
+        SplitCommand::CancelSplit { operator } => {
+            // Operator ids only grow, and a shard has one operator at a time, so the highest id stands for all earlier.
+            context.state.cancelled_split = context.state.cancelled_split.max(Some(*operator));
+            Ok(TxnOutcome::Done)
+        }
+    }
 }
 
 /// Splits a shard that is not sealed yet.
-pub(super) fn seal(
-    context: &mut ApplyContext<'_>,
-    proposal: &Proposal,
-    plan: &SplitPlan,
-) -> Result<TxnOutcome, StorageError> {
+fn seal(context: &mut ApplyContext<'_>, proposal: &Proposal, plan: &SplitPlan) -> Result<TxnOutcome, StorageError> {
     let settings = context.state.settings.clone().expect("a group's first command must be Configure");
     if context.state.cancelled_split >= Some(plan.operator) {
         return Ok(TxnOutcome::SplitRefused(SplitRefusal::Cancelled));

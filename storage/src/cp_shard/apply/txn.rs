@@ -1,12 +1,12 @@
-//! Applies transaction commands: two-phase commit as one shard sees it, and the barriers and loads of backups.
+//! Applies transaction commands: two-phase commit as one shard sees it.
 //!
 //! **Invariant.** Every change to the lock table is also a row of the batch, so the table can be rebuilt from the
 //! engine. An abort record is dropped only once the request horizon refuses its transaction anyway.
 
 use super::{
-    ApplyContext, Author, bounds, consumer,
+    ApplyContext, Author, bounds,
     evaluate::RowChange,
-    history, pages, split,
+    pages,
     steps::{Evaluation, engine_key, evaluate_steps, is_in_range},
 };
 use crate::{
@@ -16,9 +16,8 @@ use crate::{
     engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
-    history::FloorCause,
     keys::{self, MetaKind},
-    pages::{PageChange, StoredPage},
+    pages::PageChange,
     planted,
     txn::{
         Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
@@ -27,7 +26,6 @@ use crate::{
         watch::is_marker,
     },
 };
-use bytes::Bytes;
 use kvorum_api::{ShardId, Stamp, Version};
 use std::sync::Arc;
 
@@ -39,26 +37,33 @@ pub(super) fn apply(
     images: ChangeImages,
 ) -> Result<Outcome, StorageError> {
     let mut apply = TxnApply { context, proposal, images };
-    apply.drop_old_aborts();
     match command {
         TxnCommand::Prepare { id, primary, part } => apply.prepare(*id, *primary, part),
         TxnCommand::Commit(commit) => apply.commit_once(commit),
-        TxnCommand::Resolve { id, commit } => apply.resolve(*id, Hold::Locks, *commit).map(outcome),
-        TxnCommand::Release { id } => apply.resolve(*id, Hold::Reservation, None).map(outcome),
-        TxnCommand::Abort { id } => Ok(outcome(apply.abort(*id))),
-        TxnCommand::Forget { ids } => Ok(outcome(apply.forget(ids))),
-        TxnCommand::Reserve { id, footprint } => Ok(outcome(apply.reserve(*id, footprint))),
-        TxnCommand::Barrier => Ok(outcome(apply.barrier())),
-        TxnCommand::Load { rows } => apply.load(rows),
-        TxnCommand::LoadPages { pages } => apply.load_pages(pages),
-        TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
-        TxnCommand::Seal(plan) => split::seal(apply.context, proposal, plan).map(outcome),
-        TxnCommand::CancelSplit { operator } => Ok(outcome(split::cancel(&mut apply.context.state, *operator))),
-        TxnCommand::Consumer(command) => Ok(consumer::apply(apply.context, command)),
-        TxnCommand::History(command) => {
-            Ok(outcome(TxnOutcome::History(history::apply(&mut apply.context.state, proposal, command))))
-        }
+        TxnCommand::Resolve { id, commit } => apply.resolve(*id, Hold::Locks, *commit).map(Outcome::from),
+        TxnCommand::Release { id } => apply.resolve(*id, Hold::Reservation, None).map(Outcome::from),
+        TxnCommand::Abort { id } => Ok(Outcome::from(apply.abort(*id))),
+        TxnCommand::Forget { ids } => Ok(Outcome::from(apply.forget(ids))),
+        TxnCommand::Reserve { id, footprint } => Ok(Outcome::from(apply.reserve(*id, footprint))),
+        TxnCommand::SetDropEpoch { epoch } => Ok(Outcome::from(apply.set_drop_epoch(*epoch))),
     }
+}
+
+pub(super) fn drop_old_aborts(context: &mut ApplyContext<'_>) {
+    loop {
+        let oldest = context.txns.read().aborts.first().copied();
+        let Some(id) = oldest.filter(|id| is_too_old(context, *id)) else { return };
+        context.txns.write().aborts.remove(&id);
+        delete_decision(context, id);
+    }
+}
+
+fn is_too_old(context: &ApplyContext<'_>, id: TxnId) -> bool {
+    id.0.stamp.ms() < context.state.request_horizon_ms
+}
+
+fn delete_decision(context: &mut ApplyContext<'_>, id: TxnId) {
+    context.overlay.delete(ColumnFamily::Meta, keys::txn_key(MetaKind::Decision, context.spec.shard, id));
 }
 
 struct TxnApply<'a, 'b> {
@@ -75,17 +80,13 @@ struct Room {
     evicted: Vec<Row>,
 }
 
-fn outcome(outcome: TxnOutcome) -> Outcome {
-    Outcome::Txn(Box::new(outcome))
-}
-
 impl TxnApply<'_, '_> {
     fn prepare(&mut self, id: TxnId, primary: ShardId, part: &Part) -> Result<Outcome, StorageError> {
         if self.context.txns.read().get(id).is_some() {
-            return Ok(outcome(TxnOutcome::Aborted));
+            return Ok(Outcome::from(TxnOutcome::Aborted));
         }
         if self.context.state.is_frozen() {
-            return Ok(outcome(TxnOutcome::Frozen));
+            return Ok(Outcome::from(TxnOutcome::Frozen));
         }
         let mut footprint = Footprint::of_steps(&part.steps, Hold::Locks);
         if let Some(refused) = self.refusal(part, || footprint.clone()) {
@@ -105,7 +106,7 @@ impl TxnApply<'_, '_> {
             let reserved_bytes = room.bytes;
             self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents, reserved_bytes });
         }
-        Ok(outcome(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
+        Ok(Outcome::from(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
     }
 
     /// A transaction that is prepared now commits above this.
@@ -172,18 +173,18 @@ impl TxnApply<'_, '_> {
         {
             return Ok(known);
         }
-        let is_aborted = self.context.txns.read().aborts.contains(&commit.id) || self.is_too_old(commit.id);
+        let is_aborted = self.context.txns.read().aborts.contains(&commit.id) || is_too_old(self.context, commit.id);
         if is_aborted && !planted!("commit-after-abort") {
-            return Ok(outcome(TxnOutcome::Aborted));
+            return Ok(Outcome::from(TxnOutcome::Aborted));
         }
         // Without participants there is no commit record, and so nothing that a drop could tear.
         if self.context.state.is_frozen() && !commit.participants.is_empty() {
-            return Ok(outcome(TxnOutcome::Frozen));
+            return Ok(Outcome::from(TxnOutcome::Frozen));
         }
         if let Some(refused) = self.refusal(&commit.part, || Footprint::of_steps(&commit.part.steps, Hold::Nothing)) {
             return Ok(refused);
         }
-        let finished = outcome(TxnOutcome::Finished(self.commit(commit)?));
+        let finished = Outcome::from(TxnOutcome::Finished(self.commit(commit)?));
         if let Some(request) = &commit.request {
             let key = commit.part.steps.iter().find_map(|(_, step)| match step.target() {
                 Target::Row { table: Table::Data, key, .. } => Some(&key[..]),
@@ -229,7 +230,7 @@ impl TxnApply<'_, '_> {
             return TxnOutcome::Decided(Some(record.version));
         }
         // The commit of a transaction this old is refused without a record.
-        if !self.is_too_old(id) {
+        if !is_too_old(self.context, id) {
             let is_new = self.context.txns.write().aborts.insert(id);
             if is_new {
                 self.put_decision(id, None);
@@ -241,7 +242,7 @@ impl TxnApply<'_, '_> {
     fn forget(&mut self, ids: &[TxnId]) -> TxnOutcome {
         for id in ids {
             if self.context.txns.write().commits.remove(id).is_some() {
-                self.delete_decision(*id);
+                delete_decision(self.context, *id);
             }
         }
         TxnOutcome::Done
@@ -253,70 +254,9 @@ impl TxnApply<'_, '_> {
         TxnOutcome::Done
     }
 
-    fn barrier(&mut self) -> TxnOutcome {
-        let last = &mut self.context.state.last_version;
-        let end_ms = self.proposal.stamp.max(last.stamp.next()).ms() + 1;
-        *last = Version { stamp: Stamp(Stamp::from_ms(end_ms).0 - 1), actor: self.proposal.actor };
-        TxnOutcome::Prepared { stamp: last.stamp, verdict: Ok(Vec::new()) }
-    }
-
-    fn load(&mut self, rows: &[Row]) -> Result<Outcome, StorageError> {
-        if let Some(refused) = self.refuse_foreign(rows.iter().map(|row| &row.key)) {
-            return Ok(refused);
-        }
-        let context = &mut *self.context;
-        for Row { key, entry } in rows {
-            keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
-            if context.overlay.get(ColumnFamily::Data, &context.data_key)?.is_none() {
-                let key = key.clone();
-                let after = Some(entry.clone());
-                let version = entry.version;
-                context.state.last_version = context.state.last_version.max(version);
-                let row = RowChange { key, stored: None, was_expired: false, after, version, pages: None };
-                context.change_row(row, Author::default(), self.images, true);
-            }
-        }
-        // The rows keep their old versions, so they would appear in moments that were read without them.
-        history::discard(&mut context.state, self.proposal, FloorCause::Load);
-        Ok(outcome(TxnOutcome::Done))
-    }
-
-    fn load_pages(&mut self, pages: &[StoredPage]) -> Result<Outcome, StorageError> {
-        if let Some(refused) = self.refuse_foreign(pages.iter().map(|page| &page.key)) {
-            return Ok(refused);
-        }
-        pages::load(self.context, pages)?;
-        // The moments so far have roots without these pages.
-        history::discard(&mut self.context.state, self.proposal, FloorCause::Load);
-        Ok(outcome(TxnOutcome::Done))
-    }
-
-    /// The outcome of a load with a key that the shard does not own.
-    fn refuse_foreign<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> Option<Outcome> {
-        let settings = self.context.state.settings.as_ref()?;
-        keys.any(|key| !settings.range.contains(key)).then_some(Outcome::OutOfRange { epoch: settings.epoch })
-    }
-
-    fn drop_old_aborts(&mut self) {
-        loop {
-            let oldest = self.context.txns.read().aborts.first().copied();
-            let Some(id) = oldest.filter(|id| self.is_too_old(*id)) else { return };
-            self.context.txns.write().aborts.remove(&id);
-            self.delete_decision(id);
-        }
-    }
-
-    fn is_too_old(&self, id: TxnId) -> bool {
-        id.0.stamp.ms() < self.context.state.request_horizon_ms
-    }
-
     fn put_decision(&mut self, id: TxnId, commit: Option<CommitRecord>) {
         let row = keys::txn_key(MetaKind::Decision, self.context.spec.shard, id);
         self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&commit));
-    }
-
-    fn delete_decision(&mut self, id: TxnId) {
-        self.context.overlay.delete(ColumnFamily::Meta, keys::txn_key(MetaKind::Decision, self.context.spec.shard, id));
     }
 
     /// The outcome of a part that cannot be evaluated now.
@@ -328,7 +268,7 @@ impl TxnApply<'_, '_> {
             return Some(Outcome::OutOfRange { epoch: settings.epoch });
         }
         let is_locked = txns.has_locks() && txns.read().blocks(&footprint(), part.reservation, state.logged_time_ms);
-        is_locked.then(|| outcome(TxnOutcome::Locked))
+        is_locked.then(|| Outcome::from(TxnOutcome::Locked))
     }
 
     fn evaluate(&mut self, part: &Part) -> Result<Evaluation, StorageError> {

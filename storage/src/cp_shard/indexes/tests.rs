@@ -4,6 +4,7 @@
 //! the term, and the stored index rows and counts must be exactly those of the stored rows.
 
 use crate::{
+    backup::BackupCommand,
     bounds::BoundSettings,
     command::{Command, Operation, Outcome, Settings},
     cp_shard::{
@@ -197,7 +198,7 @@ fn write(leader: &mut TestReplica<'_>, rng: &mut Rng, prepared: &mut Vec<(TxnId,
         9 => {
             let value = Some(Bytes::from(rng.value()));
             let entry = Entry::plain(Version::default(), value, None);
-            Command::Txn(TxnCommand::Load { rows: vec![Row { key: rng.key().into(), entry }] }.into())
+            Command::Backup(BackupCommand::Load { rows: vec![Row { key: rng.key().into(), entry }] }.into())
         }
         _ => {
             leader.write(rng.operations());

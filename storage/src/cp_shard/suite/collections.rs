@@ -10,6 +10,7 @@ use super::{
     transactions::{id, part, prepare, run, write},
 };
 use crate::{
+    backup::BackupCommand,
     bounds::row_bytes,
     changelog::{ChangeSource, RingBudget},
     command::{Command, Condition, OperationStatus, Outcome, Settings},
@@ -323,11 +324,14 @@ fn load_stores_only_pages_that_have_a_root(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let CollectionPut { key, value, descriptor, .. } = paged("k", 5, &[], &[1, 2]);
     let entry = Entry { collection: Some(descriptor), ..Entry::plain(id(&replica, 0).0, Some(value), None) };
-    run(&mut replica, TxnCommand::Load { rows: vec![Row { key, entry }] });
+    run(&mut replica, Command::Backup(BackupCommand::Load { rows: vec![Row { key, entry }] }.into()));
     let stored = |(key, generation, id)| StoredPage { key: bytes(key), generation, id, bytes: page(id) };
     let pages = [("k", 5, 1), ("k", 6, 3), ("absent", 5, 1), ("k", 5, 2)].map(stored).to_vec();
     for _ in 0..2 {
-        assert_eq!(run(&mut replica, TxnCommand::LoadPages { pages: pages.clone() }), TxnOutcome::Done);
+        assert_eq!(
+            run(&mut replica, Command::Backup(BackupCommand::LoadPages { pages: pages.clone() }.into())),
+            TxnOutcome::Done
+        );
         assert_eq!(audit(&replica.shard), PageCounts { pages: 2, marks: 0 });
     }
 }

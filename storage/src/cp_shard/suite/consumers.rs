@@ -38,7 +38,7 @@ pub(super) const CASES: &[Case] = &[
 const RUN: u64 = 5;
 
 pub(crate) fn command(id: u64, run: u64, action: ConsumerAction) -> Command {
-    Command::Txn(Arc::new(TxnCommand::Consumer(ConsumerCommand { id, run, action })))
+    Command::Consumer(ConsumerCommand { id, run, action })
 }
 
 pub(crate) fn open(start: StartAt, when_full: FullPolicy) -> ConsumerAction {

@@ -7,6 +7,7 @@ use super::{
     transactions::{get, id, part, prepare, run, write},
 };
 use crate::{
+    backup::BackupCommand,
     command::{Command, Outcome, Previous, Settings},
     cp_shard::{CpShard, PastView, Row, ScanRange, VersionsPage},
     engine::{ColumnFamily, mem::MemDisk},
@@ -291,7 +292,7 @@ fn load_raises_the_floor(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put("a", "1")]);
     let stamp = last(&replica);
     let entry = replica.shard.get(b"a").unwrap().entry.unwrap();
-    run(&mut replica, TxnCommand::Load { rows: vec![Row { key: bytes("b"), entry }] });
+    run(&mut replica, Command::Backup(BackupCommand::Load { rows: vec![Row { key: bytes("b"), entry }] }.into()));
     let floor = last(&replica);
     assert_eq!(read(&replica.shard, stamp, None), Err(HistoryRefusal::BelowFloor { floor, cause: FloorCause::Load }));
     assert_eq!(rows_at(&replica, floor), "a=1 b=1");
@@ -321,7 +322,7 @@ fn raft_snapshot_replaces_the_history(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, keeping(HOUR_MS));
     replica.write_ok(vec![put("a", "1")]);
     let stamp = last(&replica);
-    run(&mut replica, TxnCommand::History(HistoryCommand::Keep { at: Some(stamp), keep_ms: 9, name: None }));
+    run(&mut replica, Command::History(HistoryCommand::Keep { at: Some(stamp), keep_ms: 9, name: None }));
     replica.write_ok(vec![delete("a"), put("b", "2")]);
     let elsewhere = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
     transfer(&replica.shard, &elsewhere);

@@ -12,7 +12,7 @@ use crate::{
         FloorCause, HOLDS_MAX, HOLDS_PER_OWNER_MAX, HistoryCommand, HistoryGrant, HistoryRefusal, HistorySettings,
         HoldName,
     },
-    txn::{TxnCommand, TxnOutcome},
+    txn::TxnOutcome,
 };
 use kvorum_api::Stamp;
 
@@ -29,7 +29,7 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn command(replica: &mut TestReplica<'_>, command: HistoryCommand) -> Result<HistoryGrant, HistoryRefusal> {
-    let TxnOutcome::History(result) = run(replica, TxnCommand::History(command)) else { panic!("another outcome") };
+    let TxnOutcome::History(result) = run(replica, Command::History(command)) else { panic!("another outcome") };
     result
 }
 

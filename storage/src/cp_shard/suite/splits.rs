@@ -10,6 +10,7 @@ use super::{
     transactions::{get, id, part, prepare, run, write},
 };
 use crate::{
+    backup::BackupCommand,
     bounds::{BoundSettings, ROW_OVERHEAD_BYTES},
     changelog::{ChangeSource, RingBudget},
     command::{Command, Condition, Operation, Outcome, Settings, WriteCommand},
@@ -24,7 +25,7 @@ use crate::{
     history::{HistoryCommand, HoldName, Moment},
     keys::{self, MetaKind},
     pages::{PageCounts, PageRead},
-    split::{ChildPlan, SplitPlan, SplitRefusal},
+    split::{ChildPlan, SplitCommand, SplitPlan, SplitRefusal},
     txn::{Commit, Footprint, Hold, Step, TxnCommand, TxnOutcome, lease::LeaseId, watch::marker},
 };
 use bytes::Bytes;
@@ -63,7 +64,7 @@ pub(crate) fn plan(key: &str, first: u64) -> SplitPlan {
 /// The command that splits a shard at `key` into the shards `first` and `first` + 1.
 #[must_use]
 pub fn seal(key: &str, first: u64) -> Command {
-    Command::Txn(Arc::new(TxnCommand::Seal(plan(key, first))))
+    Command::Split(SplitCommand::Seal(plan(key, first)).into())
 }
 
 fn open(replica: &TestReplica<'_>, shard: u64) -> Arc<CpShard> {
@@ -72,7 +73,7 @@ fn open(replica: &TestReplica<'_>, shard: u64) -> Arc<CpShard> {
 
 /// Splits the test shard at `m`, and opens its children.
 fn split(replica: &mut TestReplica<'_>) -> [Arc<CpShard>; 2] {
-    let outcome = run(replica, TxnCommand::Seal(plan("m", LOW)));
+    let outcome = run(replica, Command::Split(SplitCommand::Seal(plan("m", LOW)).into()));
     assert!(matches!(outcome, TxnOutcome::Sealed(_)), "{outcome:?}");
     [open(replica, LOW), open(replica, HIGH)]
 }
@@ -162,15 +163,15 @@ fn sealed_shard_only_finishes_transactions(fixture: &mut dyn Fixture) {
     let rows = stored_rows(&replica.shard);
     let late = id(&replica, 50);
     let refused = [
-        TxnCommand::Commit(decided.clone()),
-        TxnCommand::Prepare { id: late, primary: ShardId(1), part: part(vec![write(put("b", "1"))]) },
-        TxnCommand::Reserve { id: late, footprint: Footprint::of_steps(&[(0, get("a"))], Hold::Reservation) },
-        TxnCommand::Barrier,
-        TxnCommand::Load { rows: Vec::new() },
-        TxnCommand::History(HistoryCommand::Keep { at: None, keep_ms: 1_000, name: None }),
+        TxnCommand::Commit(decided.clone()).into(),
+        TxnCommand::Prepare { id: late, primary: ShardId(1), part: part(vec![write(put("b", "1"))]) }.into(),
+        TxnCommand::Reserve { id: late, footprint: Footprint::of_steps(&[(0, get("a"))], Hold::Reservation) }.into(),
+        Command::Backup(BackupCommand::Barrier.into()),
+        Command::Backup(BackupCommand::Load { rows: Vec::new() }.into()),
+        Command::History(HistoryCommand::Keep { at: None, keep_ms: 1_000, name: None }),
     ];
     for command in refused {
-        assert_eq!(replica.apply(vec![Command::Txn(command.into())]), [REFUSED]);
+        assert_eq!(replica.apply(vec![command]), [REFUSED]);
     }
     assert_eq!(
         replica.apply(vec![Command::Configure(Settings { epoch: 30, ..keeping(HOUR_MS) })]),
@@ -192,7 +193,9 @@ fn sealed_shard_only_finishes_transactions(fixture: &mut dyn Fixture) {
 fn seal_and_cancel_exclude_each_other(fixture: &mut dyn Fixture) {
     let range = PlacementRange { start: bytes("c"), end: Some(bytes("x")) };
     let mut replica = TestReplica::with_settings(fixture, Settings { range, ..settings() });
-    let attempt = |replica: &mut TestReplica<'_>, key, first| run(replica, TxnCommand::Seal(plan(key, first)));
+    let attempt = |replica: &mut TestReplica<'_>, key, first| {
+        run(replica, Command::Split(SplitCommand::Seal(plan(key, first)).into()))
+    };
     for key in ["", "c", "x"] {
         assert_eq!(attempt(&mut replica, key, LOW), TxnOutcome::SplitRefused(SplitRefusal::KeyOutside));
     }
@@ -209,7 +212,10 @@ fn seal_and_cancel_exclude_each_other(fixture: &mut dyn Fixture) {
     run(&mut replica, TxnCommand::SetDropEpoch { epoch: 2 });
 
     for operator in [LOW, 10] {
-        assert_eq!(run(&mut replica, TxnCommand::CancelSplit { operator: OperatorId(operator) }), TxnOutcome::Done);
+        assert_eq!(
+            run(&mut replica, Command::Split(SplitCommand::CancelSplit { operator: OperatorId(operator) }.into())),
+            TxnOutcome::Done
+        );
     }
     let other = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
     transfer(&replica.shard, &other);
@@ -221,7 +227,10 @@ fn seal_and_cancel_exclude_each_other(fixture: &mut dyn Fixture) {
     let sealed = attempt(&mut replica, "m", 30);
     assert_eq!(sealed, TxnOutcome::Sealed(replica.shard.sealed().unwrap()));
     assert_eq!(attempt(&mut replica, "p", 40), sealed);
-    assert_eq!(run(&mut replica, TxnCommand::CancelSplit { operator: OperatorId(30) }), sealed);
+    assert_eq!(
+        run(&mut replica, Command::Split(SplitCommand::CancelSplit { operator: OperatorId(30) }.into())),
+        sealed
+    );
 }
 
 fn read_that_races_the_seal_fails(fixture: &mut dyn Fixture) {
@@ -423,7 +432,7 @@ fn inherited_history_is_kept_and_then_swept(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("a", "1"), put("z", "1")]);
     let name = Some(HoldName { id: 9, owner: None, keyspaces: Vec::new() });
-    run(&mut replica, TxnCommand::History(HistoryCommand::Keep { at: None, keep_ms: 60_000, name }));
+    run(&mut replica, Command::History(HistoryCommand::Keep { at: None, keep_ms: 60_000, name }));
     let held = last(&replica);
     replica.write_ok(many_puts(HOUR_MS));
     replica.apply(vec![plain(vec![put("a", "2"), delete("z")]), seal("m", LOW)]);

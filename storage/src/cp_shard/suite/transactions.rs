@@ -5,6 +5,7 @@ use super::{
     fixture::{SPEC, TestReplica, bytes, delete, increment, put, put_ttl},
 };
 use crate::{
+    backup::BackupCommand,
     command::{Command, Condition, Operation, Outcome, Previous, RequestId},
     cp_shard::{Row, ScanRange},
     entry::Entry,
@@ -47,8 +48,8 @@ pub(super) fn part(steps: Vec<Step>) -> Part {
     Part { steps: (0..).zip(steps).collect(), ..Part::default() }
 }
 
-pub(super) fn run(replica: &mut TestReplica<'_>, command: TxnCommand) -> TxnOutcome {
-    match replica.apply(vec![Command::Txn(command.into())]).remove(0) {
+pub(super) fn run(replica: &mut TestReplica<'_>, command: impl Into<Command>) -> TxnOutcome {
+    match replica.apply(vec![command.into()]).remove(0) {
         Outcome::Txn(outcome) => *outcome,
         other => panic!("{other:?}"),
     }
@@ -305,7 +306,10 @@ fn snapshot_carries_locks_and_decisions(fixture: &mut dyn Fixture) {
 fn barrier_is_below_every_later_version(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let before = replica.write_ok(vec![put("a", "1")])[0].version;
-    let TxnOutcome::Prepared { stamp: barrier, .. } = run(&mut replica, TxnCommand::Barrier) else { panic!() };
+    let TxnOutcome::Prepared { stamp: barrier, .. } = run(&mut replica, Command::Backup(BackupCommand::Barrier.into()))
+    else {
+        panic!()
+    };
     assert!(before.is_some_and(|version| version.stamp <= barrier));
     // A new leader's clock may be behind.
     replica.time_ms -= 100;
@@ -322,7 +326,7 @@ fn load_keeps_versions_and_replaces_nothing(fixture: &mut dyn Fixture) {
     let now_ms = replica.time_ms;
     let load = |value, expires_ms| {
         let entry = Entry::plain(version, Some(bytes(value)), expires_ms);
-        TxnCommand::Load { rows: vec![Row { key: bytes("a"), entry }] }
+        Command::Backup(BackupCommand::Load { rows: vec![Row { key: bytes("a"), entry }] }.into())
     };
     run(&mut replica, load("1", Some(now_ms + 100)));
     run(&mut replica, load("2", None));
