@@ -6,7 +6,8 @@
 //! - `ap`: leaderless replication with quorums and anti-entropy.
 //! - `metadata`: the cluster map and the service that changes it.
 //! - `recovery`: unsafe recovery after the loss of a majority.
-//! - `txn`: transactions across CP shards, leases and snapshots.
+//! - `txn`: transactions across CP shards, and leases.
+//! - `snapshot`: snapshots of CP keyspaces, and reads in the past.
 //! - `consumer`: delivery of the changelog to durable consumers.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `ordered_watch`: that feed in version order, for watches of whole transactions.
@@ -14,8 +15,8 @@
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! Imports point one way: `node`, then `consumer`, `recovery`, `txn` and `replicas`, then `cp`, `ap`, `metadata` and
-//! `hard_state`, then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
+//! Imports point one way: `node`, then `snapshot`, then `consumer`, `recovery`, `txn` and `replicas`, then `cp`, `ap`,
+//! `metadata` and `hard_state`, then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
 //!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
@@ -45,6 +46,7 @@ mod rate_limit;
 pub mod recovery;
 pub mod replicas;
 pub mod replicator;
+pub mod snapshot;
 pub mod span;
 pub mod status;
 pub mod txn;

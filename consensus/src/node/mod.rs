@@ -51,8 +51,9 @@ use crate::{
     recovery::{Coordinator, RecoveryPlan},
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
     replicator::{ReplicaStatus, Replicator},
+    snapshot::Snapshots,
     span::{Kind, Span},
-    txn::{Transactions, snapshot::Snapshots},
+    txn::Transactions,
     worker::Workers,
 };
 use bytes::Bytes;
@@ -117,6 +118,7 @@ pub struct Node {
     metadata: Arc<MetadataService>,
     reconciler: Arc<Reconciler>,
     transactions: Transactions,
+    snapshots: Snapshots,
     consumers: Consumers,
     server_calls: ServerCalls,
     load: LoadService,
@@ -187,6 +189,7 @@ impl Node {
         let metadata = MetadataService::new(&context, config.bootstrap, config.map);
         let replicas = Arc::new(ReplicaRegistry::new(Arc::clone(&context), hard_state.erased_serial()));
         let hard_state = Arc::new(hard_state);
+        let transactions = Transactions::new(&context, &replicas, &metadata);
         Ok(Arc::new(Node {
             static_shards: config.shards,
             clock: ClockMonitor::new(Arc::clone(&context), guarded_clock, boot_clock),
@@ -196,7 +199,8 @@ impl Node {
                 Arc::clone(&metadata),
                 Arc::clone(&hard_state),
             )),
-            transactions: Transactions::new(&context, &replicas, &metadata),
+            snapshots: Snapshots::new(transactions.coordinator.clone()),
+            transactions,
             consumers: Consumers::new(&replicas, &metadata),
             server_calls: ServerCalls::new(&context, &metadata),
             load: LoadService::new(&context, &replicas, &metadata),
@@ -295,7 +299,7 @@ impl Node {
 
     /// The snapshot service.
     pub fn snapshots(&self) -> &Snapshots {
-        self.transactions.snapshots()
+        &self.snapshots
     }
 
     /// Requests between this node's server and those of other nodes.

@@ -49,20 +49,20 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_MS_MIN: u64 = 1_000;
 
 /// How long a command is retried in the background. After that the resolver takes over.
-pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before another attempt, unless the last one only met a lock.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The shards that return rows at once; each may return all that a transaction can read.
-pub(super) const READING_SHARDS_MAX: usize = 8;
+pub(crate) const READING_SHARDS_MAX: usize = 8;
 
 /// A final outcome, with the position at which a session must read each shard to see it.
-pub(super) struct Outcome {
-    pub(super) finished: FinalOutcome,
-    pub(super) positions: BTreeMap<ShardId, LogPosition>,
+pub(crate) struct Outcome {
+    pub(crate) finished: FinalOutcome,
+    pub(crate) positions: BTreeMap<ShardId, LogPosition>,
     /// The outcome that a batch had before a split, within one shard. `finished` is then empty.
-    pub(super) stored_batch: Option<kvorum_storage::Outcome>,
+    pub(crate) stored_batch: Option<kvorum_storage::Outcome>,
 }
 
 /// Why the attempts with one plan have no outcome.
@@ -160,8 +160,8 @@ struct Attempt<'a> {
     stored_batch: Option<kvorum_storage::Outcome>,
 }
 
-pub(super) struct Coordinator {
-    pub(super) router: Router,
+pub(crate) struct Coordinator {
+    pub(crate) router: Router,
     last_stamp: Mutex<Stamp>,
     /// Request ids for transactions that come without one. Each client id serves one transaction at a time, so that a
     /// slow one never falls below its watermark.
@@ -175,7 +175,7 @@ impl Coordinator {
         Coordinator { router, last_stamp: Mutex::default(), idle_ids: Mutex::default(), forgettable: Mutex::default() }
     }
 
-    pub(super) fn new_id(&self) -> TxnId {
+    pub(crate) fn new_id(&self) -> TxnId {
         // The clock repeats a stamp while it waits at its persisted bound.
         let mut last = self.last_stamp.lock();
         *last = self.router.context.hlc.now().max(last.next());
@@ -186,7 +186,7 @@ impl Coordinator {
         Wait { limit_ms: WAIT_MS_MIN, began: self.router.context.hlc.now() }
     }
 
-    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.router.context.tasks.spawn(TRACE.scope(span::current(), work));
     }
 

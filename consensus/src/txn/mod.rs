@@ -1,4 +1,4 @@
-//! Transactions across CP shards, and the leases and snapshots that are built on them.
+//! Transactions across CP shards, and the leases that are built on them. Snapshots use the same calls to a shard.
 //!
 //! ```text
 //!   request ─▶ plan: a part per shard ─▶ coordinator: prepare, commit, resolve ─▶ router ─▶ the shards' leaders
@@ -8,18 +8,19 @@
 //! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
 
 mod batch;
-mod coordinator;
+pub(crate) mod coordinator;
 mod keyspace_drop;
 mod leases;
 mod participant;
-mod parts;
-mod plan;
+pub(crate) mod parts;
+pub(crate) mod plan;
 mod reaper;
 mod resolver;
-mod router;
+pub(crate) mod router;
 mod run;
-pub mod snapshot;
-mod wire;
+pub(crate) mod snapshot_replica;
+pub(crate) mod snapshot_wire;
+pub(crate) mod wire;
 
 pub use keyspace_drop::{DropOutcome, DropRequest};
 pub use kvorum_storage::pages::{CollectionPut, PageRead};
@@ -53,7 +54,6 @@ use kvorum_storage::{
 use plan::Plan;
 use router::Router;
 use run::Run;
-use snapshot::Snapshots;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
 use tokio::time::Instant;
@@ -197,21 +197,15 @@ pub async fn yield_if_large(operations: usize) {
 
 /// A node's transaction service. Any node can coordinate any transaction.
 pub struct Transactions {
-    coordinator: Arc<Coordinator>,
+    pub(crate) coordinator: Arc<Coordinator>,
     reaper: reaper::Reaper,
-    snapshots: Snapshots,
 }
 
 impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
         let router = Router::new(context.clone(), replicas.clone(), map.clone());
         let coordinator = Arc::new(Coordinator::new(router));
-        let snapshots = Snapshots::new(coordinator.clone());
-        Transactions { coordinator, reaper: reaper::Reaper::default(), snapshots }
-    }
-
-    pub(crate) fn snapshots(&self) -> &Snapshots {
-        &self.snapshots
+        Transactions { coordinator, reaper: reaper::Reaper::default() }
     }
 
     fn router(&self) -> &Router {

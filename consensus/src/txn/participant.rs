@@ -1,7 +1,7 @@
 //! Serves a coordinator's calls on the local replica of a shard, and keeps the timers of its transactions.
 
 use super::{
-    snapshot,
+    snapshot_replica,
     wire::{Answer, Call, ShardError},
 };
 use crate::{
@@ -30,7 +30,7 @@ pub(super) struct Timer {
     pub(super) is_reservation: bool,
 }
 
-pub(super) struct Participant {
+pub(crate) struct Participant {
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
     /// The resolver adds and removes them.
@@ -42,7 +42,7 @@ impl Participant {
         Participant { replicas, metadata, timers: Mutex::default() }
     }
 
-    pub(super) fn replica(&self, shard: ShardId) -> Option<Arc<CpReplica>> {
+    pub(crate) fn replica(&self, shard: ShardId) -> Option<Arc<CpReplica>> {
         self.replicas.get(GroupId::from(shard))
     }
 
@@ -98,7 +98,7 @@ impl Participant {
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
             Call::Snapshot(call) => {
                 let map = self.metadata.map();
-                let answer = Box::pin(snapshot::replica::serve(replica, &map, call, now + timeout)).await?;
+                let answer = Box::pin(snapshot_replica::serve(replica, &map, call, now + timeout)).await?;
                 return Ok(Answer::Snapshot(answer));
             }
             Call::Propose(..) | Call::Backup(..) | Call::Read(_) => replica.hibernation.touch(),

@@ -10,7 +10,7 @@ use kvorum_storage::{planted, txn::Part};
 use std::{collections::BTreeMap, ops::Index};
 
 #[derive(Default)]
-pub(super) struct Parts {
+pub(crate) struct Parts {
     by_shard: BTreeMap<ShardId, Part>,
     /// By keyspace and start of the range, so coordinators with maps of different ages lock keys in the same order.
     order: BTreeMap<(KeyspaceId, Bytes), ShardId>,
@@ -43,7 +43,7 @@ impl Parts {
         self.by_shard.values()
     }
 
-    pub(super) fn into_parts(self) -> BTreeMap<ShardId, Part> {
+    pub(crate) fn into_parts(self) -> BTreeMap<ShardId, Part> {
         self.by_shard
     }
 

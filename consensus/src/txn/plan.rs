@@ -207,15 +207,15 @@ pub(super) fn put(Key(table, key): Key, value: Bytes) -> Step {
 }
 
 /// The keyspaces of a transaction.
-pub(super) struct Layout<'a>(BTreeMap<KeyspaceId, Shards<'a>>);
+pub(crate) struct Layout<'a>(BTreeMap<KeyspaceId, Shards<'a>>);
 
-pub(super) struct Plan<'a> {
-    pub(super) parts: Parts,
-    pub(super) layout: Layout<'a>,
+pub(crate) struct Plan<'a> {
+    pub(crate) parts: Parts,
+    pub(crate) layout: Layout<'a>,
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
+    pub(crate) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
         check_watches_supported(map, request)?;
         check_collections_supported(map, request)?;
@@ -354,7 +354,7 @@ impl Layout<'_> {
         }
     }
 
-    pub(super) fn reply(
+    pub(crate) fn reply(
         &self,
         actions: &[(KeyspaceId, Action)],
         Outcome { finished, positions, .. }: Outcome,

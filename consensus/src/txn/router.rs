@@ -4,7 +4,7 @@
 
 use super::{
     participant::Participant,
-    snapshot::wire::SnapshotCall,
+    snapshot_wire::SnapshotCall,
     wire::{self, Answer, Call, ShardError},
 };
 use crate::{
@@ -31,15 +31,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const DATA_LANE_BYTES_MAX: usize = 2 << 10;
 
 /// The result of a call with all its tries.
-pub(super) struct Delivery {
-    pub(super) result: Result<Answer, ShardError>,
+pub(crate) struct Delivery {
+    pub(crate) result: Result<Answer, ShardError>,
     /// Whether some try may have been applied, or may still be.
     pub(super) has_unknown_try: bool,
 }
 
-pub(super) struct Router {
-    pub(super) context: Arc<NodeContext>,
-    pub(super) participant: Participant,
+pub(crate) struct Router {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) participant: Participant,
     pub(super) metadata: Arc<MetadataService>,
     pub(super) leaders: LeaderRouter,
 }
@@ -55,18 +55,18 @@ impl Router {
         Router { context, participant, metadata, leaders }
     }
 
-    pub(super) fn map(&self) -> Arc<ClusterMap> {
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.metadata.routing_map()
     }
 
     /// Waits until the map shows that the shard was split. Returns false at `deadline`.
-    pub(super) async fn wait_for_split(&self, shard: ShardId, deadline: Instant) -> bool {
+    pub(crate) async fn wait_for_split(&self, shard: ShardId, deadline: Instant) -> bool {
         let mut maps = self.metadata.watch_routing();
         matches!(timeout_at(deadline, maps.wait_for(|map| map.was_split(shard))).await, Ok(Ok(_)))
     }
 
     /// Calls a shard, or after a split the shards that serve its range. Returns the result of each.
-    pub(super) async fn call_successors(
+    pub(crate) async fn call_successors(
         &self,
         shard: ShardId,
         call: &Call,
@@ -84,7 +84,7 @@ impl Router {
     }
 
     /// Calls the shard's leader, until `deadline`.
-    pub(super) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
+    pub(crate) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
         let takes_locks = matches!(call, Call::Propose(command, _)
             if matches!(**command, TxnCommand::Prepare { .. } | TxnCommand::Reserve { .. }));
         let mut tries = self.leaders.tries(shard, deadline);
@@ -128,7 +128,7 @@ impl Router {
     }
 
     /// One try, which may take `allowance` besides the call's own waits.
-    pub(super) async fn try_node(
+    pub(crate) async fn try_node(
         &self,
         node: NodeId,
         shard: ShardId,

@@ -9,7 +9,7 @@
 
 use super::{
     Reservation, TxnError,
-    snapshot::wire::{SnapshotAnswer, SnapshotCall},
+    snapshot_wire::{SnapshotAnswer, SnapshotCall},
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
@@ -33,7 +33,7 @@ const CAPACITY: usize = 256;
 
 /// How a command waits for locks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Wait {
+pub(crate) struct Wait {
     pub(super) limit_ms: u64,
     /// When its transaction began; older ones go first.
     pub(super) began: Stamp,
@@ -50,7 +50,7 @@ impl Wait {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Call {
+pub(crate) enum Call {
     /// Logs a command once its keys are free.
     Propose(Arc<TxnCommand>, Wait),
     /// Logs a command that needs no lock.
@@ -82,7 +82,7 @@ impl Call {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     Outcome(TxnOutcome, LogPosition),
     /// Each with its age in milliseconds.
     Pending(Vec<(Pending, u64)>),
@@ -95,7 +95,7 @@ pub(super) enum Answer {
 
 /// Why a shard has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ShardError {
+pub(crate) enum ShardError {
     /// With the leader's node, if it is known.
     NotLeader(Option<u64>),
     /// Nothing was proposed.
@@ -182,7 +182,7 @@ impl ShardError {
     }
 
     /// The error of a transaction that has not sent a commit with an unknown outcome.
-    pub(super) fn into_txn_error(self, shard: ShardId) -> TxnError {
+    pub(crate) fn into_txn_error(self, shard: ShardId) -> TxnError {
         let why = match self {
             ShardError::NotLeader(_) => "it has no leader".to_owned(),
             ShardError::Unavailable(why) | ShardError::Unknown(why) => why,

@@ -4,9 +4,10 @@ use crate::{Source, dependencies::code_only};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
-const CONSENSUS: [&[&str]; 4] = [
+const CONSENSUS: [&[&str]; 5] = [
     &["backup", "ordered_watch"],
     &["node"],
+    &["snapshot"],
     &["consumer", "recovery", "replicas", "txn"],
     &["ap", "cp", "hard_state", "metadata"],
 ];

@@ -8,7 +8,8 @@ use crate::{
 use kvorum_api::{NodeId, ReadAt, ReadError};
 use kvorum_consensus::{
     metadata::{ClusterVersion, DropCommand, MetadataCommand, OperatorSpec, OperatorState, Origin},
-    txn::{Action, DropRequest, Request, snapshot::SnapshotError},
+    snapshot::SnapshotError,
+    txn::{Action, DropRequest, Request},
 };
 use kvorum_storage::{Condition, Operation, cp_shard::ScanRange};
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};

@@ -6,7 +6,7 @@ use crate::{
     support::{context, wait_until},
 };
 use kvorum_api::ReadAt;
-use kvorum_consensus::{metadata::MetadataCommand, txn::snapshot::SnapshotError};
+use kvorum_consensus::{metadata::MetadataCommand, snapshot::SnapshotError};
 use kvorum_storage::{
     Engine as _,
     cp_shard::VersionsPage,

@@ -8,7 +8,7 @@ use crate::{
 use kvorum_api::{ClusterId, Mode, ReadAt, SnapshotId};
 use kvorum_consensus::{
     metadata::{KeyspaceSpec, MetadataCommand},
-    txn::snapshot::{OpenRequest, SnapshotError, TRANSIENT_KEEP},
+    snapshot::{OpenRequest, SnapshotError, TRANSIENT_KEEP},
 };
 use kvorum_storage::history::HOLDS_PER_OWNER_MAX;
 use std::time::Duration;

@@ -10,10 +10,8 @@ use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use kvorum_api::{KeyspaceId, ReadAt, ShardId, SnapshotId};
 use kvorum_consensus::{
     metadata::{KeyspaceSpec, MetadataCommand, ShardStage},
-    txn::{
-        Action, Request,
-        snapshot::{OpenRequest, SnapshotError, SnapshotInfo, Snapshots},
-    },
+    snapshot::{OpenRequest, SnapshotError, SnapshotInfo, Snapshots},
+    txn::{Action, Request},
 };
 use kvorum_storage::{Operation, command::Previous};
 use std::time::Duration;

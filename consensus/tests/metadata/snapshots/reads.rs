@@ -6,7 +6,8 @@ use futures::future::join_all;
 use kvorum_api::{ReadAt, Retry};
 use kvorum_consensus::{
     Replicator as _,
-    txn::{Action, Request, snapshot::SnapshotError},
+    snapshot::SnapshotError,
+    txn::{Action, Request},
 };
 use kvorum_storage::{Condition, cp_shard::ScanRange};
 use std::{sync::atomic::Ordering, time::Duration};

@@ -10,7 +10,8 @@ use kvorum_api::{KeyspaceId, PlacementRange, ReadAt, ReadLevel, SessionToken, Sh
 use kvorum_consensus::{
     Replicator as _, RequestContext, WriteResult,
     metadata::{KeyspaceSpec, MetadataCommand, Origin, ShardStage, SplitMode, SplitRequest},
-    txn::{Action, Cause, DropRequest, Lease, Reply, Request, Transactions, snapshot::OpenRequest},
+    snapshot::OpenRequest,
+    txn::{Action, Cause, DropRequest, Lease, Reply, Request, Transactions},
 };
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand,

@@ -16,7 +16,7 @@ use kvorum_analytics::{
 use kvorum_api::{NodeId, ReadLevel, ShardId, SnapshotId};
 use kvorum_consensus::{
     Clock,
-    txn::snapshot::{KeepAlive, SnapshotError},
+    snapshot::{KeepAlive, SnapshotError},
 };
 use kvorum_server_core::{
     config::QueryConfig,

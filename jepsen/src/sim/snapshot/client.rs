@@ -22,10 +22,8 @@ use kvorum_api::{Effect, ReadAt, ShardId, Sharding, SnapshotId};
 use kvorum_consensus::{
     Node,
     metadata::MetadataCommand,
-    txn::{
-        Action, ActionResult, Request,
-        snapshot::{OpenRequest, SnapshotError},
-    },
+    snapshot::{OpenRequest, SnapshotError},
+    txn::{Action, ActionResult, Request},
 };
 use kvorum_server_core::{
     error::Reason,

@@ -9,7 +9,7 @@ use super::get::{Page, read_page};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto::{self, QueryDistribution};
-use kvorum_consensus::txn::snapshot::{Race, race_during};
+use kvorum_consensus::snapshot::{Race, race_during};
 use kvorum_server_core::services::query::{
     QueryFailure,
     coordinator::Shards as _,

@@ -20,7 +20,7 @@ use kvorum_api::{
     ReadAt, ReadLevel, Refused, Retry, SnapshotId,
     proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
 };
-use kvorum_consensus::txn::snapshot::{KeepAlive, OpenRequest};
+use kvorum_consensus::snapshot::{KeepAlive, OpenRequest};
 use kvorum_server_core::{
     frontend::{Frontend, router::ShardRoute},
     services::query::{

@@ -4,7 +4,7 @@ use kvorum_api::{
     AdminError, Effect, LogPosition, Mode, NodeId, ReadError, ReadLevel, Refused, Retry, ShardId, Version, WriteAck,
     WriteError, error::LeaderHint,
 };
-use kvorum_consensus::txn::{TxnError, snapshot::SnapshotError};
+use kvorum_consensus::{snapshot::SnapshotError, txn::TxnError};
 use kvorum_server_core::{
     access::Denial,
     error::{Error, Reason},

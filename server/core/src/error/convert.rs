@@ -5,7 +5,7 @@ use kvorum_api::{
     AdminError, Effect, ReadError, Refused, Retry, WriteError, consumer::ConsumerError, error::LeaderHint,
 };
 use kvorum_client::ClientError;
-use kvorum_consensus::txn::{TxnError, snapshot::SnapshotError};
+use kvorum_consensus::{snapshot::SnapshotError, txn::TxnError};
 use std::time::Duration;
 
 /// Error metadata travels in a trailer, which gRPC clients limit to 8 KiB.

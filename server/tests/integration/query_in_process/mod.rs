@@ -17,7 +17,7 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     net::transport::{Lane, Transport, TransportError},
     replicator::CommitAge,
-    txn::snapshot::{KeepAlive, OpenRequest, SnapshotError},
+    snapshot::{KeepAlive, OpenRequest, SnapshotError},
 };
 use kvorum_server_core::{
     config::QueryConfig,

@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{NodeId, ReadError, ShardId, WriteError, proto};
 use kvorum_consensus::{
     metadata::{NO_NODE, ReplicaRow, ShardStage},
-    txn::snapshot::SnapshotError,
+    snapshot::SnapshotError,
 };
 use prost::Message as _;
 

@@ -24,7 +24,7 @@ use kvorum_api::{
     KeyspaceId, Mode, Permission, ReadAt, Refused, SnapshotId, Stamp, proto,
     snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOT_KEYSPACES_MAX},
 };
-use kvorum_consensus::txn::snapshot::{OpenRequest, SnapshotError, SnapshotInfo};
+use kvorum_consensus::snapshot::{OpenRequest, SnapshotError, SnapshotInfo};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 

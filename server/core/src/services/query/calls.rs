@@ -26,7 +26,7 @@ use kvorum_api::{
     ReadAt, ReadLevel, Refused,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
-use kvorum_consensus::txn::snapshot::Race;
+use kvorum_consensus::snapshot::Race;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc::{self, Sender},

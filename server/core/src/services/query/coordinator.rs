@@ -21,7 +21,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
-use kvorum_consensus::txn::snapshot::{Race, race_during};
+use kvorum_consensus::snapshot::{Race, race_during};
 use kvorum_storage::planted;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};

@@ -32,7 +32,7 @@ use kvorum_api::{
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
-use kvorum_consensus::txn::snapshot::{KeepAlive, SnapshotError};
+use kvorum_consensus::snapshot::{KeepAlive, SnapshotError};
 use kvorum_storage::txn::Footprint;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

@@ -4,7 +4,7 @@ use crate::error::{Error, RETRY_LATER, Reason};
 use kvorum_analytics::query::QueryError;
 use kvorum_api::{ReadError, Refused, Retry, ShardId};
 use kvorum_client::Failure;
-use kvorum_consensus::txn::snapshot::SnapshotError;
+use kvorum_consensus::snapshot::SnapshotError;
 use std::time::Duration;
 
 const MEMORY_LIMIT: &str = "query.memory_max";

@@ -24,7 +24,7 @@ use crate::error::{Error, Reason};
 use kvorum_api::{KeyspaceId, ReadLevel, SnapshotId, proto};
 use kvorum_consensus::{
     replicator::CommitAge,
-    txn::snapshot::{KeepAlive, Race, SnapshotError, TRANSIENT_KEEP},
+    snapshot::{KeepAlive, Race, SnapshotError, TRANSIENT_KEEP},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -10,7 +10,7 @@ use super::shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value};
 use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Plan, View};
 use kvorum_api::{ReadError, Sharding, Stamp};
-use kvorum_consensus::txn::snapshot::SnapshotReader;
+use kvorum_consensus::snapshot::SnapshotReader;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

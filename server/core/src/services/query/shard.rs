@@ -28,7 +28,7 @@ use kvorum_api::{
     placement::HASH_BYTES,
     proto,
 };
-use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, txn::snapshot::Snapshots};
+use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, snapshot::Snapshots};
 use kvorum_storage::{
     Entry,
     cp_shard::{Row, ScanRange},

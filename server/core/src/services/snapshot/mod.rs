@@ -8,5 +8,5 @@
 pub(super) mod moment;
 pub mod point_read;
 
-pub use kvorum_consensus::txn::snapshot::{KeepAlive, TRANSIENT_KEEP};
+pub use kvorum_consensus::snapshot::{KeepAlive, TRANSIENT_KEEP};
 pub use moment::{Moment, check_level, read_at};

@@ -1,10 +1,10 @@
 //! Checks the keyspaces and the id of a snapshot, and resolves a time or an age to an id.
 
-use super::{SnapshotError, error::in_future, replica::time_left};
+use super::{SnapshotError, error::in_future};
 use crate::{
     context::NodeContext,
     metadata::{ClusterMap, KeyspaceRow},
-    txn::router::Router,
+    txn::{router::Router, snapshot_replica::time_left},
 };
 use kvorum_api::{
     Feature, KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX,

@@ -10,12 +10,12 @@ use super::{
     OpenRequest, SnapshotError, SnapshotInfo,
     error::{Wanted, explain},
     holds, metrics, moment,
-    replica::time_left,
     shards::{Denial, live_shards, log_all, log_each},
 };
 use crate::txn::{
     coordinator::{BACKGROUND_TIMEOUT, Coordinator},
     router::Router,
+    snapshot_replica::time_left,
 };
 use futures::StreamExt as _;
 use kvorum_api::{Refused, ShardId, SnapshotId, Stamp, snapshot::SNAPSHOT_KEEP_MAX};

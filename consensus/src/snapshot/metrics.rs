@@ -7,11 +7,6 @@ pub(super) fn opened() {
     counter!("kv_history_snapshots_opened_total").increment(1);
 }
 
-/// A replica has pinned a view at a snapshot.
-pub(super) fn read() {
-    counter!("kv_history_reads_total").increment(1);
-}
-
 /// A shard has refused a moment or a hold.
 pub(super) fn refused() {
     counter!("kv_history_refusals_total").increment(1);

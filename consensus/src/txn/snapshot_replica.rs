@@ -4,8 +4,8 @@
 //! intent on the keys read can commit at or below T. Every later write is above T.
 
 use super::{
-    metrics,
-    wire::{Floor, ShardHistory, SnapshotAnswer, SnapshotCall},
+    snapshot_wire::{Floor, ShardHistory, SnapshotAnswer, SnapshotCall},
+    wire::ShardError,
 };
 use crate::{
     context::NodeContext,
@@ -17,7 +17,6 @@ use crate::{
     replicas::{CpReplica, RequiredRole},
     replicator::{Replicator as _, RequestContext, scan::to_read_error},
     span,
-    txn::wire::ShardError,
 };
 use kvorum_api::{PlacementRange, ReadError, ReadLevel, Stamp};
 use kvorum_storage::{
@@ -36,7 +35,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Two leaders' clocks may be off in opposite directions.
 const OFFSETS_AHEAD_MAX: u64 = 2;
 
-pub(in crate::txn) async fn serve(
+pub(super) async fn serve(
     replica: &CpReplica,
     map: &ClusterMap,
     call: &SnapshotCall,
@@ -69,12 +68,12 @@ fn shard_error(error: ReadError) -> ShardError {
     }
 }
 
-pub(super) fn time_left(deadline: Instant) -> Duration {
+pub(crate) fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
 /// A replica that the map has dropped or replaced no longer learns that a snapshot has ended.
-pub(super) fn check_listed(replica: &CpReplica, map: &ClusterMap) -> Result<(), ReadError> {
+pub(crate) fn check_listed(replica: &CpReplica, map: &ClusterMap) -> Result<(), ReadError> {
     let shard = replica.shard_id();
     if map.replica_on(shard, replica.context.me()) != Some(replica.id()) {
         return Err(ReadError::NotLeader { shard, leader: None });
@@ -159,7 +158,7 @@ fn hold_time_ms(context: &NodeContext, state: &ShardState) -> u64 {
 }
 
 /// Whether the applied state has the moment. No I/O.
-pub(super) fn check_moment(replica: &CpReplica, moment: Moment) -> Result<(), HistoryRefusal> {
+pub(crate) fn check_moment(replica: &CpReplica, moment: Moment) -> Result<(), HistoryRefusal> {
     let state = replica.shard.state();
     let mut holds = state.history.iter().flat_map(|history| history.named_holds());
     if let Some(hold) = holds.find(|hold| Some(hold.name.id) == moment.hold)
@@ -172,7 +171,7 @@ pub(super) fn check_moment(replica: &CpReplica, moment: Moment) -> Result<(), Hi
 
 /// Pins a view at the moment. A replica that already has it neither wakes nor asks another. A refusal holds for the
 /// whole shard; after `NotReached` the caller logs a barrier and calls again.
-pub(super) async fn pin(
+pub(crate) async fn pin(
     replica: &CpReplica,
     moment: Moment,
     footprint: &Footprint,
@@ -215,7 +214,7 @@ async fn pin_unless_refused(
     let view = replica.context.env.blocking.run(move || shard.read_at(moment)).await;
     let view = view.map_err(|error| to_read_error(shard_id, error))?;
     if view.is_ok() {
-        metrics::read();
+        metrics::counter!("kv_history_reads_total").increment(1);
     }
     Ok(view)
 }
@@ -288,7 +287,7 @@ async fn status(replica: &CpReplica, deadline: Instant) -> Result<ShardHistory, 
 }
 
 /// What this replica has applied.
-pub(super) fn local_history(replica: &CpReplica) -> ShardHistory {
+pub(crate) fn local_history(replica: &CpReplica) -> ShardHistory {
     let state = replica.shard.state();
     let settings = state.settings.as_ref().map(|settings| settings.history).unwrap_or_default();
     let mut status = ShardHistory { changed_ms: settings.changed_ms, ..ShardHistory::default() };

@@ -7,9 +7,7 @@ use super::{
     SnapshotError, SnapshotReader,
     error::{Wanted, explain},
     moment::{check_id, cp_keyspace},
-    replica::{check_listed, check_moment, pin},
     shards::{self, Denial},
-    wire::{SnapshotAnswer, SnapshotCall},
 };
 use crate::{
     replicas::CpReplica,
@@ -20,6 +18,8 @@ use crate::{
         parts::Parts,
         plan::Plan,
         router::Router,
+        snapshot_replica::{check_listed, check_moment, pin},
+        snapshot_wire::{SnapshotAnswer, SnapshotCall},
         wire::Call,
     },
 };

@@ -1,13 +1,11 @@
 //! Sends snapshot calls to the shards of some keyspaces, a bounded number at once.
 
-use super::{
-    SnapshotError,
-    wire::{ShardHistory, SnapshotAnswer, SnapshotCall},
-};
+use super::SnapshotError;
 use crate::{
     metadata::ClusterMap,
     txn::{
         router::Router,
+        snapshot_wire::{ShardHistory, SnapshotAnswer, SnapshotCall},
         wire::{Answer, Call, ShardError},
     },
 };

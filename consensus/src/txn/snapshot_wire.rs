@@ -10,7 +10,7 @@ use kvorum_storage::{
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::txn) enum SnapshotCall {
+pub(crate) enum SnapshotCall {
     /// To the leader.
     Log(HistoryCommand),
     /// Evaluates a read-only part, on any replica.
@@ -22,7 +22,7 @@ pub(in crate::txn) enum SnapshotCall {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::txn) enum SnapshotAnswer {
+pub(crate) enum SnapshotAnswer {
     Granted(HistoryGrant),
     Refused(HistoryRefusal),
     Read(Verdict, LogPosition),
@@ -32,21 +32,21 @@ pub(in crate::txn) enum SnapshotAnswer {
 
 /// What one shard keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::txn) struct ShardHistory {
+pub(crate) struct ShardHistory {
     /// `None` if it records nothing.
-    pub(super) floor: Option<Floor>,
-    pub(super) bytes: u64,
+    pub(crate) floor: Option<Floor>,
+    pub(crate) bytes: u64,
     /// Those that have not expired.
-    pub(super) holds: Vec<NamedHold>,
+    pub(crate) holds: Vec<NamedHold>,
     /// When the settings that it has applied were made.
-    pub(super) changed_ms: u64,
+    pub(crate) changed_ms: u64,
 }
 
 /// The oldest stamp that can be read, and why no older one can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::txn) struct Floor {
-    pub(super) stamp: Stamp,
-    pub(super) cause: FloorCause,
+pub(crate) struct Floor {
+    pub(crate) stamp: Stamp,
+    pub(crate) cause: FloorCause,
 }
 
 record!(Floor { stamp, cause });

@@ -6,13 +6,16 @@ use super::{
     SnapshotError, SnapshotInfo,
     error::{Wanted, explain, has_ended},
     moment::{check_whole_id, cp_keyspace},
-    replica::time_left,
     shards::{CALLS_MAX, Denial, live_shards, log_all, log_each, status_of_each},
-    wire::{ShardHistory, SnapshotCall},
 };
 use crate::{
     metadata::ClusterMap,
-    txn::{router::Router, wire::Call},
+    txn::{
+        router::Router,
+        snapshot_replica::time_left,
+        snapshot_wire::{ShardHistory, SnapshotCall},
+        wire::Call,
+    },
 };
 use futures::{StreamExt as _, stream};
 use kvorum_api::{Feature, KeyspaceId, NodeId, ShardId, SnapshotId};

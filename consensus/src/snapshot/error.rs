@@ -2,13 +2,16 @@
 
 use super::{
     metrics,
-    replica::{local_history, time_left},
     shards::{Denial, live_shards, status_of_each},
-    wire::Floor,
 };
 use crate::{
     metadata::ClusterMap,
-    txn::{TxnError, router::Router},
+    txn::{
+        TxnError,
+        router::Router,
+        snapshot_replica::{local_history, time_left},
+        snapshot_wire::Floor,
+    },
 };
 use futures::StreamExt as _;
 use kvorum_api::{KeyspaceId, ReadError, Refused, ShardId, Stamp, WriteError, snapshot::time_text};

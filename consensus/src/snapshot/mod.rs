@@ -5,6 +5,8 @@
 //!   read   any replica: reach T ─▶ wait for the intents that may commit at or below T ─▶ rows and undo rows
 //! ```
 //!
+//! This is the side of the caller. `txn/snapshot_replica.rs` answers it on each replica.
+//!
 //! **Invariant.** A read at a snapshot gets the one answer of that moment, or is refused.
 
 mod commit_age;
@@ -16,10 +18,8 @@ mod moment;
 mod open;
 mod read;
 mod reader;
-pub(super) mod replica;
 mod shards;
 mod shared_open;
-pub(super) mod wire;
 
 pub use commit_age::{Race, race_during};
 pub use error::SnapshotError;
@@ -27,8 +27,10 @@ pub use holds::{HistoryStatus, SnapshotList};
 pub use keep_alive::KeepAlive;
 pub use reader::{SnapshotReader, SnapshotScan};
 
-use super::{Action, Reply, coordinator::Coordinator, router::Router};
-use crate::replicator::{ReadResult, RequestContext, Rows};
+use crate::{
+    replicator::{ReadResult, RequestContext, Rows},
+    txn::{Action, Reply, coordinator::Coordinator, router::Router},
+};
 use bytes::Bytes;
 use keep_alive::Renewals;
 use kvorum_api::{Feature, KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
@@ -72,7 +74,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    pub(super) fn new(coordinator: Arc<Coordinator>) -> Self {
+    pub(crate) fn new(coordinator: Arc<Coordinator>) -> Self {
         Snapshots { coordinator, shared_opens: Arc::default(), renewals: Arc::default() }
     }
 
