@@ -122,7 +122,7 @@ impl Plan {
         declared: Option<&Schema>,
         indexes: &[(String, LogicalType)],
     ) -> Result<Plan, QueryError> {
-        let is_released = statement.rules() == Rules::Released;
+        let is_released = statement.rules() == Rules::V4;
         let declarations = declarations(declared, if is_released { &[] } else { indexes });
         let column = |reference: Reference, is_operand| {
             let spec = match declarations.iter().find(|spec| spec.name() == reference.name) {
@@ -212,7 +212,7 @@ impl Plan {
 
     /// For each column, whether the text of its arrays and objects is needed.
     pub(super) fn needs_documents(&self) -> impl Iterator<Item = bool> {
-        let is_current = self.rules() != Rules::Released;
+        let is_current = self.rules() != Rules::V4;
         self.columns.iter().map(move |column| is_current && column.is_operand && !column.reference.is_only_computed)
     }
 
@@ -311,7 +311,7 @@ impl Plan {
     /// is used instead.
     #[must_use]
     pub fn types(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> Vec<ColumnType> {
-        if self.rules() == Rules::Released {
+        if self.rules() == Rules::V4 {
             let hints: Vec<Option<ValueType>> = hints.iter().map(|hint| hint.map(ColumnType::physical)).collect();
             return self.kinds(profile, &hints).into_iter().map(ColumnType::from).collect();
         }
@@ -385,7 +385,7 @@ impl Plan {
     #[must_use]
     pub fn warnings(&self, profile: &Profile, types: &[ColumnType]) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        if self.rules() == Rules::Released {
+        if self.rules() == Rules::V4 {
             return warnings;
         }
         let bound = self.bind_types(types).ok();
@@ -511,7 +511,7 @@ fn check_column(column: &PlanColumn, statement: &Statement) -> Result<(), QueryE
         ColumnSpec::Row if column.reference.is_sort_key => {
             "the fields of `*` are known only from the result, so they cannot order it: name the columns".into()
         }
-        ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::Released => {
+        ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::V4 => {
             format!("{} is declared as {logical}, which needs the rules of feature version 5", quoted(&field.name))
         }
         _ => return Ok(()),

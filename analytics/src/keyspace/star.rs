@@ -171,7 +171,7 @@ fn decode(
         parts.push((Arc::new(builder.finish()), None));
     }
     let sources = (0..names.len()).map(Source::Field).collect();
-    let view = View { parts, sources, names: Arc::default(), rules: Rules::Current };
+    let view = View { parts, sources, names: Arc::default(), rules: Rules::V5 };
     let profile = view.profile();
     let mut columns = Vec::new();
     for (index, spec) in decoder.columns().iter().enumerate() {

@@ -52,7 +52,7 @@ impl View {
     /// The rows as chunks whose columns have these types, one for each column of the plan.
     #[must_use]
     pub fn chunks(&self, kinds: &[ValueType]) -> Vec<Arc<Chunk>> {
-        let is_current = self.rules != Rules::Released;
+        let is_current = self.rules != Rules::V4;
         let targets = kinds.iter().map(|kind| Target { kind: *kind, is_current });
         let wanted: Vec<(Source, Target)> = self.sources.iter().copied().zip(targets).collect();
         let chunk = |(segment, deleted): &(Arc<Segment>, Option<Arc<Selection>>)| {

@@ -44,7 +44,7 @@ impl Dataset {
     /// It does not fit the columns; if one of them is text because of some cell, the message names that.
     pub fn check(&mut self, statement: &Statement) -> Result<(), QueryError> {
         let references = self.references(statement)?;
-        if statement.rules() == Rules::Released {
+        if statement.rules() == Rules::V4 {
             for (column, reference) in &references {
                 self.adapt(*column, reference.usage, reference.expected);
                 if reference.is_sort_key && reference.usage != Usage::Order {
@@ -56,7 +56,7 @@ impl Dataset {
         let program = self.compile(statement, &types, CompileOptions::default());
         let mut causes = Vec::new();
         for (column, reference) in &references {
-            if statement.rules() != Rules::Released {
+            if statement.rules() != Rules::V4 {
                 let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
                 self.warn_of_uses(*column, types[*column], &conversions.map(|it| it.1).collect::<Vec<_>>());
             }
@@ -85,7 +85,7 @@ impl Dataset {
 
     /// The type of each column in a statement. Those that it does not read are untyped.
     fn types(&self, statement: &Statement) -> Result<Vec<ColumnType>, QueryError> {
-        if statement.rules() == Rules::Released {
+        if statement.rules() == Rules::V4 {
             return Ok(self.store().schema().fields().iter().map(|field| field.kind.into()).collect());
         }
         // Names that differ in case may mean one column.
@@ -123,7 +123,7 @@ impl Dataset {
         clock: Clock<'_>,
     ) -> Result<Outcome, ExecuteError> {
         let types = self.types(statement)?;
-        let rows = if statement.rules() == Rules::Released { self.store().chunks() } else { self.typed_chunks(&types) };
+        let rows = if statement.rules() == Rules::V4 { self.store().chunks() } else { self.typed_chunks(&types) };
         let attempt = |is_approximate| {
             let options = CompileOptions { is_approximate, ..CompileOptions::default() };
             let program = self.compile(statement, &types, options)?;

@@ -124,7 +124,7 @@ impl<'a> Compiler<'a> {
         for item in &statement.items {
             let output =
                 self.output(&item.term, !statement.selects_rows, |it, syntax| it.settled(it.expr(syntax)?, syntax))?;
-            let logical = (statement.rules() == Rules::Current && !output.is_null()).then_some(output.logical);
+            let logical = (statement.rules() == Rules::V5 && !output.is_null()).then_some(output.logical);
             let is_element = output.logical == LogicalType::Json && output.is_loose;
             outputs.push(Output { expr: output.expr, logical, is_element });
         }
@@ -173,7 +173,7 @@ impl<'a> Compiler<'a> {
     /// A text that is equal for two spellings of a group expression.
     fn normalized(&self, syntax: &Syntax) -> String {
         let text = normalized(syntax);
-        let Some(table) = self.statement.table_name().filter(|_| self.statement.rules() == Rules::Current) else {
+        let Some(table) = self.statement.table_name().filter(|_| self.statement.rules() == Rules::V5) else {
             return text;
         };
         let mut qualified = Vec::new();
@@ -222,7 +222,7 @@ impl<'a> Compiler<'a> {
 
     /// An input of the expressions over groups. Under the current rules, a null stays one that fits any type.
     fn input(&self, value: &Typed, index: usize) -> Typed {
-        if value.is_null() && self.statement.rules() == Rules::Current { Typed::null() } else { value.at(index) }
+        if value.is_null() && self.statement.rules() == Rules::V5 { Typed::null() } else { value.at(index) }
     }
 
     /// An expression over the key and the aggregates of a group. Without aggregates every row is a group.

@@ -49,7 +49,7 @@ pub(crate) fn of_statement(statement: &Statement) -> Ranges {
 
 /// Whether the filter has only conditions on the key, such that the matching rows are the first of the ranges.
 pub(crate) fn is_exact(statement: &Statement) -> bool {
-    statement.rules() == Rules::Current && statement.conjuncts().into_iter().all(|it| is_expressed(it, true))
+    statement.rules() == Rules::V5 && statement.conjuncts().into_iter().all(|it| is_expressed(it, true))
 }
 
 /// An upper bound also admits keys above it, so it must not be one of several alternatives.

@@ -68,9 +68,17 @@ use thiserror::Error;
 pub enum Rules {
     /// Those of feature version 4 and earlier: five types, no parameters and no clock.
     #[default]
-    Released,
+    V4,
     /// Those of feature version 5.
-    Current,
+    V5,
+}
+
+#[expect(non_upper_case_globals, reason = "they stand in for variants")]
+impl Rules {
+    /// Alias of [`Rules::V4`], kept for compatibility.
+    pub const Released: Rules = Rules::V4;
+    /// Alias of [`Rules::V5`], kept for compatibility.
+    pub const Current: Rules = Rules::V5;
 }
 
 /// A position in the text of a query.

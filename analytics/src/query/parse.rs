@@ -110,7 +110,7 @@ pub(super) fn parsed<T>(
     limits: &Limits,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    parsed_tokens(part, (text, tokens(part, text, limits)?), limits, Rules::Released, read)
+    parsed_tokens(part, (text, tokens(part, text, limits)?), limits, Rules::V4, read)
 }
 
 pub(super) fn parsed_tokens<T>(
@@ -120,7 +120,7 @@ pub(super) fn parsed_tokens<T>(
     rules: Rules,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    let dialect: &dyn Dialect = if rules == Rules::Released { &DuckDbDialect {} } else { &CurrentDialect };
+    let dialect: &dyn Dialect = if rules == Rules::V4 { &DuckDbDialect {} } else { &CurrentDialect };
     let mut parser = Parser::new(dialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
     let outcome = read(&mut parser);
     let next = parser.peek_token();

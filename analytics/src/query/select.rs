@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn rules(&self) -> Rules {
-        if self.current.is_some() { Rules::Current } else { Rules::Released }
+        if self.current.is_some() { Rules::V5 } else { Rules::V4 }
     }
 
     fn tokens(&mut self, part: &'static str, text: &str) -> Result<Vec<TokenWithSpan>, QueryError> {
@@ -209,7 +209,7 @@ fn select_of<'q>(query: &'q ast::Query, rules: Rules, first: Option<&Table>) -> 
         select.projection.is_empty(),
     ];
     let has_limit = matches!(query.limit_clause, Some(LimitClause::LimitOffset { limit: Some(_), .. }));
-    let is_odd = |fetch: &ast::Fetch| rules == Rules::Released || fetch.with_ties || fetch.percent || has_limit;
+    let is_odd = |fetch: &ast::Fetch| rules == Rules::V4 || fetch.with_ties || fetch.percent || has_limit;
     match () {
         () if select.top.is_some() || query.fetch.as_ref().is_some_and(is_odd) => refuse("TOP and FETCH (write LIMIT)"),
         () if select.qualify.is_some() || !select.named_window.is_empty() => refuse("window functions"),

@@ -219,7 +219,7 @@ impl Statement {
         Ok(Outline { table, has_wildcard, reads_no_table })
     }
 
-    /// Parses one `SELECT`, in which `*` stands for `columns`, by the [released rules](Rules::Released).
+    /// Parses one `SELECT`, in which `*` stands for `columns`, by the [released rules](Rules::V4).
     ///
     /// # Errors
     /// A syntax error, an unsupported construct such as a join, or a query that is too large.
@@ -298,7 +298,7 @@ impl Statement {
 
     /// The columns that `*`, `table.*` or `* EXCLUDE (…)` stands for.
     fn expand<'c>(&self, item: &SelectItem, columns: &'c [String]) -> Option<Vec<&'c String>> {
-        let is_current = self.rules == Rules::Current;
+        let is_current = self.rules == Rules::V5;
         let options = match item {
             SelectItem::Wildcard(options) => options,
             SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), options) if is_current => {
@@ -341,7 +341,7 @@ impl Statement {
     pub fn reads_no_table(&self) -> bool {
         let aliases: Vec<&Ident> = self.items.iter().filter_map(|item| item.alias.as_ref()).collect();
         let has_rows = || self.terms().any(|term| needs_rows(&term.syntax, &aliases));
-        self.rules == Rules::Current && self.table.is_none() && !self.is_of_clauses() && !has_rows()
+        self.rules == Rules::V5 && self.table.is_none() && !self.is_of_clauses() && !has_rows()
     }
 
     fn is_of_clauses(&self) -> bool {
@@ -362,7 +362,7 @@ impl Statement {
     /// What a name in `part` means if no row has a column of that name: the item that it is an alias of, or the column
     /// that it qualifies with the table's name.
     pub(crate) fn fallback(&self, part: &'static str, name: &Ident) -> Option<Term> {
-        if self.rules == Rules::Released {
+        if self.rules == Rules::V4 {
             return None;
         }
         if let Some(item) = self.earlier_item(part, name).filter(|item| !item.has_aggregate()) {
@@ -382,7 +382,7 @@ impl Statement {
             let is_before = if part == item.term.part { alias.span.start < name.span.start } else { part == "where" };
             is_before && alias.value.eq_ignore_ascii_case(&name.value)
         };
-        self.items.iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::Current)
+        self.items.iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::V5)
     }
 
     /// Bounds the work and the depth of whatever follows aliases.
@@ -458,7 +458,7 @@ impl Statement {
                 true
             }
             Syntax::Function(call) if call.filter.is_some() || aggregates::is_distinct(call) => true,
-            _ if self.rules == Rules::Current && super::functions::is_current_only(node) => true,
+            _ if self.rules == Rules::V5 && super::functions::is_current_only(node) => true,
             _ => call_of(node).is_some_and(|(name, _)| !SIMPLE.contains(&name.as_str())),
         };
         self.selects_rows
@@ -482,7 +482,7 @@ impl Statement {
             };
             if !term.has_aggregate() && find(&term.syntax, &is_aggregated).is_none() {
                 plain.push(term.clone());
-            } else if let (Some(alias), Rules::Current) = (alias, self.rules) {
+            } else if let (Some(alias), Rules::V5) = (alias, self.rules) {
                 aggregated.push(&alias.value);
             }
         }
@@ -516,7 +516,7 @@ impl Statement {
     /// exist only if the item itself uses it, as in `x // 10 as x`.
     pub(crate) fn aliased(&self, syntax: &Syntax) -> Option<&Term> {
         // Without groups, [`Statement::fallback`] decides by the columns that exist.
-        if self.rules == Rules::Current && self.selects_rows {
+        if self.rules == Rules::V5 && self.selects_rows {
             return None;
         }
         let term = &self.item_named(syntax)?.term;

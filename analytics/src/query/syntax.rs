@@ -108,7 +108,7 @@ pub fn find<'a, T>(syntax: &'a Syntax, test: &impl Fn(&'a Syntax) -> Option<T>) 
 pub fn unsupported(syntax: &Syntax, rules: Rules) -> Option<&'static str> {
     match syntax {
         Syntax::Subquery(_) | Syntax::InSubquery { .. } | Syntax::Exists { .. } => Some("subqueries"),
-        Syntax::AnyOp { .. } | Syntax::AllOp { .. } if rules == Rules::Released => Some("ANY, ALL and subqueries"),
+        Syntax::AnyOp { .. } | Syntax::AllOp { .. } if rules == Rules::V4 => Some("ANY, ALL and subqueries"),
         Syntax::Function(call) if matches!(call.args, FunctionArguments::Subquery(_)) => Some("subqueries"),
         Syntax::Function(call) if call.over.is_some() => Some("window functions"),
         Syntax::Function(call) if call.name.to_string().eq_ignore_ascii_case("unnest") => Some("calls of unnest"),

@@ -33,7 +33,7 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
     if statement.reads_no_table() {
         return Ok((statement.evaluate()?, Vec::new()));
     }
-    let schema = Schema::parse(SCHEMA).ok().filter(|_| statement.rules() == Rules::Current);
+    let schema = Schema::parse(SCHEMA).ok().filter(|_| statement.rules() == Rules::V5);
     let plan = Plan::new(statement, &[], schema.as_ref())?;
     let mut profile = Profile::default();
     let mut views = Vec::new();

@@ -143,7 +143,7 @@ impl Translator<'_> {
     }
 
     pub fn is_current(&self) -> bool {
-        self.context.statement.rules() == Rules::Current
+        self.context.statement.rules() == Rules::V5
     }
 
     pub fn warn(&self, warning: &str) {

@@ -229,7 +229,7 @@ impl Layout {
             *mismatched.entry(name).or_default() += count;
         }
         let mut metadata = json!({ "not_json": not_json, "mismatched": mismatched });
-        if self.plan.rules() != Rules::Released {
+        if self.plan.rules() != Rules::V4 {
             metadata["warnings"] = notices.warnings.iter().map(warning_json).collect();
         }
         Some(self.metadata_message(&metadata))
@@ -264,7 +264,7 @@ impl Layout {
     fn check_types(&self, profile: &Profile) -> Result<(), QueryFailure> {
         let found = self.plan.types(profile, &[]);
         for output in self.outputs.iter().filter(|output| !output.is_declared) {
-            let is_held = if self.plan.rules() == Rules::Released {
+            let is_held = if self.plan.rules() == Rules::V4 {
                 profile.column(output.index).mismatched(output.kind.physical()) == 0
             } else {
                 output.holds(found[output.index])

@@ -126,7 +126,7 @@ impl Counts {
         profile.names.clone_from(&self.profile.names);
         profile.columns = plan.names().map(|name| self.column(name)).collect();
         let kinds = plan.resolve_types(&profile)?;
-        if self.rules == Rules::Released {
+        if self.rules == Rules::V4 {
             return Ok(kinds);
         }
         Ok(plan.names().map(|name| self.column_type(name)).collect())
@@ -139,7 +139,7 @@ impl Counts {
 
     /// The type of a column of the output, as a ticket has it.
     fn word_of(&self, name: &str, declared: Option<&Schema>) -> String {
-        if self.rules != Rules::Released {
+        if self.rules != Rules::V4 {
             let mut kind = self.column_type(name);
             if kind.readings.is_untyped {
                 kind.logical = LogicalType::Text;

@@ -71,7 +71,7 @@ pub(super) enum KeySelection {
 impl KeySelection {
     pub fn of(plan: &Plan, sharding: Sharding) -> KeySelection {
         // By the released rules every row counts towards the types.
-        if plan.rules() != Rules::Current {
+        if plan.rules() != Rules::V5 {
             return KeySelection::All;
         }
         let Some(ranges) = plan.key_ranges() else { return KeySelection::All };

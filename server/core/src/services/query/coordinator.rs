@@ -58,7 +58,7 @@ impl Notices {
     #[must_use]
     pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };
-        if plan.rules() == Rules::Released {
+        if plan.rules() == Rules::V4 {
             let kinds: Vec<ValueType> = kinds.iter().map(|kind| kind.physical()).collect();
             return Notices { not_json, mismatches: plan.mismatches(profile, &kinds), warnings: Vec::new() };
         }

@@ -66,7 +66,7 @@ pub fn kinds(words: &[String]) -> Result<Vec<Option<ColumnType>>, Refused> {
 
 /// The inverse of [`kinds`], in a word that every node with these rules knows.
 pub fn word(kind: ColumnType, rules: Rules) -> String {
-    if rules == Rules::Released { kind.physical().word().to_owned() } else { kind.word() }
+    if rules == Rules::V4 { kind.physical().word().to_owned() } else { kind.word() }
 }
 
 /// What a coordinator fixes for a query that starts at `now`.
@@ -188,7 +188,7 @@ pub fn aggregate_replies(
     let answer = &result.answer;
     let mut columns = answer.names().to_vec();
     let mut column_types = Vec::new();
-    if rules == Rules::Current {
+    if rules == Rules::V5 {
         column_types.extend((0..columns.len()).map(|index| column_type(answer, index)));
     }
     let mut rows = answer.rows().iter();
@@ -227,7 +227,7 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId, rules: Rule
         ..Default::default()
     };
     let mut profile = Bytes::new();
-    if rules == Rules::Released {
+    if rules == Rules::V4 {
         result.type_counts = output.profile.columns.iter().flat_map(|counts| counts.to_array()).collect();
         result.field_names = output.profile.names.iter().cloned().collect();
         result.not_json = output.profile.not_json;
@@ -295,7 +295,7 @@ pub fn read_output(
     let report = result.report.ok_or_else(malformed)?;
     let receipt = kvorum_client::query::read_receipt(report.receipt).filter(|receipt| receipt.shard == shard);
     let mut profile = Profile::default();
-    if task.plan.rules() == Rules::Released {
+    if task.plan.rules() == Rules::V4 {
         profile.rows = report.rows;
         profile.not_json = result.not_json;
         profile.columns = result.type_counts.as_chunks().0.iter().copied().map(TypeCounts::from_array).collect();
