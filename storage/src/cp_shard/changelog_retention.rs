@@ -11,7 +11,6 @@ use crate::{
     error::StorageError,
     keys, planted,
 };
-use std::sync::atomic::Ordering;
 
 /// A call stops at the next page boundary after removing this many changes.
 const TRIMMED_MAX: u64 = 4_096;
@@ -64,7 +63,7 @@ impl CpShard {
         let mut oldest = self.trim_lock.lock();
         // Delete page by page: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
-        let installs = self.installs.load(Ordering::SeqCst);
+        let installs = self.installs.count();
         let kept_seq = self.first_kept_seq(keep_for);
         // No writer lock is needed for the scan: concurrent appends come after the removed pages.
         let (state, trimmed) = self.unless_installing(|| {
@@ -112,7 +111,7 @@ impl CpShard {
         let oldest_seq = state.change_oldest_seq + trimmed.changes;
         let _writer = self.writer.lock();
         let mut state = self.state();
-        if self.installs.load(Ordering::SeqCst) != installs {
+        if self.installs.count() != installs {
             return Err(StorageError::Installing);
         }
         if self.first_kept_seq(keep_for) < oldest_seq {

@@ -135,7 +135,7 @@ impl CpShard {
 
     /// Returns the stamp of the first index row that is left.
     fn sweep_from(&self, from: Stamp) -> Result<Option<Stamp>, StorageError> {
-        let installs = self.installs.load(Ordering::SeqCst);
+        let installs = self.installs.count();
         let (view, state) = self.pinned()?;
         let Some(own) = state.range().map(|range| keys::placed_ranges(self.spec.keyspace, range)) else {
             return Ok(None);
@@ -173,7 +173,7 @@ impl CpShard {
         }
         if !batch.is_empty() || scan.is_some() {
             let _writer = self.writer.lock();
-            if self.installs.load(Ordering::SeqCst) != installs {
+            if self.installs.count() != installs {
                 return Err(StorageError::Installing);
             }
             self.engine.write_consuming(batch)?;

@@ -62,6 +62,7 @@ mod past;
 #[cfg(test)]
 mod proptests;
 mod scan;
+mod seqlock;
 mod snapshot;
 mod split_point;
 #[cfg(test)]
@@ -100,13 +101,11 @@ use parking_lot::{Mutex, RwLock};
 pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
 pub(crate) use scan::RowPager;
 pub use scan::{Row, Scan, ScanRange};
+use seqlock::SeqLock;
 pub use snapshot::ShardSnapshot;
 pub use snapshot::receive::{SnapshotReceiver, StagedSnapshot};
 pub use state::{AppliedState, ShardSpec, ShardState};
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The most operations that are applied inline on an async runtime thread.
@@ -145,10 +144,10 @@ pub struct CpShard {
     consumers: Consumers,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
-    /// A seqlock counter: odd while a snapshot is being installed.
-    installs: AtomicU64,
-    /// A seqlock counter: odd from the start of a batch's write until its state is published.
-    batches: AtomicU64,
+    /// Written while a snapshot is being installed.
+    installs: SeqLock,
+    /// Written from the start of a batch's write until its state is published.
+    batches: SeqLock,
     applied: watch::Sender<Option<LogPosition>>,
     /// The seq of the next change, which changelog readers wait on.
     tail: watch::Sender<u64>,
@@ -179,8 +178,8 @@ impl CpShard {
             indexes: IndexTable::default(),
             consumers: Consumers::default(),
             state: RwLock::new(ShardState::default()),
-            installs: AtomicU64::new(0),
-            batches: AtomicU64::new(0),
+            installs: SeqLock::default(),
+            batches: SeqLock::default(),
             applied: watch::Sender::new(None),
             tail: watch::Sender::new(0),
         };
@@ -334,23 +333,22 @@ impl CpShard {
         let indexes = context.finish_indexes();
         let consumers = context.take_consumers();
         let (batch, state, changes) = context.finish()?;
-        let batches = self.batches.fetch_add(1, Ordering::SeqCst);
-        let written = self.engine.write_consuming(batch).map(|()| {
+        self.batches.write(|count| {
+            self.engine.write_consuming(batch)?;
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
             self.sweep_mark.lower(oldest_undo);
             if let Some(indexes) = indexes {
-                self.indexes.publish(*indexes, batches + 2);
+                self.indexes.publish(*indexes, count);
             }
             if let Some(consumers) = consumers {
                 self.consumers.publish(*consumers);
             }
             self.publish(state);
             self.txns.end_batch();
-        });
-        self.batches.fetch_add(1, Ordering::SeqCst);
-        written
+            Ok(())
+        })
     }
 
     /// Drops the deduplication cache of an idle shard; the next write reloads it. Does nothing during a write.
@@ -365,7 +363,7 @@ impl CpShard {
     #[must_use]
     pub fn state(&self) -> ShardState {
         let mut state = self.state.read().clone();
-        state.is_installing = self.installs.load(Ordering::SeqCst) % 2 == 1;
+        state.is_installing = self.installs.is_writing();
         state
     }
 
@@ -505,11 +503,7 @@ impl CpShard {
 
     /// Refuses reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
     pub fn begin_installing(&self) {
-        self.installs.fetch_or(1, Ordering::SeqCst);
-    }
-
-    fn end_installing(&self) {
-        self.installs.fetch_add(1, Ordering::SeqCst);
+        self.installs.begin_write();
     }
 
     /// Whether the published changelog ends before `seq`, so that a reader can skip the engine.
@@ -549,12 +543,9 @@ impl CpShard {
 
     /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
     fn unless_installing<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
-        let installs = self.installs.load(Ordering::SeqCst);
-        if installs % 2 == 1 {
-            return Err(StorageError::Installing);
-        }
+        let Some(installs) = self.installs.begin_read() else { return Err(StorageError::Installing) };
         let result = read()?;
-        if self.installs.load(Ordering::SeqCst) != installs {
+        if self.installs.count() != installs {
             return Err(StorageError::Installing);
         }
         Ok(result)
@@ -563,12 +554,9 @@ impl CpShard {
     /// Runs `read`; returns `None` if a batch overlaps it. A row becomes readable before its position is published, and
     /// a session must not get the new row with the old position.
     fn between_batches<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<Option<T>, StorageError> {
-        let batches = self.batches.load(Ordering::SeqCst);
-        if batches % 2 == 1 {
-            return Ok(None);
-        }
+        let Some(batches) = self.batches.begin_read() else { return Ok(None) };
         let result = read()?;
-        Ok((self.batches.load(Ordering::SeqCst) == batches).then_some(result))
+        Ok((self.batches.count() == batches).then_some(result))
     }
 
     /// The read point of the published state.

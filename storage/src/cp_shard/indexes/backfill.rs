@@ -16,7 +16,6 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::PlacementRange;
-use std::sync::atomic::Ordering;
 
 /// A step ends with the row that brings it to this many bytes.
 const STEP_BYTES_MAX: usize = 1 << 20;
@@ -25,7 +24,7 @@ impl CpShard {
     /// Whether [`CpShard::remove_unused_indexes`] has anything to remove. No I/O.
     #[must_use]
     pub fn has_unused_indexes(&self) -> bool {
-        !self.is_installing() && !self.indexes.indexes.lock().unused.is_empty()
+        !self.installs.is_writing() && !self.indexes.indexes.lock().unused.is_empty()
     }
 
     /// Deletes the stored indexes that [`CpShard::set_indexes`] did not name. May block on disk I/O.
@@ -41,14 +40,18 @@ impl CpShard {
             self.delete_index_rows(&*view, &mut batch, id)?;
             batch.delete(ColumnFamily::Meta, keys::index_state_key(self.spec.shard, id));
         }
-        self.write_index_batch(batch, |_| self.indexes.indexes.lock().unused.clear())
+        self.batches.write(|_| {
+            self.engine.write_consuming(batch)?;
+            self.indexes.indexes.lock().unused.clear();
+            Ok(())
+        })
     }
 
     /// Whether [`CpShard::build_indexes`] has anything to do. No I/O.
     #[must_use]
     pub fn needs_index_build(&self) -> bool {
         let is_building = self.indexes.indexes.lock().maintained.iter().any(|index| index.state.stage != Stage::Ready);
-        is_building && !self.is_installing() && self.state.read().range().is_some()
+        is_building && !self.installs.is_writing() && self.state.read().range().is_some()
     }
 
     /// Adds up to `rows_max` rows to the first index that is not ready. May block on disk I/O.
@@ -76,7 +79,12 @@ impl CpShard {
         let next = self.index_rows(&*view, &rest, &mut step)?;
         writer.indexes[at].state.stage = next.map_or(Stage::Ready, Stage::Building);
         writer.put_states(&mut batch, state.applied.position);
-        self.write_index_batch(batch, |number| self.indexes.publish(*writer, number))
+        // Published as by `apply`, so that a lookup that overlaps it notices.
+        self.batches.write(|count| {
+            self.engine.write_consuming(batch)?;
+            self.indexes.publish(*writer, count);
+            Ok(())
+        })
     }
 
     /// Returns the first key of `range` that is left for the next step.
@@ -111,15 +119,6 @@ impl CpShard {
             batch.delete_range(ColumnFamily::Meta, range.start, end);
         }
         Ok(())
-    }
-
-    /// Writes and publishes as `apply` does, so that a lookup that overlaps it notices. `publish` gets the batch
-    /// counter as it will be afterwards.
-    fn write_index_batch(&self, batch: Batch, publish: impl FnOnce(u64)) -> Result<(), StorageError> {
-        let before = self.batches.fetch_add(1, Ordering::SeqCst);
-        let written = self.engine.write_consuming(batch).map(|()| publish(before + 2));
-        self.batches.fetch_add(1, Ordering::SeqCst);
-        written
     }
 }
 

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use kvorum_api::{LogPosition, PlacementRange};
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 /// The most terms, and the most rows, that are read without pinning a view.
@@ -205,7 +205,7 @@ impl CpShard {
     }
 
     fn lookup_pinned(&self, request: &Request<'_>) -> Result<Option<IndexScan>, StorageError> {
-        let batches = self.batches.load(Ordering::SeqCst);
+        let batches = self.batches.count();
         let (view, state) = self.pinned_rows()?;
         self.indexes.indexes.lock().buffered.written_back(batches);
         let state_key = keys::index_state_key(self.spec.shard, request.definition.spec.id);

@@ -157,22 +157,18 @@ impl CpShard {
     /// Whether a lookup would find this index built. No I/O.
     #[must_use]
     pub fn is_index_ready(&self, spec: &IndexSpec) -> bool {
-        !self.is_installing() && self.indexes.indexes.lock().ready(spec).is_some()
+        !self.installs.is_writing() && self.indexes.indexes.lock().ready(spec).is_some()
     }
 
     /// How far each maintained index is built. No I/O.
     #[must_use]
     pub fn index_progress(&self) -> Vec<IndexProgress> {
-        let is_installing = self.is_installing();
+        let is_installing = self.installs.is_writing();
         let progress = |index: &LocalIndex| IndexProgress {
             id: index.state.id(),
             is_ready: !is_installing && index.state.stage == Stage::Ready,
             counts: index.state.counts,
         };
         self.indexes.indexes.lock().maintained.iter().map(progress).collect()
-    }
-
-    fn is_installing(&self) -> bool {
-        self.installs.load(Ordering::SeqCst) % 2 == 1
     }
 }

@@ -62,7 +62,7 @@ impl CpShard {
         let state = self.load()?;
         self.push_to_ring(Vec::new(), &state);
         self.publish(state);
-        self.end_installing();
+        self.installs.end_write();
         Ok(())
     }
 
