@@ -332,7 +332,7 @@ impl CpShard {
         let oldest_undo = context.oldest_undo_index();
         let indexes = context.finish_indexes();
         let consumers = context.take_consumers();
-        let (batch, state, changes) = context.finish()?;
+        let (batch, state, changes) = context.finish(self)?;
         self.batches.write(|count| {
             self.engine.write_consuming(batch)?;
             if let Some(changes) = changes {

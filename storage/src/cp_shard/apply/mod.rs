@@ -79,8 +79,6 @@ pub(super) struct ApplyContext<'a> {
     index: u64,
     /// The index of the current command in its entry.
     command_at: usize,
-    /// The state before the batch, which a planted bug writes instead.
-    before: Option<ShardState>,
     /// A lower bound of the next expiry; `None` if nothing expires.
     expiry_min_ms: Option<u64>,
     /// Whether the first entry of the expiry index may have been removed.
@@ -109,7 +107,6 @@ impl<'a> ApplyContext<'a> {
         let txns = &shard.txns;
         let has_markers = !txns.read().markers.is_empty();
         let expiry_min_ms = state.next_expiry_ms;
-        let before = planted!("position-outside-batch").then(|| state.clone());
         let overlay = BatchOverlay::new(engine);
         let data_key = Vec::new();
         let page = Page::default();
@@ -123,7 +120,6 @@ impl<'a> ApplyContext<'a> {
             state,
             index: 0,
             command_at: 0,
-            before,
             expiry_min_ms,
             is_expiry_head_moved: false,
             has_markers,
@@ -192,7 +188,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// The batch, the state once it is written, and the collected changes.
-    pub(super) fn finish(mut self) -> Result<(Batch, ShardState, Option<Vec<Change>>), StorageError> {
+    pub(super) fn finish(mut self, shard: &CpShard) -> Result<(Batch, ShardState, Option<Vec<Change>>), StorageError> {
         self.state.next_expiry_ms = match self.expiry_min_ms {
             Some(min_ms) if self.is_expiry_head_moved => {
                 let range = keys::expiry_range(self.spec.shard, min_ms, u64::MAX);
@@ -202,7 +198,11 @@ impl<'a> ApplyContext<'a> {
             min_ms => min_ms,
         };
         let mut batch = self.overlay.into_batch();
-        self.before.as_ref().unwrap_or(&self.state).put_into(&mut batch, self.spec.shard);
+        if planted!("position-outside-batch") {
+            shard.state().put_into(&mut batch, self.spec.shard);
+        } else {
+            self.state.put_into(&mut batch, self.spec.shard);
+        }
         Ok((batch, self.state, self.collected))
     }
 
