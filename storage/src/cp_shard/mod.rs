@@ -50,14 +50,12 @@ mod consumers;
 mod destroy;
 #[cfg(test)]
 mod history_proptests;
-mod history_sweep;
 mod indexes;
 #[cfg(test)]
 mod isolation_tests;
 pub mod kept_rows;
 mod locks;
 pub mod orphans;
-mod pages;
 mod past;
 #[cfg(test)]
 mod proptests;
@@ -75,11 +73,13 @@ mod txn_history;
 use crate::{
     backup::BackupCommand,
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
+    codec::pages::decode_page,
     command::{Command, Outcome, RequestId},
     engine::{CachedRead, ColumnFamily, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
-    keys::{self, MetaKind},
+    keys::{self, MetaKind, pages::Generation},
+    pages::PageRead,
     split::{Sealed, SplitCommand},
     txn::{
         Step, Table, Target, TxnCommand,
@@ -93,11 +93,11 @@ use bytes::Bytes;
 use changelog_retention::OldestPage;
 pub use changelog_retention::TrimResult;
 use consumers::Consumers;
-use history_sweep::SweepMark;
 pub use indexes::IndexScan;
 use indexes::IndexTable;
 use kvorum_api::{KeyspaceId, LogPosition, ShardId, collection::PageEdits};
 use parking_lot::{Mutex, RwLock};
+use past::HistorySweeper;
 pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
 pub(crate) use scan::RowPager;
 pub use scan::{Row, Scan, ScanRange};
@@ -139,7 +139,7 @@ pub struct CpShard {
     txns: TxnTable,
     /// Serializes changelog trimming and caches the oldest page.
     trim_lock: Mutex<OldestPage>,
-    sweep_mark: SweepMark,
+    sweeper: HistorySweeper,
     indexes: IndexTable,
     consumers: Consumers,
     /// The state as of the last written batch.
@@ -174,7 +174,7 @@ impl CpShard {
             writer: Mutex::new(DedupTable::new(spec.shard)),
             txns: TxnTable::default(),
             trim_lock: Mutex::default(),
-            sweep_mark: SweepMark::new(),
+            sweeper: HistorySweeper::new(),
             indexes: IndexTable::default(),
             consumers: Consumers::default(),
             state: RwLock::new(ShardState::default()),
@@ -338,7 +338,7 @@ impl CpShard {
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
-            self.sweep_mark.lower(oldest_undo);
+            self.sweeper.lower(oldest_undo);
             if let Some(indexes) = indexes {
                 self.indexes.publish(*indexes, count);
             }
@@ -479,6 +479,27 @@ impl CpShard {
         Ok(Scan::over(&*view, self.spec, &state, &range))
     }
 
+    /// The pages that this replica has now. A page never changes, so the read needs neither a lock nor a position. May
+    /// block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange`.
+    pub fn read_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        self.unless_installing(|| {
+            self.state.read().check_owns(&read.key)?;
+            let pages = self.stored_pages(read)?;
+            // A child of a split may have removed pages meanwhile.
+            self.check_unsealed()?;
+            Ok(pages)
+        })
+    }
+
+    /// The pages that the engine has, whichever shard owns them.
+    fn stored_pages(&self, read: &PageRead) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let generation = Generation::of_read(self.spec.keyspace, read);
+        read.answer(|id| self.engine.get(ColumnFamily::Locks, &generation.page_key(id))?.map(decode_page).transpose())
+    }
+
     /// A changelog reader that starts at `next_seq`, which need not exist yet.
     #[must_use]
     pub fn changes(self: &Arc<Self>, next_seq: u64) -> ChangeReader {
@@ -573,7 +594,7 @@ impl CpShard {
             Some(_) => Records::in_view(&*view, self.spec.shard)?,
             None => Records::default(),
         });
-        self.sweep_mark.load(&*view, self.spec.shard)?;
+        self.sweeper.load(&*view, self.spec.shard)?;
         self.indexes.load(&*view, self.spec.shard)?;
         self.consumers.load(&*view, self.spec.shard)?;
         Ok(state)

@@ -11,10 +11,7 @@ use crate::{
     engine::{ColumnFamily, Cursor, Direction, View},
     entry::Entry,
     error::StorageError,
-    index::{
-        IndexSpec,
-        state::{Definition, IndexState, Stage},
-    },
+    index::state::{Definition, IndexState, Stage},
     keys,
 };
 use bytes::Bytes;
@@ -87,8 +84,9 @@ struct PinnedRows {
     time_ms: u64,
 }
 
-/// What to look up.
-struct Request<'a> {
+/// One lookup in an index that is ready.
+pub(super) struct IndexLookup<'a> {
+    shard: &'a CpShard,
     definition: Arc<Definition>,
     /// Sorted, each once.
     hashes: Vec<u64>,
@@ -103,13 +101,13 @@ struct CandidateKeys {
 }
 
 impl CandidateKeys {
-    fn new(view: &dyn View, spec: ShardSpec, request: &Request<'_>) -> Result<Self, StorageError> {
-        let ScanRange { start, end, reverse, .. } = request.range;
+    fn new(view: &dyn View, lookup: &IndexLookup<'_>) -> Result<Self, StorageError> {
+        let ScanRange { start, end, reverse, .. } = lookup.range;
         let range = PlacementRange { start: start.clone(), end: end.clone() };
         let direction = if *reverse { Direction::Reverse } else { Direction::Forward };
         let mut candidates = CandidateKeys { heads: BTreeMap::new(), is_reverse: *reverse };
-        for hash in &request.hashes {
-            let bounds = keys::index_term_range(spec.shard, request.definition.spec.id, *hash, &range);
+        for hash in &lookup.hashes {
+            let bounds = keys::index_term_range(lookup.shard.spec.shard, lookup.definition.spec.id, *hash, &range);
             candidates.advance(*hash, view.cursor(ColumnFamily::Meta, bounds, direction))?;
         }
         Ok(candidates)
@@ -140,46 +138,39 @@ fn live_row(key: Bytes, stored: Option<Bytes>, time_ms: u64) -> Result<Option<Ro
     Ok(Some(Row { key, entry }))
 }
 
-impl CpShard {
-    /// The rows of `range` that may have one of `terms`, with their values; `None` if this replica has not built the
-    /// index. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
-    pub fn lookup(
-        &self,
-        spec: &IndexSpec,
-        terms: &[Bytes],
-        range: &ScanRange,
-    ) -> Result<Option<IndexScan>, StorageError> {
-        self.check_unsealed()?;
-        let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else { return Ok(None) };
+impl<'a> IndexLookup<'a> {
+    pub(super) fn new(shard: &'a CpShard, definition: Arc<Definition>, terms: &[Bytes], range: &'a ScanRange) -> Self {
         let mut hashes: Vec<u64> = terms.iter().map(|term| definition.hash(term)).collect();
         hashes.sort_unstable();
         hashes.dedup();
-        let request = Request { definition, hashes, range };
+        IndexLookup { shard, definition, hashes, range }
+    }
+
+    pub(super) fn run(&self) -> Result<Option<IndexScan>, StorageError> {
+        let shard = self.shard;
         for _ in 0..UNPINNED_ATTEMPTS {
-            match self.unless_installing(|| self.between_batches(|| self.lookup_unpinned(&request)))? {
+            match shard.unless_installing(|| shard.between_batches(|| self.read_unpinned()))? {
                 Some(Some(scan)) => return Ok(Some(scan)),
                 Some(None) => break,
                 // The next attempt starts right after a batch.
-                None => drop(self.writer.lock()),
+                None => drop(shard.writer.lock()),
             }
         }
-        self.lookup_pinned(&request)
+        self.read_pinned()
     }
 
     /// `None` if the lookup needs a view. The result is valid only if no batch overlaps the call.
-    fn lookup_unpinned(&self, request: &Request<'_>) -> Result<Option<IndexScan>, StorageError> {
+    fn read_unpinned(&self) -> Result<Option<IndexScan>, StorageError> {
+        let shard = self.shard;
         {
-            let indexes = self.indexes.indexes.lock();
-            let is_ready = indexes.ready(&request.definition.spec) == Some(&request.definition);
-            let is_buffered = indexes.buffered.may_contain_any(&request.hashes);
-            if !is_ready || is_buffered || request.hashes.len() > UNPINNED_ROWS_MAX {
+            let indexes = shard.indexes.indexes.lock();
+            let is_ready = indexes.ready(&self.definition.spec) == Some(&self.definition);
+            let is_buffered = indexes.buffered.may_contain_any(&self.hashes);
+            if !is_ready || is_buffered || self.hashes.len() > UNPINNED_ROWS_MAX {
                 return Ok(None);
             }
         }
-        let mut candidates = CandidateKeys::new(&*self.engine.written_back_view(), self.spec, request)?;
+        let mut candidates = CandidateKeys::new(&*shard.engine.written_back_view(), self)?;
         let mut found = Vec::new();
         while let Some(key) = candidates.next()? {
             if found.len() == UNPINNED_ROWS_MAX {
@@ -187,15 +178,15 @@ impl CpShard {
             }
             found.push(key);
         }
-        let position = self.state.read().applied.position;
-        let time_ms = self.state.read().logged_time_ms;
+        let position = shard.state.read().applied.position;
+        let time_ms = shard.state.read().logged_time_ms;
         let mut rows = VecDeque::with_capacity(found.len());
         let mut bytes = 0;
         for key in found {
             if bytes > UNPINNED_BYTES_MAX {
                 return Ok(None);
             }
-            let stored = self.engine.read_row(&keys::data_key(self.spec.keyspace, &key), &self.row_cache)?;
+            let stored = shard.engine.read_row(&keys::data_key(shard.spec.keyspace, &key), &shard.row_cache)?;
             if let Some(row) = live_row(key, stored, time_ms)? {
                 bytes += row.bytes();
                 rows.push_back(row);
@@ -204,19 +195,20 @@ impl CpShard {
         Ok(Some(IndexScan { position, rows, rest: None }))
     }
 
-    fn lookup_pinned(&self, request: &Request<'_>) -> Result<Option<IndexScan>, StorageError> {
-        let batches = self.batches.count();
-        let (view, state) = self.pinned_rows()?;
-        self.indexes.indexes.lock().buffered.written_back(batches);
-        let state_key = keys::index_state_key(self.spec.shard, request.definition.spec.id);
+    fn read_pinned(&self) -> Result<Option<IndexScan>, StorageError> {
+        let shard = self.shard;
+        let batches = shard.batches.count();
+        let (view, state) = shard.pinned_rows()?;
+        shard.indexes.indexes.lock().buffered.written_back(batches);
+        let state_key = keys::index_state_key(shard.spec.shard, self.definition.spec.id);
         let Some(stored) = view.get(ColumnFamily::Meta, &state_key)? else { return Ok(None) };
         let stored = IndexState::decode(stored)?;
         let position = state.applied.position;
-        if stored.stage != Stage::Ready || stored.definition != request.definition || stored.position != position {
+        if stored.stage != Stage::Ready || stored.definition != self.definition || stored.position != position {
             return Ok(None);
         }
-        let keys = CandidateKeys::new(&*view, self.spec, request)?;
-        let rest = PinnedRows { view, spec: self.spec, keys, time_ms: state.logged_time_ms };
+        let keys = CandidateKeys::new(&*view, self)?;
+        let rest = PinnedRows { view, spec: shard.spec, keys, time_ms: state.logged_time_ms };
         Ok(Some(IndexScan { position, rows: VecDeque::new(), rest: Some(rest) }))
     }
 }

@@ -21,7 +21,7 @@ mod writer;
 pub use lookup::IndexScan;
 pub(super) use writer::IndexWriter;
 
-use super::CpShard;
+use super::{CpShard, ScanRange};
 use crate::{
     engine::{ColumnFamily, Direction, View},
     error::StorageError,
@@ -33,7 +33,9 @@ use crate::{
     planted,
 };
 use buffered::BufferedTerms;
+use bytes::Bytes;
 use kvorum_api::ShardId;
+use lookup::IndexLookup;
 use parking_lot::Mutex;
 use std::sync::{
     Arc,
@@ -170,5 +172,50 @@ impl CpShard {
             counts: index.state.counts,
         };
         self.indexes.indexes.lock().maintained.iter().map(progress).collect()
+    }
+
+    /// Whether [`CpShard::remove_unused_indexes`] has anything to remove. No I/O.
+    #[must_use]
+    pub fn has_unused_indexes(&self) -> bool {
+        !self.installs.is_writing() && !self.indexes.indexes.lock().unused.is_empty()
+    }
+
+    /// Deletes the stored indexes that [`CpShard::set_indexes`] did not name. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn remove_unused_indexes(&self) -> Result<(), StorageError> {
+        backfill::remove_unused(self)
+    }
+
+    /// Whether [`CpShard::build_indexes`] has anything to do. No I/O.
+    #[must_use]
+    pub fn needs_index_build(&self) -> bool {
+        let is_building = self.indexes.indexes.lock().maintained.iter().any(|index| index.state.stage != Stage::Ready);
+        is_building && !self.installs.is_writing() && self.state.read().range().is_some()
+    }
+
+    /// Adds up to `rows_max` rows to the first index that is not ready. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn build_indexes(&self, rows_max: usize) -> Result<(), StorageError> {
+        backfill::build(self, rows_max)
+    }
+
+    /// The rows of `range` that may have one of `terms`, with their values; `None` if this replica has not built the
+    /// index. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
+    pub fn lookup(
+        &self,
+        spec: &IndexSpec,
+        terms: &[Bytes],
+        range: &ScanRange,
+    ) -> Result<Option<IndexScan>, StorageError> {
+        self.check_unsealed()?;
+        let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else { return Ok(None) };
+        IndexLookup::new(self, definition, terms, range).run()
     }
 }

@@ -6,9 +6,11 @@
 //! The caller first waits for the intents that may commit at or below the moment: [`CpShard::blockers_at`].
 
 mod scan;
+mod sweep;
 mod versions;
 
 pub use scan::PastScan;
+pub(super) use sweep::HistorySweeper;
 pub use versions::{KeyVersion, KeyVersions, VersionsPage};
 
 use super::{
@@ -52,6 +54,32 @@ impl CpShard {
         }
         state.logged_time_ms = at.stamp.ms();
         Ok(Ok(PastView { view, spec: self.spec, stamp: at.stamp, state }))
+    }
+
+    /// The versions of a placement key that are kept; only the current one if the shard records nothing. May block on
+    /// disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange`.
+    pub fn key_versions(&self, key: &[u8], page: VersionsPage) -> Result<KeyVersions, StorageError> {
+        let (view, state) = self.pinned()?;
+        state.check_owns(key)?;
+        versions::list(&*view, &state, self.spec.keyspace, key, page)
+    }
+
+    /// Whether [`CpShard::sweep_history`] may find anything to remove. No I/O.
+    #[must_use]
+    pub fn needs_history_sweep(&self) -> bool {
+        self.sweeper.is_due(self)
+    }
+
+    /// Removes a bounded number of undo rows that no read can use, and returns whether more remain. May block on disk
+    /// I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn sweep_history(&self) -> Result<bool, StorageError> {
+        self.sweeper.sweep(self)
     }
 }
 

@@ -2,14 +2,14 @@
 
 use crate::{
     codec::history::decode_undo,
-    cp_shard::CpShard,
-    engine::{ColumnFamily, Direction, KeyRange},
+    cp_shard::ShardState,
+    engine::{ColumnFamily, Direction, KeyRange, View},
     entry::Entry,
     error::StorageError,
     history::History,
     keys,
 };
-use kvorum_api::Stamp;
+use kvorum_api::{KeyspaceId, Stamp};
 
 /// Which versions to list. A page has at least one, if there is any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,48 +43,43 @@ pub struct KeyVersions {
     pub floor: Option<Stamp>,
 }
 
-impl CpShard {
-    /// The versions of a placement key that are kept; only the current one if the shard records nothing. May block on
-    /// disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange`.
-    pub fn key_versions(&self, key: &[u8], page: VersionsPage) -> Result<KeyVersions, StorageError> {
-        let (view, state) = self.pinned()?;
-        state.check_owns(key)?;
-        let keyspace = self.spec.keyspace;
-        let floor = state.history.as_ref().map(History::floor);
-        let mut range = match floor {
-            Some(floor) => keys::undo_range_above(keyspace, key, floor),
-            None => KeyRange::new([], Some([])),
-        };
-        if let (Some(before), Some(_)) = (page.before, floor) {
-            range.end = Some(keys::undo_range_above(keyspace, key, before).start);
-        }
-        let mut undo_rows = view.cursor(ColumnFamily::History, range, Direction::Reverse);
-        let mut next_undo = || -> Result<Option<KeyVersion>, StorageError> {
-            let Some((key, value)) = undo_rows.next()? else { return Ok(None) };
-            Ok(Some(KeyVersion { entry: decode_undo(value)?, from: None, until: Some(keys::undo_stamp(&key)) }))
-        };
-        let mut upcoming = match page.before {
-            Some(_) => next_undo()?,
-            None => {
-                let entry =
-                    view.get(ColumnFamily::Data, &keys::data_key(keyspace, key))?.map(Entry::decode).transpose()?;
-                Some(KeyVersion { entry, from: None, until: None })
-            }
-        };
-        let mut versions = Vec::new();
-        let mut bytes = 0;
-        while let Some(mut version) = upcoming {
-            bytes += version.entry.as_ref().map_or(0, Entry::value_bytes);
-            if !versions.is_empty() && (versions.len() >= page.versions_max || bytes > page.bytes_max) {
-                return Ok(KeyVersions { versions, next: version.until, floor });
-            }
-            upcoming = next_undo()?;
-            version.from = upcoming.as_ref().and_then(|older| older.until);
-            versions.push(version);
-        }
-        Ok(KeyVersions { versions, next: None, floor })
+pub(super) fn list(
+    view: &dyn View,
+    state: &ShardState,
+    keyspace: KeyspaceId,
+    key: &[u8],
+    page: VersionsPage,
+) -> Result<KeyVersions, StorageError> {
+    let floor = state.history.as_ref().map(History::floor);
+    let mut range = match floor {
+        Some(floor) => keys::undo_range_above(keyspace, key, floor),
+        None => KeyRange::new([], Some([])),
+    };
+    if let (Some(before), Some(_)) = (page.before, floor) {
+        range.end = Some(keys::undo_range_above(keyspace, key, before).start);
     }
+    let mut undo_rows = view.cursor(ColumnFamily::History, range, Direction::Reverse);
+    let mut next_undo = || -> Result<Option<KeyVersion>, StorageError> {
+        let Some((key, value)) = undo_rows.next()? else { return Ok(None) };
+        Ok(Some(KeyVersion { entry: decode_undo(value)?, from: None, until: Some(keys::undo_stamp(&key)) }))
+    };
+    let mut upcoming = match page.before {
+        Some(_) => next_undo()?,
+        None => {
+            let entry = view.get(ColumnFamily::Data, &keys::data_key(keyspace, key))?.map(Entry::decode).transpose()?;
+            Some(KeyVersion { entry, from: None, until: None })
+        }
+    };
+    let mut versions = Vec::new();
+    let mut bytes = 0;
+    while let Some(mut version) = upcoming {
+        bytes += version.entry.as_ref().map_or(0, Entry::value_bytes);
+        if !versions.is_empty() && (versions.len() >= page.versions_max || bytes > page.bytes_max) {
+            return Ok(KeyVersions { versions, next: version.until, floor });
+        }
+        upcoming = next_undo()?;
+        version.from = upcoming.as_ref().and_then(|older| older.until);
+        versions.push(version);
+    }
+    Ok(KeyVersions { versions, next: None, floor })
 }

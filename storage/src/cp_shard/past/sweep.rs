@@ -8,9 +8,9 @@
 //!
 //! **Invariant.** An index row goes in one batch with the undo rows that it lists, and only once no read can use them.
 
-use super::{CpShard, ShardState};
 use crate::{
     codec::history::decode_undo_index,
+    cp_shard::{CpShard, ShardState},
     engine::{Batch, ColumnFamily, Direction, KeyRange, View},
     error::StorageError,
     keys,
@@ -28,8 +28,8 @@ const SCANNED_BYTES_MAX: usize = 4 << 20;
 
 const NO_INDEX_ROW: u64 = u64::MAX;
 
-/// Where a replica's next sweep starts.
-pub(super) struct SweepMark {
+/// A replica's sweep, and where its next step starts.
+pub(crate) struct HistorySweeper {
     /// A lower bound of the stamps in the undo index, so that a sweep does not pass the tombstones of the last.
     oldest: AtomicU64,
     /// Changed only under the writer lock. Without it, a scan starts again.
@@ -43,25 +43,98 @@ struct ScanPosition {
     next_key: Bytes,
 }
 
-impl SweepMark {
-    pub(super) fn new() -> Self {
-        SweepMark { oldest: AtomicU64::new(NO_INDEX_ROW), scan: Mutex::default() }
+impl HistorySweeper {
+    pub(crate) fn new() -> Self {
+        HistorySweeper { oldest: AtomicU64::new(NO_INDEX_ROW), scan: Mutex::default() }
     }
 
     /// Notes an index row, which must be visible in the engine.
-    pub(super) fn lower(&self, stamp: Option<Stamp>) {
+    pub(crate) fn lower(&self, stamp: Option<Stamp>) {
         if let Some(stamp) = stamp {
             self.oldest.fetch_min(stamp.0, Ordering::SeqCst);
         }
     }
 
     /// Notes the first index row of a view.
-    pub(super) fn load(&self, view: &dyn View, shard: ShardId) -> Result<(), StorageError> {
+    pub(crate) fn load(&self, view: &dyn View, shard: ShardId) -> Result<(), StorageError> {
         let range = keys::undo_index_from(shard, Stamp::default());
         let first = view.cursor(ColumnFamily::Meta, range, Direction::Forward).next()?;
         *self.scan.lock() = None;
         self.lower(first.map(|(key, _)| keys::undo_index_stamp(&key)));
         Ok(())
+    }
+
+    pub(super) fn is_due(&self, shard: &CpShard) -> bool {
+        let oldest = self.oldest.load(Ordering::SeqCst);
+        oldest != NO_INDEX_ROW && Stamp(oldest) <= sweep_limit(&shard.state.read())
+    }
+
+    /// Takes one step, and returns whether another is due.
+    pub(super) fn sweep(&self, shard: &CpShard) -> Result<bool, StorageError> {
+        if !self.is_due(shard) {
+            return Ok(false);
+        }
+        // Taken before the view is, so that an index row that the view lacks lowers the mark again.
+        let from = Stamp(self.oldest.swap(NO_INDEX_ROW, Ordering::SeqCst));
+        match self.sweep_from(shard, from) {
+            Ok(next) => {
+                self.lower(next);
+                Ok(self.is_due(shard))
+            }
+            Err(error) => {
+                self.lower(Some(from));
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns the stamp of the first index row that is left.
+    fn sweep_from(&self, shard: &CpShard, from: Stamp) -> Result<Option<Stamp>, StorageError> {
+        let installs = shard.installs.count();
+        let (view, state) = shard.pinned()?;
+        let Some(own) = state.range().map(|range| keys::placed_ranges(shard.spec.keyspace, range)) else {
+            return Ok(None);
+        };
+        // Row by row: a range delete would write the buffer of every shard back.
+        let mut batch = Batch::new();
+        let mut next = None;
+        let mut scan = self.scan.lock().clone();
+        let mut index =
+            view.cursor(ColumnFamily::Meta, keys::undo_index_from(shard.spec.shard, from), Direction::Forward);
+        while let Some((key, value)) = index.next()? {
+            let stamp = keys::undo_index_stamp(&key);
+            if stamp > sweep_limit(&state) || batch.edits().len() >= SWEPT_MAX {
+                next = Some(stamp);
+                break;
+            }
+            let listed = decode_undo_index(value)?;
+            if listed.is_empty() {
+                let from = scan.filter(|scan| scan.stamp == stamp).map(|scan| scan.next_key).unwrap_or_default();
+                let next_key = delete_unlisted(&*view, &own, &ScanPosition { stamp, next_key: from }, &mut batch)?;
+                scan = next_key.map(|next_key| ScanPosition { stamp, next_key });
+                if scan.is_none() {
+                    batch.delete(ColumnFamily::Meta, key);
+                }
+                next = Some(stamp);
+                break;
+            }
+            for undo_key in listed {
+                // A key that has moved to another shard is that shard's to sweep.
+                if own.iter().any(|(column, range)| *column == ColumnFamily::History && range.contains(&undo_key)) {
+                    batch.delete(ColumnFamily::History, undo_key);
+                }
+            }
+            batch.delete(ColumnFamily::Meta, key);
+        }
+        if !batch.is_empty() || scan.is_some() {
+            let _writer = shard.writer.lock();
+            if shard.installs.count() != installs {
+                return Err(StorageError::Installing);
+            }
+            shard.engine.write_consuming(batch)?;
+            *self.scan.lock() = scan;
+        }
+        Ok(next)
     }
 }
 
@@ -100,85 +173,4 @@ fn delete_unlisted(
         }
     }
     Ok(None)
-}
-
-impl CpShard {
-    /// Whether [`CpShard::sweep_history`] may find anything to remove. No I/O.
-    #[must_use]
-    pub fn needs_history_sweep(&self) -> bool {
-        let oldest = self.sweep_mark.oldest.load(Ordering::SeqCst);
-        oldest != NO_INDEX_ROW && Stamp(oldest) <= sweep_limit(&self.state.read())
-    }
-
-    /// Removes a bounded number of undo rows that no read can use, and returns whether more remain. May block on disk
-    /// I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn sweep_history(&self) -> Result<bool, StorageError> {
-        if !self.needs_history_sweep() {
-            return Ok(false);
-        }
-        // Taken before the view is, so that an index row that the view lacks lowers the mark again.
-        let from = Stamp(self.sweep_mark.oldest.swap(NO_INDEX_ROW, Ordering::SeqCst));
-        match self.sweep_from(from) {
-            Ok(next) => {
-                self.sweep_mark.lower(next);
-                Ok(self.needs_history_sweep())
-            }
-            Err(error) => {
-                self.sweep_mark.lower(Some(from));
-                Err(error)
-            }
-        }
-    }
-
-    /// Returns the stamp of the first index row that is left.
-    fn sweep_from(&self, from: Stamp) -> Result<Option<Stamp>, StorageError> {
-        let installs = self.installs.count();
-        let (view, state) = self.pinned()?;
-        let Some(own) = state.range().map(|range| keys::placed_ranges(self.spec.keyspace, range)) else {
-            return Ok(None);
-        };
-        // Row by row: a range delete would write the buffer of every shard back.
-        let mut batch = Batch::new();
-        let mut next = None;
-        let mut scan = self.sweep_mark.scan.lock().clone();
-        let mut index =
-            view.cursor(ColumnFamily::Meta, keys::undo_index_from(self.spec.shard, from), Direction::Forward);
-        while let Some((key, value)) = index.next()? {
-            let stamp = keys::undo_index_stamp(&key);
-            if stamp > sweep_limit(&state) || batch.edits().len() >= SWEPT_MAX {
-                next = Some(stamp);
-                break;
-            }
-            let listed = decode_undo_index(value)?;
-            if listed.is_empty() {
-                let from = scan.filter(|scan| scan.stamp == stamp).map(|scan| scan.next_key).unwrap_or_default();
-                let next_key = delete_unlisted(&*view, &own, &ScanPosition { stamp, next_key: from }, &mut batch)?;
-                scan = next_key.map(|next_key| ScanPosition { stamp, next_key });
-                if scan.is_none() {
-                    batch.delete(ColumnFamily::Meta, key);
-                }
-                next = Some(stamp);
-                break;
-            }
-            for undo_key in listed {
-                // A key that has moved to another shard is that shard's to sweep.
-                if own.iter().any(|(column, range)| *column == ColumnFamily::History && range.contains(&undo_key)) {
-                    batch.delete(ColumnFamily::History, undo_key);
-                }
-            }
-            batch.delete(ColumnFamily::Meta, key);
-        }
-        if !batch.is_empty() || scan.is_some() {
-            let _writer = self.writer.lock();
-            if self.installs.count() != installs {
-                return Err(StorageError::Installing);
-            }
-            self.engine.write_consuming(batch)?;
-            *self.sweep_mark.scan.lock() = scan;
-        }
-        Ok(next)
-    }
 }
