@@ -271,7 +271,7 @@ impl Node {
     /// What the shard's operator is waiting for, according to the local replica.
     pub fn operator_blocked_reason(&self, shard: ShardId) -> Option<String> {
         let ap_replica = || self.replicas.ap_replica(shard).and_then(|replica| replica.blocked_reason());
-        self.replica(shard).and_then(|replica| replica.wait_reason()).or_else(ap_replica)
+        self.replica(shard).and_then(|replica| replica.operator.wait_reason()).or_else(ap_replica)
     }
 
     /// Forces a full repair from the local replicas of these AP shards. Returns the shards that have a local replica.

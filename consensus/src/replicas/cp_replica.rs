@@ -21,6 +21,7 @@ use super::{
         tracker::HibernationTracker,
     },
     operator::progress::OperatorProgress,
+    settings::SettingsSync,
     split::{Handover, Lineage},
 };
 use crate::{
@@ -176,6 +177,7 @@ pub struct CpReplica {
     pub(crate) hibernation: HibernationTracker,
     pub(crate) operator: OperatorProgress,
     pub(super) handover: Handover,
+    pub(super) settings: SettingsSync,
     pub(super) commit_timer: Arc<CommitTimer>,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
@@ -183,8 +185,6 @@ pub struct CpReplica {
     /// Held while the Raft instance is started or stopped.
     lifecycle_lock: tokio::sync::Mutex<()>,
     assignment: ArcSwap<Assignment>,
-    /// Whether the applied settings may differ from the desired ones. Set when the assignment changes.
-    may_differ: AtomicBool,
     /// An upper bound on the time of any lease promise made by an earlier Raft instance or process run.
     promised_before: Mutex<Instant>,
     /// Whether a background wake or restart is in progress.
@@ -229,7 +229,7 @@ impl CpReplica {
             fence: Arc::default(),
             lifecycle_lock: tokio::sync::Mutex::new(()),
             assignment: ArcSwap::from_pointee(assignment),
-            may_differ: AtomicBool::new(true),
+            settings: SettingsSync::default(),
             lifecycle: ArcSwap::from_pointee(Lifecycle::Hibernated),
             promised_before: Mutex::new(Instant::now()),
             is_in_transition: AtomicBool::new(false),
@@ -257,6 +257,12 @@ impl CpReplica {
         self.lifecycle.load().instance()
     }
 
+    /// Runs `work` on the group if it is active and not about to hibernate.
+    pub(crate) async fn run_if_active<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
+        let (_permit, group) = self.gate.try_enter().zip(self.group())?;
+        Some(work(group).await)
+    }
+
     pub(crate) fn group_id(&self) -> GroupId {
         GroupId::from(self.shard_id())
     }
@@ -269,23 +275,7 @@ impl CpReplica {
     pub(crate) fn set_assignment(&self, assignment: Assignment) {
         if **self.assignment.load() != assignment {
             self.assignment.store(Arc::new(assignment));
-            self.may_differ.store(true, Ordering::Release);
-        }
-    }
-
-    /// A cheap check of whether the applied settings may differ from the desired ones.
-    pub(crate) fn may_differ_from_spec(&self) -> bool {
-        self.may_differ.load(Ordering::Acquire)
-    }
-
-    /// Caches the result of comparing the applied settings with those of `assignment`.
-    pub(crate) fn record_spec_check(&self, assignment: &Arc<Assignment>, differs: bool) {
-        if !differs && self.shard.state().settings.is_some() {
-            self.may_differ.store(false, Ordering::Release);
-            // The map may have changed meanwhile.
-            if !Arc::ptr_eq(assignment, &self.assignment()) {
-                self.may_differ.store(true, Ordering::Release);
-            }
+            self.settings.invalidate();
         }
     }
 

@@ -11,18 +11,16 @@ use tokio::time::{Instant, sleep};
 /// How long one round builds before it looks for new and dropped indexes again.
 const BUILD_TIME_LIMIT: Duration = Duration::from_millis(500);
 
-impl CpReplica {
-    /// Tells the shard which indexes its assignment has.
-    pub(super) async fn set_indexes(&self) {
-        let assignment = self.assignment();
-        let Some(indexing) = self.context.indexing.get() else { return };
-        if self.shard.has_indexes(&assignment.indexes) {
-            return;
-        }
-        let shard = self.shard.clone();
-        let indexing = indexing.clone();
-        self.context.env.blocking.run(move || shard.set_indexes(&assignment.indexes, &indexing)).await;
+/// Passes the indexes of a replica's assignment to its shard.
+pub(super) async fn set_indexes(replica: &CpReplica) {
+    let assignment = replica.assignment();
+    let Some(indexing) = replica.context.indexing.get() else { return };
+    if replica.shard.has_indexes(&assignment.indexes) {
+        return;
     }
+    let shard = replica.shard.clone();
+    let indexing = indexing.clone();
+    replica.context.env.blocking.run(move || shard.set_indexes(&assignment.indexes, &indexing)).await;
 }
 
 impl ReplicaRegistry {
@@ -36,7 +34,7 @@ impl ReplicaRegistry {
         let mut failures = Vec::new();
         let mut building = VecDeque::new();
         for replica in self.all() {
-            replica.set_indexes().await;
+            set_indexes(&replica).await;
             if replica.shard.has_unused_indexes() {
                 let shard = replica.shard.clone();
                 let removed = self.context.env.blocking.maintenance().run(move || shard.remove_unused_indexes()).await;

@@ -20,6 +20,7 @@ pub(crate) mod leader_router;
 pub mod operator;
 mod reconciler;
 mod service;
+mod settings;
 pub(crate) mod split;
 mod takeover;
 mod tasks;
@@ -284,7 +285,7 @@ impl ReplicaRegistry {
     async fn load_replica(&self, assignment: Assignment) -> Result<Arc<CpReplica>, StartError> {
         let replica = CpReplica::new(self.context.clone(), self.instances.clone(), assignment).await?;
         // Before the first entry is applied, or the stored indexes would have to be built again.
-        replica.set_indexes().await;
+        indexes::set_indexes(&replica).await;
         self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
         // The search for strays came after anything that an earlier instance applied.
         replica.note_seal();

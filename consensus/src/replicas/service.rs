@@ -8,7 +8,7 @@ use super::{
     hibernate::{
         gate::GatePermit,
         policy::{WakeMode, Waker, blocked_reason},
-        reads,
+        reads::ShardRead,
     },
 };
 use crate::{
@@ -184,9 +184,7 @@ impl CpReplica {
             // The group refuses these levels with its own error.
             ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
         };
-        if self.is_hibernated()
-            && reads::can_serve_hibernated(&self.shard, self.assignment().config.incarnation, level, context)
-        {
+        if self.is_hibernated() && (ShardRead { replica: self, level, context }).can_serve() {
             return Ok(None);
         }
         if level != ReadLevel::Local {
@@ -237,7 +235,7 @@ impl Replicator for CpReplica {
             let start = Instant::now();
             match self.group_for_read(level, &context).await? {
                 Some(active) => active.group.get(key, level, with_remaining_timeout(context, start)).await,
-                None => self.get_hibernated(key, level, &context).await,
+                None => ShardRead { replica: self, level, context: &context }.get(key).await,
             }
         })
     }
@@ -289,7 +287,7 @@ impl Replicator for CpReplica {
             let start = Instant::now();
             match self.group_for_read(level, &context).await? {
                 Some(active) => active.group.scan(range, level, with_remaining_timeout(context, start)).await,
-                None => self.scan_hibernated(range, level, &context).await,
+                None => ShardRead { replica: self, level, context: &context }.scan(range).await,
             }
         })
     }
@@ -302,8 +300,9 @@ impl Replicator for CpReplica {
             match self.group_for_read(routed_as, &context).await? {
                 Some(active) => active.group.read_barrier(level, with_remaining_timeout(context, start)).await,
                 None => {
-                    self.refuse_stale_epoch(&context)?;
-                    Ok(self.hibernated_receipt(level, self.shard.state().applied.position.unwrap_or_default(), None))
+                    let read = ShardRead { replica: self, level, context: &context };
+                    read.refuse_stale_epoch()?;
+                    Ok(read.receipt(self.shard.state().applied.position.unwrap_or_default(), None))
                 }
             }
         })

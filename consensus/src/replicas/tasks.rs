@@ -14,17 +14,17 @@
 use super::{
     ReplicaRegistry,
     cp_replica::CpReplica,
-    hibernate::policy::{HibernatedState, WakeMode, Waker, wakes_for_expiry},
+    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{Group, failover, leadership, split::CHILD_START},
+    cp::{failover, leadership, split::CHILD_START},
     metadata::ShardStage,
     net::liveness::{LivenessChanges, NodeLiveness},
     worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{AdminError, NodeId, ShardId};
-use kvorum_storage::{StorageError, command::Settings};
+use kvorum_storage::StorageError;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -139,7 +139,7 @@ impl ReplicaRegistry {
             }
         }
         let active = self.active();
-        join_all(active.iter().map(|replica| replica.apply_desired_settings())).await;
+        join_all(active.iter().map(|replica| replica.settings.propose(replica))).await;
         self.report_ready(&active).await
     }
 
@@ -155,7 +155,10 @@ impl ReplicaRegistry {
             };
         }
         // Only the leader can change settings, so only it wakes.
-        if !replica.may_differ_from_spec() || !replica.was_last_leader() || replica.settings_to_propose().is_none() {
+        if !replica.settings.may_differ()
+            || !replica.was_last_leader()
+            || replica.settings.to_propose(replica).is_none()
+        {
             return None;
         }
         match replica.waker() {
@@ -252,64 +255,4 @@ impl ReplicaRegistry {
             }
         }
     }
-}
-
-impl CpReplica {
-    /// Whether a crash left entries in the log that only a leader can commit again. They may hold locks or leases.
-    fn has_unapplied_entries(&self) -> bool {
-        let HibernatedState { is_clean, position, .. } = self.hibernation.state();
-        let last = || self.context.env.journal.group(self.group_id()).entries.map(|(_, last)| last);
-        !is_clean && last() > position.map(|position| position.index)
-    }
-
-    fn was_last_leader(&self) -> bool {
-        self.hibernation.leader() == Some(self.id)
-    }
-
-    /// Whether it is hibernated and, unless it is cut off, has applied all that its group has committed.
-    pub(crate) fn is_hibernated_and_current(&self) -> bool {
-        self.is_hibernated()
-            && (self.hibernation.state().is_clean || self.was_last_leader() && !self.has_unapplied_entries())
-    }
-
-    /// The map's settings, if they differ from the applied ones.
-    fn settings_to_propose(&self) -> Option<Settings> {
-        let assignment = self.assignment();
-        // The keyspace's limits are shared among the shards that serve.
-        if matches!(assignment.stage, ShardStage::Pending | ShardStage::Retired) || self.shard.sealed().is_some() {
-            return None;
-        }
-        let changed = self.shard.state().settings.and_then(|it| changed_settings(&it, &assignment.config.settings));
-        self.record_spec_check(&assignment, changed.is_some());
-        changed
-    }
-
-    /// On the leader, proposes the map's settings if they differ from the applied ones.
-    async fn apply_desired_settings(&self) {
-        let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
-        if group.core.is_leading()
-            && let Some(desired) = self.settings_to_propose()
-            && let Err(error) = group.writes.configure(desired).await
-        {
-            tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
-        }
-    }
-
-    /// Runs `work` on the group if it is active and not about to hibernate.
-    pub(crate) async fn run_if_active<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
-        let (_permit, group) = self.gate.try_enter().zip(self.group())?;
-        Some(work(group).await)
-    }
-}
-
-/// The settings to log, if any. An older map must not roll back the feature version, the history or the bound.
-fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> {
-    let mut desired = desired.clone();
-    if desired.history.changed_ms < applied.history.changed_ms {
-        desired.history = applied.history;
-    }
-    if desired.bounds.changed_ms < applied.bounds.changed_ms {
-        desired.bounds = applied.bounds;
-    }
-    if desired.feature_version < applied.feature_version || desired == *applied { None } else { Some(desired) }
 }

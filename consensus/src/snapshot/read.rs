@@ -10,7 +10,7 @@ use super::{
     shards::{self, Denial},
 };
 use crate::{
-    replicas::CpReplica,
+    replicas::{CpReplica, hibernate::reads::ShardRead},
     replicator::{Replicator as _, RequestContext, scan::to_read_error},
     txn::{
         Action, Reply, Request,
@@ -84,14 +84,15 @@ pub(super) async fn open_reader(
     let replica = local_replica(router, shard)?;
     let keyspaces = [replica.shard.spec().keyspace];
     check_id(router, id, &keyspaces)?;
-    replica.refuse_stale_epoch(&context)?;
+    let read = ShardRead { replica: &replica, level: ReadLevel::Linearizable, context: &context };
+    read.refuse_stale_epoch()?;
     let _ = router.context.hlc.observe(context.stamp);
-    let footprint = context.keys.unwrap_or_else(|| Arc::new(Footprint::of_scan(PlacementRange::all())));
+    let footprint = context.keys.clone().unwrap_or_else(|| Arc::new(Footprint::of_scan(PlacementRange::all())));
     let view = match pin_local(router, &replica, moment_of(id), &footprint, deadline).await {
         Ok(view) => view,
         Err(denial) => return Err(Box::pin(explain(router, denial, wanted(id, &keyspaces), deadline)).await),
     };
-    let receipt = replica.hibernated_receipt(ReadLevel::Linearizable, view.position().unwrap_or_default(), None);
+    let receipt = read.receipt(view.position().unwrap_or_default(), None);
     Ok(SnapshotReader { view, stamp: id.stamp, receipt })
 }
 

@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::ReplicaId;
-use policy::{VoteAction, WakeMode, Waker, may_hibernate, vote_action};
+use policy::{HibernatedState, VoteAction, WakeMode, Waker, may_hibernate, vote_action};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -42,6 +42,23 @@ pub(crate) enum HandleError {
 }
 
 impl CpReplica {
+    /// Whether a crash left entries in the log that only a leader can commit again. They may hold locks or leases.
+    pub(super) fn has_unapplied_entries(&self) -> bool {
+        let HibernatedState { is_clean, position, .. } = self.hibernation.state();
+        let last = || self.context.env.journal.group(self.group_id()).entries.map(|(_, last)| last);
+        !is_clean && last() > position.map(|position| position.index)
+    }
+
+    pub(super) fn was_last_leader(&self) -> bool {
+        self.hibernation.leader() == Some(self.id)
+    }
+
+    /// Whether it is hibernated and, unless it is cut off, has applied all that its group has committed.
+    pub(crate) fn is_hibernated_and_current(&self) -> bool {
+        self.is_hibernated()
+            && (self.hibernation.state().is_clean || self.was_last_leader() && !self.has_unapplied_entries())
+    }
+
     /// Hibernates the group if it is idle and every live replica agrees.
     ///
     /// # Errors

@@ -33,6 +33,7 @@ use crate::{
 };
 use kvorum_api::{GroupId, NodeId, ReplicaId, WriteError};
 use kvorum_storage::StorageError;
+use split::SplitDriver;
 use std::{sync::Arc, time::Duration};
 use steps::{OperatorStep, cleanup_step, next_step};
 use thiserror::Error;
@@ -114,27 +115,29 @@ fn spawn_step(metadata: &Arc<MetadataService>, replica: Arc<CpReplica>, map: &Ar
     let map = Arc::clone(map);
     replica.context.clone().tasks.spawn(async move {
         let Some(_guard) = replica.operator.try_begin_step() else { return };
-        let result = replica.take_step(&metadata, &map).await;
+        let result = Driver { replica: &replica, metadata: &metadata, map: &map }.take_step().await;
         replica.operator.set_wait_reason(result.err().map(|why| why.to_string()));
     });
 }
 
-impl CpReplica {
-    /// What this shard's operator is waiting for, if this replica leads.
-    #[must_use]
-    pub fn wait_reason(&self) -> Option<String> {
-        self.operator.wait_reason()
-    }
+/// Drives the operator of one shard on its local replica.
+struct Driver<'a> {
+    replica: &'a CpReplica,
+    metadata: &'a MetadataService,
+    map: &'a ClusterMap,
+}
 
+impl Driver<'_> {
     /// Takes the next step, if this replica leads.
-    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), StepBlocker> {
-        if self.group().is_none() {
-            return self.wake_for_operator(map);
+    async fn take_step(&self) -> Result<(), StepBlocker> {
+        let Driver { replica, metadata, map } = *self;
+        if replica.group().is_none() {
+            return self.wake_for_operator();
         }
-        let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return Ok(()) };
-        let shard = self.shard_id();
+        let Some((_permit, group)) = replica.gate.try_enter().zip(replica.group()) else { return Ok(()) };
+        let shard = replica.shard_id();
         let Some((view, precondition)) =
-            membership::membership_view(&group, added_replica(map.operator_of(shard)).map(|(replica, _)| replica))
+            membership::membership_view(&group, added_replica(map.operator_of(shard)).map(|(id, _)| id))
         else {
             return Ok(());
         };
@@ -143,7 +146,7 @@ impl CpReplica {
             && matches!(operator.task, Task::Split { .. })
             && view.voters.len() == 1
         {
-            return self.take_split_step(&group, &view, operator, metadata, map).await;
+            return SplitDriver { replica, group: &group, view: &view, operator, metadata, map }.take_step().await;
         }
         match self.next_step(map, &view) {
             None => return Ok(()),
@@ -154,12 +157,9 @@ impl CpReplica {
         let fresh = if view.voters.len() == 1 { Some(metadata.fresh_map(CONFIRM_TIMEOUT).await?) } else { None };
         let map = fresh.as_deref().unwrap_or(map);
         let operator = map.operator_of(shard);
-        let (view, confirmed) = membership::confirmed_membership_view(
-            &group,
-            added_replica(operator).map(|(replica, _)| replica),
-            CONFIRM_TIMEOUT,
-        )
-        .await?;
+        let (view, confirmed) =
+            membership::confirmed_membership_view(&group, added_replica(operator).map(|(id, _)| id), CONFIRM_TIMEOUT)
+                .await?;
         if confirmed.term != precondition.term {
             return Err(StepBlocker::NewTerm);
         }
@@ -181,9 +181,9 @@ impl CpReplica {
     }
 
     fn next_step(&self, map: &ClusterMap, view: &MembershipView) -> Option<OperatorStep> {
-        let shard = self.shard_id();
+        let shard = self.replica.shard_id();
         match map.operator_of(shard) {
-            Some(operator) => Some(next_step(operator, self.context.me(), view)),
+            Some(operator) => Some(next_step(operator, self.replica.context.me(), view)),
             None => cleanup_step(view, &map.replicas_of(shard).iter().map(|row| row.replica).collect()),
         }
     }
@@ -197,10 +197,10 @@ impl CpReplica {
     ) -> Result<(), StepBlocker> {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
-                if self.assignment().stage == ShardStage::Retired {
+                if self.replica.assignment().stage == ShardStage::Retired {
                     self.purge_for_rowless_replica(group).await?;
                 }
-                let is_lost = |node| self.context.liveness.is_lost(node);
+                let is_lost = |node| self.replica.context.liveness.is_lost(node);
                 maintenance::purge_log_for_new_replica(group, is_lost).await?;
                 Ok(membership::add_learner(group, member, precondition, STEP_TIMEOUT).await?)
             }
@@ -210,12 +210,14 @@ impl CpReplica {
             (OperatorStep::ChangeVoters(voters), _) => {
                 Ok(membership::change_voters(group, &voters, precondition, STEP_TIMEOUT).await?)
             }
-            (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
-                true => Ok(()),
-                false => Err(StepBlocker::NoSuccessor),
-            },
+            (OperatorStep::StepDown, _) => {
+                match group.transfer_leadership(self.replica.context.timing.election_max).await {
+                    true => Ok(()),
+                    false => Err(StepBlocker::NoSuccessor),
+                }
+            }
             (OperatorStep::TransferLeader(node), _) => {
-                let transferee = self.assignment().config.replica_on(node);
+                let transferee = self.replica.assignment().config.replica_on(node);
                 let transferee = transferee.ok_or(StepBlocker::NoReplica(node))?;
                 match leadership::transfer_leader_to(group, transferee).await {
                     true => Ok(()),
@@ -228,7 +230,7 @@ impl CpReplica {
 
     /// Makes sure that a replica added to a retired shard is sent a sealed snapshot, and never the log.
     async fn purge_for_rowless_replica(&self, group: &Group) -> Result<(), StepBlocker> {
-        if !self.is_settled() {
+        if !self.replica.is_settled() {
             return Err(StepBlocker::Retiring);
         }
         maintenance::purge_sealed_log(group).await;
@@ -236,16 +238,18 @@ impl CpReplica {
     }
 
     /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
-    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), StepBlocker> {
-        let is_mine = wakes_for_expiry(self.last_known_leader(), &self.members(), self.context.me());
-        if let (true, Waker::Here(mode)) = (is_mine, self.waker()) {
-            self.spawn_wake(mode);
+    fn wake_for_operator(&self) -> Result<(), StepBlocker> {
+        let Driver { replica, map, .. } = *self;
+        let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), replica.context.me());
+        if let (true, Waker::Here(mode)) = (is_mine, replica.waker()) {
+            replica.spawn_wake(mode);
             return Ok(());
         }
         // That node may be unable to lead, or may expect this node to wake the group.
-        let is_member = map.replicas_of(self.shard_id()).iter().any(|row| row.replica == self.id && row.is_member());
-        if is_member && self.record_redirect_and_check_overdue() {
-            self.spawn_wake(WakeMode::Campaign);
+        let is_member =
+            map.replicas_of(replica.shard_id()).iter().any(|row| row.replica == replica.id && row.is_member());
+        if is_member && replica.record_redirect_and_check_overdue() {
+            replica.spawn_wake(WakeMode::Campaign);
             return Ok(());
         }
         Err(StepBlocker::Hibernated)

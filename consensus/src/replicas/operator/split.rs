@@ -51,23 +51,26 @@ enum Attempt {
     GiveUp(String),
 }
 
-impl CpReplica {
-    /// Takes the next step of a split. This replica leads.
-    pub(super) async fn take_split_step(
-        &self,
-        group: &Group,
-        view: &MembershipView,
-        operator: &OperatorRow,
-        metadata: &MetadataService,
-        map: &ClusterMap,
-    ) -> Result<(), StepBlocker> {
-        if self.shard.sealed().is_some_and(|sealed| sealed.plan.operator == operator.id) {
+/// Drives a split operator on a replica that leads.
+pub(super) struct SplitDriver<'a> {
+    pub(super) replica: &'a CpReplica,
+    pub(super) group: &'a Group,
+    pub(super) view: &'a MembershipView,
+    pub(super) operator: &'a OperatorRow,
+    pub(super) metadata: &'a MetadataService,
+    pub(super) map: &'a ClusterMap,
+}
+
+impl SplitDriver<'_> {
+    pub(super) async fn take_step(&self) -> Result<(), StepBlocker> {
+        let SplitDriver { replica, operator, metadata, map, .. } = *self;
+        if replica.shard.sealed().is_some_and(|sealed| sealed.plan.operator == operator.id) {
             return Err(StepBlocker::Wait("it is sealed, and the map does not record that yet".to_owned()));
         }
         if operator.state == OperatorState::Cancelling {
-            return abandon(group, operator, metadata, OperatorResult::Cancelled).await;
+            return self.abandon(OperatorResult::Cancelled).await;
         }
-        let earlier = self.operator.seal_attempts().filter(|attempts| attempts.operator == operator.id);
+        let earlier = replica.operator.seal_attempts().filter(|attempts| attempts.operator == operator.id);
         let mut attempts = match earlier {
             Some(SealAttempts { blocked: Some((why, due)), .. }) if Instant::now() < due => {
                 return Err(StepBlocker::Wait(why));
@@ -78,35 +81,30 @@ impl CpReplica {
                 SealAttempts { operator: operator.id, began: Instant::now(), failures: 0, blocked: None }
             }
         };
-        let why = match self.try_seal(group, view, operator, map).await? {
+        let why = match self.try_seal().await? {
             Attempt::Sealed => return Ok(()),
             Attempt::Retry(why) if attempts.began.elapsed() < SEAL_TIMEOUT => {
                 let delay = backoff::delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, attempts.failures);
                 attempts.failures += 1;
                 attempts.blocked = Some((why.clone(), Instant::now() + delay));
-                self.operator.set_seal_attempts(attempts);
+                replica.operator.set_seal_attempts(attempts);
                 return Err(StepBlocker::Wait(why));
             }
             Attempt::Retry(why) => format!("the shard could not be sealed for {} s: {why}", SEAL_TIMEOUT.as_secs()),
             Attempt::GiveUp(why) => why,
         };
-        abandon(group, operator, metadata, OperatorResult::Failed(why)).await
+        self.abandon(OperatorResult::Failed(why)).await
     }
 
-    async fn try_seal(
-        &self,
-        group: &Group,
-        view: &MembershipView,
-        operator: &OperatorRow,
-        map: &ClusterMap,
-    ) -> Result<Attempt, StepBlocker> {
-        let Some([first, second]) = map.pending_children(self.shard_id()) else {
+    async fn try_seal(&self) -> Result<Attempt, StepBlocker> {
+        let SplitDriver { replica, group, operator, map, .. } = *self;
+        let Some([first, second]) = map.pending_children(replica.shard_id()) else {
             return Ok(Attempt::GiveUp("the map has no children for it".to_owned()));
         };
-        if let Some(why) = self.seal_obstacle(view, map) {
+        if let Some(why) = self.seal_obstacle() {
             return Ok(Attempt::Retry(why));
         }
-        flush_until_short(&self.context).await.map_err(StepBlocker::Flush)?;
+        flush_until_short(&replica.context).await.map_err(StepBlocker::Flush)?;
         let plan = SplitPlan {
             operator: operator.id,
             key: second.range.start.clone(),
@@ -114,7 +112,7 @@ impl CpReplica {
         };
         Ok(match split::seal(group, plan).await? {
             TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => {
-                tracing::info!(shard = %self.shard_id(), children = ?sealed.children(), "sealed the shard");
+                tracing::info!(shard = %replica.shard_id(), children = ?sealed.children(), "sealed the shard");
                 Attempt::Sealed
             }
             TxnOutcome::Sealed(sealed) => Attempt::GiveUp(split::refusal_reason(&sealed)),
@@ -125,36 +123,33 @@ impl CpReplica {
     }
 
     /// Why the shard must not be sealed now, if there is a reason.
-    fn seal_obstacle(&self, view: &MembershipView, map: &ClusterMap) -> Option<String> {
-        let members = map.replicas_of(self.shard_id());
+    fn seal_obstacle(&self) -> Option<String> {
+        let SplitDriver { replica, view, map, .. } = *self;
+        let members = map.replicas_of(replica.shard_id());
         let in_map: BTreeSet<ReplicaId> = members.iter().map(|row| row.replica).collect();
         // The children exist only on the nodes in the map.
         if !view.is_committed || view.voters != [in_map] {
             return Some("its voters are not yet those in the map".to_owned());
         }
-        if self.shard.state().settings.is_none_or(|settings| !settings.has(Feature::Splits)) {
+        if replica.shard.state().settings.is_none_or(|settings| !settings.has(Feature::Splits)) {
             return Some(format!("it has not applied feature version {} yet", Feature::Splits.version()));
         }
         // A node that cannot flush cannot start the children, and then not even a delete would reach the rows.
-        let causes = self.context.health.causes();
+        let causes = replica.context.health.causes();
         for row in members {
-            if causes.full_peers.contains(&row.node) || row.node == self.context.me() && causes.disk_full.is_some() {
+            if causes.full_peers.contains(&row.node) || row.node == replica.context.me() && causes.disk_full.is_some() {
                 return Some(format!("the disk of node {} is full", row.node));
             }
         }
         None
     }
-}
 
-/// Ends the operator with `result`, unless its `Seal` came first.
-async fn abandon(
-    group: &Group,
-    operator: &OperatorRow,
-    metadata: &MetadataService,
-    result: OperatorResult,
-) -> Result<(), StepBlocker> {
-    match split::cancel(group, operator.id).await? {
-        TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => Ok(()),
-        _ => Ok(report_operator_result(metadata, operator, result).await?),
+    /// Ends the operator with `result`, unless its `Seal` came first.
+    async fn abandon(&self, result: OperatorResult) -> Result<(), StepBlocker> {
+        let SplitDriver { group, operator, metadata, .. } = *self;
+        match split::cancel(group, operator.id).await? {
+            TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => Ok(()),
+            _ => Ok(report_operator_result(metadata, operator, result).await?),
+        }
     }
 }
