@@ -405,7 +405,7 @@ fn positional(column: &ColumnSpec, key: &[u8], value: &[u8], emit: impl FnOnce(D
                 Err(_) => emit(Datum::Misfit(key_text(bytes, &mut String::new()))),
             },
         },
-        ColumnSource::Bytes { offset, width } => match key_value::fixed(field, value, (offset, width)) {
+        ColumnSource::Bytes { offset, width } => match key_value::fixed(field, value, offset, width) {
             None => emit(Datum::Misfit(key_text(&value[offset as usize..][..width as usize], &mut String::new()))),
             Some(Cell::Missing) => emit(Datum::Null),
             Some(cell) => emit(Datum::Value(field.kind, cell)),

@@ -44,7 +44,7 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
                     Some(value) => json_cell(logical, value, scratch),
                 },
                 ColumnSource::KeyPart(part) => key_part(logical, key, separator, *part, &mut scratch[0]),
-                ColumnSource::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
+                ColumnSource::Bytes { offset, width } => fixed(field, value, *offset, *width),
             };
             malformed += u32::from(cell.is_none());
             cell.unwrap_or(Cell::Missing)
@@ -85,7 +85,7 @@ fn key_part<'a>(
 }
 
 /// Reads a fixed byte range. Integers are two's complement of 1, 2, 4 or 8 bytes; floats have 4 or 8.
-pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u32)) -> Option<Cell<'a>> {
+pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], offset: u32, width: u32) -> Option<Cell<'a>> {
     let start = offset as usize;
     let Some(bytes) = value.get(start..start.saturating_add(width as usize)) else { return Some(Cell::Missing) };
     let integer = || {

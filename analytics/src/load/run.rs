@@ -132,7 +132,7 @@ impl Dataset {
             let memory_max = if is_bounded { usize::MAX } else { memory_max };
             let chunks = if statement.grows_with_rows() { CHUNKS_PER_CALL } else { usize::MAX };
             let (partial, mut explain) =
-                Dataset::scan(&rows, &program, (executor, choice), (chunks, memory_max), clock)?;
+                Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory_max, clock)?;
             let started = clock();
             let answer = program.finish(&partial)?;
             explain.stages.push(("finish", clock().saturating_sub(started)));
@@ -145,10 +145,11 @@ impl Dataset {
     }
 
     fn scan(
-        chunks: &[Arc<Chunk>],
+        batches: std::slice::Chunks<'_, Arc<Chunk>>,
         program: &Program,
-        (executor, choice): (&Executor, KernelChoice),
-        (chunks_per_call, memory_max): (usize, usize),
+        executor: &Executor,
+        choice: KernelChoice,
+        memory_max: usize,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
         let group_bytes: usize = program.query().aggregates.iter().map(|it| State::new(it).bytes()).sum();
@@ -156,7 +157,8 @@ impl Dataset {
         let limits = Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() };
         let mut merger = Merger::default();
         let mut total: Option<Explain> = None;
-        for batch in chunks.chunks(chunks_per_call).chain(chunks.is_empty().then_some(&[][..])) {
+        let is_empty = batches.len() == 0;
+        for batch in batches.chain(is_empty.then_some(&[][..])) {
             let prepared = batch.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
             let (partial, mut explain) =
                 executor.execute_partial(&prepared, program.query(), choice, &limits, clock)?;

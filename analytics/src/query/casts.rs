@@ -44,11 +44,7 @@ fn digits_of(data_type: &DataType) -> Option<(u64, i64)> {
     })
 }
 
-pub fn cast(
-    it: &Translator<'_>,
-    (expr, data_type, kind): (&Syntax, &DataType, &CastKind),
-    syntax: &Syntax,
-) -> Translated {
+pub fn cast(it: &Translator<'_>, expr: &Syntax, data_type: &DataType, kind: &CastKind, syntax: &Syntax) -> Translated {
     let operand = it.expr(expr)?;
     let is_try = matches!(kind, CastKind::TryCast | CastKind::SafeCast);
     let cast = Cast { it, is_try, syntax };

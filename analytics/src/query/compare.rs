@@ -7,7 +7,7 @@ use super::{
     computed::cast,
     decimal, documents, patterns,
     syntax::string_of,
-    translate::{Translator, negated_if},
+    translate::{Operand, Translator, negated_if},
     typed::{Translated, Typed, parse, text_in},
 };
 use crate::{
@@ -29,26 +29,34 @@ pub fn unknown_truth() -> Expr {
 pub fn compare(
     it: &Translator<'_>,
     operator: Comparison,
-    [left, right]: [&Syntax; 2],
+    left: &Syntax,
+    right: &Syntax,
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
-    let one = it.expr(left)?;
-    let other = it.expr(right)?;
+    let one = Operand { typed: it.expr(left)?, syntax: left };
+    let other = Operand { typed: it.expr(right)?, syntax: right };
     // A constant goes to the right, and of two constants the text.
-    if one.expr.constant().is_some() && (other.expr.constant().is_none() || one.logical == Text) {
-        return of_operands(it, operator.mirrored(), [other, one], [right, left], syntax);
+    if one.typed.expr.constant().is_some() && (other.typed.expr.constant().is_none() || one.typed.logical == Text) {
+        return of_operands(it, operator.mirrored(), other, one, syntax);
     }
-    of_operands(it, operator, [one, other], [left, right], syntax)
+    of_operands(it, operator, one, other, syntax)
 }
 
+/// Brings two operands to one type, and compares them.
+///
+/// A null makes the result unknown. A document is compared by the rules of documents, unless it can be read as the
+/// number beside it. Otherwise each side is converted to what the other suggests, as text beside a date is. Numbers
+/// with a decimal among them are compared exactly where that is possible, and other mixed numbers as floats.
 #[inline(never)]
 fn of_operands(
     it: &Translator<'_>,
     operator: Comparison,
-    [one, other]: [Typed; 2],
-    [left, right]: [&Syntax; 2],
+    left: Operand<'_>,
+    right: Operand<'_>,
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
+    let Operand { typed: one, syntax: left } = left;
+    let Operand { typed: other, syntax: right } = right;
     if one.is_null() || other.is_null() {
         return Ok(unknown_truth());
     }
@@ -56,15 +64,15 @@ fn of_operands(
         side.logical == Json && !(beside.is_number() && it.readings(side).number.is_some())
     };
     if is_json(&one, &other) {
-        return documents::compare(it, operator, [one, other], syntax);
+        return documents::compare(it, operator, one, other, syntax);
     }
     if is_json(&other, &one) {
-        return documents::compare(it, operator.mirrored(), [other, one], syntax);
+        return documents::compare(it, operator.mirrored(), other, one, syntax);
     }
-    let [mut one, mut other] = aligned(it, operator, [one, other], [left, right])?;
+    let [mut one, mut other] = aligned(it, operator, one, other, left, right)?;
     if one.is_number() && other.is_number() {
         if (one.is_decimal() || other.is_decimal())
-            && let Some(exact) = decimal::compare(it, operator, [&one, &other], syntax)?
+            && let Some(exact) = decimal::compare(it, operator, &one, &other, syntax)?
         {
             return Ok(exact);
         }
@@ -96,8 +104,10 @@ fn of_operands(
 fn aligned(
     it: &Translator<'_>,
     operator: Comparison,
-    [mut one, mut other]: [Typed; 2],
-    [left, right]: [&Syntax; 2],
+    mut one: Typed,
+    mut other: Typed,
+    left: &Syntax,
+    right: &Syntax,
 ) -> Result<[Typed; 2], QueryError> {
     if let Some(text) = other.constant_text() {
         let time = it.readings(&one).time.filter(|_| it.readings(&one).sorts_as_time);
@@ -182,7 +192,7 @@ pub fn in_list(it: &Translator<'_>, expr: &Syntax, list: &[Syntax], syntax: &Syn
     }
     let mut tests = Vec::new();
     for item in list {
-        tests.push(compare(it, Comparison::Equal, [expr, item], syntax)?);
+        tests.push(compare(it, Comparison::Equal, expr, item, syntax)?);
     }
     any_of(tests).ok_or_else(|| it.mismatch("an empty list".to_owned(), syntax))
 }
@@ -198,7 +208,8 @@ fn any_of(mut tests: Vec<Expr>) -> Option<Expr> {
 
 pub fn like(
     it: &Translator<'_>,
-    [expr, pattern]: [&Syntax; 2],
+    expr: &Syntax,
+    pattern: &Syntax,
     escape: Option<&Syntax>,
     ignores_case: bool,
     syntax: &Syntax,
@@ -212,7 +223,7 @@ pub fn like(
     }
     match (&text.expr, wanted.constant_text(), escape) {
         (_, _, Some(_)) if !it.is_current() => Err(it.unknown(syntax)),
-        (_, _, Some(escape)) => patterns::like_with_escape(it, [text, wanted, it.expr(escape)?], ignores_case, syntax),
+        (_, _, Some(escape)) => patterns::like_with_escape(it, text, wanted, it.expr(escape)?, ignores_case, syntax),
         (Expr::Column { index, .. }, Some(pattern), _) if text.logical == Text => {
             let test = StringPredicate::Like { pattern: pattern.to_owned(), ignores_case };
             Ok(Expr::Text { column: *index, test }.into())

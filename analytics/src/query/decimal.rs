@@ -159,7 +159,8 @@ fn rescaled(number: i128, from: u8, to: u8, rounding: Rounding) -> Option<i128> 
 pub fn compare(
     it: &Translator<'_>,
     operator: Comparison,
-    [left, right]: [&Typed; 2],
+    left: &Typed,
+    right: &Typed,
     syntax: &Syntax,
 ) -> Result<Option<Expr>, QueryError> {
     let (Some(one), Some(other)) = (Digits::of(left), Digits::of(right)) else { return Ok(None) };
@@ -193,7 +194,8 @@ pub fn compare(
 pub fn arithmetic(
     it: &Translator<'_>,
     operator: Arithmetic,
-    [left, right]: [&Typed; 2],
+    left: &Typed,
+    right: &Typed,
     syntax: &Syntax,
 ) -> Option<Typed> {
     let one = Digits::of(left)?;
@@ -263,7 +265,7 @@ pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result
         let expr = match operand.clone() {
             null if null.is_null() => return Ok(null),
             narrow if has_room => scaled_up(it, narrow, digits.scale, syntax),
-            wide => rescale(it, wide, (digits.scale, Rounding::HalfAway), ValueType::Text, syntax)?,
+            wide => rescale(it, wide, digits.scale, Rounding::HalfAway, ValueType::Text, syntax)?,
         };
         Ok(Typed::new(expr, digits.logical()).loose(!is_strict))
     };
@@ -273,7 +275,8 @@ pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result
 fn rescale(
     it: &Translator<'_>,
     number: Typed,
-    (scale, rounding): (u8, Rounding),
+    scale: u8,
+    rounding: Rounding,
     kind: ValueType,
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
@@ -294,7 +297,7 @@ pub fn round(it: &Translator<'_>, number: Typed, scale: u8, rounding: Rounding, 
     }
     let is_loose = number.is_loose;
     let kind = number.expr.kind();
-    let rounded = rescale(it, number, (scale, rounding), kind, syntax)?;
+    let rounded = rescale(it, number, scale, rounding, kind, syntax)?;
     Ok(Typed::new(rounded, LogicalType::Decimal { precision, scale }).loose(is_loose))
 }
 

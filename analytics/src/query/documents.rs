@@ -181,7 +181,8 @@ fn holds(json: &str, operator: Comparison, other: &Comparand<'_>) -> Result<Opti
 pub fn compare(
     it: &Translator<'_>,
     operator: Comparison,
-    [document, other]: [Typed; 2],
+    document: Typed,
+    other: Typed,
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
     let other = comparand(it, beside(&document, other), syntax)?;
@@ -201,8 +202,10 @@ pub fn compare(
 /// `value operator ANY(list)`, or `ALL` if `is_all`. As in DuckDB, a null list is an empty one.
 pub fn quantified(
     it: &Translator<'_>,
-    (operator, is_all): (Comparison, bool),
-    [value, list]: [Typed; 2],
+    operator: Comparison,
+    is_all: bool,
+    value: Typed,
+    list: Typed,
     syntax: &Syntax,
 ) -> Translated {
     let value = comparand(it, value, syntax)?;
@@ -245,7 +248,7 @@ fn length(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
 }
 
 /// Whether an array has an element. With `searches_text`, any other JSON is searched as text.
-fn contains(it: &Translator<'_>, [list, value]: [Typed; 2], searches_text: bool, syntax: &Syntax) -> Translated {
+fn contains(it: &Translator<'_>, list: Typed, value: Typed, searches_text: bool, syntax: &Syntax) -> Translated {
     let value = comparand(it, value, syntax)?;
     let list = document(it, list, syntax)?;
     let logical = value.logical;
@@ -346,11 +349,9 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
     Some(match (name, &operands[1..]) {
         ("len" | "length", []) if is_document(it, &first) => length(it, first, syntax),
         ("array_length", []) => length(it, first, syntax),
-        ("contains", [value]) if first.logical == LogicalType::Json => {
-            contains(it, [first, value.clone()], true, syntax)
-        }
+        ("contains", [value]) if first.logical == LogicalType::Json => contains(it, first, value.clone(), true, syntax),
         ("list_contains" | "array_contains" | "list_has" | "array_has", [value]) => {
-            contains(it, [first, value.clone()], false, syntax)
+            contains(it, first, value.clone(), false, syntax)
         }
         ("list_extract" | "list_element", [index]) => subscript(it, first, index.clone(), syntax),
         ("json_extract" | "json_extract_string", [path]) => {

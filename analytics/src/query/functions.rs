@@ -10,7 +10,7 @@ use super::{
     documents, ordered, patterns,
     syntax::{call_of, string_of},
     temporal,
-    translate::{Translator, nearest},
+    translate::{Operand, Translator, nearest},
     typed::{Translated, Typed, text_in},
 };
 use crate::{
@@ -74,19 +74,21 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
             Some(unit) => of_operands(it, &unit.to_lowercase(), vec![time_operand(it, argument)?], &[argument], syntax),
             None => Err(it.mismatch(format!("`{name}` takes a constant part such as 'month'"), unit)),
         },
-        ("date_add", [time, step]) => match temporal::shift(it, Arithmetic::Add, [time, step], syntax)? {
+        ("date_add", [time, step]) => match temporal::shift(it, Arithmetic::Add, time, step, syntax)? {
             Some(moved) => Ok(moved),
             None if it.is_current() => {
-                it.arithmetic(Arithmetic::Add, [time_operand(it, time)?, it.expr(step)?], [time, step], syntax)
+                let time = Operand { typed: time_operand(it, time)?, syntax: time };
+                it.arithmetic(Arithmetic::Add, time, Operand { typed: it.expr(step)?, syntax: step }, syntax)
             }
             None => Err(it.unknown(syntax)),
         },
         ("time_bucket", [width, time]) if it.is_current() => temporal::bucket(it, width, time, syntax),
         ("mod", [left, right]) => {
-            it.arithmetic(Arithmetic::Remainder, [it.expr(left)?, it.expr(right)?], [left, right], syntax)
+            let left = Operand { typed: it.expr(left)?, syntax: left };
+            it.arithmetic(Arithmetic::Remainder, left, Operand { typed: it.expr(right)?, syntax: right }, syntax)
         }
         ("nullif", [value, other]) => {
-            let is_equal = compare(it, Comparison::Equal, [value, other], syntax)?;
+            let is_equal = compare(it, Comparison::Equal, value, other, syntax)?;
             choice(it, vec![is_equal], vec![Typed::null(), it.expr(value)?], syntax)
         }
         ("if", [condition, one, other]) => choice(it, vec![it.condition(condition)?], it.all([*one, *other])?, syntax),
@@ -359,11 +361,13 @@ pub fn choice(it: &Translator<'_>, conditions: Vec<Expr>, results: Vec<Typed>, s
 
 pub fn case(
     it: &Translator<'_>,
-    (operand, arms, default): (Option<&Syntax>, &[CaseWhen], Option<&Syntax>),
+    operand: Option<&Syntax>,
+    arms: &[CaseWhen],
+    default: Option<&Syntax>,
     syntax: &Syntax,
 ) -> Translated {
     let conditions = arms.iter().map(|arm| match operand {
-        Some(operand) => compare(it, Comparison::Equal, [operand, &arm.condition], &arm.condition),
+        Some(operand) => compare(it, Comparison::Equal, operand, &arm.condition, &arm.condition),
         None => it.condition(&arm.condition),
     });
     let conditions = conditions.collect::<Result<_, _>>()?;

@@ -110,12 +110,13 @@ pub(super) fn parsed<T>(
     limits: &Limits,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    parsed_tokens(part, (text, tokens(part, text, limits)?), limits, Rules::V4, read)
+    parsed_tokens(part, text, tokens(part, text, limits)?, limits, Rules::V4, read)
 }
 
 pub(super) fn parsed_tokens<T>(
     part: &'static str,
-    (text, tokens): (&str, Vec<TokenWithSpan>),
+    text: &str,
+    tokens: Vec<TokenWithSpan>,
     limits: &Limits,
     rules: Rules,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,

@@ -144,7 +144,8 @@ fn test(it: &Translator<'_>, text: Typed, regex: Regex, syntax: &Syntax) -> Tran
 /// Whether the pattern occurs in the text, or with `is_full` matches all of it.
 pub fn matches(
     it: &Translator<'_>,
-    [text, pattern]: [Typed; 2],
+    text: Typed,
+    pattern: Typed,
     options: &str,
     is_full: bool,
     syntax: &Syntax,
@@ -158,7 +159,9 @@ pub fn matches(
 /// `text LIKE pattern ESCAPE escape`
 pub fn like_with_escape(
     it: &Translator<'_>,
-    [text, pattern, escape]: [Typed; 3],
+    text: Typed,
+    pattern: Typed,
+    escape: Typed,
     ignores_case: bool,
     syntax: &Syntax,
 ) -> Translated {
@@ -203,13 +206,7 @@ fn each_match(
     Ok(())
 }
 
-fn extract(
-    it: &Translator<'_>,
-    text: Typed,
-    regex: Regex,
-    (group, is_all): (usize, bool),
-    syntax: &Syntax,
-) -> Translated {
+fn extract(it: &Translator<'_>, text: Typed, regex: Regex, group: usize, is_all: bool, syntax: &Syntax) -> Translated {
     let logical = if is_all { LogicalType::Json } else { LogicalType::Text };
     it.map(vec![it.text_operand(text, syntax)?], logical, syntax, move |values| {
         let mut texts = Vec::new();
@@ -244,7 +241,8 @@ fn template(replacement: &str, groups: usize) -> Option<Vec<(String, Option<usiz
 
 fn replace(
     it: &Translator<'_>,
-    [text, replacement]: [Typed; 2],
+    text: Typed,
+    replacement: Typed,
     regex: Regex,
     is_global: bool,
     syntax: &Syntax,
@@ -292,11 +290,11 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
     let translated = match third {
         _ if is_test => test(it, text, regex, syntax),
         Some(replacement) if !is_extract => {
-            replace(it, [text, replacement.clone()], regex, options.contains('g'), syntax)
+            replace(it, text, replacement.clone(), regex, options.contains('g'), syntax)
         }
         group => match group.map_or(Some(&Value::I64(0)), |group| group.expr.constant()) {
             Some(Value::I64(group @ 0..=9)) => {
-                extract(it, text, regex, (*group as usize, name == "regexp_extract_all"), syntax)
+                extract(it, text, regex, *group as usize, name == "regexp_extract_all", syntax)
             }
             _ => Err(it.mismatch(format!("`{name}` takes a constant group from 0 to 9"), syntax)),
         },

@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let tokens = self.tokens(part, text)?;
-        parsed_tokens(part, (text, tokens), &Limits::default(), self.rules(), read).map(Some)
+        parsed_tokens(part, text, tokens, &Limits::default(), self.rules(), read).map(Some)
     }
 
     pub fn condition(&mut self, part: &'static str, text: &str) -> Result<Option<Term>, QueryError> {
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
         let tokens = self.tokens(QUERY, text)?;
         let rules = self.rules();
         let read = |tokens| {
-            parsed_tokens(QUERY, (text, tokens), &Limits::default(), rules, |parser| {
+            parsed_tokens(QUERY, text, tokens, &Limits::default(), rules, |parser| {
                 let query = parser.parse_query()?;
                 while parser.consume_token(&Token::SemiColon) {}
                 Ok(*query)

@@ -74,11 +74,12 @@ pub fn interval(it: &Translator<'_>, interval: &ast::Interval, syntax: &Syntax) 
 pub fn shift(
     it: &Translator<'_>,
     operator: Arithmetic,
-    [left, right]: [&Syntax; 2],
+    left: &Syntax,
+    right: &Syntax,
     syntax: &Syntax,
 ) -> Result<Option<Typed>, QueryError> {
     if !it.is_current() {
-        return released_shift(it, operator == Arithmetic::Add, [left, right], syntax);
+        return released_shift(it, operator == Arithmetic::Add, left, right, syntax);
     }
     let (time, interval, written) = match (bare(left), bare(right)) {
         (_, Syntax::Interval(interval)) => (left, interval, right),
@@ -97,14 +98,15 @@ pub fn shift(
     if moved.is_null() || fixed.is_null() {
         return Ok(Some(Typed::null()));
     }
-    arithmetic(it, operator, [&moved, &fixed], syntax)
+    arithmetic(it, operator, &moved, &fixed, syntax)
 }
 
 /// Arithmetic in which a temporal value takes part; `None` if the types have none.
 pub fn arithmetic(
     it: &Translator<'_>,
     operator: Arithmetic,
-    [left, right]: [&Typed; 2],
+    left: &Typed,
+    right: &Typed,
     syntax: &Syntax,
 ) -> Result<Option<Typed>, QueryError> {
     use Arithmetic::{Add, Divide, DivideWhole, Multiply, Subtract};
@@ -134,9 +136,9 @@ pub fn arithmetic(
         (Date | Timestamp, Add | Subtract, Interval) | (Date, Add, Time) => moved(1, Timestamp)?,
         (Time, Add | Subtract, Interval) => moved(1, Time)?,
         (I64 | Time, Add, Date) | (Interval, Add, Date | Timestamp | Time) => {
-            return arithmetic(it, Add, [right, left], syntax);
+            return arithmetic(it, Add, right, left, syntax);
         }
-        (_, Multiply, Interval) if left.is_number() => return arithmetic(it, Multiply, [right, left], syntax),
+        (_, Multiply, Interval) if left.is_number() => return arithmetic(it, Multiply, right, left, syntax),
         (Interval, Divide, Interval) => {
             let [one, other] = [left, right].map(|side| it.float(side.expr.clone().into(), syntax));
             it.operate(Divide, one?, other?, syntax).into()
@@ -246,7 +248,7 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
         (_, [count]) if name.starts_with("to_") && count.is_number() => match Unit::named(&name[3..])? {
             Unit::Micros(_) if count.is_null() => Some(Ok(Typed::null())),
             Unit::Micros(step) => {
-                arithmetic(it, Arithmetic::Multiply, [&Typed::new(integer(step), Interval), count], syntax).transpose()
+                arithmetic(it, Arithmetic::Multiply, &Typed::new(integer(step), Interval), count, syntax).transpose()
             }
             Unit::Months(_) => None,
         },
@@ -265,7 +267,8 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
 fn released_shift(
     it: &Translator<'_>,
     is_sum: bool,
-    [left, right]: [&Syntax; 2],
+    left: &Syntax,
+    right: &Syntax,
     syntax: &Syntax,
 ) -> Result<Option<Typed>, QueryError> {
     let (time, steps) = match (left, right) {

@@ -162,7 +162,7 @@ impl Translator<'_> {
         }
         // Chains of operators recurse deeply, so the other nodes are kept out of this stack frame.
         match syntax {
-            Syntax::BinaryOp { left, op, right } => self.binary(op, [left, right], syntax),
+            Syntax::BinaryOp { left, op, right } => self.binary(op, left, right, syntax),
             _ => self.node(syntax),
         }
     }
@@ -180,9 +180,9 @@ impl Translator<'_> {
             }
             Syntax::TypedString(typed) => self.typed_literal(typed, syntax),
             Syntax::UnaryOp { op, expr } => self.unary(*op, expr, syntax),
-            Syntax::Cast { expr, data_type, kind, format: None } => casts::cast(self, (expr, data_type, kind), syntax),
+            Syntax::Cast { expr, data_type, kind, format: None } => casts::cast(self, expr, data_type, kind, syntax),
             Syntax::Case { operand, conditions, else_result, .. } => {
-                functions::case(self, (operand.as_deref(), conditions, else_result.as_deref()), syntax)
+                functions::case(self, operand.as_deref(), conditions, else_result.as_deref(), syntax)
             }
             Syntax::Interval(interval) if self.is_current() => temporal::interval(self, interval, syntax),
             Syntax::Array(array) if self.is_current() => documents::array(self, self.all(&array.elem)?, syntax),
@@ -211,31 +211,25 @@ impl Translator<'_> {
             Syntax::IsNotDistinctFrom(left, right) => (false, self.is_same(left, right, syntax)),
             Syntax::InList { expr, list, negated } => (*negated, compare::in_list(self, expr, list, syntax)),
             Syntax::Between { expr, negated, low, high } => {
-                let above = compare(self, Comparison::GreaterOrEqual, [expr, low], syntax)?;
-                let below = compare(self, Comparison::LessOrEqual, [expr, high], syntax)?;
+                let above = compare(self, Comparison::GreaterOrEqual, expr, low, syntax)?;
+                let below = compare(self, Comparison::LessOrEqual, expr, high, syntax)?;
                 (*negated, Ok(Expr::And(Box::new(above), Box::new(below))))
             }
             Syntax::Like { negated, any: false, expr, pattern, escape_char }
             | Syntax::ILike { negated, any: false, expr, pattern, escape_char } => {
                 let ignores_case = matches!(syntax, Syntax::ILike { .. });
-                (
-                    *negated,
-                    compare::like(self, [expr, pattern], escape_char.as_deref(), ignores_case, syntax).map(truth),
-                )
+                (*negated, compare::like(self, expr, pattern, escape_char.as_deref(), ignores_case, syntax).map(truth))
             }
-            Syntax::SimilarTo { negated, expr, pattern, escape_char: None } if self.is_current() => (
-                *negated,
-                patterns::matches(self, [self.expr(expr)?, self.expr(pattern)?], "", true, syntax).map(truth),
-            ),
+            Syntax::SimilarTo { negated, expr, pattern, escape_char: None } if self.is_current() => {
+                (*negated, patterns::matches(self, self.expr(expr)?, self.expr(pattern)?, "", true, syntax).map(truth))
+            }
             Syntax::AnyOp { left, compare_op, right, .. } | Syntax::AllOp { left, compare_op, right }
                 if self.is_current() =>
             {
                 let operator = comparison_of(compare_op).ok_or_else(|| self.unknown(syntax))?;
-                let quantifier = (operator, matches!(syntax, Syntax::AllOp { .. }));
-                (
-                    false,
-                    documents::quantified(self, quantifier, [self.expr(left)?, self.expr(right)?], syntax).map(truth),
-                )
+                let is_all = matches!(syntax, Syntax::AllOp { .. });
+                let test = documents::quantified(self, operator, is_all, self.expr(left)?, self.expr(right)?, syntax);
+                (false, test.map(truth))
             }
             _ => return Err(self.unknown(syntax)),
         };
@@ -382,7 +376,7 @@ impl Translator<'_> {
     /// Equality in which null equals null.
     fn is_same(&self, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
         let are_null = Expr::And(Box::new(self.is_missing(left)?), Box::new(self.is_missing(right)?));
-        let arguments = vec![compare(self, Comparison::Equal, [left, right], syntax)?.into(), are_null.into()];
+        let arguments = vec![compare(self, Comparison::Equal, left, right, syntax)?.into(), are_null.into()];
         self.computed(Operation::Coalesce, arguments, ValueType::Bool, syntax)
     }
 
@@ -476,47 +470,46 @@ impl Translator<'_> {
         };
         match operator {
             UnaryOperator::Plus => Ok(operand),
-            UnaryOperator::Minus => self.arithmetic(Arithmetic::Subtract, [zero, operand], [inner, inner], syntax),
+            UnaryOperator::Minus => {
+                let zero = Operand { typed: zero, syntax: inner };
+                self.arithmetic(Arithmetic::Subtract, zero, Operand { typed: operand, syntax: inner }, syntax)
+            }
             _ => Err(self.unknown(syntax)),
         }
     }
 
-    fn binary(&self, operator: &BinaryOperator, [left, right]: [&Syntax; 2], syntax: &Syntax) -> Translated {
+    fn binary(&self, operator: &BinaryOperator, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Translated {
         let date_differences = self.context.date_differences.get();
         if let Some(comparison) = comparison_of(operator) {
-            let test = compare(self, comparison, [left, right], syntax);
+            let test = compare(self, comparison, left, right, syntax);
             temporal::warn_of_days(self, date_differences, right);
             return test.map(Typed::from);
         }
         if let Some(sign @ (Arithmetic::Add | Arithmetic::Subtract)) = arithmetic_of(operator)
-            && let Some(moved) = temporal::shift(self, sign, [left, right], syntax).transpose()
+            && let Some(moved) = temporal::shift(self, sign, left, right, syntax).transpose()
         {
             return moved;
         }
-        let operands = [self.expr(left)?, self.expr(right)?];
+        let one = Operand { typed: self.expr(left)?, syntax: left };
+        let other = Operand { typed: self.expr(right)?, syntax: right };
         if matches!(arithmetic_of(operator), Some(Arithmetic::Divide | Arithmetic::DivideWhole)) {
             temporal::warn_of_days(self, date_differences, right);
         }
-        self.combine(operator, operands, [left, right], syntax)
+        self.combine(operator, one, other, syntax)
     }
 
     #[inline(never)]
-    fn combine(
-        &self,
-        operator: &BinaryOperator,
-        operands: [Typed; 2],
-        sides: [&Syntax; 2],
-        syntax: &Syntax,
-    ) -> Translated {
+    fn combine(&self, operator: &BinaryOperator, left: Operand<'_>, right: Operand<'_>, syntax: &Syntax) -> Translated {
         use BinaryOperator::{PGRegexIMatch, PGRegexMatch, PGRegexNotIMatch, PGRegexNotMatch};
         if let Some(arithmetic) = arithmetic_of(operator) {
-            return self.arithmetic(arithmetic, operands, sides, syntax);
+            return self.arithmetic(arithmetic, left, right, syntax);
         }
-        let [one, other] = operands;
+        let Operand { typed: one, syntax: left } = left;
+        let Operand { typed: other, syntax: right } = right;
         match operator {
             BinaryOperator::And | BinaryOperator::Or => {
-                let one = Box::new(self.checked_condition(one, sides[0])?);
-                let other = Box::new(self.checked_condition(other, sides[1])?);
+                let one = Box::new(self.checked_condition(one, left)?);
+                let other = Box::new(self.checked_condition(other, right)?);
                 Ok(if *operator == BinaryOperator::And { Expr::And(one, other) } else { Expr::Or(one, other) }.into())
             }
             BinaryOperator::StringConcat => functions::concat(self, vec![one, other], false, syntax),
@@ -528,7 +521,7 @@ impl Translator<'_> {
             }
             PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch if self.is_current() => {
                 let options = if matches!(operator, PGRegexIMatch | PGRegexNotIMatch) { "i" } else { "" };
-                let test = truth(patterns::matches(self, [one, other], options, false, syntax)?);
+                let test = truth(patterns::matches(self, one, other, options, false, syntax)?);
                 Ok(negated_if(matches!(operator, PGRegexNotMatch | PGRegexNotIMatch), test).into())
             }
             _ => Err(self.mismatch(format!("the operator `{operator}` is not supported here"), syntax)),
@@ -538,10 +531,12 @@ impl Translator<'_> {
     pub fn arithmetic(
         &self,
         operator: Arithmetic,
-        [one, other]: [Typed; 2],
-        [left, right]: [&Syntax; 2],
+        left: Operand<'_>,
+        right: Operand<'_>,
         syntax: &Syntax,
     ) -> Translated {
+        let Operand { typed: one, syntax: left } = left;
+        let Operand { typed: other, syntax: right } = right;
         if self.is_current() && (one.is_null() || other.is_null()) {
             return Ok(Typed::null());
         }
@@ -557,7 +552,7 @@ impl Translator<'_> {
         };
         let one = quantity(one, &other, left)?;
         let other = quantity(other, &one, right)?;
-        if let Some(temporal) = temporal::arithmetic(self, operator, [&one, &other], syntax)? {
+        if let Some(temporal) = temporal::arithmetic(self, operator, &one, &other, syntax)? {
             return Ok(temporal);
         }
         if (one.logical, other.logical) == (LogicalType::Timestamp, LogicalType::I64) {
@@ -572,7 +567,7 @@ impl Translator<'_> {
             }
         }
         let has_decimal = one.is_decimal() || other.is_decimal();
-        if has_decimal && let Some(exact) = decimal::arithmetic(self, operator, [&one, &other], syntax) {
+        if has_decimal && let Some(exact) = decimal::arithmetic(self, operator, &one, &other, syntax) {
             return Ok(exact);
         }
         if has_decimal || operator == Arithmetic::Divide || one.logical != other.logical {
@@ -581,6 +576,12 @@ impl Translator<'_> {
         }
         Ok(self.operate(operator, one.expr, other.expr, syntax).into())
     }
+}
+
+/// One side of a binary operator, with its source for error messages.
+pub struct Operand<'a> {
+    pub typed: Typed,
+    pub syntax: &'a Syntax,
 }
 
 fn arithmetic_of(operator: &BinaryOperator) -> Option<Arithmetic> {

@@ -103,18 +103,13 @@ pub struct Split {
 }
 
 /// Splits off the first row of `data`. `width` is that of the header, or 0.
-pub fn split(
-    data: &[u8],
-    is_end: bool,
-    (delimiter, width): (u8, usize),
-    out: &mut RawCells,
-) -> Result<Split, Incomplete> {
+pub fn split(data: &[u8], is_end: bool, delimiter: u8, width: usize, out: &mut RawCells) -> Result<Split, Incomplete> {
     out.bytes.clear();
     out.spans.clear();
     let mut row = Split::default();
     let mut end = memchr3(b'\n', b'\r', b'"', data).unwrap_or(data.len());
     if data.get(end) == Some(&b'"') {
-        end = split_quoted(data, is_end, (delimiter, width), out, &mut row)?;
+        end = split_quoted(data, is_end, delimiter, width, out, &mut row)?;
     } else {
         out.bytes.extend_from_slice(&data[..end]);
         let mut start = 0;
@@ -137,7 +132,8 @@ pub fn split(
 fn split_quoted(
     data: &[u8],
     is_end: bool,
-    (delimiter, width): (u8, usize),
+    delimiter: u8,
+    width: usize,
     out: &mut RawCells,
     row: &mut Split,
 ) -> Result<usize, Incomplete> {
@@ -156,7 +152,7 @@ fn split_quoted(
             }
             let lines = close.map_or(0, |close| count_lines(&data[open..close]));
             let is_enclosing = |close: &usize| cell_end(close + 1) == after_spaces(close + 1);
-            let swallows = lines > 0 && close.is_some_and(|close| are_rows(data, close, (delimiter, width)));
+            let swallows = lines > 0 && close.is_some_and(|close| are_rows(data, close, delimiter, width));
             match (close.filter(is_enclosing), close) {
                 // Writers of TSV rarely quote, so a quote there is text unless it clearly is not.
                 (None, _) if delimiter == b'\t' => {}
@@ -204,7 +200,7 @@ fn closing_quote(data: &[u8], open: usize) -> Option<usize> {
 }
 
 /// Whether every line up to the one that holds `last` has `width` cells, were quotes text.
-fn are_rows(data: &[u8], last: usize, (delimiter, width): (u8, usize)) -> bool {
+fn are_rows(data: &[u8], last: usize, delimiter: u8, width: usize) -> bool {
     let end = memchr2(b'\n', b'\r', &data[last..]).map_or(data.len(), |end| last + end);
     let mut lines = data[..end].split(|byte| matches!(byte, b'\n' | b'\r')).filter(|line| !line.is_empty());
     width > 1 && lines.all(|line| memchr::memchr_iter(delimiter, line).take(width).count() + 1 == width)
@@ -243,7 +239,7 @@ impl Delimited {
         let Cells { text, spans } = std::mem::take(&mut self.cells);
         let mut raw = RawCells { bytes: text.into_bytes(), spans };
         let width = self.dialect.columns.len();
-        let Some((line, row)) = next_row(&mut self.buffer, (self.dialect.delimiter, width), &mut raw)? else {
+        let Some((line, row)) = next_row(&mut self.buffer, self.dialect.delimiter, width, &mut raw)? else {
             return Ok(None);
         };
         if row.swallows_rows {
@@ -312,7 +308,8 @@ impl Delimited {
 /// Consumes the next row that is not blank, and returns its line.
 pub fn next_row(
     buffer: &mut Buffer,
-    shape: (u8, usize),
+    delimiter: u8,
+    width: usize,
     out: &mut RawCells,
 ) -> Result<Option<(u64, Split)>, ReadError> {
     loop {
@@ -322,7 +319,7 @@ pub fn next_row(
             return Ok(None);
         }
         let is_full = data.len() > buffer.row_bytes_max;
-        match split(data, buffer.is_end() || is_full, shape, out) {
+        match split(data, buffer.is_end() || is_full, delimiter, width, out) {
             Ok(row) if row.length > buffer.row_bytes_max => return Err(ReadError::row(line, buffer.too_long())),
             Ok(row) => {
                 buffer.consume(row.length, row.lines);

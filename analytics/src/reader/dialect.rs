@@ -61,7 +61,7 @@ impl Sample {
         let mut raw = RawCells::default();
         let mut rows = Vec::new();
         while rows.len() < SAMPLE_ROWS && !data.is_empty() {
-            let Ok(row) = split(data, buffer.is_end(), (delimiter, 0), &mut raw) else { break };
+            let Ok(row) = split(data, buffer.is_end(), delimiter, 0, &mut raw) else { break };
             let cells = || raw.spans.iter().map(|span| String::from_utf8_lossy(&raw.bytes[span.clone()]));
             let is_numeric = |cell: &str| Number::parse(cell.split(',').next().unwrap_or(cell)).is_some();
             let is_value =
@@ -200,9 +200,9 @@ fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, 
     let found = match is_data {
         true => {
             buffer.line_length()?;
-            next_row(&mut buffer.sample(0), (delimiter, 0), &mut raw)?
+            next_row(&mut buffer.sample(0), delimiter, 0, &mut raw)?
         }
-        false => next_row(buffer, (delimiter, 0), &mut raw)?,
+        false => next_row(buffer, delimiter, 0, &mut raw)?,
     };
     let (line, _) = found.ok_or_else(|| LoadError::Empty(buffer.name.clone()))?;
     match std::str::from_utf8(&raw.bytes) {

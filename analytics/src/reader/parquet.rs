@@ -153,7 +153,8 @@ fn write_string(out: &mut String, text: &str) {
 
 fn write_list<T>(
     out: &mut String,
-    [open, close]: [char; 2],
+    open: char,
+    close: char,
     items: impl Iterator<Item = T>,
     write: impl Fn(&mut String, T),
 ) {
@@ -228,16 +229,16 @@ fn write_json(out: &mut String, field: &Field, schema: Option<&Type>, durations:
         Field::TimestampMillis(millis) => write_string(out, &timestamp::format(millis.saturating_mul(1_000))),
         Field::TimestampMicros(micros) => write_string(out, &timestamp::format(*micros)),
         Field::Group(row) => {
-            write_list(out, ['{', '}'], row.get_column_iter().enumerate(), |out, (index, (name, field))| {
+            write_list(out, '{', '}', row.get_column_iter().enumerate(), |out, (index, (name, field))| {
                 write_string(out, name);
                 out.push(':');
                 write_json(out, field, fields_of(schema).get(index).map(|field| &**field), durations);
             })
         }
-        Field::ListInternal(list) => write_list(out, ['[', ']'], list.elements().iter(), |out, it| {
+        Field::ListInternal(list) => write_list(out, '[', ']', list.elements().iter(), |out, it| {
             write_json(out, it, schema.and_then(element_of), durations)
         }),
-        Field::MapInternal(map) => write_list(out, ['{', '}'], map.entries().iter(), |out, (key, value)| {
+        Field::MapInternal(map) => write_list(out, '{', '}', map.entries().iter(), |out, (key, value)| {
             write_string(out, &if let Field::Str(text) = key { text.clone() } else { key.to_string() });
             out.push(':');
             write_json(out, value, fields_of(schema.and_then(element_of)).get(1).map(|field| &**field), durations);

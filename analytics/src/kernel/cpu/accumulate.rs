@@ -107,7 +107,7 @@ impl<'a> GroupAccumulators<'a> {
         let indices = &*numbers;
         count_into(&mut self.rows, indices);
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add(aggregate, batch, (indices, mask, copies), self.limits)?;
+            sums.add(aggregate, batch, Slots { indices, copies }, mask, self.limits)?;
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl<'a> GroupAccumulators<'a> {
         let rows = loops::count(batch.level, mask);
         self.rows[self.copies] += rows;
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add_ungrouped(aggregate, batch, (mask, rows, self.copies), self.limits)?;
+            sums.add_ungrouped(aggregate, batch, Selected { mask, rows }, self.copies, self.limits)?;
         }
         Ok(())
     }
@@ -255,13 +255,15 @@ impl Accumulator {
         &mut self,
         aggregate: &Aggregate,
         batch: &Batch<'_>,
-        (indices, mask, copies): (&[u32], &[u8], usize),
+        slots: Slots<'_>,
+        mask: &[u8],
         limits: &Limits,
     ) -> Result<(), QueryError> {
+        let Slots { indices, copies } = slots;
         let missing = match self {
             Accumulator::Rows => return Ok(()),
             Accumulator::States(states) => {
-                return add_states(states, aggregate, batch, (Some((indices, copies)), mask), limits);
+                return add_states(states, aggregate, batch, Some(slots), mask, limits);
             }
             Accumulator::Counts(missing) => {
                 let known = validity_of(&aggregate.arguments[0], batch, mask)?;
@@ -298,37 +300,39 @@ impl Accumulator {
         &mut self,
         aggregate: &Aggregate,
         batch: &Batch<'_>,
-        (mask, rows, index): (&[u8], u64, usize),
+        selected: Selected<'_>,
+        index: usize,
         limits: &Limits,
     ) -> Result<(), QueryError> {
+        let Selected { mask, rows } = selected;
         match self {
             Accumulator::Rows => {}
-            Accumulator::States(states) => return add_states(states, aggregate, batch, (None, mask), limits),
+            Accumulator::States(states) => return add_states(states, aggregate, batch, None, mask, limits),
             Accumulator::Counts(missing) => {
                 let known = validity_of(&aggregate.arguments[0], batch, mask)?;
                 let known = known.map_or(rows, |known| loops::count(batch.level, &masked(batch, mask, &known)));
                 missing[index] += rows - known;
             }
             Accumulator::Integer(missing, sums) => {
-                if let Some(sum) = packed_sum(&aggregate.arguments[0], batch, (mask, rows)) {
+                if let Some(sum) = packed_sum(&aggregate.arguments[0], batch, mask, rows) {
                     sums[index] += sum;
                     return Ok(());
                 }
                 let numbers = batch.numbers(&aggregate.arguments[0], mask)?;
-                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                let (mask, known) = masked_rows(batch, mask, rows, numbers.known.as_deref());
                 missing[index] += rows - known;
                 sums[index] += loops::sum_whole(batch.level, &numbers.bits, &mask);
             }
             Accumulator::Float(missing, _, carried) => {
                 let numbers = batch.numbers(&aggregate.arguments[0], mask)?;
-                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                let (mask, known) = masked_rows(batch, mask, rows, numbers.known.as_deref());
                 missing[index] += rows - known;
                 carried[1].add_sum(loops::sum_floats(batch.level, &numbers.bits, &mask), 0);
             }
             Accumulator::Extreme { is_max, missing, best } => {
                 let argument = &aggregate.arguments[0];
                 let numbers = batch.numbers(argument, mask)?;
-                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                let (mask, known) = masked_rows(batch, mask, rows, numbers.known.as_deref());
                 missing[index] += rows - known;
                 let (min, max) = loops::ends(batch.level, argument.kind() == ValueType::F64, &numbers.bits, &mask);
                 best[index] = if *is_max { best[index].max(max) } else { best[index].min(min) };
@@ -397,7 +401,7 @@ impl Accumulator {
 }
 
 /// Sums a bit-packed column without missing values directly from its codes.
-fn packed_sum(argument: &Expr, batch: &Batch<'_>, (mask, rows): (&[u8], u64)) -> Option<i128> {
+fn packed_sum(argument: &Expr, batch: &Batch<'_>, mask: &[u8], rows: u64) -> Option<i128> {
     let Expr::Column { index, .. } = argument else { return None };
     let column = batch.column(*index);
     let (None, Encoding::Packed { base, numbers }) = (column.present(), column.encoding()) else { return None };
@@ -431,7 +435,8 @@ fn masked(batch: &Batch<'_>, mask: &[u8], known: &[u8]) -> Vec<u8> {
 
 fn masked_rows<'m>(
     batch: &Batch<'_>,
-    (mask, rows): (&'m [u8], u64),
+    mask: &'m [u8],
+    rows: u64,
     known: Option<&[u8]>,
 ) -> (std::borrow::Cow<'m, [u8]>, u64) {
     match known {
@@ -444,16 +449,31 @@ fn masked_rows<'m>(
     }
 }
 
+/// The accumulator of each row of a batch. A group has `copies` of them, side by side.
+#[derive(Clone, Copy)]
+struct Slots<'a> {
+    indices: &'a [u32],
+    copies: usize,
+}
+
+/// The rows of a batch that count, and how many they are.
+#[derive(Clone, Copy)]
+struct Selected<'a> {
+    mask: &'a [u8],
+    rows: u64,
+}
+
 /// Updates aggregates that need a full `State`, row by row, decoding each column once.
 fn add_states(
     states: &mut [State],
     aggregate: &Aggregate,
     batch: &Batch<'_>,
-    (indices, mask): (Option<(&[u32], usize)>, &[u8]),
+    slots: Option<Slots<'_>>,
+    mask: &[u8],
     limits: &Limits,
 ) -> Result<(), QueryError> {
     let selected = || (0..batch.rows).filter(|row| mask[*row] != 0);
-    let slot = |row: usize| indices.map_or(1, |(indices, copies)| indices[row] as usize / copies);
+    let slot = |row: usize| slots.map_or(1, |Slots { indices, copies }| indices[row] as usize / copies);
     let columns: Vec<_> = aggregate
         .arguments
         .iter()
@@ -468,7 +488,7 @@ fn add_states(
         }
         return Ok(());
     }
-    if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, indices, &columns[..]) {
+    if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, slots, &columns[..]) {
         let is_in = |row: &usize| numbers.known.as_ref().is_none_or(|known| known[*row] != 0);
         let values: Vec<f64> = selected().filter(is_in).map(|row| f64::from_bits(numbers.bits[row])).collect();
         return states[1].merge(&State::Moments(two_passes(&values)), limits);

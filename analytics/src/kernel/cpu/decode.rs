@@ -98,7 +98,7 @@ pub fn accumulator_indices(level: Level, mask: &[u8], copies: usize, out: &mut [
 }
 
 /// Adds `(number + offset) × stride` to each element of `out`, reading the packed numbers directly.
-pub fn add_packed(level: Level, (packed, first): (&Packed, usize), (offset, stride): (u32, u32), out: &mut [u32]) {
+pub fn add_packed(level: Level, packed: &Packed, first: usize, offset: u32, stride: u32, out: &mut [u32]) {
     let rows = first..first + out.len();
     match packed.lanes() {
         Lanes::U8(lanes) => loops::add_indices(level, &lanes[rows], offset, stride, out),

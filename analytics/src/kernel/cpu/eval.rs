@@ -105,8 +105,7 @@ impl<'a> Batch<'a> {
                 if expr.kind() == ValueType::F64 {
                     return Ok(Numbers { bits: float_arithmetic(*operator, &left.bits, &right.bits).into(), known });
                 }
-                let (bits, known) =
-                    integer_arithmetic(*operator, (&left.bits, &right.bits), known, selected, location)?;
+                let (bits, known) = integer_arithmetic(*operator, &left.bits, &right.bits, known, selected, location)?;
                 Ok(Numbers { bits: bits.into(), known })
             }
             Expr::ToFloat(inner) => self.mapped(inner, selected, |bits| (bits.cast_signed() as f64).to_bits()),
@@ -334,7 +333,8 @@ fn float_arithmetic(operator: Arithmetic, left: &[u64], right: &[u64]) -> Vec<u6
 
 fn integer_arithmetic(
     operator: Arithmetic,
-    (left, right): (&[u64], &[u64]),
+    left: &[u64],
+    right: &[u64],
     known: Validity,
     selected: &[u8],
     location: &SourceLocation,

@@ -244,7 +244,7 @@ impl<'a> GroupNumbering<'a> {
                 (column.present(), column.encoding(), codes)
             {
                 let offset = base.wrapping_sub(*min) as u32;
-                decode::add_packed(batch.level, (numbers, batch.first), (offset, stride), out);
+                decode::add_packed(batch.level, numbers, batch.first, offset, stride, out);
                 continue;
             }
             let codes = self.codes(batch, position, missing);
