@@ -166,6 +166,10 @@ impl Leader {
     }
 
     /// Leases the next batch. There is none while another is leased, or if nothing is unacknowledged.
+    ///
+    /// The batch is read without the cursor's lock, and leased only if the cursor is still where the read began;
+    /// otherwise the read starts again. A batch that the prefix has emptied advances the cursor without a lease, and
+    /// the next one is read, for up to a quarter of the call's time.
     pub(super) async fn take(
         self: &Arc<Self>,
         replica: &Arc<CpReplica>,

@@ -99,6 +99,12 @@ impl Consumers {
     /// Leases the next batch of some shard, and waits up to `options.wait` for one. `None` means that the consumer is
     /// paused, or that every shard has answered and has nothing to hand out.
     ///
+    /// A `Take` sent to every shard would lease batches that this fetch cannot return. So it keeps a long poll open
+    /// on each shard, which takes no lease, and sends `Take` only to the shard that has been ready longest. That
+    /// shard is polled again afterwards, and so goes to the back of the queue. A `Take` can come back empty, because
+    /// another node was first or the changes were outside the prefix; the fetch then goes on waiting. A silent poll
+    /// does not tell an idle shard from an unreachable one, so at the end of the wait every shard is asked directly.
+    ///
     /// # Errors
     /// The consumer does not exist or is lost, its keyspace is dropped, or there is no batch and a shard is silent.
     pub async fn fetch(&self, id: ConsumerId, options: FetchOptions) -> Result<Option<Batch>, ConsumerError> {

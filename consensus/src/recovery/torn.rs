@@ -34,6 +34,12 @@ pub(super) fn damaged_shards(assessments: &[ShardAssessment]) -> BTreeMap<ShardI
     damaged
 }
 
+/// Lists the transactions that may be torn, newest first.
+///
+/// The traces of all replicas are first grouped by transaction; of a damaged shard only the chosen replica counts. Each
+/// damaged shard has a time up to which it is whole. A shard whose traces do not reach back to the earliest such time
+/// is named as unexamined. A transaction is listed if some damaged shard may lack its part.
+///
 /// `skew_ms` is how far the clocks of two leaders may differ.
 pub(super) fn find(
     map: &ClusterMap,

@@ -59,6 +59,8 @@ impl CpShard {
         self.trim_pages(u64::MAX, bytes_max, KeepFor::RefusingConsumers)
     }
 
+    /// Chooses the pages without the writer lock, so that reading them holds up no write. It then takes the lock,
+    /// checks that no snapshot was installed and no consumer opened meanwhile, and deletes them in one batch.
     fn trim_pages(&self, age_ms_max: u64, bytes_max: u64, keep_for: KeepFor) -> Result<TrimResult, StorageError> {
         let mut oldest = self.trim_lock.lock();
         // Delete page by page: a range delete would write the buffer of every shard back.

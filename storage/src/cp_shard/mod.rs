@@ -239,6 +239,9 @@ impl CpShard {
 
     /// Whether [`CpShard::apply`] would find everything in memory and finish in microseconds, so that it can run on a
     /// thread that must not block. Costs one lookup per operation.
+    ///
+    /// It looks up in the caches each row and client that the entries name, and rules out whatever makes `apply` scan:
+    /// an eviction, idle clients, or a change to the row that expires next.
     #[must_use]
     pub fn can_apply_inline(&self, entries: &[LoggedEntry]) -> bool {
         let Some(dedup) = self.writer.try_lock() else { return false };
