@@ -7,6 +7,7 @@
 //!   descriptor │ 0 │ 1 │ kind │ count (8) │ and if it is paged: generation (8) │ page bytes (8) │ root … │
 //! ```
 
+use crate::{frame, proto};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use std::fmt;
 
@@ -147,12 +148,32 @@ impl Descriptor {
 
     /// The descriptor of a reply's entry with this `value` and these `values`; `None` if it is no collection.
     #[must_use]
+    #[inline]
     pub fn of(value: &[u8], values: &[Bytes]) -> Option<Descriptor> {
         // Sets and several siblings have an empty value, and a lone sibling is its own value.
         match values {
             [only] if !value.is_empty() && only != value => Descriptor::decode(only.clone()),
             _ => None,
         }
+    }
+}
+
+#[doc(hidden)]
+impl frame::Entry {
+    /// `None` if it is no collection.
+    #[must_use]
+    #[inline]
+    pub fn descriptor(&self) -> Option<Descriptor> {
+        Descriptor::of(&self.value, &self.values)
+    }
+}
+
+#[doc(hidden)]
+impl proto::Entry {
+    /// `None` if it is no collection.
+    #[must_use]
+    pub fn descriptor(&self) -> Option<Descriptor> {
+        Descriptor::of(&self.value, &self.values)
     }
 }
 

@@ -12,6 +12,8 @@ mod admin;
 mod named;
 
 pub use admin::AdminError;
+#[doc(hidden)]
+pub use named::NamedRefusal;
 
 use crate::{
     ids::{NodeId, ShardId},

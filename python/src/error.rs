@@ -8,6 +8,7 @@ use crate::{
     runtime::{self, Owned},
     txn,
 };
+use kvorum_api::error::NamedRefusal;
 use kvorum_client::{
     ClientError, Effect, Failure, FailureKind, OperationStatus, RequestId, UnknownWrite, Written,
     cache::{BackendError, CacheError},
@@ -91,10 +92,12 @@ impl Error {
             (None, Some((index, result))) => {
                 Error::not_applied(error, index, result.status, result.previous.clone().map(convert::entry))
             }
-            (None, None) if matches!(error, ClientError::Refused(refused) if refused.is_wrong_type()) => {
-                Error::new("InvalidRequest", "WRONG_TYPE", error, Vec::new())
-            }
-            (None, None) => Error::new("InvalidRequest", "MALFORMED", error, Vec::new()),
+            (None, None) => match error {
+                ClientError::Refused(refused) if refused.named() == Some(NamedRefusal::WrongType) => {
+                    Error::new("InvalidRequest", "WRONG_TYPE", error, Vec::new())
+                }
+                _ => Error::new("InvalidRequest", "MALFORMED", error, Vec::new()),
+            },
         }
     }
 

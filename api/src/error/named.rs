@@ -1,5 +1,5 @@
-//! Refusals that have no variant of their own, because [`Refused`] is released. Each is a [`Refused::Malformed`] whose
-//! `field` tells it apart, and a server gives it its own reason.
+//! Refusals that have no variant of their own, because [`Refused`] is released. Each travels as a
+//! [`Refused::Malformed`] with a reserved `field`, which only this file writes and reads.
 
 use super::Refused;
 use crate::{
@@ -12,6 +12,16 @@ const OUT_OF_MEMORY: &str = "out_of_memory";
 const BACKLOG_FULL: &str = "backlog_full";
 const WRONG_TYPE: &str = "wrong_type";
 const COLLECTION_NOT_ACCEPTED: &str = "collection_not_accepted";
+
+/// What a [`Refused::Malformed`] stands for if the request was well formed. Each has a constructor of its name.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NamedRefusal {
+    OutOfMemory,
+    BacklogFull,
+    WrongType,
+    CollectionNotAccepted,
+}
 
 /// How much of a key a message shows.
 const KEY_BYTES_SHOWN: usize = 128;
@@ -71,23 +81,16 @@ impl Refused {
         NotFinalized { feature: Feature::Collections, cluster_version }.malformed("collection")
     }
 
+    /// `None` if the variant means what it says.
     #[must_use]
-    pub fn is_out_of_memory(&self) -> bool {
-        matches!(self, Refused::Malformed { field: OUT_OF_MEMORY, .. })
-    }
-
-    #[must_use]
-    pub fn is_backlog_full(&self) -> bool {
-        matches!(self, Refused::Malformed { field: BACKLOG_FULL, .. })
-    }
-
-    #[must_use]
-    pub fn is_wrong_type(&self) -> bool {
-        matches!(self, Refused::Malformed { field: WRONG_TYPE, .. })
-    }
-
-    #[must_use]
-    pub fn is_collection_not_accepted(&self) -> bool {
-        matches!(self, Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, .. })
+    pub fn named(&self) -> Option<NamedRefusal> {
+        let Refused::Malformed { field, .. } = self else { return None };
+        match *field {
+            OUT_OF_MEMORY => Some(NamedRefusal::OutOfMemory),
+            BACKLOG_FULL => Some(NamedRefusal::BacklogFull),
+            WRONG_TYPE => Some(NamedRefusal::WrongType),
+            COLLECTION_NOT_ACCEPTED => Some(NamedRefusal::CollectionNotAccepted),
+            _ => None,
+        }
     }
 }

@@ -12,7 +12,9 @@ use super::{
     snapshot_wire::{SnapshotAnswer, SnapshotCall},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
+use kvorum_api::{
+    Effect, LogPosition, Refused, ShardId, Stamp, WriteError, error::NamedRefusal, limits::TXN_SHARDS_MAX,
+};
 use kvorum_storage::{
     StorageError,
     backup::BackupCommand,
@@ -161,7 +163,9 @@ impl From<WriteError> for ShardError {
             WriteError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
             WriteError::DiskFull { why } => ShardError::DiskFull(why),
             WriteError::RequestIdExpired { why } => ShardError::RequestIdExpired(why),
-            WriteError::Refused(refused) if refused.is_backlog_full() => ShardError::BacklogFull,
+            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::BacklogFull) => {
+                ShardError::BacklogFull
+            }
             error if error.effect() == Effect::None => ShardError::Unavailable(error.to_string()),
             error => ShardError::Unknown(error.to_string()),
         }

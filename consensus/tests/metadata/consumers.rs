@@ -11,6 +11,7 @@ use kvorum_api::{
         BacklogPolicy, Batch, ConsumerError, ConsumerId, ConsumerSpec, ConsumerState, Event, FetchOptions, ShardStatus,
         SinkKind, Start,
     },
+    error::NamedRefusal,
 };
 use kvorum_consensus::{
     Node,
@@ -254,7 +255,10 @@ async fn full_backlog_refuses_writes_until_it_is_acknowledged() {
     write(&cluster, "a", &"x".repeat(20_000)).await;
     sleep(2 * SECOND).await;
     let leader = cluster.wait_for_leader(shard).await;
-    let is_full = |error: &WriteError| matches!(error, WriteError::Refused(refused) if refused.is_backlog_full());
+    let is_full = |error: &WriteError| match error {
+        WriteError::Refused(refused) => refused.named() == Some(NamedRefusal::BacklogFull),
+        _ => false,
+    };
     let refused = cluster.put(leader, shard, "b", "1").await.unwrap_err();
     assert!(is_full(&refused), "{refused}");
     let keyspace = newest_map(&cluster).shards[&shard].keyspace;

@@ -7,7 +7,7 @@ use super::{
     reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     statistics::Lookups,
     store::Commit,
-    view::{self, Content, Entries, Fetched, Item, Key, View, descriptor_of},
+    view::{self, Content, Entries, Fetched, Item, Key, View},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -105,7 +105,7 @@ fn collection_write(
     let new = item.collection()?.finish(server.random())?;
     let mut is_shrinking = false;
     if let Some(old) = old
-        && let Some(descriptor) = descriptor_of(old)
+        && let Some(descriptor) = old.descriptor()
     {
         // Removals can add bytes, as when pages become JSON again.
         let only_removes = item.element_bytes == 0 && new.descriptor.count < descriptor.count;

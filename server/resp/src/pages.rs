@@ -5,7 +5,7 @@
 use super::{
     reply::{Code, Error, Result},
     store::Store,
-    view::{Entries, Key, MissingPages, PageMap, descriptor_of},
+    view::{Entries, Key, MissingPages, PageMap},
 };
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Version, collection::PageId};
@@ -67,7 +67,7 @@ impl PageReads {
         let mut added = PageMap::new();
         for (key, ids) in wanted {
             let entry = stored.get(&key).and_then(Option::as_ref).expect("a page is named by a fetched row");
-            let descriptor = descriptor_of(entry).expect("a page is named by a collection");
+            let descriptor = entry.descriptor().expect("a page is named by a collection");
             let paging = descriptor.paging.expect("a page is named by a large collection");
             let ids = Vec::from_iter(ids);
             let mut rest = &ids[..];

@@ -10,7 +10,7 @@ use super::{
     reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
     store::{Commit, GETS_MAX, Outcome, Store, WriteResult, level_of_deletes, only_shard},
-    view::{can_exist, descriptor_of},
+    view::can_exist,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -148,7 +148,7 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
     let hits = entries.iter().flatten().count();
     store.server.statistics.add_lookups(Lookups { hits, misses: entries.len() - hits });
     let reply = |entry: Option<Entry>| match entry {
-        Some(entry) if descriptor_of(&entry).is_some() => Reply::Error(WRONG_TYPE),
+        Some(entry) if entry.descriptor().is_some() => Reply::Error(WRONG_TYPE),
         Some(entry) => Reply::Bulk(entry.value),
         None => Reply::Null,
     };
@@ -189,7 +189,7 @@ async fn check_numbers(store: &mut Store, db: usize, operations: &[Operation]) -
     }
     let keys: Vec<Bytes> = counters.iter().cloned().collect();
     let stored = store.read_each(db, &keys, Some(ReadLevel::Linearizable)).await?;
-    if stored.iter().flatten().any(|entry| descriptor_of(entry).is_some()) {
+    if stored.iter().flatten().any(|entry| entry.descriptor().is_some()) {
         return Err(WRONG_TYPE);
     }
     let written = operations.iter().filter_map(|operation| match operation {

@@ -11,10 +11,10 @@ use super::{
     reply::{Code, Error, Result},
     scripts,
     store::{Commit, Outcome, Store},
-    view::{Entries, Fetched, Key, View, can_exist, descriptor_of},
+    view::{Entries, Fetched, Key, View, can_exist},
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, Mode, ReadLevel, Version, limits::TXN_OPERATIONS_MAX};
+use kvorum_api::{Feature, Mode, ReadLevel, Version, frame::Entry, limits::TXN_OPERATIONS_MAX};
 use kvorum_consensus::txn::yield_if_large;
 use kvorum_server_core::{
     frontend::KeyRange,
@@ -243,7 +243,7 @@ impl Transaction<'_> {
         }
         view.seed = server.random();
         view.add_pages(pages.fetched.clone());
-        let has_pages = stored.values().flatten().filter_map(descriptor_of).any(|it| it.paging.is_some());
+        let has_pages = stored.values().flatten().filter_map(Entry::descriptor).any(|it| it.paging.is_some());
         let mut replies = Replies::default();
         for command in commands {
             // A missing page, or damage to the target of a move, can stop a command after its first change.

@@ -250,8 +250,8 @@ impl Layout {
             Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
         ];
         if self.has_collections {
-            let kinds = entries.iter().map(|entry| Some(collection::descriptor(entry)?.kind.name()));
-            let counts = entries.iter().map(|entry| Some(collection::descriptor(entry)?.count.cast_signed()));
+            let kinds = entries.iter().map(|entry| Some(entry.descriptor()?.kind.name()));
+            let counts = entries.iter().map(|entry| Some(entry.descriptor()?.count.cast_signed()));
             arrays.push(Arc::new(kinds.collect::<StringArray>()));
             arrays.push(Arc::new(counts.collect::<Int64Array>()));
         } else {

@@ -234,7 +234,7 @@ pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
     let version = entry.version.as_ref().map(version);
     let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
     document["key"] = of_bytes(&entry.key);
-    if let Some(descriptor) = Descriptor::of(&entry.value, &entry.values) {
+    if let Some(descriptor) = entry.descriptor() {
         add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value);
         return document;
     }

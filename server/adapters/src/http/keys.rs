@@ -98,7 +98,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     };
     headers.extend(entity_tag(entry.version, rule));
     headers.extend(entry.expires_ms.map(|ms| (EXPIRES, HeaderValue::from(ms))));
-    let descriptor = collection::descriptor(&entry);
+    let descriptor = entry.descriptor();
     if let Some(Descriptor { kind, count, paging }) = &descriptor {
         let is_summary = u8::from(paging.is_some());
         headers.insert(COLLECTION, receipt::value(format!("type={kind}, count={count}, summary=?{is_summary}")));

@@ -2,7 +2,9 @@
 
 use super::{Error, RETRY_LATER, RETRY_SOON, Reason};
 use kvorum_api::{
-    AdminError, Effect, ReadError, Refused, Retry, WriteError, consumer::ConsumerError, error::LeaderHint,
+    AdminError, Effect, ReadError, Refused, Retry, WriteError,
+    consumer::ConsumerError,
+    error::{LeaderHint, NamedRefusal},
 };
 use kvorum_client::ClientError;
 use kvorum_consensus::{snapshot::SnapshotError, txn::TxnError};
@@ -18,13 +20,15 @@ impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
         let new = |reason| Error::new(reason, &refused, refused.retry());
         match &refused {
-            _ if refused.is_out_of_memory() => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
-            _ if refused.is_backlog_full() => {
-                Error::new(Reason::BacklogFull, &refused, BACKLOG_RETRY).with_detail("limit", "change_bytes_max")
-            }
-            _ if refused.is_wrong_type() => new(Reason::WrongType),
-            _ if refused.is_collection_not_accepted() => new(Reason::CollectionNotAccepted),
-            Refused::Malformed { field, .. } => new(Reason::Malformed).with_detail("field", field),
+            Refused::Malformed { field, .. } => match refused.named() {
+                None => new(Reason::Malformed).with_detail("field", field),
+                Some(NamedRefusal::OutOfMemory) => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
+                Some(NamedRefusal::BacklogFull) => {
+                    Error::new(Reason::BacklogFull, &refused, BACKLOG_RETRY).with_detail("limit", "change_bytes_max")
+                }
+                Some(NamedRefusal::WrongType) => new(Reason::WrongType),
+                Some(NamedRefusal::CollectionNotAccepted) => new(Reason::CollectionNotAccepted),
+            },
             Refused::OverLimit { field, limit, max, .. } => {
                 new(Reason::OverLimit).with_detail("field", field).with_limit(limit, *max)
             }

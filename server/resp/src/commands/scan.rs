@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
     Permission, ReadLevel,
-    collection::Descriptor,
     frame::{Condition, Operation},
     limits::TXN_OPERATIONS_MAX,
     proto,
@@ -130,7 +129,7 @@ impl Keys {
                 continue;
             };
             self.rows += 1;
-            let kind = Descriptor::of(&entry.value, &entry.values).map(|descriptor| descriptor.kind);
+            let kind = entry.descriptor().map(|descriptor| descriptor.kind);
             let is_wanted = self.wanted_type.is_none_or(|wanted| wanted == type_name(kind));
             self.last = entry.key;
             if is_wanted {

@@ -2,12 +2,7 @@
 
 use crate::reply::Result;
 use bytes::Bytes;
-use kvorum_api::{
-    Expiry,
-    collection::{Descriptor, Kind},
-    frame::Entry,
-    limits::EXPIRES_MS_MAX,
-};
+use kvorum_api::{Expiry, collection::Kind, frame::Entry, limits::EXPIRES_MS_MAX};
 use kvorum_collections::{Collection, Hash, List, Set, SortedSet};
 
 /// A string.
@@ -41,16 +36,11 @@ pub struct Item {
     pub element_bytes: usize,
 }
 
-/// `None` for a string.
-pub fn descriptor_of(entry: &Entry) -> Option<Descriptor> {
-    Descriptor::of(&entry.value, &entry.values)
-}
-
 impl Head {
     pub fn of(entry: &Entry) -> Head {
         // Another protocol's time to live can end later than any time that a write may name.
         let expiry = entry.expires_ms.map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
-        Head { kind: descriptor_of(entry).map(|descriptor| descriptor.kind), expiry }
+        Head { kind: entry.descriptor().map(|descriptor| descriptor.kind), expiry }
     }
 }
 
@@ -61,7 +51,7 @@ impl Item {
 
     /// Reads no page.
     pub fn open(entry: &Entry) -> Result<Item> {
-        let content = match descriptor_of(entry) {
+        let content = match entry.descriptor() {
             Some(descriptor) => Content::Collection(Collection::open(&entry.value, &descriptor)?),
             None => Content::String(entry.value.clone()),
         };

@@ -8,7 +8,7 @@ mod fetched;
 mod item;
 
 pub use fetched::{Entries, Fetch, Fetched, Key, Listing, MissingPages, PageMap};
-pub use item::{Content, Head, Item, Typed, Value, descriptor_of};
+pub use item::{Content, Head, Item, Typed, Value};
 
 use super::{
     pubsub::Publication,
@@ -203,7 +203,7 @@ impl<'a> View<'a> {
             Some(Found::Written(Item { content: Content::String(bytes), expiry, .. })) => {
                 Some(Value { bytes: bytes.clone(), expiry: *expiry })
             }
-            Some(Found::Stored(entry)) if descriptor_of(entry).is_none() => {
+            Some(Found::Stored(entry)) if entry.descriptor().is_none() => {
                 Some(Value { bytes: entry.value.clone(), expiry: Head::of(entry).expiry })
             }
             Some(_) => return Err(WRONG_TYPE),
@@ -326,7 +326,7 @@ impl<'a> View<'a> {
         }
         Ok(match self.find(&key) {
             Some(Found::Written(item)) => item.collection().map_or(0, Collection::len),
-            Some(Found::Stored(entry)) => descriptor_of(entry).map_or(0, |descriptor| descriptor.count),
+            Some(Found::Stored(entry)) => entry.descriptor().map_or(0, |descriptor| descriptor.count),
             None => 0,
         })
     }

@@ -6,16 +6,9 @@
 
 use kvorum_api::{
     Refused,
-    collection::Descriptor,
-    frame::{self, Outcome, Previous},
+    frame::{Outcome, Previous},
     proto,
 };
-
-/// `None` if the entry is no collection.
-#[must_use]
-pub fn descriptor(entry: &proto::Entry) -> Option<Descriptor> {
-    Descriptor::of(&entry.value, &entry.values)
-}
 
 /// Checks the entries of a read.
 ///
@@ -23,7 +16,7 @@ pub fn descriptor(entry: &proto::Entry) -> Option<Descriptor> {
 /// One is a collection.
 pub fn refuse<'a>(entries: impl IntoIterator<Item = &'a proto::Entry>) -> Result<(), Refused> {
     for entry in entries {
-        if let Some(descriptor) = descriptor(entry) {
+        if let Some(descriptor) = entry.descriptor() {
             return Err(Refused::collection_not_accepted(&entry.key, descriptor.kind));
         }
     }
@@ -32,7 +25,7 @@ pub fn refuse<'a>(entries: impl IntoIterator<Item = &'a proto::Entry>) -> Result
 
 /// Leaves only the key and the version of a collection. Returns whether it was one.
 fn omit(entry: &mut Option<proto::Entry>) -> bool {
-    let Some(found) = entry.take_if(|entry| descriptor(entry).is_some()) else { return false };
+    let Some(found) = entry.take_if(|entry| entry.descriptor().is_some()) else { return false };
     *entry = Some(proto::Entry { key: found.key, version: found.version, ..proto::Entry::default() });
     true
 }
@@ -81,14 +74,14 @@ pub fn screen_events(events: &mut [proto::WatchEvent]) {
 pub fn screen_outcome(outcome: &mut Outcome, key: &[u8]) -> Result<(), Refused> {
     match outcome {
         Outcome::Found { entry: Some(entry), .. } => {
-            if let Some(descriptor) = frame_descriptor(entry) {
+            if let Some(descriptor) = entry.descriptor() {
                 return Err(Refused::collection_not_accepted(key, descriptor.kind));
             }
         }
         Outcome::Written { results, .. } => {
             for result in results {
                 if let Previous::Found(entry) = &result.previous
-                    && frame_descriptor(entry).is_some()
+                    && entry.descriptor().is_some()
                 {
                     result.previous = Previous::Forgotten(entry.version);
                 }
@@ -97,10 +90,4 @@ pub fn screen_outcome(outcome: &mut Outcome, key: &[u8]) -> Result<(), Refused> 
         _ => {}
     }
     Ok(())
-}
-
-/// Spares a plain value the call.
-#[inline]
-fn frame_descriptor(entry: &frame::Entry) -> Option<Descriptor> {
-    if entry.values.is_empty() { None } else { Descriptor::of(&entry.value, &entry.values) }
 }

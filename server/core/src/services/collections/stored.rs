@@ -9,11 +9,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{
-    ReadAt, Stamp, Version,
-    collection::{Descriptor, PageId},
-    proto,
-};
+use kvorum_api::{ReadAt, Stamp, Version, collection::PageId, proto};
 use kvorum_collections::{Collection, Pages};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +69,7 @@ impl Location<'_> {
             self.at = Some(ReadAt::Snapshot(scope.snapshot.parse().map_err(Error::internal)?));
         }
         let Some(entry) = reply.results.pop().and_then(|result| result.entry) else { return Ok((None, scope)) };
-        let Some(descriptor) = Descriptor::of(&entry.value, &entry.values) else { return Ok((None, scope)) };
+        let Some(descriptor) = entry.descriptor() else { return Ok((None, scope)) };
         let row = StoredRow {
             collection: Collection::open(&entry.value, &descriptor).map_err(damaged)?,
             version: from_proto::version(&entry.version.unwrap_or_default()),

@@ -499,7 +499,7 @@ pub fn row_kind(descriptor: Option<&Descriptor>) -> RowKind {
 
 /// As [`row_kind`], for an entry of a page.
 pub fn entry_kind(entry: &proto::Entry) -> RowKind {
-    row_kind(Descriptor::of(&entry.value, &entry.values).as_ref())
+    row_kind(entry.descriptor().as_ref())
 }
 
 /// As [`Sharding::key`], without touching a reference count for every row.
