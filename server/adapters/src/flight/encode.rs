@@ -24,7 +24,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{Refused, proto};
 use kvorum_server_core::{
-    frontend::convert::{collection, from_proto},
+    frontend::{ReadOptions, convert::from_proto},
     services::query::{
         NO_AGGREGATES, QueryFailure,
         coordinator::Notices,
@@ -255,7 +255,7 @@ impl Layout {
             arrays.push(Arc::new(kinds.collect::<StringArray>()));
             arrays.push(Arc::new(counts.collect::<Int64Array>()));
         } else {
-            collection::refuse(entries)?;
+            ReadOptions::default().check_entries(entries)?;
         }
         Ok(self.message(arrays))
     }

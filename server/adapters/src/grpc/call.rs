@@ -4,7 +4,7 @@ use crate::rpc;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
-    frontend::{Frontend, RequestHeader},
+    frontend::{Frontend, ReadOptions, RequestHeader},
     observability::metrics::Op,
     services::{ServerContext, admin::AdminCall, txn::TxnCall},
 };
@@ -28,8 +28,8 @@ impl Call {
         rpc::timeout(&self.metadata)
     }
 
-    pub fn accepts_collections(&self) -> bool {
-        rpc::accepts_collections(&self.metadata)
+    pub fn read_options(&self) -> ReadOptions {
+        rpc::read_options(&self.metadata)
     }
 
     /// Adds what travels as metadata: the timeout, and the trace context unless the header has one.

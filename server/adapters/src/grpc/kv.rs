@@ -9,10 +9,7 @@ use kvorum_api::{
 use kvorum_client::forward::SKIP_LEASED;
 use kvorum_server_core::{
     error::Error,
-    frontend::{
-        GetRequest, ScanRequest, WriteRequest,
-        convert::{collection, from_proto},
-    },
+    frontend::{GetRequest, ScanRequest, WriteRequest, convert::from_proto},
     observability::metrics::Op,
     services::{
         handshake, scan,
@@ -41,9 +38,7 @@ pub async fn get(call: &Call, request: live::GetRequest) -> Result<live::GetRepl
             (reply.get.unwrap_or_default(), reply.scope)
         }
     };
-    if !call.accepts_collections() {
-        collection::refuse(&reply.entry)?;
-    }
+    call.read_options().check_entries(&reply.entry)?;
     let proto::GetReply { receipt, entry, context } = reply;
     Ok(live::GetReply { receipt, entry, context, scope })
 }
@@ -85,9 +80,7 @@ fn batch_of(
 async fn write(call: &Call, op: Op, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
     let request = call.parsed(op, write_request(call, op, request))?;
     let mut reply = call.frontend.write(&call.caller, request).await?;
-    if !call.accepts_collections() {
-        collection::screen_write(&mut reply);
-    }
+    call.read_options().screen_write(&mut reply);
     Ok(reply)
 }
 
@@ -101,19 +94,16 @@ fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<Wr
 
 pub async fn scan(call: &Call, request: live::ScanRequest) -> Reply<Replies<live::ScanReply>> {
     let (request, at) = call.parsed(Op::Scan, scan_request(call, request))?;
-    let skips_leased = request.skips_leased;
-    let accepts_collections = call.accepts_collections();
+    let options = call.read_options();
     let (pages, moment) = scan::open_at(&call.frontend, &call.caller, request, at.as_ref()).await?;
     let mut scope = moment.map(|moment| moment.scope());
     let replies = pages.map(move |page| -> Result<live::ScanReply, Error> {
         let proto::ScanReply { receipt, entries } = page?;
-        if !accepts_collections {
-            collection::refuse(&entries)?;
-        }
+        options.check_entries(&entries)?;
         Ok(live::ScanReply { receipt, entries, scope: scope.take() })
     });
     let mut response = Response::new(replies.err_into().boxed());
-    if skips_leased {
+    if options.skips_leased {
         // An older node would not leave them out.
         response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
     }
@@ -124,7 +114,7 @@ fn scan_request(call: &Call, request: live::ScanRequest) -> Result<(ScanRequest,
     let live::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after, at } =
         request;
     let request = proto::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after };
-    let skips_leased = call.metadata.contains_key(SKIP_LEASED);
+    let skips_leased = call.read_options().skips_leased;
     let mut request = ScanRequest { skips_leased, ..from_proto::scan(request)? };
     call.complete(&mut request.header)?;
     Ok((request, read_at(at.as_ref())?))
@@ -133,9 +123,7 @@ fn scan_request(call: &Call, request: live::ScanRequest) -> Result<(ScanRequest,
 pub async fn key_history(call: &Call, request: proto::KeyHistoryRequest) -> Result<proto::KeyHistoryReply, Error> {
     let request = call.parsed(Op::Get, versions_request(call, request))?;
     let reply = point_read::versions(&call.frontend, &call.caller, request).await?;
-    if !call.accepts_collections() {
-        collection::refuse(reply.versions.iter().filter_map(|it| it.entry.as_ref()))?;
-    }
+    call.read_options().check_entries(reply.versions.iter().filter_map(|it| it.entry.as_ref()))?;
     Ok(reply)
 }
 

@@ -5,7 +5,7 @@ use futures::{StreamExt as _, stream};
 use kvorum_api::{live, proto};
 use kvorum_server_core::{
     error::Error,
-    frontend::convert::{collection, malformed},
+    frontend::{ReadOptions, convert::malformed},
     services::{
         query::{self, Form, QueryOptions},
         snapshot::read_at,
@@ -44,13 +44,13 @@ pub fn filter_in(
     }
     let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form };
     let replies = node.context.queries.filter(&node.call.caller, live::convert(&filter), options)?;
-    with_keepalives(if node.call.accepts_collections() { replies } else { replies.map(refuse_collections).boxed() })
+    let read_options = node.call.read_options();
+    with_keepalives(replies.map(move |reply| screen_rows(reply?, read_options)).boxed())
 }
 
-fn refuse_collections(reply: Result<proto::FilterRowsReply, Error>) -> Result<proto::FilterRowsReply, Error> {
-    let reply = reply?;
+fn screen_rows(reply: proto::FilterRowsReply, options: ReadOptions) -> Result<proto::FilterRowsReply, Error> {
     if let Some(filter) = &reply.filter {
-        collection::refuse(&filter.entries)?;
+        options.check_entries(&filter.entries)?;
     }
     Ok(reply)
 }

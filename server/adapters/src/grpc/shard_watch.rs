@@ -13,7 +13,7 @@ use futures::{
 };
 use kvorum_api::proto;
 use kvorum_server_core::{
-    frontend::convert::collection,
+    frontend::ReadOptions,
     services::{ServerContext, watch::Outgoing},
 };
 use prost::Message as _;
@@ -41,10 +41,10 @@ impl StreamingService<proto::FollowRequest> for Follow {
 
     fn call(&mut self, request: Request<Streaming<proto::FollowRequest>>) -> Self::Future {
         let caller = rpc::caller(&self.0.frontend.access, request.extensions());
-        let accepts_collections = rpc::accepts_collections(request.metadata());
+        let options = rpc::read_options(request.metadata());
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
         let queue = ReceiverStream::new(self.0.watches.serve(caller, requests)).err_into::<Status>();
-        let updates = queue.map_ok(move |outgoing| updates_of(outgoing, accepts_collections)).try_flatten();
+        let updates = queue.map_ok(move |outgoing| updates_of(outgoing, options)).try_flatten();
         future::ok(Response::new(updates.boxed()))
     }
 }
@@ -60,16 +60,14 @@ enum Update {
 }
 
 /// Lazy, so that a stream which is not read holds no copies.
-fn updates_of(outgoing: Outgoing, accepts_collections: bool) -> impl Stream<Item = Result<Update, Status>> {
+fn updates_of(outgoing: Outgoing, options: ReadOptions) -> impl Stream<Item = Result<Update, Status>> {
     match outgoing {
         Outgoing::Single(mut update) => {
-            if !accepts_collections {
-                collection::screen_events(&mut update.events);
-            }
+            options.screen_events(&mut update.events);
             Either::Left(stream::iter([Ok(Update::Single(update))]))
         }
         Outgoing::Shared { update, ids } => {
-            let fields = update.encoded(accepts_collections);
+            let fields = update.encoded(options);
             Either::Right(stream::iter(ids).map(move |id| Ok(Update::Shared { id, fields: fields.clone() })))
         }
     }

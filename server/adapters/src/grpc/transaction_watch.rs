@@ -10,7 +10,7 @@ use kvorum_api::{Refused, proto};
 use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
 use kvorum_server_core::{
     error::Error,
-    frontend::convert::{collection, to_proto},
+    frontend::convert::to_proto,
     services::watch::{self, Watch, WatchRequest},
 };
 use prost::Message as _;
@@ -24,7 +24,7 @@ pub async fn watch(
     request: proto::WatchTransactionsRequest,
 ) -> Reply<Replies<proto::WatchTransactionsReply>> {
     let frontend = &call.frontend;
-    let accepts_collections = call.accepts_collections();
+    let options = call.read_options();
     let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request;
     let resolved_every = resolved_every_ms.map(Duration::from_millis);
     let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
@@ -36,8 +36,8 @@ pub async fn watch(
     let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
     let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
-        if !accepts_collections && let Some(watch) = &mut reply.watch {
-            collection::screen_events(&mut watch.events);
+        if let Some(watch) = &mut reply.watch {
+            options.screen_events(&mut watch.events);
         }
         reply
     });

@@ -4,7 +4,7 @@ use super::call::Call;
 use kvorum_api::{ReadAt, Refused, Stamp, live, proto};
 use kvorum_server_core::{
     error::Error,
-    frontend::convert::{collection, from_proto},
+    frontend::convert::from_proto,
     observability::metrics::Op,
     services::{
         snapshot::read_at,
@@ -23,9 +23,7 @@ pub async fn transact(call: &Call, request: live::TransactRequest) -> Result<liv
             (reply.transact.unwrap_or_default(), reply.scope)
         }
     };
-    if !call.accepts_collections() {
-        collection::screen_transaction(&mut reply, has_writes)?;
-    }
+    call.read_options().screen_transaction(&mut reply, has_writes)?;
     Ok(live::TransactReply {
         committed: reply.committed,
         results: reply.results,

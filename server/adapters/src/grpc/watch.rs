@@ -16,7 +16,7 @@ use kvorum_client::{
 };
 use kvorum_server_core::{
     error::Error,
-    frontend::convert::{collection, to_proto},
+    frontend::convert::to_proto,
     services::watch::{self, Watch, WatchFailure, WatchRequest},
 };
 use prost::Message as _;
@@ -27,7 +27,7 @@ pub(super) const REPLY_BYTES: usize = 256 << 10;
 
 pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<proto::WatchReply>> {
     let frontend = &call.frontend;
-    let accepts_collections = call.accepts_collections();
+    let options = call.read_options();
     let request = request_from(request);
     let watch = match watch::open(frontend, &call.caller, request).await {
         Ok(watch) => watch,
@@ -37,9 +37,7 @@ pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<p
     let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
     let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
-        if !accepts_collections {
-            collection::screen_events(&mut reply.events);
-        }
+        options.screen_events(&mut reply.events);
         reply
     });
     Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))

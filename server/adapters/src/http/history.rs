@@ -9,10 +9,7 @@ use super::{
     scan, token,
 };
 use hyper::HeaderMap;
-use kvorum_server_core::{
-    frontend::convert::collection,
-    services::snapshot::point_read::{self, VersionsRequest},
-};
+use kvorum_server_core::services::snapshot::point_read::{self, VersionsRequest};
 use serde_json::json;
 
 pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
@@ -27,9 +24,7 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
         before: request.parse("continuation", read_continuation)?.unwrap_or(0),
     };
     let reply = point_read::versions(request.frontend(), &request.caller, page).await?;
-    if !request.accepts_collections()? {
-        collection::refuse(reply.versions.iter().filter_map(|version| version.entry.as_ref()))?;
-    }
+    request.read_options()?.check_entries(reply.versions.iter().filter_map(|version| version.entry.as_ref()))?;
     let mut versions = ArrayText::default();
     for version in &reply.versions {
         let entry = version.entry.as_ref().map(|entry| json::of_entry(entry, true));

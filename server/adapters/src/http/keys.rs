@@ -23,7 +23,7 @@ use kvorum_api::{
 use kvorum_server_core::{
     frontend::{
         GetRequest, WriteRequest,
-        convert::{collection, from_proto, to_proto},
+        convert::{from_proto, to_proto},
     },
     services::{
         increment::TimesToLive,
@@ -70,8 +70,9 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
+    let mut options = request.read_options()?;
     // HEAD shows no value.
-    let accepts_collections = request.accepts_collections()? || request.route.method == "HEAD";
+    options.accepts_collections |= request.route.method == "HEAD";
     let get = GetRequest { header: request.header()?, key: key(request)?, level: request.level()? };
     let (reply, scope) = match request.at()? {
         None => (request.frontend().get(&request.caller, get).await?, None),
@@ -80,9 +81,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
             (reply.get.unwrap_or_default(), reply.scope)
         }
     };
-    if !accepts_collections {
-        collection::refuse(&reply.entry)?;
-    }
+    options.check_entries(&reply.entry)?;
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(request, &receipt);

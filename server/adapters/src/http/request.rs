@@ -18,7 +18,7 @@ use hyper::{
 use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits};
 use kvorum_server_core::{
     access::{Caller, Denial},
-    frontend::{Frontend, RequestHeader, RequestId},
+    frontend::{Frontend, ReadOptions, RequestHeader, RequestId},
     services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
@@ -223,9 +223,8 @@ impl<'a> Request<'a> {
         Ok(self.parse(name, json::parse_flag)?.unwrap_or(false))
     }
 
-    /// Whether the caller can tell a collection from a string.
-    pub fn accepts_collections(&self) -> Result<bool, Problem> {
-        self.flag("collections")
+    pub fn read_options(&self) -> Result<ReadOptions, Problem> {
+        Ok(ReadOptions { accepts_collections: self.flag("collections")?, ..ReadOptions::default() })
     }
 
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {

@@ -15,7 +15,7 @@ use futures::TryStreamExt as _;
 use hyper::HeaderMap;
 use kvorum_api::ReadAt;
 use kvorum_server_core::{
-    frontend::{KeyRange, ScanRequest, convert::collection},
+    frontend::{KeyRange, ScanRequest},
     services::{scan, snapshot::Moment},
 };
 use serde_json::json;
@@ -49,7 +49,7 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
 
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
-    let accepts_collections = request.accepts_collections()?;
+    let options = request.read_options()?;
     let prefix = request.bytes("prefix")?;
     // A prefix means the same in hash order. `start` and `end` suggest key order, so they need the parameter.
     let full_scan = request.parse("full_scan", json::parse_flag)?.unwrap_or(prefix.is_some());
@@ -93,9 +93,7 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;
             }
-            if !accepts_collections {
-                collection::refuse([&entry])?;
-            }
+            options.check_entries([&entry])?;
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;
             last = entry.key;

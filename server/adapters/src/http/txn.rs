@@ -16,7 +16,7 @@ use kvorum_api::{
     proto,
 };
 use kvorum_server_core::{
-    frontend::{KeyRange, convert::collection},
+    frontend::KeyRange,
     services::{
         increment::{self, TimesToLive},
         txn::{self, Step, TxnOperation, TxnRequest},
@@ -190,7 +190,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
         line.finish()?;
     }
-    let accepts_collections = request.accepts_collections()?;
+    let options = request.read_options()?;
     let (mut reply, scope) = match request.at()? {
         None => (run(request, operations.clone(), &ttls).await?, None),
         Some(at) => {
@@ -205,10 +205,8 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         let text = request.sessions.lock().observe(token).and_then(|session| session.text(request.session_bytes_max()));
         sessions.insert(keyspace.clone(), text.into());
     }
-    if !accepts_collections {
-        let has_writes = operations.iter().any(|operation| matches!(operation.step, Step::Write { .. }));
-        collection::screen_transaction(&mut reply, has_writes)?;
-    }
+    let has_writes = operations.iter().any(|operation| matches!(operation.step, Step::Write { .. }));
+    options.screen_transaction(&mut reply, has_writes)?;
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);

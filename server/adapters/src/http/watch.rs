@@ -26,7 +26,7 @@ use hyper::{
 use kvorum_api::{Refused, Retry, snapshot::time_text, units};
 use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
 use kvorum_server_core::{
-    frontend::{Frontend, Pass},
+    frontend::{Frontend, Pass, ReadOptions},
     services::watch::{self, WatchFailure, WatchRequest},
 };
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ struct EventWriter {
     /// The cursor of the last id.
     cursor: Option<Cursor>,
     may_compress: bool,
-    accepts_collections: bool,
+    options: ReadOptions,
 }
 
 /// Whether the client is one that reconnects by itself.
@@ -139,9 +139,8 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let frontend = request.frontend().clone();
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
-    let accepts_collections = request.accepts_collections()?;
-    let writer =
-        EventWriter { may_compress: request.may_shorten_tokens(), accepts_collections, ..EventWriter::default() };
+    let options = request.read_options()?;
+    let writer = EventWriter { may_compress: request.may_shorten_tokens(), options, ..EventWriter::default() };
     let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
     let is_persistent = reconnects(request.head) && !is_from_now;
     let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
@@ -277,8 +276,8 @@ impl EventWriter {
     }
 
     fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
-        let accepts_collections = self.accepts_collections;
-        let document = |change: &Change| change_json(change, accepts_collections);
+        let options = self.options;
+        let document = |change: &Change| change_json(change, options);
         match event {
             Event::Change(change) => self.event("", Some(change.cursor.clone()), &document(&change)),
             Event::Transaction(transaction) => {
@@ -303,7 +302,7 @@ impl EventWriter {
     }
 }
 
-fn change_json(change: &Change, accepts_collections: bool) -> Value {
+fn change_json(change: &Change, options: ReadOptions) -> Value {
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": json::of_bytes(&change.key),
@@ -324,7 +323,7 @@ fn change_json(change: &Change, accepts_collections: bool) -> Value {
             Image::Present(entry) if entry.values.is_empty() => document[value] = json::of_bytes(&entry.value),
             Image::Present(entry) => match entry.descriptor() {
                 None => document[values] = json::of_values(&entry.values),
-                Some(descriptor) if accepts_collections => {
+                Some(descriptor) if options.accepts_collections => {
                     json::add_collection(&mut document, [collection, value], &descriptor, &entry.value);
                 }
                 Some(_) => document[not_kept] = true.into(),

@@ -8,10 +8,12 @@ pub use decode_error_layer::{decode_error_layer, rewrite_status};
 pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
 
 use kvorum_api::{Refused, collection};
+use kvorum_client::forward::SKIP_LEASED;
 use kvorum_consensus::span::TraceContext;
 use kvorum_server_core::{
     access::{Access, Caller},
     error::Error,
+    frontend::ReadOptions,
 };
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tonic::{Extensions, body::Body, codegen::http, metadata::MetadataMap};
@@ -37,10 +39,19 @@ pub fn traceparent(metadata: &MetadataMap) -> String {
     context.map(|context| context.to_string()).unwrap_or_default()
 }
 
-/// Whether the caller can tell a collection from a string.
+/// The options in a gRPC call's metadata.
 #[must_use]
-pub fn accepts_collections(metadata: &MetadataMap) -> bool {
-    metadata.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1")
+pub fn read_options(metadata: &MetadataMap) -> ReadOptions {
+    read_options_in(metadata.as_ref())
+}
+
+/// As [`read_options`], for a service that tonic does not decode.
+#[must_use]
+pub fn read_options_in(headers: &http::HeaderMap) -> ReadOptions {
+    ReadOptions {
+        accepts_collections: headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1"),
+        skips_leased: headers.contains_key(SKIP_LEASED),
+    }
 }
 
 /// Parses `grpc-timeout` as gRPC defines it: at most eight digits and a unit.

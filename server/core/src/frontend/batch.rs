@@ -5,8 +5,8 @@
 //! released at that point.
 
 use super::{
-    Cost, Deadline, Frontend, Intent, Pass, RequestHeader, ResolvedRequest,
-    convert::{collection, from_proto, response, routing},
+    Cost, Deadline, Frontend, Intent, Pass, ReadOptions, RequestHeader, ResolvedRequest,
+    convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall, write_timeout_error},
     request,
     router::ShardRoute,
@@ -439,7 +439,7 @@ impl Completion {
         self,
         frontend: &Frontend,
         caller: &Caller,
-        accepts_collections: bool,
+        options: ReadOptions,
         mut respond: impl FnMut(&AdmittedCall, Result<&Response, Error>),
     ) -> Option<Work> {
         let Frontend { telemetry, metrics, .. } = frontend;
@@ -471,9 +471,8 @@ impl Completion {
         match self.outcomes {
             Outcomes::Each(outcomes) => {
                 for (call, mut outcome) in unanswered(&self.calls, outcomes) {
-                    if !accepts_collections
-                        && let Ok(result) = &mut outcome
-                        && let Err(refused) = collection::screen_outcome(result, call.key())
+                    if let Ok(result) = &mut outcome
+                        && let Err(refused) = options.screen_outcome(result, call.key())
                     {
                         outcome = Err(refused.into());
                     }
@@ -492,7 +491,7 @@ impl Completion {
                 let mut response = Response { id: 0, outcome };
                 for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
                     if let Some(Entry { collection: Some(descriptor), .. }) = &stored
-                        && !accepts_collections
+                        && !options.accepts_collections
                     {
                         let error = Error::from(Refused::collection_not_accepted(call.key(), descriptor.kind));
                         record_failure(call, &error);

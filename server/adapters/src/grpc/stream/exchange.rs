@@ -15,7 +15,7 @@ use kvorum_server_core::{
     access::{Caller, Denial},
     error::{Error, Reason},
     frontend::{
-        Frontend,
+        Frontend, ReadOptions,
         batch::{self, Completion, StartResult, Work},
     },
     observability::metrics,
@@ -50,7 +50,7 @@ pub struct Exchange {
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
     /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
-    accepts_collections: bool,
+    options: ReadOptions,
     /// Finished response frames waiting to be sent, and their total size.
     full: VecDeque<Bytes>,
     full_bytes: usize,
@@ -83,14 +83,14 @@ impl Exchange {
         caller: Arc<Caller>,
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
         reply_format: ReplyFormat,
-        accepts_collections: bool,
+        options: ReadOptions,
     ) -> Self {
         Exchange {
             frontend,
             caller,
             sender,
             reply_format,
-            accepts_collections,
+            options,
             full: VecDeque::new(),
             full_bytes: 0,
             open: None,
@@ -199,7 +199,7 @@ impl Exchange {
     fn complete(&mut self, done: Completion) -> Option<Work> {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
-        done.respond(&frontend, &caller, self.accepts_collections, |call, response| {
+        done.respond(&frontend, &caller, self.options, |call, response| {
             self.calls_in_flight -= 1;
             self.bytes_in_flight -= call.bytes;
             match response {

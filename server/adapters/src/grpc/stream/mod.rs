@@ -21,13 +21,12 @@
 mod exchange;
 mod replies;
 
-use crate::rpc::{REQUEST_BYTES_MAX, caller};
+use crate::rpc::{REQUEST_BYTES_MAX, caller, read_options_in};
 use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    collection,
     frame::{REPLIES, ReplyFormat},
     proto::StreamFrame,
 };
@@ -72,9 +71,8 @@ fn start(frontend: &Arc<Frontend>, head: &http::request::Parts, body: Body) -> R
     let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
     let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
     let caller = caller(&frontend.access, &head.extensions);
-    let accepts_collections = head.headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1");
     let format = ReplyFormat::negotiate(replies);
-    let exchange = Exchange::new(frontend.clone(), caller, sender, format, accepts_collections);
+    let exchange = Exchange::new(frontend.clone(), caller, sender, format, read_options_in(&head.headers));
     let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
     frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
     ReplyBody::new(frames)

@@ -13,7 +13,6 @@
 //! the field.
 
 pub mod causal_context;
-pub mod collection;
 pub mod crdt;
 pub mod from_proto;
 pub mod response;

@@ -6,7 +6,7 @@
 //! Nothing here waits: a subscription without room is left out, and reads the changes itself.
 
 use super::subscription::{Format, Sink, update_of};
-use crate::{error::Error, frontend::convert::collection};
+use crate::{error::Error, frontend::ReadOptions};
 use bytes::Bytes;
 use kvorum_api::proto;
 use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
@@ -41,13 +41,13 @@ pub struct SharedUpdate {
 impl SharedUpdate {
     /// Its fields in protobuf. The first stream that needs them encodes them.
     #[must_use]
-    pub fn encoded(&self, accepts_collections: bool) -> Bytes {
-        if accepts_collections {
+    pub fn encoded(&self, options: ReadOptions) -> Bytes {
+        if options.accepts_collections {
             return self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone();
         }
         let screened = self.encoded_without_collections.get_or_init(|| {
             let mut update = self.update.clone();
-            collection::screen_events(&mut update.events);
+            options.screen_events(&mut update.events);
             update.encode_to_vec().into()
         });
         screened.clone()
@@ -131,7 +131,8 @@ mod tests {
         let update = update_of(vec![event], proto::ShardPosition::default());
         let shared = SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() };
         for accepts_collections in [true, false, true] {
-            let event = proto::ShardUpdate::decode(shared.encoded(accepts_collections)).unwrap().events.remove(0);
+            let options = ReadOptions { accepts_collections, ..ReadOptions::default() };
+            let event = proto::ShardUpdate::decode(shared.encoded(options)).unwrap().events.remove(0);
             assert_eq!(event.has_value, accepts_collections);
             assert_eq!(event.entry.unwrap().value.is_empty(), !accepts_collections);
         }
