@@ -7,7 +7,7 @@
 use super::{
     Cost, Deadline, Frontend, Intent, Pass, ReadOptions, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
-    dispatch::{Mutations, Write, WriteCall, write_timeout_error},
+    dispatch::{Mutations, Write, WriteCall},
     request,
     router::ShardRoute,
     telemetry::{RequestGroup, within},
@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck,
+    MergeRule, ReadLevel, Refused, ShardId, Stamp, WriteAck,
     frame::{Body, Call, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
@@ -41,7 +41,7 @@ pub struct AdmittedCall {
     /// When its frame was read.
     started: Instant,
     deadline: Deadline,
-    /// That of a get, for an error to name.
+    /// The key of a get, for error messages.
     key: Option<Bytes>,
     _pass: Pass,
 }
@@ -415,12 +415,10 @@ impl Work {
         let origin = Origin { resolved: self.origin.resolved.clone(), shard: self.origin.shard, span };
         for slot in &mut self.calls {
             if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
-                let shard = origin.shard;
-                let deadline = call.deadline.shard_timeout;
                 let error = if call.op == Op::Get {
-                    ReadError::DeadlineExceeded { shard, deadline }.into()
+                    call.deadline.read_error(origin.shard).into()
                 } else {
-                    write_timeout_error(shard, call.deadline).into()
+                    call.deadline.write_error(origin.shard).into()
                 };
                 calls.push(Some(call));
                 outcomes.push(Err(error));
@@ -500,7 +498,7 @@ impl Completion {
                     }
                     if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
                         wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
-                        *entry = stored.filter(|stored| !stored.is_deleted()).map(response::entry);
+                        *entry = response::live_entry(stored);
                     }
                     response.id = call.id;
                     respond(call, Ok(&response));

@@ -9,9 +9,9 @@
 //! cancelled request cannot report whether the write was applied.
 
 use crate::config::Limits;
-use kvorum_api::limits::transfer_time;
+use kvorum_api::{Effect, ReadError, ShardId, WriteError, limits::transfer_time};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Time reserved for the response: a tenth of the timeout, up to a maximum.
 const RESPONSE_MARGIN_DIVISOR: u32 = 10;
@@ -49,6 +49,21 @@ impl Deadline {
     /// The timeout of a step that starts now.
     pub fn time_left(&self) -> Duration {
         self.shard_timeout.min(self.expires_at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Waits for a shard's read. The shard enforces its own timeout; this one covers a shard that hangs.
+    pub(super) async fn limit_read<T>(self, shard: ShardId, read: impl Future<Output = T>) -> Result<T, ReadError> {
+        timeout_at(self.expires_at, read).await.map_err(|_| self.read_error(shard))
+    }
+
+    /// The error of a read whose shard did not respond.
+    pub(super) fn read_error(self, shard: ShardId) -> ReadError {
+        ReadError::DeadlineExceeded { shard, deadline: self.shard_timeout }
+    }
+
+    /// The error of a write whose shard did not respond.
+    pub(super) fn write_error(self, shard: ShardId) -> WriteError {
+        WriteError::DeadlineExceeded { shard, deadline: self.shard_timeout, effect: Effect::Unknown }
     }
 }
 

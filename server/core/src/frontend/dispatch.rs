@@ -6,12 +6,11 @@ use super::{
     Deadline, Frontend, ResolvedRequest,
     convert::{response, validate},
     router::{NotLocal, ShardRoute},
-    telemetry::within,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
+    NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
     error::LeaderHint,
     frame::{Operation, Outcome},
 };
@@ -204,23 +203,6 @@ impl RouteError {
     }
 }
 
-impl RoutedGet<'_> {
-    /// Runs the read on the shard. `epoch` is the client's.
-    ///
-    /// # Errors
-    /// The shard's error, or a timeout.
-    pub async fn run(self, resolved: &ResolvedRequest, epoch: u64, deadline: Deadline) -> Result<Outcome, ReadError> {
-        let shard = self.route.row.shard;
-        let context = resolved.context(self.route, epoch, deadline.shard_timeout);
-        let reading = within(&resolved.trace, self.replicator.get(self.key.clone(), self.level, context));
-        // The shard enforces its own timeout; this one covers a shard that hangs.
-        let found = timeout_at(deadline.expires_at, reading)
-            .await
-            .unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline: deadline.shard_timeout }))?;
-        Ok(response::found(found, &self.key, &resolved.keyspace.row))
-    }
-}
-
 impl Write {
     /// Runs the write on the shard.
     ///
@@ -235,15 +217,8 @@ impl Write {
             None => self.replicator.write(self.command, context),
         };
         // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
-        let written = timeout_at(deadline.expires_at, writing)
-            .await
-            .unwrap_or_else(|_| Err(write_timeout_error(shard, deadline)))?;
+        let written =
+            timeout_at(deadline.expires_at, writing).await.unwrap_or_else(|_| Err(deadline.write_error(shard)))?;
         response::written(written, resolved.keyspace_id())
     }
-}
-
-/// The error for a write whose shard did not respond. Its effect is unknown.
-#[must_use]
-pub fn write_timeout_error(shard: ShardId, deadline: Deadline) -> WriteError {
-    WriteError::DeadlineExceeded { shard, deadline: deadline.shard_timeout, effect: Effect::Unknown }
 }

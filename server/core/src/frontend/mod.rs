@@ -6,8 +6,8 @@
 //!                                         session token          route
 //! ```
 //!
-//! Gets and writes are served here: alone (`kv`), by many keys (`multi_get`) or by the frame (`batch`). The services
-//! above pass the same gate, and use the same routing and forwarding.
+//! Gets and writes are served here: by the request (`get`, `write`) or by the frame (`batch`). The services above
+//! pass the same gate, and use the same routing and forwarding.
 //!
 //! **Invariant.** A request that is refused before dispatch has had no effect: `Effect::None`.
 
@@ -18,9 +18,8 @@ mod deadline;
 pub mod dispatch;
 pub mod forward;
 mod gate;
+mod get;
 pub mod keyspace_stats;
-mod kv;
-mod multi_get;
 mod read_options;
 mod request;
 mod resolve;
@@ -30,11 +29,12 @@ pub mod scan_plan;
 pub mod telemetry;
 #[cfg(any(test, feature = "suite"))]
 pub mod testing;
+mod write;
 
 pub use deadline::Deadline;
 pub use gate::{Cost, Intent, OpenRequest, Pass};
+pub use get::MultiGetReply;
 pub use kvorum_storage::RequestId;
-pub use multi_get::MultiGetReply;
 pub use read_options::ReadOptions;
 pub use request::{GetRequest, KeyRange, MultiGetRequest, RequestHeader, ScanRequest, WriteRequest, operation_bytes};
 pub use resolve::ResolvedRequest;

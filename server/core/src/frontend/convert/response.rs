@@ -23,7 +23,7 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
         }
         MergeRule::Lww | MergeRule::Counter | MergeRule::Set => Bytes::new(),
     };
-    let entry = stored.filter(|entry| !entry.is_deleted()).map(entry);
+    let entry = live_entry(stored);
     frame::Outcome::Found { delivered: WireReceipt { keyspace: keyspace.id, receipt }, entry, context }
 }
 
@@ -89,6 +89,13 @@ fn expiry_reason(why: RequestExpiry) -> &'static str {
             "its sequence number is below the range that the shard retains for this client"
         }
     }
+}
+
+/// Converts what a get found; `None` also for a tombstone.
+#[must_use]
+#[inline]
+pub fn live_entry(stored: Option<Entry>) -> Option<frame::Entry> {
+    stored.filter(|stored| !stored.is_deleted()).map(entry)
 }
 
 /// Converts a stored entry. The caller filters out tombstones, which have no value.

@@ -1,10 +1,14 @@
-//! Gets of many keys that share one admission, and one call to each shard. Each key is read on its own: the results
-//! are not a snapshot.
+//! Gets of any protocol, of one key or of many: admitted once, read from the replicas here, and otherwise forwarded.
+//!
+//! Each key is read on its own, so the results are not a snapshot. Many keys share one call to each shard, and get no
+//! receipts. The gets of a frame (`batch`) take the same steps, except that they are never forwarded.
 
 use super::{
-    Cost, Deadline, Frontend, Intent, MultiGetRequest, OpenRequest, ResolvedRequest,
-    convert::{from_proto, response, validate},
+    Cost, Deadline, Frontend, GetRequest, Intent, MultiGetRequest, OpenRequest, ResolvedRequest,
+    convert::{from_proto, response, routing, to_proto, validate},
+    dispatch::RoutedGet,
     forward::can_forward_read,
+    telemetry::within,
 };
 use crate::{
     access::Caller,
@@ -20,7 +24,9 @@ use kvorum_api::{
 };
 use kvorum_client::forward::Reply;
 use kvorum_consensus::replicator::MultiGetResult;
-use tokio::time::{Instant, timeout_at};
+use std::slice;
+use tokio::time::Instant;
+use tracing::Instrument as _;
 
 /// The entry of each key, and what the reads add to the caller's session.
 pub struct MultiGetReply {
@@ -42,10 +48,21 @@ struct MultiGet<'a> {
 }
 
 impl Frontend {
+    /// Reads a key here, or on another node unless the request names an epoch.
+    ///
+    /// # Errors
+    /// It was refused, or no replica could answer at its level.
+    pub async fn get(&self, caller: &Caller, request: GetRequest) -> Result<proto::GetReply, Error> {
+        let started = Instant::now();
+        let reply = self.serve_get(caller, request).await;
+        self.metrics.record_result(Op::Get, started, &reply);
+        reply
+    }
+
     /// Reads keys here or on other nodes.
     ///
     /// # Errors
-    /// That of the first key that was refused or could not be read.
+    /// The error of the first key that was refused or could not be read.
     pub async fn get_many(&self, caller: &Caller, request: MultiGetRequest<'_>) -> Result<MultiGetReply, Error> {
         let started = Instant::now();
         let count = request.keys.len();
@@ -55,6 +72,46 @@ impl Frontend {
             self.metrics.record(Op::Get, elapsed, code_of(&reply));
         }
         reply
+    }
+
+    async fn serve_get(&self, caller: &Caller, request: GetRequest) -> Result<proto::GetReply, Error> {
+        let GetRequest { header, key, level } = request;
+        let authorizer = caller.authorizer()?;
+        let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
+        let OpenRequest { mut pass, resolved, deadline, mut observation } =
+            self.open(&authorizer, Op::Get, &header, intent, Cost::request(key.len())).await?;
+        let local = match self.prepare_get(&resolved, &key, level, header.epoch) {
+            Ok(RoutedGet { route, replicator, key, level }) => {
+                let shard = *observation.shard.insert(route.row.shard);
+                let span =
+                    tracing::debug_span!("get", keyspace = %header.keyspace, %shard, %level, trace = %resolved.trace);
+                let context = resolved.context(route, header.epoch, deadline.shard_timeout);
+                let reading = span.in_scope(|| within(&resolved.trace, replicator.get(key.clone(), level, context)));
+                let found = deadline.limit_read(shard, reading).instrument(span).await.flatten();
+                found.map(|found| response::found(found, &key, &resolved.keyspace.row))
+            }
+            Err(error) => Err(error),
+        };
+        pass.release_permit();
+        let reply = match local {
+            Ok(outcome) => Ok(Reply::Framed(outcome)),
+            Err(error) if header.epoch == 0 && can_forward_read(&error) => {
+                // It was validated before the key was routed.
+                let level = level.unwrap_or(resolved.keyspace.row.read_level);
+                observation.shard = Some(resolved.keyspace.shard_of_key(&key));
+                Box::pin(self.forwarder.get(&resolved, key.clone(), level, deadline)).await
+            }
+            Err(error) => Err(routing::read_error(error, &resolved.table)),
+        };
+        match observation.end(reply)? {
+            Reply::Unary(reply) => Ok(reply),
+            Reply::Framed(Outcome::Found { delivered, entry, context }) => Ok(proto::GetReply {
+                receipt: Some(to_proto::receipt(&delivered)),
+                entry: entry.map(|entry| to_proto::entry(key, entry)),
+                context,
+            }),
+            Reply::Framed(_) => unreachable!("a read has a read outcome"),
+        }
     }
 
     async fn serve_gets(&self, caller: &Caller, request: MultiGetRequest<'_>) -> Result<MultiGetReply, Error> {
@@ -86,7 +143,6 @@ impl MultiGet<'_> {
     async fn read_local(&mut self) -> Result<(), ReadError> {
         let resolved = self.resolved;
         let level = self.level;
-        let Deadline { shard_timeout, expires_at } = self.deadline;
         let mut routed = Vec::with_capacity(self.keys.len());
         for (index, key) in self.keys.iter().enumerate() {
             match self.frontend.prepare_get(resolved, key, Some(level), 0) {
@@ -100,18 +156,17 @@ impl MultiGet<'_> {
         for gets in &shards {
             let first = &gets[0].1;
             let keys = gets.iter().map(|(_, get)| get.key.clone()).collect();
-            let context = resolved.context(first.route, 0, shard_timeout);
-            // The shard enforces its own timeout; this one covers a shard that hangs.
-            reads.push(timeout_at(expires_at, first.replicator.get_many(keys, level, context)));
+            let context = resolved.context(first.route, 0, self.deadline.shard_timeout);
+            let reading = first.replicator.get_many(keys, level, context);
+            reads.push(self.deadline.limit_read(first.route.row.shard, reading));
         }
         let results = join_all(reads).await;
         for (gets, result) in shards.into_iter().zip(results) {
-            let shard = gets[0].1.route.row.shard;
-            match result.map_err(|_| ReadError::DeadlineExceeded { shard, deadline: shard_timeout })? {
+            match result? {
                 MultiGetResult::SharedReceipt { entries, receipt } => {
                     self.extend_session(&receipt);
                     for ((index, _), entry) in gets.iter().zip(entries) {
-                        self.store(*index, entry);
+                        self.reply.entries[*index] = response::live_entry(entry);
                     }
                 }
                 MultiGetResult::PerKey(results) => {
@@ -119,7 +174,7 @@ impl MultiGet<'_> {
                         match result {
                             Ok(read) => {
                                 self.extend_session(&read.receipt);
-                                self.store(*index, read.entry);
+                                self.reply.entries[*index] = response::live_entry(read.entry);
                             }
                             Err(error) => self.defer(*index, error)?,
                         }
@@ -166,10 +221,6 @@ impl MultiGet<'_> {
         if self.has_sessions() {
             self.reply.seen.push(SessionToken::of(self.resolved.keyspace_id(), receipt));
         }
-    }
-
-    fn store(&mut self, index: usize, entry: Option<kvorum_storage::Entry>) {
-        self.reply.entries[index] = entry.filter(|entry| !entry.is_deleted()).map(response::entry);
     }
 
     /// Leaves a key to another node, if that can help.
