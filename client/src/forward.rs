@@ -7,8 +7,9 @@ use crate::{
     client::{Client, Inner},
     failure::{Failure, REQUEST_ID_EXPIRED},
     kv::{
+        get::Origin,
         reply::{level_to_proto, unexpected_response},
-        scan::OpenScan,
+        scan::{OpenScan, ShardScan},
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
@@ -17,7 +18,7 @@ use crate::{
         selector::{Health, Route},
         shard_map::Target,
     },
-    snapshot::{failure_from, messages::Messages},
+    snapshot::{GetAtCall, KeyHistoryCall, messages::Messages},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -51,6 +52,21 @@ pub struct Header {
     pub principal: Option<Arc<str>>,
 }
 
+/// One shard's part of a scan to forward.
+#[derive(Debug)]
+pub struct ForwardedScan<'a> {
+    /// Where the shard starts.
+    pub placement: Bytes,
+    /// The level to read at.
+    pub level: ReadLevel,
+    /// `None` reads the present.
+    pub snapshot: Option<&'a SnapshotId>,
+    /// Its header and level are replaced.
+    pub request: proto::ScanRequest,
+    /// Whether keys that are attached to a lease are left out.
+    pub skips_leased: bool,
+}
+
 /// What a node has heard about the others, by client address. It changes only the order in which they are tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -72,7 +88,7 @@ pub enum Reply<T> {
 }
 
 impl Header {
-    fn to_proto(&self, sending: &Attempt, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
+    pub(crate) fn to_proto(&self, sending: &Attempt, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
         Some(proto::RequestHeader {
             keyspace: self.keyspace.to_string(),
             stamp: self.stamp.0,
@@ -110,7 +126,8 @@ impl Client {
     pub async fn forward_write(
         &self,
         header: &Header,
-        (id, ack): (Option<proto::RequestId>, Option<WriteAck>),
+        id: Option<proto::RequestId>,
+        ack: Option<WriteAck>,
         operations: Vec<proto::Operation>,
         within: Duration,
     ) -> Result<Reply<proto::WriteReply>, Failure> {
@@ -153,34 +170,25 @@ impl Client {
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
 
-    /// Forwards the scan of the shard that starts at `placement`. Returns its first message and the remaining ones.
+    /// Forwards one shard's part of a scan. Returns its first message and the remaining ones.
     #[doc(hidden)]
     pub async fn forward_scan(
         &self,
         header: &Header,
-        (placement, level): (Bytes, ReadLevel),
-        request: proto::ScanRequest,
-        skips_leased: bool,
+        scan: ForwardedScan<'_>,
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let target = Target::Placement(placement);
-        ForwardedScan { header, target, level, at: None, request, skips_leased }.open(&self.inner, within).await
-    }
-
-    /// As [`Client::forward_scan`], at a snapshot.
-    #[doc(hidden)]
-    pub async fn forward_scan_at(
-        &self,
-        header: &Header,
-        (placement, snapshot): (Bytes, &SnapshotId),
-        request: proto::ScanRequest,
-        skips_leased: bool,
-        within: Duration,
-    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let target = Target::Placement(placement);
-        let at = Some(at_snapshot(snapshot));
-        let call = ForwardedScan { header, target, level: ReadLevel::Linearizable, at, request, skips_leased };
-        call.open(&self.inner, within).await
+        let call = ShardScan {
+            origin: Origin::Forwarded(header),
+            target: Target::Placement(scan.placement),
+            level: Some(scan.level),
+            request: proto::ScanAtRequest { scan: Some(scan.request), at: scan.snapshot.map(at_snapshot) },
+            skips_leased: scan.skips_leased,
+            avoided: None,
+        };
+        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
+            header.run(&self.inner, &call, within).await?;
+        Ok((first.map(|message| message.scan.unwrap_or_default()), ForwardedRows { messages, node }))
     }
 
     /// Forwards a get at a snapshot.
@@ -192,8 +200,11 @@ impl Client {
         snapshot: &SnapshotId,
         within: Duration,
     ) -> Result<proto::GetReply, Failure> {
-        let call = ForwardedGetAt { header, target: Target::Key(key.clone()), key, at: at_snapshot(snapshot) };
-        Ok(header.run(&self.inner, &call, within).await?.reply)
+        let target = Target::Key(key.clone());
+        let get = proto::GetRequest { header: None, key, level: None };
+        let call = GetAtCall { origin: Origin::Forwarded(header), target, get, at: Some(at_snapshot(snapshot)) };
+        let CallResponse { reply, node, .. } = header.run(&self.inner, &call, within).await?;
+        reply.get.ok_or_else(|| unexpected_response(&node))
     }
 
     /// Forwards a request for a key's versions.
@@ -204,7 +215,7 @@ impl Client {
         request: proto::KeyHistoryRequest,
         within: Duration,
     ) -> Result<proto::KeyHistoryReply, Failure> {
-        let call = ForwardedKeyHistory { header, target: Target::Key(request.key.clone()), request };
+        let call = KeyHistoryCall::new(Origin::Forwarded(header), request);
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
 }
@@ -313,6 +324,7 @@ impl Call for ForwardedWrite<'_> {
     }
 }
 
+/// Unlike the client's own get, it is not hedged, and leaves the reply in the form in which it arrived.
 struct ForwardedGet<'a> {
     header: &'a Header,
     target: Target,
@@ -374,134 +386,5 @@ impl Call for ForwardedGet<'_> {
         let request = with_timeout(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
         let reply = sending.node.kv().get(request).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
-    }
-}
-
-struct ForwardedScan<'a> {
-    header: &'a Header,
-    target: Target,
-    level: ReadLevel,
-    at: Option<proto::ReadAt>,
-    request: proto::ScanRequest,
-    skips_leased: bool,
-}
-
-impl ForwardedScan<'_> {
-    async fn open(
-        &self,
-        inner: &Inner,
-        within: Duration,
-    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
-            self.header.run(inner, self, within).await?;
-        Ok((first.map(|message| message.scan.unwrap_or_default()), ForwardedRows { messages, node }))
-    }
-}
-
-impl Call for ForwardedScan<'_> {
-    type Reply = OpenScan;
-
-    fn keyspace(&self) -> &Arc<str> {
-        &self.header.keyspace
-    }
-
-    fn target(&self) -> &Target {
-        &self.target
-    }
-
-    fn route(&self, _default: Option<ReadLevel>) -> Route {
-        if self.at.is_some() { Route::Any } else { Route::of(Some(self.level)) }
-    }
-
-    fn retry_policy(&self) -> RetryPolicy {
-        RetryPolicy::Always
-    }
-
-    fn bytes(&self) -> usize {
-        self.request.start.len() + self.request.end.len()
-    }
-
-    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = self.header.to_proto(sending, None);
-        let level = Some(level_to_proto(Some(self.level)));
-        let scan = Some(proto::ScanRequest { header, level, ..self.request.clone() });
-        crate::kv::scan::open(sending, proto::ScanAtRequest { scan, at: self.at.clone() }, self.skips_leased).await
-    }
-}
-
-struct ForwardedGetAt<'a> {
-    header: &'a Header,
-    target: Target,
-    key: Bytes,
-    at: proto::ReadAt,
-}
-
-impl Call for ForwardedGetAt<'_> {
-    type Reply = proto::GetReply;
-
-    fn keyspace(&self) -> &Arc<str> {
-        &self.header.keyspace
-    }
-
-    fn target(&self) -> &Target {
-        &self.target
-    }
-
-    fn route(&self, _default: Option<ReadLevel>) -> Route {
-        Route::Any
-    }
-
-    fn retry_policy(&self) -> RetryPolicy {
-        RetryPolicy::Always
-    }
-
-    fn bytes(&self) -> usize {
-        self.key.len()
-    }
-
-    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = self.header.to_proto(sending, None);
-        let get = Some(proto::GetRequest { header, key: self.key.clone(), level: None });
-        let request = with_timeout(proto::GetAtRequest { get, at: Some(self.at.clone()) }, sending.budget);
-        let reply = sending.node.reads_at().get_at(request).await;
-        let reply = reply.map_err(|status| failure_from(&status, &sending.node.address))?;
-        reply.into_inner().get.ok_or_else(|| unexpected_response(&sending.node.address))
-    }
-}
-
-struct ForwardedKeyHistory<'a> {
-    header: &'a Header,
-    target: Target,
-    request: proto::KeyHistoryRequest,
-}
-
-impl Call for ForwardedKeyHistory<'_> {
-    type Reply = proto::KeyHistoryReply;
-
-    fn keyspace(&self) -> &Arc<str> {
-        &self.header.keyspace
-    }
-
-    fn target(&self) -> &Target {
-        &self.target
-    }
-
-    fn route(&self, _default: Option<ReadLevel>) -> Route {
-        Route::Leader
-    }
-
-    fn retry_policy(&self) -> RetryPolicy {
-        RetryPolicy::Always
-    }
-
-    fn bytes(&self) -> usize {
-        self.request.key.len()
-    }
-
-    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = self.header.to_proto(sending, None);
-        let request = with_timeout(proto::KeyHistoryRequest { header, ..self.request.clone() }, sending.budget);
-        let reply = sending.node.history().key_history(request).await;
-        Ok(reply.map_err(|status| failure_from(&status, &sending.node.address))?.into_inner())
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     client::Inner,
     error::ClientError,
     failure::Failure,
+    forward::Header,
     options::finite,
     retry::{
         Attempt, Call, RetryPolicy,
@@ -113,6 +114,32 @@ impl ReadContext {
     /// The session that tracks responses: the explicit one, or else the implicit one.
     fn session_state(&self) -> Option<&SessionState> {
         self.inner.pool.session_state(&self.keyspace, self.session.as_ref(), &self.implicit_session)
+    }
+}
+
+/// On whose behalf a read is sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Origin<'a> {
+    /// A caller of this client.
+    Own(&'a ReadContext),
+    /// The caller of a node that cannot serve the read.
+    Forwarded(&'a Header),
+}
+
+impl Origin<'_> {
+    pub(crate) fn keyspace(&self) -> &Arc<str> {
+        match self {
+            Origin::Own(context) => &context.keyspace,
+            Origin::Forwarded(header) => &header.keyspace,
+        }
+    }
+
+    /// The header of an attempt. A forwarded one has its caller's session token instead of `own_token`.
+    pub(crate) fn header(&self, attempt: &Attempt, own_token: Bytes) -> Option<proto::RequestHeader> {
+        match self {
+            Origin::Own(context) => Some(context.inner.header(&context.keyspace, attempt.epoch(), own_token)),
+            Origin::Forwarded(header) => header.to_proto(attempt, None),
+        }
     }
 }
 

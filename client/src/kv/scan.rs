@@ -13,7 +13,7 @@
 //! connection's flow-control window.
 
 use super::{
-    get::ReadContext,
+    get::{Origin, ReadContext},
     into_bytes::IntoBytes,
     reply::{Entry, entry_from, level_to_proto, meta_from},
 };
@@ -408,8 +408,9 @@ impl ScanStream {
             request.after = position.clone();
         }
         let call = ShardScan {
-            context: self.context.clone(),
+            origin: Origin::Own(&self.context),
             target,
+            level: self.context.level,
             request: proto::ScanAtRequest { scan: Some(request), at: self.moment.request() },
             skips_leased: self.skips_leased,
             avoided: broken,
@@ -521,12 +522,13 @@ impl ScanStream {
 
 /// One shard of a scan.
 #[derive(Debug)]
-struct ShardScan {
-    context: ReadContext,
-    target: Target,
-    request: proto::ScanAtRequest,
-    skips_leased: bool,
-    avoided: Option<Address>,
+pub(crate) struct ShardScan<'a> {
+    pub(crate) origin: Origin<'a>,
+    pub(crate) target: Target,
+    pub(crate) level: Option<ReadLevel>,
+    pub(crate) request: proto::ScanAtRequest,
+    pub(crate) skips_leased: bool,
+    pub(crate) avoided: Option<Address>,
 }
 
 /// A scan that a node has started.
@@ -536,11 +538,11 @@ pub(crate) struct OpenScan {
     skips_leased: bool,
 }
 
-impl Call for ShardScan {
+impl Call for ShardScan<'_> {
     type Reply = OpenScan;
 
     fn keyspace(&self) -> &Arc<str> {
-        &self.context.keyspace
+        self.origin.keyspace()
     }
 
     fn target(&self) -> &Target {
@@ -548,7 +550,7 @@ impl Call for ShardScan {
     }
 
     fn route(&self, default: Option<ReadLevel>) -> Route {
-        if self.request.at.is_some() { Route::Any } else { Route::of(self.context.level.or(default)) }
+        if self.request.at.is_some() { Route::Any } else { Route::of(self.level.or(default)) }
     }
 
     fn retry_policy(&self) -> RetryPolicy {
@@ -563,25 +565,25 @@ impl Call for ShardScan {
         self.avoided.as_ref()
     }
 
-    fn session_token(&self, attempt: &Attempt) -> Bytes {
-        if self.request.at.is_some() { Bytes::new() } else { self.context.session_token(attempt) }
-    }
-
-    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+    async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let level = match self.origin {
+            Origin::Own(context) => context.level_sent(attempt.elapsed),
+            Origin::Forwarded(_) => self.level,
+        };
+        let token = match self.origin {
+            Origin::Own(context) if self.request.at.is_none() => context.session_token(attempt),
+            Origin::Own(_) | Origin::Forwarded(_) => Bytes::new(),
+        };
         let mut request = self.request.clone();
         let scan = request.scan.get_or_insert_default();
-        scan.header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
-        scan.level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
+        scan.header = self.origin.header(attempt, token);
+        scan.level = Some(level_to_proto(level));
         open(attempt, request, self.skips_leased).await
     }
 }
 
 /// Starts a scan on a node and waits for its first message. Without a moment it reads the present.
-pub(crate) async fn open(
-    attempt: &Attempt,
-    request: proto::ScanAtRequest,
-    skips_leased: bool,
-) -> Result<OpenScan, Failure> {
+async fn open(attempt: &Attempt, request: proto::ScanAtRequest, skips_leased: bool) -> Result<OpenScan, Failure> {
     let node = &attempt.node;
     let to_failure = |status| Failure::from_status(&status, &node.address);
     // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces

@@ -5,7 +5,7 @@ use crate::{
     ClientError, Entry, Failure, Get, IntoBytes, Keyspace,
     client::Inner,
     kv::{
-        get::ReadContext,
+        get::{Origin, ReadContext},
         operation::check_key,
         reply::{entry_from, level_to_proto, meta_from},
         write::with_timeout,
@@ -26,7 +26,6 @@ const GETS_AT_ONCE: usize = 64;
 #[derive(Debug)]
 pub struct GetAt {
     context: ReadContext,
-    target: Target,
     key: Bytes,
     at: Option<proto::ReadAt>,
 }
@@ -81,13 +80,16 @@ impl<M> Keyspace<M> {
 
 impl GetAt {
     fn new(context: ReadContext, key: Bytes, at: Option<proto::ReadAt>) -> Self {
-        GetAt { context: context.for_moment(), target: Target::Key(key.clone()), key, at }
+        GetAt { context: context.for_moment(), key, at }
     }
 
     async fn run(self) -> Result<GetAtReply, ClientError> {
         check_key(&self.key)?;
         let context = &self.context;
-        let response = run(&context.inner, &self, context.timeout).await;
+        let target = Target::Key(self.key.clone());
+        let get = proto::GetRequest { header: None, key: self.key, level: Some(level_to_proto(context.level)) };
+        let call = GetAtCall { origin: Origin::Own(context), target, get, at: self.at };
+        let response = run(&context.inner, &call, context.timeout).await;
         let response = response.map_err(|error| error.failure.without_effect())?;
         let scope = ReadScope::of_moment(response.reply.scope, &response.node)?;
         let reply = response.reply.get.unwrap_or_default();
@@ -106,11 +108,18 @@ impl IntoFuture for GetAt {
     }
 }
 
-impl Call for GetAt {
+pub(crate) struct GetAtCall<'a> {
+    pub(crate) origin: Origin<'a>,
+    pub(crate) target: Target,
+    pub(crate) get: proto::GetRequest,
+    pub(crate) at: Option<proto::ReadAt>,
+}
+
+impl Call for GetAtCall<'_> {
     type Reply = proto::GetAtReply;
 
     fn keyspace(&self) -> &Arc<str> {
-        &self.context.keyspace
+        self.origin.keyspace()
     }
 
     fn target(&self) -> &Target {
@@ -126,13 +135,11 @@ impl Call for GetAt {
     }
 
     fn bytes(&self) -> usize {
-        self.key.len()
+        self.get.key.len()
     }
 
-    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), Bytes::new()));
-        let level = Some(level_to_proto(self.context.level));
-        let get = Some(proto::GetRequest { header, key: self.key.clone(), level });
+    async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let get = Some(proto::GetRequest { header: self.origin.header(attempt, Bytes::new()), ..self.get.clone() });
         let request = with_timeout(proto::GetAtRequest { get, at: self.at.clone() }, attempt.budget);
         let reply = attempt.node.reads_at().get_at(request).await;
         Ok(reply.map_err(|status| failure_from(&status, &attempt.node.address))?.into_inner())

@@ -4,7 +4,12 @@ use super::{explain_older_node, failure_from, lifecycle::call, millis};
 use crate::{
     Admin, ClientError, Entry, Failure, IntoBytes, Keyspace,
     client::Inner,
-    kv::{get::ReadContext, operation::check_key, reply::entry_from, write::with_timeout},
+    kv::{
+        get::{Origin, ReadContext},
+        operation::check_key,
+        reply::entry_from,
+        write::with_timeout,
+    },
     retry::{Attempt, Call, RetryPolicy, run},
     routing::{selector::Route, shard_map::Target},
 };
@@ -167,20 +172,14 @@ impl KeyVersion {
 #[derive(Debug)]
 pub struct KeyHistory {
     context: ReadContext,
-    target: Target,
     request: proto::KeyHistoryRequest,
 }
 
 impl<M> Keyspace<M> {
     /// Lists the versions of a key that the keyspace's history keeps, beginning with the current one.
     pub fn history(&self, key: impl IntoBytes) -> KeyHistory {
-        let key = key.into_bytes();
-        let target = Target::Key(key.clone());
-        KeyHistory {
-            context: self.read_context(),
-            target,
-            request: proto::KeyHistoryRequest { key, ..Default::default() },
-        }
+        let request = proto::KeyHistoryRequest { key: key.into_bytes(), ..Default::default() };
+        KeyHistory { context: self.read_context(), request }
     }
 }
 
@@ -199,7 +198,8 @@ impl KeyHistory {
 
     async fn run(self) -> Result<KeyVersions, ClientError> {
         check_key(&self.request.key)?;
-        let response = run(&self.context.inner, &self, self.context.timeout).await;
+        let call = KeyHistoryCall::new(Origin::Own(&self.context), self.request);
+        let response = run(&self.context.inner, &call, self.context.timeout).await;
         let reply = response.map_err(|error| error.failure.without_effect())?.reply;
         Ok(KeyVersions {
             versions: reply.versions.into_iter().map(KeyVersion::read).collect(),
@@ -218,11 +218,23 @@ impl IntoFuture for KeyHistory {
     }
 }
 
-impl Call for KeyHistory {
+pub(crate) struct KeyHistoryCall<'a> {
+    origin: Origin<'a>,
+    target: Target,
+    request: proto::KeyHistoryRequest,
+}
+
+impl<'a> KeyHistoryCall<'a> {
+    pub(crate) fn new(origin: Origin<'a>, request: proto::KeyHistoryRequest) -> Self {
+        KeyHistoryCall { origin, target: Target::Key(request.key.clone()), request }
+    }
+}
+
+impl Call for KeyHistoryCall<'_> {
     type Reply = proto::KeyHistoryReply;
 
     fn keyspace(&self) -> &Arc<str> {
-        &self.context.keyspace
+        self.origin.keyspace()
     }
 
     fn target(&self) -> &Target {
@@ -241,8 +253,8 @@ impl Call for KeyHistory {
         self.request.key.len()
     }
 
-    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), Bytes::new()));
+    async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = self.origin.header(attempt, Bytes::new());
         let request = with_timeout(proto::KeyHistoryRequest { header, ..self.request.clone() }, attempt.budget);
         let reply = attempt.node.history().key_history(request).await;
         Ok(reply.map_err(|status| failure_from(&status, &attempt.node.address))?.into_inner())

@@ -32,7 +32,9 @@ mod lifecycle;
 pub(crate) mod messages;
 pub(crate) mod scope;
 
+pub(crate) use get::GetAtCall;
 pub use get::{GetAt, GetAtReply};
+pub(crate) use history::KeyHistoryCall;
 pub use history::{HistoryDescription, HistoryOptions, HistorySettings, KeyHistory, KeyVersion, KeyVersions};
 pub use keeper::SnapshotKeeper;
 pub use lifecycle::{CreateSnapshot, Snapshot, SnapshotList};

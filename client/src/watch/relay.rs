@@ -24,7 +24,8 @@ impl ShardRelay {
     pub fn new(
         client: &Client,
         request: proto::ShardSubscribe,
-        (keyspace, placement): (KeyspaceId, Bytes),
+        keyspace: KeyspaceId,
+        placement: Bytes,
         marks: watch::Receiver<u64>,
         timeout: Duration,
     ) -> Self {

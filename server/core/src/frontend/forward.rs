@@ -19,7 +19,7 @@ use kvorum_api::{
 };
 use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
-    forward::{ForwardedRows, Header, Reply},
+    forward::{ForwardedRows, ForwardedScan, Header, Reply},
 };
 use kvorum_consensus::span::{Kind, Span};
 use kvorum_storage::RequestId;
@@ -136,7 +136,7 @@ impl Forwarder {
         let header = Header { principal: write.author, ..header };
         let id = write.id.map(to_proto::request_id);
         let operations = write.operations.into_iter().map(to_proto::operation).collect();
-        let reply = client.forward_write(&header, (id, write.ack), operations, deadline.time_left()).await;
+        let reply = client.forward_write(&header, id, write.ack, operations, deadline.time_left()).await;
         reply.map_err(|failure| Error::forwarded(&failure))
     }
 
@@ -157,7 +157,8 @@ impl Forwarder {
         reply.map_err(|failure| Error::forwarded(&failure))
     }
 
-    /// Forwards one shard's part of a scan. Returns its first message and the remaining ones.
+    /// Forwards one shard's part of a scan, at `snapshot` if there is one. Returns its first message and the
+    /// remaining ones.
     ///
     /// # Errors
     /// No node opened it in time, or one refused it.
@@ -166,14 +167,20 @@ impl Forwarder {
         resolved: &ResolvedRequest,
         route: &ShardRoute,
         request: &ScanRequest,
-        level: ReadLevel,
+        snapshot: Option<&SnapshotId>,
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Error> {
         let (client, _permit) = self.admit(resolved, Op::Scan, 0)?;
-        let (header, _span) = header(resolved, Some(route.row.shard));
-        let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
-        let start = route.row.range.start.clone();
-        let opened = client.forward_scan(&header, (start, level), message, request.skips_leased, within).await;
+        let (header, _span) = header(resolved, if snapshot.is_some() { None } else { Some(route.row.shard) });
+        let level = request.level.unwrap_or(resolved.keyspace.row.read_level);
+        let scan = ForwardedScan {
+            placement: route.row.range.start.clone(),
+            level: if snapshot.is_some() { ReadLevel::Linearizable } else { level },
+            snapshot,
+            request: proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) },
+            skips_leased: request.skips_leased,
+        };
+        let opened = client.forward_scan(&header, scan, within).await;
         opened.map_err(|failure| Error::forwarded(&failure))
     }
 
@@ -208,26 +215,6 @@ impl Forwarder {
         let (header, _span) = header(resolved, None);
         let reply = client.forward_key_history(&header, request, deadline.time_left()).await;
         reply.map_err(|failure| Error::forwarded(&failure))
-    }
-
-    /// As [`Forwarder::scan`], at a snapshot.
-    ///
-    /// # Errors
-    /// No node opened it in time, or one refused it.
-    pub async fn scan_at(
-        &self,
-        resolved: &ResolvedRequest,
-        route: &ShardRoute,
-        request: &ScanRequest,
-        snapshot: &SnapshotId,
-        within: Duration,
-    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Error> {
-        let (client, _permit) = self.admit(resolved, Op::Scan, 0)?;
-        let (header, _span) = header(resolved, None);
-        let message = proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) };
-        let start = route.row.range.start.clone();
-        let opened = client.forward_scan_at(&header, (start, snapshot), message, request.skips_leased, within).await;
-        opened.map_err(|failure| Error::forwarded(&failure))
     }
 
     fn admit(&self, resolved: &ResolvedRequest, op: Op, bytes: usize) -> Result<(&Client, Permit), Error> {

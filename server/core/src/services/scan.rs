@@ -224,16 +224,12 @@ impl ScanProducer {
     }
 
     async fn forward(&self, part: &ShardScan) -> Result<Source, Error> {
-        let request = ScanRequest { limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
+        let request =
+            ScanRequest { limit: self.rows_left.unwrap_or(0), level: Some(self.level), ..self.request.clone() };
         let within = self.attempt_timeout();
-        let forwarder = &self.frontend.forwarder;
-        let opened = match &self.moment {
-            Some(moment) => {
-                Box::pin(forwarder.scan_at(&self.resolved, &part.route, &request, &moment.id, within)).await
-            }
-            None => Box::pin(forwarder.scan(&self.resolved, &part.route, &request, self.level, within)).await,
-        };
-        Ok(Source::Forwarded(Box::new(opened?)))
+        let snapshot = self.moment.as_ref().map(|moment| &moment.id);
+        let opening = self.frontend.forwarder.scan(&self.resolved, &part.route, &request, snapshot, within);
+        Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
     }
 
     async fn open_local_at(&self, part: &ShardScan, moment: &Moment) -> Result<Box<dyn Rows>, Error> {

@@ -389,8 +389,8 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
     let row = &lineage::route_to(&table, shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
     let client = watches.frontend.forwarder.client(&table).map_err(|error| end(Error::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);
-    let place = (row.keyspace, row.range.start.clone());
-    let mut relay = ShardRelay::new(client, request, place, relayed_marks, BARRIER_TIMEOUT);
+    let start = row.range.start.clone();
+    let mut relay = ShardRelay::new(client, request, row.keyspace, start, relayed_marks, BARRIER_TIMEOUT);
     loop {
         let mut next = pin!(relay.next());
         let update = loop {
