@@ -127,7 +127,7 @@ pub async fn serve(
     let mut background = JoinSet::new();
     background.spawn(broker.clone().watch_isolation());
     let feeds = tracking::feed::Feeds::default();
-    let blocking = blocking::BlockedClients::new(feeds.announcer.lines.clone());
+    let blocking = blocking::BlockedClients::new(feeds.announcer.wait_queues.clone());
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
         readiness: context.readiness.clone(),

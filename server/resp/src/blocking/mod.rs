@@ -1,13 +1,13 @@
-//! Blocking pops: a command that finds its keys empty waits in their lines, and runs again when the feed reports a
+//! Blocking pops: a command that finds its keys empty waits in their queues, and runs again when the feed reports a
 //! change.
 //!
 //! The connection waits in its own loop, so it goes on sending earlier replies, and notices a client that has left.
 //!
 //! **Invariant.** While a client waits, the feed of its database is open. Its command runs only while it waits.
 
-mod lines;
+mod wait_queues;
 
-pub use lines::Lines;
+pub use wait_queues::WaitQueues;
 
 use super::{
     Server,
@@ -25,7 +25,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::Permission;
 use kvorum_server_core::access::{Denial, Need};
-use lines::{Departure, Outcome, Request, Status, Ticket};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +36,9 @@ use tokio::{
     sync::{self, Notify, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, sleep_until, timeout},
 };
+use wait_queues::{Departure, Outcome, Request, Status, Ticket};
 
-/// Rounds that a node runs at once. A gap in the feed makes every line due.
+/// Rounds that a node runs at once. A gap in the feed makes every queue due.
 const ROUNDS_MAX: usize = 128;
 /// The pause after a round that met an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
@@ -49,7 +49,7 @@ const ARGUMENT_BYTES: usize = 6 * ELEMENT_BYTES;
 
 /// What the blocked clients of a node share.
 pub struct BlockedClients {
-    lines: Arc<Lines>,
+    queues: Arc<WaitQueues>,
     rounds: Arc<Semaphore>,
     /// By database, each with the time of its last use.
     feeds: Mutex<BTreeMap<usize, (Arc<Feed>, Instant)>>,
@@ -58,13 +58,13 @@ pub struct BlockedClients {
 }
 
 impl BlockedClients {
-    pub fn new(lines: Arc<Lines>) -> Self {
+    pub fn new(queues: Arc<WaitQueues>) -> Self {
         let rounds = Arc::new(Semaphore::new(ROUNDS_MAX));
-        BlockedClients { lines, rounds, feeds: Mutex::default(), opening: sync::Mutex::default() }
+        BlockedClients { queues, rounds, feeds: Mutex::default(), opening: sync::Mutex::default() }
     }
 
     pub fn count(&self) -> usize {
-        self.lines.count()
+        self.queues.count()
     }
 }
 
@@ -93,7 +93,7 @@ pub struct Blocked {
 
 impl Drop for Blocked {
     fn drop(&mut self) {
-        self.server.blocking.lines.abandon(self.ticket);
+        self.server.blocking.queues.abandon(self.ticket);
     }
 }
 
@@ -118,7 +118,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let blocking = command.spec.blocking(&args).expect("it is a blocking pop")?;
     let deadline = blocking.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     // Otherwise it would take an element from those who came first.
-    let has_tried = !server.blocking.lines.is_serving(client.db, blocking.keys);
+    let has_tried = !server.blocking.queues.is_serving(client.db, blocking.keys);
     let reply = if has_tried {
         group_commit::run(client, &command).await?
     } else {
@@ -138,7 +138,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let wake = Arc::new(Notify::new());
     let group = Group::of(&client.store, client.db)?;
     let ticket =
-        server.blocking.lines.join(Request { command: command.clone(), group, keys, has_tried, wake: wake.clone() });
+        server.blocking.queues.join(Request { command: command.clone(), group, keys, has_tried, wake: wake.clone() });
     client.blocked =
         Some(Blocked { bytes, server, ticket, command, wake, deadline, paused_until: None, revoked, _feed: feed });
     Ok(None)
@@ -191,7 +191,7 @@ pub async fn wait(blocked: &mut Option<Blocked>) -> Wake {
     };
     let called = async {
         loop {
-            match server.blocking.lines.status(*ticket) {
+            match server.blocking.queues.status(*ticket) {
                 Status::Wait => wake.notified().await,
                 Status::Leave => return Wake::End,
                 Status::Lead => break,
@@ -242,7 +242,7 @@ pub async fn end(client: &mut Client) {
 
 async fn depart(blocked: &mut Blocked) -> Departure {
     loop {
-        if let Some(departure) = blocked.server.blocking.lines.leave(blocked.ticket) {
+        if let Some(departure) = blocked.server.blocking.queues.leave(blocked.ticket) {
             return departure;
         }
         blocked.wake.notified().await;
@@ -253,7 +253,7 @@ async fn lead_round(client: &mut Client) {
     let Some(blocked) = &mut client.blocked else { return };
     let store = &mut client.store;
     let server = store.server.clone();
-    let Some(mut round) = server.blocking.lines.start_round(blocked.ticket) else { return };
+    let Some(mut round) = server.blocking.queues.start_round(blocked.ticket) else { return };
     let replies = match run_round(store, client.db, &round.commands).await {
         Ok(replies) => replies,
         Err(error) if error.code == Code::TryAgain => {

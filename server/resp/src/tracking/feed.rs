@@ -6,7 +6,7 @@
 //! **Invariant.** While a [`Feed`] exists, every change is announced, or a gap after it.
 
 use crate::{
-    blocking::Lines,
+    blocking::WaitQueues,
     reply::{Code, ELEMENT_BYTES, Error, Result},
 };
 use bytes::Bytes;
@@ -57,14 +57,18 @@ pub struct Feed {
 /// Sends notices to all tracking connections of the node, and to its blocked clients.
 pub struct Announcer {
     pub notices: broadcast::Sender<Notice>,
-    pub lines: Arc<Lines>,
+    pub wait_queues: Arc<WaitQueues>,
     /// Versions, each with a hash of its database and key.
     recent: Mutex<BTreeSet<(Version, u64)>>,
 }
 
 impl Default for Announcer {
     fn default() -> Self {
-        Announcer { notices: broadcast::Sender::new(NOTICES_MAX), lines: Arc::default(), recent: Mutex::default() }
+        Announcer {
+            notices: broadcast::Sender::new(NOTICES_MAX),
+            wait_queues: Arc::default(),
+            recent: Mutex::default(),
+        }
     }
 }
 
@@ -100,8 +104,10 @@ impl Announcer {
 
     fn send(&self, notice: Notice) {
         match &notice {
-            Notice::Changes(db, changes) => self.lines.note_changes(*db, changes.iter().map(|change| &change.key)),
-            Notice::Gap(db) => self.lines.note_gap(*db),
+            Notice::Changes(db, changes) => {
+                self.wait_queues.note_changes(*db, changes.iter().map(|change| &change.key))
+            }
+            Notice::Gap(db) => self.wait_queues.note_gap(*db),
         }
         // It fails if no connection tracks.
         drop(self.notices.send(notice));

@@ -1,9 +1,9 @@
-//! The lines in which blocked clients wait for each key, first come first served.
+//! The wait queues of blocked clients: one for each key, first in, first out.
 //!
-//! A change of a key makes its line *due*, and wakes only the first in it. That client runs a *round*: its own command,
-//! and then those of the next clients. Rounds double in size while each command gets an element.
+//! A change of a key makes its queue *due*, and wakes only the first client in it. That client runs a *round*: its own
+//! command, and then those of the next clients. Rounds double in size while each command gets an element.
 //!
-//! **Invariant.** A line is due, or in a round, unless a command has found its key empty since the last notice of it.
+//! **Invariant.** A queue is due, or in a round, unless a command has found its key empty since the last notice of it.
 
 use crate::{
     commands::Command,
@@ -47,7 +47,7 @@ struct Waiter {
 enum State {
     Parked,
     InRound,
-    /// It has left its lines.
+    /// It has left its queues.
     Served(Reply, Tokens),
 }
 
@@ -75,7 +75,7 @@ pub enum Outcome {
     NotRun,
 }
 
-struct Line {
+struct WaitQueue {
     tickets: BTreeSet<Ticket>,
     is_due: bool,
     /// The size of its next round.
@@ -86,18 +86,18 @@ struct Line {
 struct Table {
     waiters: BTreeMap<Ticket, Waiter>,
     /// None is empty.
-    lines: BTreeMap<Key, Line>,
+    queues: BTreeMap<Key, WaitQueue>,
     next_ticket: Ticket,
 }
 
 #[derive(Default)]
-pub struct Lines(Mutex<Table>);
+pub struct WaitQueues(Mutex<Table>);
 
 /// Commands of blocked clients that run together. Its members learn their outcomes when it is dropped.
 pub struct Round<'a> {
-    lines: &'a Lines,
+    queues: &'a WaitQueues,
     members: Vec<Ticket>,
-    /// The keys of the due lines that it has taken over.
+    /// The keys of the due queues that it has taken over.
     keys: Vec<Key>,
     pub commands: Vec<Command>,
     /// One for each command.
@@ -107,28 +107,28 @@ pub struct Round<'a> {
 
 impl Table {
     fn wake_first(&self, key: &Key) {
-        if let Some(line) = self.lines.get(key)
-            && line.is_due
-            && let Some(first) = line.tickets.first()
+        if let Some(queue) = self.queues.get(key)
+            && queue.is_due
+            && let Some(first) = queue.tickets.first()
         {
             self.waiters[first].request.wake.notify_one();
         }
     }
 
     fn make_due(&mut self, key: &Key) {
-        if let Some(line) = self.lines.get_mut(key) {
-            line.is_due = true;
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.is_due = true;
             self.wake_first(key);
         }
     }
 
-    /// The keys of the due lines in which a parked client is first.
+    /// The keys of the due queues in which a parked client is first.
     fn due_keys(&self, ticket: Ticket) -> Vec<Key> {
         let mut keys = Vec::new();
         if let Waiter { request, state: State::Parked } = &self.waiters[&ticket] {
             for key in &request.keys {
-                let line = &self.lines[key];
-                if line.is_due && line.tickets.first() == Some(&ticket) {
+                let queue = &self.queues[key];
+                if queue.is_due && queue.tickets.first() == Some(&ticket) {
                     keys.push(key.clone());
                 }
             }
@@ -138,10 +138,10 @@ impl Table {
 
     fn unlink(&mut self, ticket: Ticket, keys: BTreeSet<Key>) {
         for key in keys {
-            let Some(line) = self.lines.get_mut(&key) else { continue };
-            line.tickets.remove(&ticket);
-            if line.tickets.is_empty() {
-                self.lines.remove(&key);
+            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            queue.tickets.remove(&ticket);
+            if queue.tickets.is_empty() {
+                self.queues.remove(&key);
             } else {
                 self.wake_first(&key);
             }
@@ -158,7 +158,7 @@ impl Table {
     }
 }
 
-impl Lines {
+impl WaitQueues {
     /// The number of blocked clients.
     pub fn count(&self) -> usize {
         self.0.lock().waiters.len()
@@ -168,18 +168,18 @@ impl Lines {
     pub fn is_serving(&self, db: usize, keys: &[Bytes]) -> bool {
         let table = self.0.lock();
         let is_in_round = |ticket: &Ticket| matches!(table.waiters[ticket].state, State::InRound);
-        let mut lines = keys.iter().filter_map(|key| table.lines.get(&(db, key.clone())));
-        lines.any(|line| line.is_due || line.tickets.first().is_some_and(is_in_round))
+        let mut queues = keys.iter().filter_map(|key| table.queues.get(&(db, key.clone())));
+        queues.any(|queue| queue.is_due || queue.tickets.first().is_some_and(is_in_round))
     }
 
-    /// A new line is due, because no notice of its key has been noted so far.
+    /// A new queue is due, because no notice of its key has been noted so far.
     pub fn join(&self, request: Request) -> Ticket {
         let mut table = self.0.lock();
         let ticket = table.next_ticket;
         table.next_ticket += 1;
         for key in &request.keys {
-            let new = Line { tickets: BTreeSet::new(), is_due: true, round_commands: 1 };
-            table.lines.entry(key.clone()).or_insert(new).tickets.insert(ticket);
+            let new = WaitQueue { tickets: BTreeSet::new(), is_due: true, round_commands: 1 };
+            table.queues.entry(key.clone()).or_insert(new).tickets.insert(ticket);
         }
         table.waiters.insert(ticket, Waiter { request, state: State::Parked });
         ticket
@@ -187,7 +187,7 @@ impl Lines {
 
     pub fn note_changes<'a>(&self, db: usize, keys: impl Iterator<Item = &'a Bytes>) {
         let mut table = self.0.lock();
-        if !table.lines.is_empty() {
+        if !table.queues.is_empty() {
             for key in keys {
                 table.make_due(&(db, key.clone()));
             }
@@ -197,7 +197,7 @@ impl Lines {
     /// Any key of the database may have changed.
     pub fn note_gap(&self, db: usize) {
         let mut table = self.0.lock();
-        let keys: Vec<Key> = table.lines.keys().filter(|key| key.0 == db).cloned().collect();
+        let keys: Vec<Key> = table.queues.keys().filter(|key| key.0 == db).cloned().collect();
         for key in &keys {
             table.make_due(key);
         }
@@ -214,16 +214,16 @@ impl Lines {
         }
     }
 
-    /// `None` unless the client is first in a due line.
+    /// `None` unless the client is first in a due queue.
     pub fn start_round(&self, ticket: Ticket) -> Option<Round<'_>> {
         let mut guard = self.0.lock();
         let table = &mut *guard;
         let keys = table.due_keys(ticket);
-        let line = &table.lines[keys.first()?];
+        let queue = &table.queues[keys.first()?];
         let group = table.waiters[&ticket].request.group;
         let mut members = Vec::new();
         let mut commands = Vec::new();
-        for member in line.tickets.iter().take(line.round_commands) {
+        for member in queue.tickets.iter().take(queue.round_commands) {
             let Some(waiter) = table.waiters.get_mut(member) else { break };
             if !matches!(waiter.state, State::Parked) || waiter.request.group != group {
                 break;
@@ -233,12 +233,12 @@ impl Lines {
             commands.push(waiter.request.command.clone());
         }
         for key in &keys {
-            if let Some(line) = table.lines.get_mut(key) {
-                line.is_due = false;
+            if let Some(queue) = table.queues.get_mut(key) {
+                queue.is_due = false;
             }
         }
         let outcomes = vec![Outcome::Served(Reply::Error(ABANDONED)); members.len()];
-        Some(Round { lines: self, members, keys, commands, outcomes, tokens: Tokens::new() })
+        Some(Round { queues: self, members, keys, commands, outcomes, tokens: Tokens::new() })
     }
 
     /// Ends a wait. `None` while its command is in a round, whose end wakes the client.
@@ -255,12 +255,12 @@ impl Lines {
 
 impl Drop for Round<'_> {
     fn drop(&mut self) {
-        let mut table = self.lines.0.lock();
+        let mut table = self.queues.0.lock();
         let is_served = |outcome: &Outcome| matches!(outcome, Outcome::Served(_));
         let next_size = if self.outcomes.iter().all(is_served) { 2 * self.outcomes.len() } else { 1 };
         for key in &self.keys {
-            if let Some(line) = table.lines.get_mut(key) {
-                line.round_commands = next_size.min(ROUND_COMMANDS_MAX);
+            if let Some(queue) = table.queues.get_mut(key) {
+                queue.round_commands = next_size.min(ROUND_COMMANDS_MAX);
             }
         }
         for (ticket, outcome) in self.members.iter().zip(self.outcomes.drain(..)) {
