@@ -5,7 +5,7 @@
 use super::{
     Server,
     blocking::{self, Blocked},
-    commands::{self, Command, Handler, Spec, numbers},
+    commands::{self, Command, Flag, Handler, Shortcut, Spec, numbers},
     group_commit::{self, Pipelined},
     many_keys,
     pipeline::{Answer, Run, Write},
@@ -233,18 +233,18 @@ impl Client {
         if self.queue.is_some() && !matches!(spec.handler, Handler::Control(_)) {
             return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
         }
-        match (spec.name, spec.handler) {
-            ("get", _) if view::can_exist(&args[1]) => Step::Get(args.swap_remove(1)),
-            ("incr" | "decr" | "incrby" | "decrby", _) => match numbers::delta(&args) {
+        match (spec.shortcut, spec.handler) {
+            (Shortcut::Get, _) if view::can_exist(&args[1]) => Step::Get(args.swap_remove(1)),
+            (Shortcut::Add(sign), _) => match numbers::delta(&args, sign) {
                 Ok(delta) => {
                     let increment = Operation::Increment { key: args.swap_remove(1), delta, return_previous: false };
                     Step::Write(Write { operations: vec![increment], answer: Answer::Sum })
                 }
                 Err(error) => Step::Done(Err(error)),
             },
-            ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(Write::delete(&args[1..])),
-            ("set" | "setex" | "psetex" | "mset" | "msetex", Handler::Write(run)) => {
-                if let Err(error) = self.store.check_time(|| commands::uses_unix_time(spec.name, &args)) {
+            (Shortcut::Delete, _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(Write::delete(&args[1..])),
+            (Shortcut::Put, Handler::Write(run)) => {
+                if let Err(error) = self.store.check_time(|| spec.uses_unix_time(&args)) {
                     return Step::Done(Err(error));
                 }
                 let nothing = Entries::new();
@@ -258,11 +258,9 @@ impl Client {
                 let writes = writes.map(|((_, key), item)| view::operation(key, item.as_ref(), Condition::None));
                 Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
             }
-            ("expire" | "pexpire" | "expireat" | "pexpireat", _) if self.pipelined.has_collections() => {
-                Step::Shared(Command { spec, args })
-            }
+            (Shortcut::Expire, _) if self.pipelined.has_collections() => Step::Shared(Command { spec, args }),
             _ if spec.is_eval() && self.tracking.is_none() => Step::Shared(Command { spec, args }),
-            _ if spec.blocking(&args).is_some() => Step::Blocking(Command { spec, args }),
+            _ if spec.blocking.is_some() => Step::Blocking(Command { spec, args }),
             _ if spec.is_collection() => Step::Shared(Command { spec, args }),
             _ => Step::Alone(Command { spec, args }),
         }
@@ -271,8 +269,7 @@ impl Client {
     /// In RESP2 a subscriber cannot tell a reply from a message.
     fn plan_subscribed(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         match spec.name {
-            "subscribe" | "psubscribe" | "ssubscribe" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit"
-            | "reset" => Step::Alone(Command { spec, args }),
+            _ if spec.has(Flag::WhileSubscribed) => Step::Alone(Command { spec, args }),
             "ping" if args.len() > 2 => Step::Done(Err(Error::arity("ping"))),
             "ping" => {
                 let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
@@ -291,7 +288,7 @@ impl Client {
     fn enqueue(&mut self, spec: &'static Spec, args: &[Bytes]) -> Result {
         // Tracking follows a database from the moment it is selected, which cannot wait for the commit.
         let is_pure =
-            matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_) | Handler::Script)
+            matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_) | Handler::Script(_))
                 && (spec.name != "select" || self.tracking.is_none());
         if !is_pure {
             return Err(Error::new(format!("Command '{}' not allowed inside a transaction", spec.name)));
@@ -312,32 +309,32 @@ impl Client {
     async fn run_alone(&mut self, command: Command) -> Result {
         let spec = command.spec;
         let args = &command.args;
-        if let Handler::Script = spec.handler {
+        if let Handler::Script(_) = spec.handler {
             return Box::pin(group_commit::run_alone(self, &command)).await;
         }
-        if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
+        if !matches!(spec.handler, Handler::Control(_)) && !spec.has(Flag::SignsIn) {
             match self.store.caller.authorizer() {
                 // This may pass before the next command, which must not run outside its transaction or unguarded then.
-                Err(Denial::Stale) if matches!(spec.name, "multi" | "watch") => {}
+                Err(Denial::Stale) if spec.has(Flag::OpensTransaction) => {}
                 authorizer => drop(authorizer?),
             }
         }
         if spec.name == "ping" {
             self.store.server.check_ready(self.db)?;
         }
-        match (spec.name, spec.handler) {
-            (_, Handler::Session(run)) => run(self, args),
-            (_, Handler::Waiting(run) | Handler::Control(run)) => run(self, args).await,
-            ("del" | "unlink" | "mget" | "exists" | "touch", _) if args.len() > 1 + TXN_OPERATIONS_MAX => {
+        match spec.handler {
+            Handler::Session(run) => run(self, args),
+            Handler::Waiting(run) | Handler::Control(run) => run(self, args).await,
+            _ if spec.has(Flag::ManyKeys) && args.len() > 1 + TXN_OPERATIONS_MAX => {
                 many_keys::run(&mut self.store, self.db, command).await
             }
-            (name, _) => {
+            _ => {
                 let mut evaluation = transaction::run_one(&mut self.store, self.db, command).await?;
                 if let Some(tracking) = &mut self.tracking {
                     tracking.follow(&self.store, evaluation.db).await?;
                 }
                 self.db = evaluation.db;
-                if name == "unwatch" {
+                if spec.name == "unwatch" {
                     self.watches.clear();
                 }
                 Ok(evaluation.replies.remove(0))

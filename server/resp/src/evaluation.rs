@@ -2,7 +2,7 @@
 
 use super::{
     Server,
-    commands::{Command, Handler, uses_unix_time},
+    commands::{Command, Flag, Handler},
     pubsub::Publication,
     reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     statistics::Lookups,
@@ -62,14 +62,14 @@ pub fn run_pure(view: &mut View<'_>, Command { spec, args }: &Command) -> Reply 
 
 /// Whether a command needs no fetch, and changes a buffered string in place unless a savepoint holds that too.
 pub fn edits_in_place(view: &View<'_>, command: &Command) -> bool {
-    matches!(command.spec.name, "setbit" | "bitfield") && view.writes.contains_key(&(view.db, command.args[1].clone()))
+    command.spec.has(Flag::EditsInPlace) && view.writes.contains_key(&(view.db, command.args[1].clone()))
 }
 
 /// Whether only a node that knows the time can run a command. `has_expiry` says that a fetched key expires.
 pub fn needs_time(Command { spec, args }: &Command, has_expiry: bool) -> bool {
     // A write may keep or compare the time of expiry.
-    let uses_expiry = spec.is_write() || matches!(spec.name, "ttl" | "pttl");
-    (has_expiry && uses_expiry) || uses_unix_time(spec.name, args)
+    let uses_expiry = spec.is_write() || spec.has(Flag::ReadsTtl);
+    (has_expiry && uses_expiry) || spec.uses_unix_time(args)
 }
 
 pub fn has_expiry(entries: &Entries) -> bool {

@@ -183,11 +183,8 @@ impl Transaction<'_> {
 
     /// The first keys that scripts and writes of collections name.
     fn keys_to_write(&self) -> impl Iterator<Item = Key> {
-        let may_write = |command: &&Command| {
-            let spec = command.spec;
-            matches!(spec.name, "eval" | "evalsha") || (spec.is_write() && spec.is_collection())
-        };
-        let keys = self.commands.iter().filter(may_write).flat_map(|command| command.spec.keys_in(&command.args));
+        let writes = self.commands.iter().filter(|command| command.spec.may_contend());
+        let keys = writes.flat_map(|command| command.spec.keys_in(&command.args));
         keys.filter(|key| can_exist(key)).take(TXN_OPERATIONS_MAX).map(|key| (self.db, key.clone()))
     }
 
@@ -247,7 +244,7 @@ impl Transaction<'_> {
         let mut replies = Replies::default();
         for command in commands {
             // A missing page, or damage to the target of a move, can stop a command after its first change.
-            let may_stop = has_pages || (command.spec.is_collection() && command.spec.keys[1] == 2);
+            let may_stop = has_pages || (command.spec.is_collection() && command.spec.keys.last == 2);
             let reply = loop {
                 if !may_stop || edits_in_place(&view, command) {
                     break run_pure(&mut view, command);

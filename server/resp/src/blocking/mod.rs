@@ -115,7 +115,8 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     // Copies, which do not keep the input buffer alive.
     let args: Vec<Bytes> = command.args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
     let command = Command { spec: command.spec, args: args.clone() };
-    let blocking = command.spec.blocking(&args).expect("it is a blocking pop")?;
+    let parse_wait = command.spec.blocking.expect("it is a blocking pop");
+    let blocking = parse_wait(&args)?;
     let deadline = blocking.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     // Otherwise it would take an element from those who came first.
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking.keys);

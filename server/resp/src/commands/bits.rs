@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A length is checked against the largest value size before anything is allocated for it.
 
-use super::{integer, keyword};
+use super::{Access, integer, keyword};
 use crate::{
     parse,
     reply::{Error, Reply, Result, SYNTAX},
@@ -342,11 +342,11 @@ fn evaluate(field: Field, action: FieldAction, old: i64) -> (Reply, i64) {
 }
 
 /// Also `BITFIELD_RO`.
-pub fn bitfield(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn bitfield(view: &mut View<'_>, args: &[Bytes], access: Access) -> Result {
     let actions = parse_fields(&args[2..])?;
     let written = actions.iter().filter(|(_, action)| !matches!(action, FieldAction::Get));
     let end = written.map(|(field, _)| field.bits().end).max().unwrap_or(0);
-    if end > 0 && args[0].eq_ignore_ascii_case(b"bitfield_ro") {
+    if end > 0 && access == Access::ReadOnly {
         return Err(Error::fixed("BITFIELD_RO only supports the GET subcommand"));
     }
     let length = length_for(end)?;

@@ -8,11 +8,40 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Expiry, limits::EXPIRES_MS_MAX};
 
-/// In the `name` of a command or option, a leading `p` stands for milliseconds and a final `at` for a Unix time.
+/// How a command or an option gives a time.
+#[derive(Clone, Copy, Debug)]
+pub enum TimeForm {
+    Seconds,
+    Millis,
+    UnixSeconds,
+    UnixMillis,
+}
+
+impl TimeForm {
+    /// `None` for an option that gives no time.
+    pub fn of_option(option: &str) -> Option<TimeForm> {
+        match option {
+            "ex" => Some(TimeForm::Seconds),
+            "px" => Some(TimeForm::Millis),
+            "exat" => Some(TimeForm::UnixSeconds),
+            "pxat" => Some(TimeForm::UnixMillis),
+            _ => None,
+        }
+    }
+
+    fn is_millis(self) -> bool {
+        matches!(self, TimeForm::Millis | TimeForm::UnixMillis)
+    }
+
+    fn is_unix_time(self) -> bool {
+        matches!(self, TimeForm::UnixSeconds | TimeForm::UnixMillis)
+    }
+}
+
 /// `None` if the time overflows.
-fn parse(name: &str, time: i64, now_ms: i64) -> Option<Expiry> {
-    let ms = if name.starts_with('p') { time } else { time.checked_mul(1_000)? };
-    let is_unix_time = name.ends_with("at");
+fn parse(form: TimeForm, time: i64, now_ms: i64) -> Option<Expiry> {
+    let ms = if form.is_millis() { time } else { time.checked_mul(1_000)? };
+    let is_unix_time = form.is_unix_time();
     let unix_ms = if is_unix_time { ms } else { ms.checked_add(now_ms)? };
     let bounded_ms = unix_ms.clamp(0, EXPIRES_MS_MAX as i64);
     if is_unix_time || ms <= 0 || bounded_ms != unix_ms {
@@ -22,27 +51,21 @@ fn parse(name: &str, time: i64, now_ms: i64) -> Option<Expiry> {
     }
 }
 
-/// Whether a command takes or returns a Unix time, which only a node that knows the time can convert.
-pub fn uses_unix_time(name: &str, args: &[Bytes]) -> bool {
-    let is_option = |arg: &Bytes| arg.eq_ignore_ascii_case(b"exat") || arg.eq_ignore_ascii_case(b"pxat");
-    matches!(name, "expireat" | "pexpireat" | "time") || args.iter().skip(2).any(is_option)
-}
-
 fn invalid_time(command: &str) -> Error {
     Error::new(format!("invalid expire time in '{command}' command"))
 }
 
 /// The expiry that the option `ex`, `px`, `exat` or `pxat` gives a value.
-pub fn of_value(command: &str, option: &str, time: &Bytes, now_ms: i64) -> Result<Expiry> {
+pub fn of_value(command: &str, form: TimeForm, time: &Bytes, now_ms: i64) -> Result<Expiry> {
     let time = integer(time)?;
     if time <= 0 {
         return Err(invalid_time(command));
     }
-    parse(option, time, now_ms).ok_or_else(|| invalid_time(command))
+    parse(form, time, now_ms).ok_or_else(|| invalid_time(command))
 }
 
 /// Also `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
-pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn expire(view: &mut View<'_>, args: &[Bytes], form: TimeForm) -> Result {
     let mut flags = [false; 4];
     for option in &args[3..] {
         let index = ["nx", "xx", "gt", "lt"].iter().position(|name| option.eq_ignore_ascii_case(name.as_bytes()));
@@ -55,8 +78,7 @@ pub fn expire(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if if_later && if_earlier {
         return Err(Error::fixed("GT and LT options at the same time are not compatible"));
     }
-    let command = keyword(&args[0]);
-    let expiry = parse(&command, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&command))?;
+    let expiry = parse(form, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&keyword(&args[0])))?;
     let Some(head) = view.head(&args[1]) else { return Ok(false.into()) };
     let new = view.unix_ms(expiry);
     let is_refused = match head.expiry.map(|old| view.unix_ms(old)) {
@@ -78,11 +100,10 @@ pub fn persist(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// Also `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
-pub fn ttl(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn ttl(view: &mut View<'_>, args: &[Bytes], form: TimeForm) -> Result {
     let Some(head) = view.head(&args[1]) else { return Ok(Reply::Integer(-2)) };
     let Some(expiry) = head.expiry else { return Ok(Reply::Integer(-1)) };
     let expires_ms = view.unix_ms(expiry);
-    let command = keyword(&args[0]);
-    let ms = if command.ends_with("ttl") { (expires_ms - view.now_ms).max(0) } else { expires_ms };
-    Ok(Reply::Integer(if command.starts_with('p') { ms } else { ms.saturating_add(500) / 1_000 }))
+    let ms = if form.is_unix_time() { expires_ms } else { (expires_ms - view.now_ms).max(0) };
+    Ok(Reply::Integer(if form.is_millis() { ms } else { ms.saturating_add(500) / 1_000 }))
 }

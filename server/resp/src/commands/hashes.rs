@@ -29,14 +29,17 @@ fn all_fields(view: &mut View<'_>, key: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
     view.read(key, |hash: &Hash, pages| Ok(hash.range(pages, 0..hash.len())?))
 }
 
-/// Also `HMSET`.
 pub fn hset(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if !args.len().is_multiple_of(2) {
         return Err(Error::arity(&keyword(&args[0])));
     }
     let fields: Vec<_> = args[2..].chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
     let added = view.edit(&args[1], |hash: &mut Hash, pages| Ok(hash.insert(pages, &fields)?))?;
-    Ok(if args[0].eq_ignore_ascii_case(b"hmset") { OK } else { added.into() })
+    Ok(added.into())
+}
+
+pub fn hmset(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    hset(view, args).map(|_| OK)
 }
 
 pub fn hsetnx(view: &mut View<'_>, args: &[Bytes]) -> Result {

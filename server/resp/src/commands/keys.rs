@@ -8,6 +8,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_collections::Kind;
 
+const NO_SUCH_KEY: Error = Error::fixed("no such key");
 const SAME_KEY: Error = Error::fixed("source and destination objects are the same");
 
 /// Parses the number of one of `count` databases.
@@ -49,16 +50,21 @@ pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
     if keys.is_empty() { Err(Error::fixed("The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
 }
 
-/// Also `RENAMENX`.
 pub fn rename(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let keeps_target = args[0].eq_ignore_ascii_case(b"renamenx");
-    let is_taken = keeps_target && view.head(&args[2]).is_some();
-    view.head(&args[1]).ok_or(Error::fixed("no such key"))?;
-    if !is_taken && args[1] != args[2] {
+    view.head(&args[1]).ok_or(NO_SUCH_KEY)?;
+    if args[1] != args[2] {
         view.copy(&args[1], view.db, &args[2])?;
         view.remove(&args[1]);
     }
-    Ok(if keeps_target { (!is_taken).into() } else { OK })
+    Ok(OK)
+}
+
+pub fn renamenx(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    if view.head(&args[2]).is_some() {
+        view.head(&args[1]).ok_or(NO_SUCH_KEY)?;
+        return Ok(false.into());
+    }
+    rename(view, args).map(|_| true.into())
 }
 
 pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {

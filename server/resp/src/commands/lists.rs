@@ -25,17 +25,19 @@ pub fn end(argument: &Bytes) -> Result<End> {
     }
 }
 
-/// The end that the first letter of a name such as `LPUSH` stands for.
-fn end_of(command: &[u8]) -> End {
-    if command[0].eq_ignore_ascii_case(&b'l') { End::Front } else { End::Back }
+/// `LPUSH` and `RPUSH`.
+pub fn push(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
+    view.edit(&args[1], |list: &mut List, pages| {
+        list.push(pages, end, &args[2..])?;
+        Ok(list.len().into())
+    })
 }
 
-/// `LPUSH`, `RPUSH`, `LPUSHX` and `RPUSHX`.
-pub fn push(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let must_exist = args[0].len() == "lpushx".len();
+/// `LPUSHX` and `RPUSHX`.
+pub fn pushx(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
     view.edit(&args[1], |list: &mut List, pages| {
-        if !(must_exist && list.is_empty()) {
-            list.push(pages, end_of(&args[0]), &args[2..])?;
+        if !list.is_empty() {
+            list.push(pages, end, &args[2..])?;
         }
         Ok(list.len().into())
     })
@@ -50,11 +52,10 @@ pub fn pop_from(view: &mut View<'_>, key: &Bytes, end: End, count: u64) -> Resul
 }
 
 /// `LPOP` and `RPOP`.
-pub fn pop(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn pop(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
     if args.len() > 3 {
         return Err(Error::arity(&keyword(&args[0])));
     }
-    let end = end_of(&args[0]);
     let Some(count) = pop_count(args)? else { return Ok(pop_from(view, &args[1], end, 1)?.pop().into()) };
     if view.len::<List>(&args[1])? == 0 {
         return Ok(Reply::NullArray);

@@ -1,4 +1,4 @@
-//! The command table: each command's arity, keys and handler, and the commands that are refused by name.
+//! The command table: each command's arity, keys, handler and flags, and the commands that are refused by name.
 
 mod bits;
 mod connection;
@@ -23,25 +23,38 @@ mod sort;
 mod sorted_sets;
 mod strings;
 
-pub use expiry::uses_unix_time;
 pub use scan::check_pattern;
 
 use super::{
     client::Client,
     parse,
-    pubsub::{self, listing, subscribe},
+    pubsub::{
+        self,
+        Kind::{Channel, Pattern, Shard},
+        listing, subscribe,
+    },
     reply::{Error, NOT_AN_INTEGER, OK, Result, shown},
-    scripts, tracking,
+    scripts::{self, ScriptCommand, Source},
+    tracking,
     view::View,
 };
+use Access::{ReadOnly, ReadWrite};
 use Handler::{Control, Local, Read, Script, Session, Waiting, Write};
 use bytes::Bytes;
+use expiry::TimeForm::{Millis, Seconds, UnixMillis, UnixSeconds};
 use futures::future::BoxFuture;
+use kvorum_collections::End::{Back, Front};
+use numbers::Sign::{self, Minus, Plus};
+use pops::Wait;
+use ranges::{By, Form};
+use scan::Flush;
+use set_algebra::Operator::{Difference, Intersection, Union};
 use std::{sync::LazyLock, time::Duration};
 
 /// Arguments include the command's name.
 type Pure = fn(&mut View<'_>, &[Bytes]) -> Result;
 type Async = for<'a> fn(&'a mut Client, &'a [Bytes]) -> BoxFuture<'a, Result>;
+type ParseWait = fn(&[Bytes]) -> Result<Blocking<'_>>;
 
 /// Only the first four kinds can be part of a transaction.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +64,7 @@ pub enum Handler {
     /// Touches no key.
     Local(Pure),
     /// Runs on a thread of the script pool.
-    Script,
+    Script(ScriptCommand),
     /// Reads or changes the connection's state.
     Session(fn(&mut Client, &[Bytes]) -> Result),
     /// The same, and calls the cluster.
@@ -66,10 +79,82 @@ pub struct Spec {
     pub name: &'static str,
     /// The number of arguments with the name; if negative, the least number.
     pub arity: i64,
-    /// The first key, the last (-1: the last argument), and the step, of the keys with fixed places. Zero if none has.
-    pub keys: [i64; 3],
+    pub keys: Keys,
     pub handler: Handler,
+    pub shortcut: Shortcut,
+    /// Set for a blocking pop.
+    pub blocking: Option<ParseWait>,
+    flag: Option<Flag>,
     is_collection: bool,
+}
+
+/// Which arguments are keys.
+#[derive(Clone, Copy, Debug)]
+pub struct Keys {
+    /// The first of the keys with fixed places. All three numbers are zero if there is none.
+    pub first: i64,
+    /// -1 is the last argument.
+    pub last: i64,
+    pub step: i64,
+    movable: Movable,
+}
+
+/// The keys whose places depend on other arguments.
+#[derive(Clone, Copy, Debug)]
+enum Movable {
+    None,
+    /// They follow their number, which is the argument `at`, and are `step` arguments apart.
+    Counted {
+        at: usize,
+        step: usize,
+    },
+    SortTarget,
+    ScriptKeys,
+}
+
+/// How a command outside `MULTI` can join its neighbours in a pipeline, instead of being a transaction of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortcut {
+    None,
+    Get,
+    /// Unless an option makes it read.
+    Put,
+    Add(Sign),
+    Delete,
+    /// It joins the commands of collections before it.
+    Expire,
+}
+
+/// What sets a few commands apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flag {
+    /// A subscriber may send it in RESP2.
+    WhileSubscribed,
+    /// It needs no credentials.
+    SignsIn,
+    /// Later commands rely on it, so it runs even while the node's grants are stale.
+    OpensTransaction,
+    /// With more keys than a transaction takes, it runs in parts.
+    ManyKeys,
+    /// It changes a string without copying it.
+    EditsInPlace,
+    /// It compares an expiry with the node's time.
+    ReadsTtl,
+    /// It takes or returns a Unix time.
+    UnixTime,
+    /// A script may not call it, as in Redis.
+    NoScript,
+    /// It visits any key of a database, which a script cannot.
+    WholeDatabase,
+    /// It writes no key, but a read-only script may not call it.
+    SideEffect,
+}
+
+/// Tells a command from its variant that ends in `_RO`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    ReadWrite,
+    ReadOnly,
 }
 
 /// What a blocking pop waits for.
@@ -89,45 +174,64 @@ pub struct Command {
     pub args: Vec<Bytes>,
 }
 
-const NONE: [i64; 3] = [0, 0, 0];
-const ONE: [i64; 3] = [1, 1, 1];
-const TWO: [i64; 3] = [1, 2, 1];
-const ALL: [i64; 3] = [1, -1, 1];
-const PAIRS: [i64; 3] = [1, -1, 2];
-const BEFORE_TIMEOUT: [i64; 3] = [1, -2, 1];
+const NONE: Keys = Keys::fixed(0, 0, 0);
+const ONE: Keys = Keys::fixed(1, 1, 1);
+const TWO: Keys = Keys::fixed(1, 2, 1);
+const ALL: Keys = Keys::fixed(1, -1, 1);
+const PAIRS: Keys = Keys::fixed(1, -1, 2);
+const BEFORE_TIMEOUT: Keys = Keys::fixed(1, -2, 1);
+const COUNTED: Keys = Keys { movable: Movable::Counted { at: 1, step: 1 }, ..NONE };
+const COUNTED_PAIRS: Keys = Keys { movable: Movable::Counted { at: 1, step: 2 }, ..NONE };
+const COUNTED_AFTER_TIMEOUT: Keys = Keys { movable: Movable::Counted { at: 2, step: 1 }, ..NONE };
+const ONE_AND_COUNTED: Keys = Keys { movable: Movable::Counted { at: 2, step: 1 }, ..ONE };
+const ONE_AND_TARGET: Keys = Keys { movable: Movable::SortTarget, ..ONE };
+const DECLARED: Keys = Keys { movable: Movable::ScriptKeys, ..NONE };
 
-const fn spec(name: &'static str, arity: i64, keys: [i64; 3], handler: Handler) -> Spec {
-    Spec { name, arity, keys, handler, is_collection: false }
+impl Keys {
+    const fn fixed(first: i64, last: i64, step: i64) -> Keys {
+        Keys { first, last, step, movable: Movable::None }
+    }
 }
 
-const fn collection(name: &'static str, arity: i64, keys: [i64; 3], handler: Handler) -> Spec {
-    Spec { name, arity, keys, handler, is_collection: true }
+const fn spec(name: &'static str, arity: i64, keys: Keys, handler: Handler) -> Spec {
+    Spec { name, arity, keys, handler, shortcut: Shortcut::None, blocking: None, flag: None, is_collection: false }
+}
+
+const fn collection(name: &'static str, arity: i64, keys: Keys, handler: Handler) -> Spec {
+    Spec { is_collection: true, ..spec(name, arity, keys, handler) }
+}
+
+/// A handler that several commands share, with the last argument that selects this one.
+macro_rules! with {
+    ($function:path, $variant:expr) => {
+        |target, args| $function(target, args, $variant)
+    };
 }
 
 macro_rules! boxed {
-    ($function:path) => {
-        |client, args| Box::pin($function(client, args))
+    ($function:path $(, $variant:expr)?) => {
+        |client, args| Box::pin($function(client, args $(, $variant)?))
     };
 }
 
 pub static COMMANDS: &[Spec] = &[
-    spec("get", 2, ONE, Read(strings::get)),
-    spec("set", -3, ONE, Write(strings::set)),
-    spec("incr", 2, ONE, Write(numbers::increment)),
-    spec("incrby", 3, ONE, Write(numbers::increment)),
-    spec("decr", 2, ONE, Write(numbers::increment)),
-    spec("decrby", 3, ONE, Write(numbers::increment)),
-    spec("evalsha", -3, NONE, Script),
-    spec("eval", -3, NONE, Script),
-    spec("del", -2, ALL, Write(keys::del)),
-    spec("unlink", -2, ALL, Write(keys::del)),
-    spec("mget", -2, ALL, Read(strings::mget)),
-    spec("mset", -3, PAIRS, Write(strings::mset)),
-    spec("msetnx", -3, PAIRS, Write(strings::mset)),
-    spec("msetex", -4, NONE, Write(strings::msetex)),
+    spec("get", 2, ONE, Read(strings::get)).shortcut(Shortcut::Get),
+    spec("set", -3, ONE, Write(strings::set)).shortcut(Shortcut::Put),
+    spec("incr", 2, ONE, Write(with!(numbers::increment, Plus))).shortcut(Shortcut::Add(Plus)),
+    spec("incrby", 3, ONE, Write(with!(numbers::increment, Plus))).shortcut(Shortcut::Add(Plus)),
+    spec("decr", 2, ONE, Write(with!(numbers::increment, Minus))).shortcut(Shortcut::Add(Minus)),
+    spec("decrby", 3, ONE, Write(with!(numbers::increment, Minus))).shortcut(Shortcut::Add(Minus)),
+    spec("evalsha", -3, DECLARED, Script(ScriptCommand::Eval(Source::Digest, ReadWrite))),
+    spec("eval", -3, DECLARED, Script(ScriptCommand::Eval(Source::Text, ReadWrite))),
+    spec("del", -2, ALL, Write(keys::del)).shortcut(Shortcut::Delete).flag(Flag::ManyKeys),
+    spec("unlink", -2, ALL, Write(keys::del)).shortcut(Shortcut::Delete).flag(Flag::ManyKeys),
+    spec("mget", -2, ALL, Read(strings::mget)).flag(Flag::ManyKeys),
+    spec("mset", -3, PAIRS, Write(strings::mset)).shortcut(Shortcut::Put),
+    spec("msetnx", -3, PAIRS, Write(strings::msetnx)),
+    spec("msetex", -4, COUNTED_PAIRS, Write(strings::msetex)).shortcut(Shortcut::Put),
     spec("setnx", 3, ONE, Write(strings::setnx)),
-    spec("setex", 4, ONE, Write(strings::setex)),
-    spec("psetex", 4, ONE, Write(strings::setex)),
+    spec("setex", 4, ONE, Write(with!(strings::setex, Seconds))).shortcut(Shortcut::Put),
+    spec("psetex", 4, ONE, Write(with!(strings::setex, Millis))).shortcut(Shortcut::Put),
     spec("getset", 3, ONE, Write(strings::getset)),
     spec("getdel", 2, ONE, Write(strings::getdel)),
     spec("getex", -2, ONE, Write(strings::getex)),
@@ -138,32 +242,36 @@ pub static COMMANDS: &[Spec] = &[
     spec("substr", 4, ONE, Read(strings::getrange)),
     spec("strlen", 2, ONE, Read(strings::strlen)),
     spec("lcs", -3, TWO, Read(strings::lcs)),
-    spec("setbit", 4, ONE, Write(bits::setbit)),
+    spec("setbit", 4, ONE, Write(bits::setbit)).flag(Flag::EditsInPlace),
     spec("getbit", 3, ONE, Read(bits::getbit)),
     spec("bitcount", -2, ONE, Read(bits::bitcount)),
     spec("bitpos", -3, ONE, Read(bits::bitpos)),
-    spec("bitop", -4, [2, -1, 1], Write(bits::bitop)),
-    spec("bitfield", -2, ONE, Write(bits::bitfield)),
-    spec("bitfield_ro", -2, ONE, Read(bits::bitfield)),
+    spec("bitop", -4, Keys::fixed(2, -1, 1), Write(bits::bitop)),
+    spec("bitfield", -2, ONE, Write(with!(bits::bitfield, ReadWrite))).flag(Flag::EditsInPlace),
+    spec("bitfield_ro", -2, ONE, Read(with!(bits::bitfield, ReadOnly))),
     spec("incrbyfloat", 3, ONE, Write(numbers::incrbyfloat)),
-    spec("exists", -2, ALL, Read(keys::exists)),
-    spec("touch", -2, ALL, Read(keys::exists)),
+    spec("exists", -2, ALL, Read(keys::exists)).flag(Flag::ManyKeys),
+    spec("touch", -2, ALL, Read(keys::exists)).flag(Flag::ManyKeys),
     spec("type", 2, ONE, Read(keys::type_of)),
     spec("rename", 3, TWO, Write(keys::rename)),
-    spec("renamenx", 3, TWO, Write(keys::rename)),
+    spec("renamenx", 3, TWO, Write(keys::renamenx)),
     spec("copy", -3, TWO, Write(keys::copy)),
     spec("move", 3, ONE, Write(keys::move_to)),
-    spec("expire", -3, ONE, Write(expiry::expire)),
-    spec("pexpire", -3, ONE, Write(expiry::expire)),
-    spec("expireat", -3, ONE, Write(expiry::expire)),
-    spec("pexpireat", -3, ONE, Write(expiry::expire)),
+    spec("expire", -3, ONE, Write(with!(expiry::expire, Seconds))).shortcut(Shortcut::Expire),
+    spec("pexpire", -3, ONE, Write(with!(expiry::expire, Millis))).shortcut(Shortcut::Expire),
+    spec("expireat", -3, ONE, Write(with!(expiry::expire, UnixSeconds)))
+        .shortcut(Shortcut::Expire)
+        .flag(Flag::UnixTime),
+    spec("pexpireat", -3, ONE, Write(with!(expiry::expire, UnixMillis)))
+        .shortcut(Shortcut::Expire)
+        .flag(Flag::UnixTime),
     spec("persist", 2, ONE, Write(expiry::persist)),
-    spec("ttl", 2, ONE, Read(expiry::ttl)),
-    spec("pttl", 2, ONE, Read(expiry::ttl)),
-    spec("expiretime", 2, ONE, Read(expiry::ttl)),
-    spec("pexpiretime", 2, ONE, Read(expiry::ttl)),
+    spec("ttl", 2, ONE, Read(with!(expiry::ttl, Seconds))).flag(Flag::ReadsTtl),
+    spec("pttl", 2, ONE, Read(with!(expiry::ttl, Millis))).flag(Flag::ReadsTtl),
+    spec("expiretime", 2, ONE, Read(with!(expiry::ttl, UnixSeconds))),
+    spec("pexpiretime", 2, ONE, Read(with!(expiry::ttl, UnixMillis))),
     collection("hset", -4, ONE, Write(hashes::hset)),
-    collection("hmset", -4, ONE, Write(hashes::hset)),
+    collection("hmset", -4, ONE, Write(hashes::hmset)),
     collection("hsetnx", 4, ONE, Write(hashes::hsetnx)),
     collection("hget", 3, ONE, Read(hashes::hget)),
     collection("hmget", -3, ONE, Read(hashes::hmget)),
@@ -189,62 +297,64 @@ pub static COMMANDS: &[Spec] = &[
     collection("spop", -2, ONE, Write(random::spop)),
     collection("srandmember", -2, ONE, Read(random::srandmember)),
     collection("sscan", -3, ONE, Read(element_scan::sscan)),
-    collection("sunion", -2, ALL, Read(set_algebra::of_sets)),
-    collection("sinter", -2, ALL, Read(set_algebra::of_sets)),
-    collection("sdiff", -2, ALL, Read(set_algebra::of_sets)),
-    collection("sunionstore", -3, ALL, Write(set_algebra::store_set)),
-    collection("sinterstore", -3, ALL, Write(set_algebra::store_set)),
-    collection("sdiffstore", -3, ALL, Write(set_algebra::store_set)),
-    collection("sintercard", -3, NONE, Read(set_algebra::sintercard)),
+    collection("sunion", -2, ALL, Read(with!(set_algebra::of_sets, Union))),
+    collection("sinter", -2, ALL, Read(with!(set_algebra::of_sets, Intersection))),
+    collection("sdiff", -2, ALL, Read(with!(set_algebra::of_sets, Difference))),
+    collection("sunionstore", -3, ALL, Write(with!(set_algebra::store_set, Union))),
+    collection("sinterstore", -3, ALL, Write(with!(set_algebra::store_set, Intersection))),
+    collection("sdiffstore", -3, ALL, Write(with!(set_algebra::store_set, Difference))),
+    collection("sintercard", -3, COUNTED, Read(set_algebra::sintercard)),
     collection("zadd", -4, ONE, Write(sorted_sets::zadd)),
-    collection("zincrby", 4, ONE, Write(sorted_sets::zadd)),
+    collection("zincrby", 4, ONE, Write(sorted_sets::zincrby)),
     collection("zrem", -3, ONE, Write(sorted_sets::zrem)),
     collection("zcard", 2, ONE, Read(sorted_sets::zcard)),
     collection("zscore", 3, ONE, Read(sorted_sets::zscore)),
     collection("zmscore", -3, ONE, Read(sorted_sets::zmscore)),
-    collection("zrank", -3, ONE, Read(sorted_sets::zrank)),
-    collection("zrevrank", -3, ONE, Read(sorted_sets::zrank)),
-    collection("zpopmin", -2, ONE, Write(sorted_sets::zpop)),
-    collection("zpopmax", -2, ONE, Write(sorted_sets::zpop)),
-    collection("zmpop", -4, NONE, Write(pops::zmpop)),
-    collection("bzpopmin", -3, BEFORE_TIMEOUT, Write(pops::bzpop)),
-    collection("bzpopmax", -3, BEFORE_TIMEOUT, Write(pops::bzpop)),
-    collection("bzmpop", -5, NONE, Write(pops::zmpop)),
+    collection("zrank", -3, ONE, Read(with!(sorted_sets::zrank, Front))),
+    collection("zrevrank", -3, ONE, Read(with!(sorted_sets::zrank, Back))),
+    collection("zpopmin", -2, ONE, Write(with!(sorted_sets::zpop, Front))),
+    collection("zpopmax", -2, ONE, Write(with!(sorted_sets::zpop, Back))),
+    collection("zmpop", -4, COUNTED, Write(with!(pops::zmpop, Wait::Never))),
+    collection("bzpopmin", -3, BEFORE_TIMEOUT, Write(with!(pops::bzpop, Front))).blocks(pops::wait_for_any),
+    collection("bzpopmax", -3, BEFORE_TIMEOUT, Write(with!(pops::bzpop, Back))).blocks(pops::wait_for_any),
+    collection("bzmpop", -5, COUNTED_AFTER_TIMEOUT, Write(with!(pops::zmpop, Wait::Timeout)))
+        .blocks(pops::wait_for_sorted_sets),
     collection("zrandmember", -2, ONE, Read(random::zrandmember)),
     collection("zscan", -3, ONE, Read(element_scan::zscan)),
-    collection("zrange", -4, ONE, Read(ranges::zrange)),
-    collection("zrangebyscore", -4, ONE, Read(ranges::zrange)),
-    collection("zrangebylex", -4, ONE, Read(ranges::zrange)),
-    collection("zrevrange", -4, ONE, Read(ranges::zrange)),
-    collection("zrevrangebyscore", -4, ONE, Read(ranges::zrange)),
-    collection("zrevrangebylex", -4, ONE, Read(ranges::zrange)),
+    collection("zrange", -4, ONE, Read(with!(ranges::zrange, Form::General))),
+    collection("zrangebyscore", -4, ONE, Read(with!(ranges::zrange, Form::Fixed(By::Score, Front)))),
+    collection("zrangebylex", -4, ONE, Read(with!(ranges::zrange, Form::Fixed(By::Member, Front)))),
+    collection("zrevrange", -4, ONE, Read(with!(ranges::zrange, Form::Fixed(By::Rank, Back)))),
+    collection("zrevrangebyscore", -4, ONE, Read(with!(ranges::zrange, Form::Fixed(By::Score, Back)))),
+    collection("zrevrangebylex", -4, ONE, Read(with!(ranges::zrange, Form::Fixed(By::Member, Back)))),
     collection("zrangestore", -5, TWO, Write(ranges::zrangestore)),
-    collection("zcount", 4, ONE, Read(ranges::zcount)),
-    collection("zlexcount", 4, ONE, Read(ranges::zcount)),
-    collection("zremrangebyrank", 4, ONE, Write(ranges::zremrange)),
-    collection("zremrangebyscore", 4, ONE, Write(ranges::zremrange)),
-    collection("zremrangebylex", 4, ONE, Write(ranges::zremrange)),
-    collection("zunion", -3, NONE, Read(set_algebra::of_sorted_sets)),
-    collection("zinter", -3, NONE, Read(set_algebra::of_sorted_sets)),
-    collection("zdiff", -3, NONE, Read(set_algebra::of_sorted_sets)),
-    collection("zunionstore", -4, ONE, Write(set_algebra::store_sorted_set)),
-    collection("zinterstore", -4, ONE, Write(set_algebra::store_sorted_set)),
-    collection("zdiffstore", -4, ONE, Write(set_algebra::store_sorted_set)),
-    collection("zintercard", -3, NONE, Read(set_algebra::zintercard)),
-    collection("lpush", -3, ONE, Write(lists::push)),
-    collection("rpush", -3, ONE, Write(lists::push)),
-    collection("lpushx", -3, ONE, Write(lists::push)),
-    collection("rpushx", -3, ONE, Write(lists::push)),
-    collection("lpop", -2, ONE, Write(lists::pop)),
-    collection("rpop", -2, ONE, Write(lists::pop)),
+    collection("zcount", 4, ONE, Read(with!(ranges::zcount, By::Score))),
+    collection("zlexcount", 4, ONE, Read(with!(ranges::zcount, By::Member))),
+    collection("zremrangebyrank", 4, ONE, Write(with!(ranges::zremrange, By::Rank))),
+    collection("zremrangebyscore", 4, ONE, Write(with!(ranges::zremrange, By::Score))),
+    collection("zremrangebylex", 4, ONE, Write(with!(ranges::zremrange, By::Member))),
+    collection("zunion", -3, COUNTED, Read(with!(set_algebra::of_sorted_sets, Union))),
+    collection("zinter", -3, COUNTED, Read(with!(set_algebra::of_sorted_sets, Intersection))),
+    collection("zdiff", -3, COUNTED, Read(with!(set_algebra::of_sorted_sets, Difference))),
+    collection("zunionstore", -4, ONE_AND_COUNTED, Write(with!(set_algebra::store_sorted_set, Union))),
+    collection("zinterstore", -4, ONE_AND_COUNTED, Write(with!(set_algebra::store_sorted_set, Intersection))),
+    collection("zdiffstore", -4, ONE_AND_COUNTED, Write(with!(set_algebra::store_sorted_set, Difference))),
+    collection("zintercard", -3, COUNTED, Read(set_algebra::zintercard)),
+    collection("lpush", -3, ONE, Write(with!(lists::push, Front))),
+    collection("rpush", -3, ONE, Write(with!(lists::push, Back))),
+    collection("lpushx", -3, ONE, Write(with!(lists::pushx, Front))),
+    collection("rpushx", -3, ONE, Write(with!(lists::pushx, Back))),
+    collection("lpop", -2, ONE, Write(with!(lists::pop, Front))),
+    collection("rpop", -2, ONE, Write(with!(lists::pop, Back))),
     collection("lmove", 5, TWO, Write(lists::lmove)),
     collection("rpoplpush", 3, TWO, Write(lists::rpoplpush)),
-    collection("lmpop", -4, NONE, Write(pops::lmpop)),
-    collection("blpop", -3, BEFORE_TIMEOUT, Write(pops::blpop)),
-    collection("brpop", -3, BEFORE_TIMEOUT, Write(pops::blpop)),
-    collection("blmove", 6, TWO, Write(pops::blmove)),
-    collection("brpoplpush", 4, TWO, Write(pops::brpoplpush)),
-    collection("blmpop", -5, NONE, Write(pops::lmpop)),
+    collection("lmpop", -4, COUNTED, Write(with!(pops::lmpop, Wait::Never))),
+    collection("blpop", -3, BEFORE_TIMEOUT, Write(with!(pops::blpop, Front))).blocks(pops::wait_for_any),
+    collection("brpop", -3, BEFORE_TIMEOUT, Write(with!(pops::blpop, Back))).blocks(pops::wait_for_any),
+    collection("blmove", 6, TWO, Write(pops::blmove)).blocks(pops::wait_to_move),
+    collection("brpoplpush", 4, TWO, Write(pops::brpoplpush)).blocks(pops::wait_for_first),
+    collection("blmpop", -5, COUNTED_AFTER_TIMEOUT, Write(with!(pops::lmpop, Wait::Timeout)))
+        .blocks(pops::wait_for_lists),
     collection("llen", 2, ONE, Read(lists::llen)),
     collection("lindex", 3, ONE, Read(lists::lindex)),
     collection("lset", 4, ONE, Write(lists::lset)),
@@ -253,46 +363,46 @@ pub static COMMANDS: &[Spec] = &[
     collection("lpos", -3, ONE, Read(lists::lpos)),
     collection("lrem", 4, ONE, Write(lists::lrem)),
     collection("linsert", 5, ONE, Write(lists::linsert)),
-    collection("sort", -2, ONE, Write(sort::sort)),
-    collection("sort_ro", -2, ONE, Read(sort::sort)),
-    spec("multi", 1, NONE, Session(multi::multi)),
+    collection("sort", -2, ONE_AND_TARGET, Write(with!(sort::sort, ReadWrite))),
+    collection("sort_ro", -2, ONE, Read(with!(sort::sort, ReadOnly))),
+    spec("multi", 1, NONE, Session(multi::multi)).flag(Flag::OpensTransaction),
     spec("exec", 1, NONE, Control(boxed!(multi::exec))),
     spec("discard", 1, NONE, Control(boxed!(multi::discard))),
-    spec("watch", -2, ALL, Waiting(boxed!(multi::watch))),
-    spec("unwatch", 1, NONE, Local(|_, _| Ok(OK))),
-    spec("evalsha_ro", -3, NONE, Script),
-    spec("eval_ro", -3, NONE, Script),
-    spec("script|load", 3, NONE, Script),
-    spec("script|exists", -3, NONE, Script),
-    spec("script|flush", -2, NONE, Script),
+    spec("watch", -2, ALL, Waiting(boxed!(multi::watch))).flag(Flag::OpensTransaction),
+    spec("unwatch", 1, NONE, Local(|_, _| Ok(OK))).flag(Flag::NoScript),
+    spec("evalsha_ro", -3, DECLARED, Script(ScriptCommand::Eval(Source::Digest, ReadOnly))),
+    spec("eval_ro", -3, DECLARED, Script(ScriptCommand::Eval(Source::Text, ReadOnly))),
+    spec("script|load", 3, NONE, Script(ScriptCommand::Load)),
+    spec("script|exists", -3, NONE, Script(ScriptCommand::Exists)),
+    spec("script|flush", -2, NONE, Script(ScriptCommand::Flush)),
     spec("script|kill", 2, NONE, Session(scripts::kill)),
-    spec("scan", -2, NONE, Waiting(boxed!(scan::scan))),
+    spec("scan", -2, NONE, Waiting(boxed!(scan::scan))).flag(Flag::WholeDatabase),
     spec("keys", 2, NONE, Waiting(boxed!(scan::keys))),
-    spec("randomkey", 1, NONE, Waiting(boxed!(scan::randomkey))),
-    spec("dbsize", 1, NONE, Waiting(boxed!(scan::dbsize))),
-    spec("flushdb", -1, NONE, Waiting(boxed!(scan::flush))),
-    spec("flushall", -1, NONE, Waiting(boxed!(scan::flush))),
+    spec("randomkey", 1, NONE, Waiting(boxed!(scan::randomkey))).flag(Flag::WholeDatabase),
+    spec("dbsize", 1, NONE, Waiting(boxed!(scan::dbsize))).flag(Flag::WholeDatabase),
+    spec("flushdb", -1, NONE, Waiting(boxed!(scan::flush, Flush::Selected))).flag(Flag::WholeDatabase),
+    spec("flushall", -1, NONE, Waiting(boxed!(scan::flush, Flush::All))).flag(Flag::WholeDatabase),
     spec("ping", -1, NONE, Local(connection::ping)),
     spec("echo", 2, NONE, Local(connection::ping)),
     spec("select", 2, NONE, Local(keys::select)),
-    spec("hello", -1, NONE, Waiting(boxed!(connection::hello))),
-    spec("auth", -2, NONE, Waiting(boxed!(connection::auth))),
-    spec("quit", -1, NONE, Control(boxed!(connection::quit))),
-    spec("reset", 1, NONE, Control(boxed!(connection::reset))),
+    spec("hello", -1, NONE, Waiting(boxed!(connection::hello))).flag(Flag::SignsIn),
+    spec("auth", -2, NONE, Waiting(boxed!(connection::auth))).flag(Flag::SignsIn),
+    spec("quit", -1, NONE, Control(boxed!(connection::quit))).flag(Flag::WhileSubscribed),
+    spec("reset", 1, NONE, Control(boxed!(connection::reset))).flag(Flag::WhileSubscribed),
     spec("readonly", 1, NONE, Local(|_, _| Ok(OK))),
     spec("readwrite", 1, NONE, Local(|_, _| Ok(OK))),
-    spec("publish", 3, NONE, Local(pubsub::publish)),
-    spec("spublish", 3, NONE, Local(pubsub::publish)),
-    spec("subscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe))),
-    spec("psubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe))),
-    spec("ssubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe))),
-    spec("unsubscribe", -1, NONE, Session(subscribe::unsubscribe)),
-    spec("punsubscribe", -1, NONE, Session(subscribe::unsubscribe)),
-    spec("sunsubscribe", -1, NONE, Session(subscribe::unsubscribe)),
-    spec("pubsub|channels", -2, NONE, Waiting(boxed!(listing::channels))),
-    spec("pubsub|shardchannels", -2, NONE, Waiting(boxed!(listing::channels))),
-    spec("pubsub|numsub", -2, NONE, Waiting(boxed!(listing::numsub))),
-    spec("pubsub|shardnumsub", -2, NONE, Waiting(boxed!(listing::numsub))),
+    spec("publish", 3, NONE, Local(with!(pubsub::publish, Channel))).flag(Flag::SideEffect),
+    spec("spublish", 3, NONE, Local(with!(pubsub::publish, Shard))).flag(Flag::SideEffect),
+    spec("subscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Channel))).flag(Flag::WhileSubscribed),
+    spec("psubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Pattern))).flag(Flag::WhileSubscribed),
+    spec("ssubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Shard))).flag(Flag::WhileSubscribed),
+    spec("unsubscribe", -1, NONE, Session(with!(subscribe::unsubscribe, Channel))).flag(Flag::WhileSubscribed),
+    spec("punsubscribe", -1, NONE, Session(with!(subscribe::unsubscribe, Pattern))).flag(Flag::WhileSubscribed),
+    spec("sunsubscribe", -1, NONE, Session(with!(subscribe::unsubscribe, Shard))).flag(Flag::WhileSubscribed),
+    spec("pubsub|channels", -2, NONE, Waiting(boxed!(listing::channels, Channel))),
+    spec("pubsub|shardchannels", -2, NONE, Waiting(boxed!(listing::channels, Shard))),
+    spec("pubsub|numsub", -2, NONE, Waiting(boxed!(listing::numsub, Channel))),
+    spec("pubsub|shardnumsub", -2, NONE, Waiting(boxed!(listing::numsub, Shard))),
     spec("pubsub|numpat", 2, NONE, Waiting(boxed!(listing::numpat))),
     spec("pubsub|help", 2, NONE, Session(listing::help)),
     spec("client|id", 2, NONE, Session(connection::id)),
@@ -301,19 +411,19 @@ pub static COMMANDS: &[Spec] = &[
     spec("client|setname", 3, NONE, Session(connection::setname)),
     spec("client|setinfo", 4, NONE, Session(connection::setinfo)),
     spec("client|reply", 3, NONE, Session(connection::reply)),
-    spec("client|no-evict", 3, NONE, Local(connection::no_evict)),
-    spec("client|no-touch", 3, NONE, Local(connection::no_evict)),
+    spec("client|no-evict", 3, NONE, Local(connection::no_evict)).flag(Flag::NoScript),
+    spec("client|no-touch", 3, NONE, Local(connection::no_evict)).flag(Flag::NoScript),
     spec("client|tracking", -3, NONE, Waiting(boxed!(tracking::commands::tracking))),
     spec("client|caching", 3, NONE, Session(tracking::commands::caching)),
     spec("client|getredir", 2, NONE, Session(tracking::commands::getredir)),
     spec("client|trackinginfo", 2, NONE, Session(tracking::commands::trackinginfo)),
     spec("acl|whoami", 2, NONE, Session(connection::whoami)),
     spec("info", -1, NONE, Waiting(boxed!(info::info))),
-    spec("time", 1, NONE, Local(server::time)),
-    spec("role", 1, NONE, Local(server::role)),
+    spec("time", 1, NONE, Local(server::time)).flag(Flag::UnixTime),
+    spec("role", 1, NONE, Local(server::role)).flag(Flag::NoScript),
     spec("wait", 3, NONE, Waiting(boxed!(server::wait))),
     spec("waitaof", 4, NONE, Waiting(boxed!(server::wait))),
-    spec("config|get", -3, NONE, Local(server::config_get)),
+    spec("config|get", -3, NONE, Local(server::config_get)).flag(Flag::NoScript),
     spec("command", 1, NONE, Local(server::command_info)),
     spec("command|info", -2, NONE, Local(server::command_info)),
     spec("command|count", 2, NONE, Local(|_, _| Ok(server::top_level().len().into()))),
@@ -369,13 +479,35 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 ];
 
 impl Spec {
+    const fn shortcut(self, shortcut: Shortcut) -> Spec {
+        Spec { shortcut, ..self }
+    }
+
+    const fn blocks(self, parse: ParseWait) -> Spec {
+        Spec { blocking: Some(parse), ..self }
+    }
+
+    const fn flag(self, flag: Flag) -> Spec {
+        assert!(self.flag.is_none(), "a command has one flag at most");
+        Spec { flag: Some(flag), ..self }
+    }
+
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flag == Some(flag)
+    }
+
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Write(_))
     }
 
     /// Whether it is `EVAL` or one of its variants.
     pub fn is_eval(&self) -> bool {
-        matches!(self.handler, Script) && self.name.starts_with("eval")
+        matches!(self.handler, Script(ScriptCommand::Eval(..)))
+    }
+
+    /// Whether it is a script that may write, or a write of a collection. Clients often contend for their keys.
+    pub fn may_contend(&self) -> bool {
+        matches!(self.handler, Script(ScriptCommand::Eval(_, ReadWrite))) || (self.is_write() && self.is_collection)
     }
 
     /// Whether it is a command of hashes, sets, sorted sets or lists.
@@ -383,33 +515,31 @@ impl Spec {
         self.is_collection
     }
 
-    /// `None` unless it is a blocking pop.
-    pub fn blocking<'a>(&self, args: &'a [Bytes]) -> Option<Result<Blocking<'a>>> {
-        pops::blocking(self.name, args)
+    /// Whether a call takes or returns a Unix time, which only a node that knows the time can convert.
+    pub fn uses_unix_time(&self, args: &[Bytes]) -> bool {
+        let is_option = |arg: &Bytes| arg.eq_ignore_ascii_case(b"exat") || arg.eq_ignore_ascii_case(b"pxat");
+        self.has(Flag::UnixTime) || args.iter().skip(2).any(is_option)
     }
 
     /// The keys among arguments of the right number.
     pub fn keys_in<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-        let [first, last, step] = self.keys;
+        let Keys { first, last, step, movable } = self.keys;
         let end = if last < 0 { args.len() as i64 + last + 1 } else { last + first.min(1) };
         let fixed = args[first as usize..end as usize].iter().step_by(step.max(1) as usize);
-        let movable = self.movable_keys(args).unwrap_or_default();
-        fixed.chain(movable.iter().step_by(if self.name == "msetex" { 2 } else { 1 }))
+        let movable_step = if let Movable::Counted { step, .. } = movable { step } else { 1 };
+        fixed.chain(self.movable_keys(args).unwrap_or_default().iter().step_by(movable_step))
     }
 
     /// The keys whose places depend on other arguments; in `MSETEX`, with their values. `None` if their number is bad.
     fn movable_keys<'a>(&self, args: &'a [Bytes]) -> Option<&'a [Bytes]> {
-        let counted = |at: usize, step: usize| -> Option<&'a [Bytes]> {
-            let count = usize::try_from(parse::integer(&args[at])?).ok().filter(|count| *count > 0)?;
-            args[at + 1..].get(..count.checked_mul(step)?)
-        };
-        match self.name {
-            "sintercard" | "zunion" | "zinter" | "zdiff" | "zintercard" | "lmpop" | "zmpop" => counted(1, 1),
-            "zunionstore" | "zinterstore" | "zdiffstore" | "blmpop" | "bzmpop" => counted(2, 1),
-            "msetex" => counted(1, 2),
-            "sort" => Some(sort::target(args)),
-            _ if self.is_eval() => Some(scripts::declared_keys(args).unwrap_or_default()),
-            _ => Some(&[]),
+        match self.keys.movable {
+            Movable::None => Some(&[]),
+            Movable::Counted { at, step } => {
+                let count = usize::try_from(parse::integer(&args[at])?).ok().filter(|count| *count > 0)?;
+                args[at + 1..].get(..count.checked_mul(step)?)
+            }
+            Movable::SortTarget => Some(sort::target(args)),
+            Movable::ScriptKeys => Some(scripts::declared_keys(args).unwrap_or_default()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     client::{Client, Queue},
-    commands::Command,
+    commands::{Command, Shortcut},
     group_commit,
     pipeline::{self, Write},
     reply::{Code, ELEMENT_BYTES, Error, OK, Reply, Result},
@@ -54,7 +54,7 @@ fn is_large_delete(store: &Store, commands: &[Command]) -> bool {
     // Repeated keys count here. Beyond the limit the ordinary path decides, which counts each key once.
     keys > TXN_OPERATIONS_MAX
         && check_count_in(&store.server.frontend.node.map(), keys).is_ok()
-        && commands.iter().all(|command| matches!(command.spec.name, "del" | "unlink"))
+        && commands.iter().all(|command| command.spec.shortcut == Shortcut::Delete)
 }
 
 pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {

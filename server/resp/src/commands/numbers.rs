@@ -11,18 +11,26 @@ use bytes::Bytes;
 const PLACES: usize = 17;
 const FLOAT_BYTES_MAX: usize = 5 << 10;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sign {
+    Plus,
+    Minus,
+}
+
 /// What `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
-pub fn delta(args: &[Bytes]) -> Result<i64> {
+pub fn delta(args: &[Bytes], sign: Sign) -> Result<i64> {
     let amount = match args.get(2) {
         Some(amount) => integer(amount)?,
         None => 1,
     };
-    let is_decrement = args[0][0].eq_ignore_ascii_case(&b'd');
-    if is_decrement { amount.checked_neg().ok_or(Error::fixed("decrement would overflow")) } else { Ok(amount) }
+    match sign {
+        Sign::Plus => Ok(amount),
+        Sign::Minus => amount.checked_neg().ok_or(Error::fixed("decrement would overflow")),
+    }
 }
 
-pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let delta = delta(args)?;
+pub fn increment(view: &mut View<'_>, args: &[Bytes], sign: Sign) -> Result {
+    let delta = delta(args, sign)?;
     let value = view.get(&args[1])?;
     let number = match &value {
         Some(value) => integer(&value.bytes)?,

@@ -32,25 +32,33 @@ fn timeout(argument: &Bytes) -> Result<Option<Duration>> {
     Ok(if ms == 0.0 { None } else { Some(Duration::from_millis(ms as u64)) })
 }
 
-/// What a command waits for, if it is a blocking pop.
-pub fn blocking<'a>(command: &str, args: &'a [Bytes]) -> Option<Result<Blocking<'a>>> {
+/// What `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX` wait for.
+pub fn wait_for_any(args: &[Bytes]) -> Result<Blocking<'_>> {
     let last = args.len() - 1;
-    let until_last = |keys: &'a [Bytes]| timeout(&args[last]).map(|timeout| Blocking { keys, timeout });
-    match command {
-        "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => Some(until_last(&args[1..last])),
-        "blmove" => Some(lists::end(&args[3]).and(lists::end(&args[4])).and(until_last(&args[1..2]))),
-        "brpoplpush" => Some(until_last(&args[1..2])),
-        "blmpop" | "bzmpop" => Some(MultiPop::parse(args).map(|pop| Blocking { keys: pop.keys, timeout: pop.timeout })),
-        _ => None,
-    }
+    Ok(Blocking { keys: &args[1..last], timeout: timeout(&args[last])? })
+}
+
+pub fn wait_for_first(args: &[Bytes]) -> Result<Blocking<'_>> {
+    Ok(Blocking { keys: &args[1..2], ..wait_for_any(args)? })
+}
+
+pub fn wait_to_move(args: &[Bytes]) -> Result<Blocking<'_>> {
+    lists::end(&args[3])?;
+    lists::end(&args[4])?;
+    wait_for_first(args)
+}
+
+pub fn wait_for_lists(args: &[Bytes]) -> Result<Blocking<'_>> {
+    Ok(MultiPop::parse(args, Wait::Timeout, lists::end)?.sources)
+}
+
+pub fn wait_for_sorted_sets(args: &[Bytes]) -> Result<Blocking<'_>> {
+    Ok(MultiPop::parse(args, Wait::Timeout, min_or_max)?.sources)
 }
 
 /// `BLPOP` and `BRPOP`.
-pub fn blpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let last = args.len() - 1;
-    timeout(&args[last])?;
-    let end = if args[0].eq_ignore_ascii_case(b"blpop") { End::Front } else { End::Back };
-    for key in &args[1..last] {
+pub fn blpop(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
+    for key in wait_for_any(args)?.keys {
         if let Some(element) = lists::pop_from(view, key, end, 1)?.pop() {
             return Ok(Reply::Array(bulks(vec![key.clone(), element])));
         }
@@ -59,11 +67,8 @@ pub fn blpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// `BZPOPMIN` and `BZPOPMAX`.
-pub fn bzpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let last = args.len() - 1;
-    timeout(&args[last])?;
-    let end = if args[0].eq_ignore_ascii_case(b"bzpopmin") { End::Front } else { End::Back };
-    for key in &args[1..last] {
+pub fn bzpop(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
+    for key in wait_for_any(args)?.keys {
         if let Some((member, score)) = sorted_sets::pop_from(view, key, end, 1)?.pop() {
             return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Bulk(member), doubles::reply(score)]));
         }
@@ -83,29 +88,37 @@ pub fn brpoplpush(view: &mut View<'_>, args: &[Bytes]) -> Result {
     lists::rpoplpush(view, args)
 }
 
+/// Whether the first argument of a pop is a timeout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    Never,
+    Timeout,
+}
+
+fn min_or_max(argument: &Bytes) -> Result<End> {
+    match keyword(argument).as_str() {
+        "min" => Ok(End::Front),
+        "max" => Ok(End::Back),
+        _ => Err(SYNTAX),
+    }
+}
+
 /// The arguments of `LMPOP`, `ZMPOP`, `BLMPOP` or `BZMPOP`.
 struct MultiPop<'a> {
-    keys: &'a [Bytes],
+    sources: Blocking<'a>,
     end: End,
     count: u64,
-    timeout: Option<Duration>,
 }
 
 impl<'a> MultiPop<'a> {
-    fn parse(args: &'a [Bytes]) -> Result<Self> {
-        let command = keyword(&args[0]);
-        let is_blocking = command.starts_with('b');
+    fn parse(args: &'a [Bytes], wait: Wait, parse_end: fn(&Bytes) -> Result<End>) -> Result<Self> {
+        let is_blocking = wait == Wait::Timeout;
         let counted = if is_blocking { &args[2..] } else { &args[1..] };
         let key_count = at_least(&counted[0], 1, NO_KEYS)?;
         let Some((keys, [end, options @ ..])) = counted[1..].split_at_checked(key_count as usize) else {
             return Err(SYNTAX);
         };
-        let end = match keyword(end).as_str() {
-            _ if command.ends_with("lmpop") => lists::end(end)?,
-            "min" => End::Front,
-            "max" => End::Back,
-            _ => return Err(SYNTAX),
-        };
+        let end = parse_end(end)?;
         let mut count = None;
         for option in options.chunks(2) {
             match option {
@@ -116,14 +129,14 @@ impl<'a> MultiPop<'a> {
             }
         }
         let timeout = if is_blocking { timeout(&args[1])? } else { None };
-        Ok(MultiPop { keys, end, count: count.unwrap_or(1), timeout })
+        Ok(MultiPop { sources: Blocking { keys, timeout }, end, count: count.unwrap_or(1) })
     }
 }
 
 /// Also `BLMPOP`.
-pub fn lmpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let pop = MultiPop::parse(args)?;
-    for key in pop.keys {
+pub fn lmpop(view: &mut View<'_>, args: &[Bytes], wait: Wait) -> Result {
+    let pop = MultiPop::parse(args, wait, lists::end)?;
+    for key in pop.sources.keys {
         let elements = lists::pop_from(view, key, pop.end, pop.count)?;
         if !elements.is_empty() {
             return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Array(bulks(elements))]));
@@ -133,9 +146,9 @@ pub fn lmpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// Also `BZMPOP`. Its pairs are arrays in RESP2 too.
-pub fn zmpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let pop = MultiPop::parse(args)?;
-    for key in pop.keys {
+pub fn zmpop(view: &mut View<'_>, args: &[Bytes], wait: Wait) -> Result {
+    let pop = MultiPop::parse(args, wait, min_or_max)?;
+    for key in pop.sources.keys {
         let mut pairs = Vec::new();
         for (member, score) in sorted_sets::pop_from(view, key, pop.end, pop.count)? {
             pairs.push(Reply::Array(vec![Reply::Bulk(member), doubles::reply(score)]));

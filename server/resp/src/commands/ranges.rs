@@ -11,27 +11,26 @@ use crate::{
     view::View,
 };
 use bytes::Bytes;
-use kvorum_collections::{Kind, Pages, SortedSet};
+use kvorum_collections::{End, Kind, Pages, SortedSet};
 use std::ops::{Bound, Range};
 
 /// What the bounds of a range are.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+pub enum By {
     Rank,
     Score,
     Member,
 }
 
-impl By {
-    fn of(command: &str) -> By {
-        if command.contains("lex") {
-            By::Member
-        } else if command.ends_with("score") || command == "zcount" {
-            By::Score
-        } else {
-            By::Rank
-        }
-    }
+/// The variants of `ZRANGE`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// Its options say what its bounds and its direction are.
+    General,
+    /// The same, and it returns no scores.
+    Store,
+    /// Its name says what its bounds are, and from which end it reads.
+    Fixed(By, End),
 }
 
 enum Bounds<'a> {
@@ -93,16 +92,17 @@ struct Query<'a> {
 
 impl<'a> Query<'a> {
     /// `args` starts with the bounds.
-    fn parse(command: &str, args: &'a [Bytes]) -> Result<Self> {
-        // The names of the others say what their bounds and their direction are.
-        let is_general = matches!(command, "zrange" | "zrangestore");
-        let mut by = By::of(command);
-        let is_reversed = command.starts_with("zrev");
+    fn parse(form: Form, args: &'a [Bytes]) -> Result<Self> {
+        let is_general = matches!(form, Form::General | Form::Store);
+        let (mut by, is_reversed) = match form {
+            Form::General | Form::Store => (By::Rank, false),
+            Form::Fixed(by, from) => (by, from == End::Back),
+        };
         let mut query = Query { bounds: Bounds::Empty, is_reversed, has_scores: false, offset: 0, count: -1 };
         let mut options = args[2..].iter();
         while let Some(option) = options.next() {
             match keyword(option).as_str() {
-                "withscores" if command != "zrangestore" => query.has_scores = true,
+                "withscores" if form != Form::Store => query.has_scores = true,
                 "limit" if options.len() >= 2 => {
                     query.offset = integer(options.next().ok_or(SYNTAX)?)?;
                     query.count = integer(options.next().ok_or(SYNTAX)?)?;
@@ -147,28 +147,28 @@ impl<'a> Query<'a> {
 }
 
 /// Also `ZREVRANGE`, and the forms of both that end in `BYSCORE` and `BYLEX`.
-pub fn zrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let query = Query::parse(&keyword(&args[0]), &args[2..])?;
+pub fn zrange(view: &mut View<'_>, args: &[Bytes], form: Form) -> Result {
+    let query = Query::parse(form, &args[2..])?;
     let members = view.read(&args[1], |set: &SortedSet, pages| query.members(set, pages))?;
     Ok(members_reply(members, query.has_scores))
 }
 
 pub fn zrangestore(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let query = Query::parse("zrangestore", &args[3..])?;
+    let query = Query::parse(Form::Store, &args[3..])?;
     let members = view.read(&args[2], |set: &SortedSet, pages| query.members(set, pages))?;
     store(view, &args[1], Kind::SortedSet, members)
 }
 
 /// Also `ZLEXCOUNT`.
-pub fn zcount(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let bounds = Bounds::parse(By::of(&keyword(&args[0])), &args[2], &args[3])?;
+pub fn zcount(view: &mut View<'_>, args: &[Bytes], by: By) -> Result {
+    let bounds = Bounds::parse(by, &args[2], &args[3])?;
     let ranks = view.read(&args[1], |set: &SortedSet, pages| bounds.ranks(set, pages))?;
     Ok((ranks.end - ranks.start).into())
 }
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
-pub fn zremrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let bounds = Bounds::parse(By::of(&keyword(&args[0])), &args[2], &args[3])?;
+pub fn zremrange(view: &mut View<'_>, args: &[Bytes], by: By) -> Result {
+    let bounds = Bounds::parse(by, &args[2], &args[3])?;
     view.edit(&args[1], |set: &mut SortedSet, pages| {
         let ranks = bounds.ranks(set, pages)?;
         Ok(set.remove_range(pages, ranks)?.len().into())

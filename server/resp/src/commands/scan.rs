@@ -212,15 +212,23 @@ pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
     Ok(candidates.into_iter().nth(index).unwrap_or(Reply::Null))
 }
 
+/// Which databases a flush empties.
+#[derive(Clone, Copy)]
+pub enum Flush {
+    Selected,
+    All,
+}
+
 /// `FLUSHDB` and `FLUSHALL`. Both delete key by key, and finish before they reply.
-pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
+pub async fn flush(client: &mut Client, args: &[Bytes], scope: Flush) -> Result {
     if args.len() > 2 || args.get(1).is_some_and(|mode| !matches!(keyword(mode).as_str(), "sync" | "async")) {
         return Err(SYNTAX);
     }
     let store = &mut client.store;
-    let is_all = args[0].eq_ignore_ascii_case(b"flushall");
-    let databases: BTreeSet<usize> =
-        if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
+    let databases: BTreeSet<usize> = match scope {
+        Flush::Selected => [client.db].into(),
+        Flush::All => (0..store.server.databases.len()).collect(),
+    };
     for db in &databases {
         for action in [Permission::Read, Permission::Write] {
             store.caller.authorizer()?.require(Need::keyspace(action, &store.server.databases[*db]))?;

@@ -1,6 +1,6 @@
 //! The commands that describe the server.
 
-use super::{COMMANDS, Handler, Spec, integer, keyword};
+use super::{COMMANDS, Handler, NONE, Spec, integer, keyword};
 use crate::{
     client::Client,
     glob,
@@ -93,12 +93,13 @@ pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
             Some(Spec { arity, keys, handler: Handler::Read(_), .. }) => (*arity, *keys, Some("readonly")),
             Some(spec) if spec.is_write() || name.starts_with("flush") => (spec.arity, spec.keys, Some("write")),
             Some(spec) => (spec.arity, spec.keys, None),
-            None if all.contains(name.as_str()) => (-2, [0; 3], None),
+            None if all.contains(name.as_str()) => (-2, NONE, None),
             None => return Reply::Null,
         };
         let flags = Reply::Set(flag.into_iter().map(Reply::Status).collect());
         // Categories, tips, key specifications and subcommands are left empty.
-        let rest = keys.map(Reply::Integer).into_iter().chain(vec![Reply::Set(Vec::new()); 4]);
+        let rest =
+            [keys.first, keys.last, keys.step].map(Reply::Integer).into_iter().chain(vec![Reply::Set(Vec::new()); 4]);
         Reply::Array([Reply::text(name), Reply::Integer(arity), flags].into_iter().chain(rest).collect())
     };
     Ok(Reply::Array(names.into_iter().map(describe).collect()))

@@ -24,22 +24,18 @@ const SET_SCORE: f64 = 1.0;
 const SMALL_LENGTH_MAX: u64 = 4_096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Operator {
+pub enum Operator {
     Union,
     Intersection,
     Difference,
 }
 
-impl Operator {
-    fn of(command: &str) -> Operator {
-        if command.contains("union") {
-            Operator::Union
-        } else if command.contains("inter") {
-            Operator::Intersection
-        } else {
-            Operator::Difference
-        }
-    }
+/// What a command of sorted sets does with the result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Output {
+    Reply,
+    Store,
+    Count,
 }
 
 /// How the scores of a member in several sources become one.
@@ -134,26 +130,26 @@ struct Combination<'a> {
 }
 
 impl<'a> Combination<'a> {
-    fn open(view: &mut View<'_>, command: &str, keys: &'a [Bytes]) -> Result<Self> {
-        let widest = if command.starts_with('z') { Kind::SortedSet } else { Kind::Set };
+    fn open(view: &mut View<'_>, operator: Operator, widest: Kind, keys: &'a [Bytes]) -> Result<Self> {
         let mut sources = Vec::with_capacity(keys.len());
         for key in keys {
             sources.push(Source::open(view, key, widest)?);
         }
-        let operator = Operator::of(command);
         Ok(Combination { operator, sources, aggregate: Aggregate::Sum, has_scores: false, limit: 0 })
     }
 
-    /// For a command of sorted sets. `args` starts with the number of keys.
-    fn parse(view: &mut View<'_>, command: &str, args: &'a [Bytes]) -> Result<Self> {
-        let count = integer(&args[0])?;
+    /// For a command of sorted sets.
+    fn parse(view: &mut View<'_>, args: &'a [Bytes], operator: Operator, output: Output) -> Result<Self> {
+        let counted = if output == Output::Store { &args[2..] } else { &args[1..] };
+        let count = integer(&counted[0])?;
         if count < 1 {
+            let command = keyword(&args[0]);
             return Err(Error::new(format!("at least 1 input key is needed for '{command}' command")));
         }
-        let (keys, options) = args[1..].split_at_checked(count as usize).ok_or(SYNTAX)?;
-        let mut combination = Combination::open(view, command, keys)?;
-        let is_count = command.ends_with("card");
-        let has_weights = !is_count && combination.operator != Operator::Difference;
+        let (keys, options) = counted[1..].split_at_checked(count as usize).ok_or(SYNTAX)?;
+        let mut combination = Combination::open(view, operator, Kind::SortedSet, keys)?;
+        let is_count = output == Output::Count;
+        let has_weights = !is_count && operator != Operator::Difference;
         let mut options = options.iter();
         while let Some(option) = options.next() {
             match keyword(option).as_str() {
@@ -164,7 +160,7 @@ impl<'a> Combination<'a> {
                     }
                 }
                 "aggregate" if has_weights => combination.aggregate = Aggregate::parse(options.next().ok_or(SYNTAX)?)?,
-                "withscores" if !is_count && !command.ends_with("store") => combination.has_scores = true,
+                "withscores" if output == Output::Reply => combination.has_scores = true,
                 "limit" if is_count => combination.limit = at_least(options.next().ok_or(SYNTAX)?, 0, NEGATIVE_LIMIT)?,
                 _ => return Err(SYNTAX),
             }
@@ -259,14 +255,14 @@ impl<'a> Combination<'a> {
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`.
-pub fn of_sets(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let members = Combination::open(view, &keyword(&args[0]), &args[1..])?.members(view)?;
+pub fn of_sets(view: &mut View<'_>, args: &[Bytes], operator: Operator) -> Result {
+    let members = Combination::open(view, operator, Kind::Set, &args[1..])?.members(view)?;
     Ok(Reply::Set(members.into_iter().map(|(name, _)| Reply::Bulk(name)).collect()))
 }
 
 /// `SUNIONSTORE`, `SINTERSTORE` and `SDIFFSTORE`.
-pub fn store_set(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let members = Combination::open(view, &keyword(&args[0]), &args[2..])?.members(view)?;
+pub fn store_set(view: &mut View<'_>, args: &[Bytes], operator: Operator) -> Result {
+    let members = Combination::open(view, operator, Kind::Set, &args[2..])?.members(view)?;
     store(view, &args[1], Kind::Set, members)
 }
 
@@ -282,14 +278,14 @@ pub fn sintercard(view: &mut View<'_>, args: &[Bytes]) -> Result {
             _ => return Err(SYNTAX),
         }
     }
-    let mut combination = Combination::open(view, "sintercard", keys)?;
+    let mut combination = Combination::open(view, Operator::Intersection, Kind::Set, keys)?;
     combination.limit = limit;
     combination.count(view)
 }
 
 /// `ZUNION`, `ZINTER` and `ZDIFF`.
-pub fn of_sorted_sets(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let mut combination = Combination::parse(view, &keyword(&args[0]), &args[1..])?;
+pub fn of_sorted_sets(view: &mut View<'_>, args: &[Bytes], operator: Operator) -> Result {
+    let mut combination = Combination::parse(view, args, operator, Output::Reply)?;
     let mut members = combination.members(view)?;
     members.sort_unstable_by(|left, right| {
         left.1.partial_cmp(&right.1).unwrap_or(Ordering::Equal).then_with(|| left.0.cmp(&right.0))
@@ -298,11 +294,11 @@ pub fn of_sorted_sets(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`.
-pub fn store_sorted_set(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let members = Combination::parse(view, &keyword(&args[0]), &args[2..])?.members(view)?;
+pub fn store_sorted_set(view: &mut View<'_>, args: &[Bytes], operator: Operator) -> Result {
+    let members = Combination::parse(view, args, operator, Output::Store)?.members(view)?;
     store(view, &args[1], Kind::SortedSet, members)
 }
 
 pub fn zintercard(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    Combination::parse(view, "zintercard", &args[1..])?.count(view)
+    Combination::parse(view, args, Operator::Intersection, Output::Count)?.count(view)
 }

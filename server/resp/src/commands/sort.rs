@@ -1,7 +1,7 @@
 //! `SORT` and `SORT_RO`. Pure.
 
 use super::{
-    doubles,
+    Access, doubles,
     elements::{ALLOCATED_BYTES, charge_visits, limited, store, within},
     integer, keyword,
 };
@@ -30,7 +30,7 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(args: &'a [Bytes]) -> Result<Self> {
+    fn parse(args: &'a [Bytes], access: Access) -> Result<Self> {
         let mut options = Options { count: -1, ..Options::default() };
         let mut rest = args[2..].iter();
         while let Some(option) = rest.next() {
@@ -48,7 +48,7 @@ impl<'a> Options<'a> {
                     options.by = Some(pattern);
                 }
                 "get" => options.gets.push(rest.next().ok_or(SYNTAX)?),
-                "store" if args[0].eq_ignore_ascii_case(b"sort") => options.target = Some(rest.next().ok_or(SYNTAX)?),
+                "store" if access == Access::ReadWrite => options.target = Some(rest.next().ok_or(SYNTAX)?),
                 _ => return Err(SYNTAX),
             }
         }
@@ -199,8 +199,8 @@ pub fn target(args: &[Bytes]) -> &[Bytes] {
 }
 
 /// Also `SORT_RO`.
-pub fn sort(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let options = Options::parse(args)?;
+pub fn sort(view: &mut View<'_>, args: &[Bytes], access: Access) -> Result {
+    let options = Options::parse(args, access)?;
     let elements = options.select(view, &args[1])?;
     let values = options.values(view, elements)?;
     let Some(target) = options.target else { return Ok(Reply::Array(values.into_iter().map(Reply::from).collect())) };

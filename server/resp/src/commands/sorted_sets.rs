@@ -47,8 +47,7 @@ struct AddOptions {
 
 impl AddOptions {
     /// Also returns the scores and members that follow them.
-    fn parse(args: &[Bytes]) -> Result<(Self, &[Bytes])> {
-        let is_increment = args[0].eq_ignore_ascii_case(b"zincrby");
+    fn parse(args: &[Bytes], is_increment: bool) -> Result<(Self, &[Bytes])> {
         let mut options = AddOptions { is_increment, ..AddOptions::default() };
         let mut pairs = &args[2..];
         while let [option, rest @ ..] = pairs {
@@ -117,9 +116,16 @@ impl AddOptions {
     }
 }
 
-/// Also `ZINCRBY`.
 pub fn zadd(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (options, pairs) = AddOptions::parse(args)?;
+    add(view, args, false)
+}
+
+pub fn zincrby(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    add(view, args, true)
+}
+
+fn add(view: &mut View<'_>, args: &[Bytes], is_increment: bool) -> Result {
+    let (options, pairs) = AddOptions::parse(args, is_increment)?;
     let mut given = Vec::with_capacity(pairs.len() / 2);
     for pair in pairs.chunks_exact(2) {
         given.push((pair[1].clone(), doubles::parse(&pair[0]).ok_or(NOT_A_FLOAT)?));
@@ -150,7 +156,7 @@ pub fn zmscore(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// Also `ZREVRANK`.
-pub fn zrank(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn zrank(view: &mut View<'_>, args: &[Bytes], from: End) -> Result {
     let has_score = match &args[3..] {
         [] => false,
         [option] if option.eq_ignore_ascii_case(b"withscore") => true,
@@ -161,7 +167,7 @@ pub fn zrank(view: &mut View<'_>, args: &[Bytes]) -> Result {
         let Some((rank, score)) = set.rank(pages, &args[2])? else {
             return Ok(if has_score { Reply::NullArray } else { Reply::Null });
         };
-        let rank = Reply::from(if args[0].eq_ignore_ascii_case(b"zrevrank") { set.len() - 1 - rank } else { rank });
+        let rank = Reply::from(if from == End::Back { set.len() - 1 - rank } else { rank });
         Ok(if has_score { Reply::Array(vec![rank, doubles::reply(score)]) } else { rank })
     })
 }
@@ -179,9 +185,8 @@ pub fn pop_from(view: &mut View<'_>, key: &Bytes, end: End, count: u64) -> Resul
 }
 
 /// `ZPOPMIN` and `ZPOPMAX`.
-pub fn zpop(view: &mut View<'_>, args: &[Bytes]) -> Result {
+pub fn zpop(view: &mut View<'_>, args: &[Bytes], end: End) -> Result {
     let count = pop_count(args)?;
-    let end = if args[0].eq_ignore_ascii_case(b"zpopmin") { End::Front } else { End::Back };
     let members = with_scores(pop_from(view, &args[1], end, count.unwrap_or(1))?);
     Ok(if count.is_some() { Reply::Pairs(members) } else { Reply::Array(members) })
 }

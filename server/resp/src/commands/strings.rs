@@ -1,6 +1,9 @@
 //! The commands that read and write whole strings or parts of them. Pure.
 
-use super::{expiry, integer, keyword};
+use super::{
+    expiry::{self, TimeForm},
+    integer, keyword,
+};
 use crate::{
     parse,
     reply::{Error, OK, Reply, Result, SYNTAX},
@@ -70,7 +73,10 @@ impl<'a> Options<'a> {
         }
         options.expiry = match time {
             None => None,
-            Some((unit, Some(time))) => Some(ExpiryChange::Set(expiry::of_value(command, &unit, time, now_ms)?)),
+            Some((option, Some(time))) => {
+                let form = TimeForm::of_option(&option).ok_or(SYNTAX)?;
+                Some(ExpiryChange::Set(expiry::of_value(command, form, time, now_ms)?))
+            }
             Some((option, None)) => Some(if option == "keepttl" { ExpiryChange::Keep } else { ExpiryChange::Remove }),
         };
         Ok(options)
@@ -131,23 +137,24 @@ pub fn setnx(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 /// Also `PSETEX`.
-pub fn setex(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let command = keyword(&args[0]);
-    let expiry = expiry::of_value(&command, if command == "setex" { "ex" } else { "px" }, &args[2], view.now_ms)?;
+pub fn setex(view: &mut View<'_>, args: &[Bytes], form: TimeForm) -> Result {
+    let expiry = expiry::of_value(&keyword(&args[0]), form, &args[2], view.now_ms)?;
     store(view, &args[1], &args[3], Some(ExpiryChange::Set(expiry)));
     Ok(OK)
 }
 
-/// Also `MSETNX`.
+/// The keys and values of `MSET` or `MSETNX`.
+fn pairs(args: &[Bytes]) -> Result<&[Bytes]> {
+    if args.len().is_multiple_of(2) { Err(Error::arity(&keyword(&args[0]))) } else { Ok(&args[1..]) }
+}
+
 pub fn mset(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    if args.len().is_multiple_of(2) {
-        return Err(Error::arity(&keyword(&args[0])));
-    }
-    if args[0].eq_ignore_ascii_case(b"msetnx") {
-        return Ok(store_all(view, &args[1..], Condition::Absent, None)?.into());
-    }
-    store_all(view, &args[1..], Condition::Always, None)?;
+    store_all(view, pairs(args)?, Condition::Always, None)?;
     Ok(OK)
+}
+
+pub fn msetnx(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    Ok(store_all(view, pairs(args)?, Condition::Absent, None)?.into())
 }
 
 pub fn msetex(view: &mut View<'_>, args: &[Bytes]) -> Result {

@@ -223,8 +223,7 @@ fn contended_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTre
     let authorizer = store.caller.authorizer()?;
     let mut keys = BTreeSet::new();
     for command in commands {
-        let is_script = matches!(command.spec.name, "eval" | "evalsha");
-        if !is_script && !writes_collection(command) {
+        if !command.spec.may_contend() {
             continue;
         }
         let Some(key) = command.spec.keys_in(&command.args).next() else { continue };
@@ -232,7 +231,7 @@ fn contended_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTre
         if !keys.contains(key) && authorizer.allows(need) {
             keys.insert(key.clone());
         }
-        if is_script || keys.len() == CONTENDED_KEYS_MAX {
+        if command.spec.is_eval() || keys.len() == CONTENDED_KEYS_MAX {
             break;
         }
     }

@@ -7,7 +7,6 @@ use super::{
 };
 use crate::{
     client::Client,
-    commands::keyword,
     reply::{Code, Error, Reply, Result, shown},
     store::Store,
 };
@@ -22,12 +21,8 @@ use std::collections::BTreeMap;
 
 const NAMES_MAX: usize = 10_000;
 
-fn kind_of(subcommand: &Bytes) -> Kind {
-    if keyword(subcommand).starts_with("shard") { Kind::Shard } else { Kind::Channel }
-}
-
 /// Also `PUBSUB SHARDCHANNELS`.
-pub async fn channels(client: &mut Client, args: &[Bytes]) -> Result {
+pub async fn channels(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
     let selection = match &args[2..] {
         [] => Selection::All,
         [pattern] => {
@@ -40,18 +35,18 @@ pub async fn channels(client: &mut Client, args: &[Bytes]) -> Result {
             return Err(Error::new(why));
         }
     };
-    let counts = count_subscribers(&client.store, kind_of(&args[1]), selection).await?;
+    let counts = count_subscribers(&client.store, kind, selection).await?;
     Ok(Reply::Array(counts.into_keys().map(Reply::Bulk).collect()))
 }
 
 /// Also `PUBSUB SHARDNUMSUB`.
-pub async fn numsub(client: &mut Client, args: &[Bytes]) -> Result {
+pub async fn numsub(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
     let names = &args[2..];
     if names.len() > NAMES_MAX {
         return Err(Error::fixed("PUBSUB counts at most 10,000 channels at a time: send several commands"));
     }
     let selection = Selection::Named(names.iter().filter(|name| name.len() <= NAME_BYTES_MAX).cloned().collect());
-    let counts = count_subscribers(&client.store, kind_of(&args[1]), selection).await?;
+    let counts = count_subscribers(&client.store, kind, selection).await?;
     let mut reply = Vec::new();
     for name in names {
         reply.push(Reply::Bulk(name.clone()));

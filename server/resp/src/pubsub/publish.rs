@@ -37,8 +37,7 @@ pub struct Publication {
 }
 
 /// Also `SPUBLISH`.
-pub fn publish(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let kind = if args[0].eq_ignore_ascii_case(b"spublish") { Kind::Shard } else { Kind::Channel };
+pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
     let channel = &args[1];
     let payload = &args[2];
     check_name(channel)?;

@@ -155,14 +155,6 @@ fn pattern_prefixes(authorizer: &Authorizer<'_>, keyspace: &str, pattern: &[u8])
     prefixes
 }
 
-fn kind_of(command: &str) -> Kind {
-    match command {
-        "psubscribe" | "punsubscribe" => Kind::Pattern,
-        "ssubscribe" | "sunsubscribe" => Kind::Shard,
-        _ => Kind::Channel,
-    }
-}
-
 fn is_invalidations(kind: Kind, name: &Bytes) -> bool {
     kind == Kind::Channel && name == tracking::CHANNEL
 }
@@ -181,9 +173,8 @@ fn confirm(client: &mut Client, mut confirmations: Vec<Reply>) -> Reply {
 }
 
 /// Also `PSUBSCRIBE` and `SSUBSCRIBE`. It subscribes to all names or to none.
-pub async fn subscribe(client: &mut Client, args: &[Bytes]) -> Result {
+pub async fn subscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
     let command = String::from_utf8_lossy(&args[0]).to_ascii_lowercase();
-    let kind = kind_of(&command);
     let mut new = BTreeSet::new();
     for name in &args[1..] {
         check_name(name)?;
@@ -255,9 +246,8 @@ async fn register(client: &mut Client, kind: Kind, names: &BTreeSet<Bytes>) -> R
 }
 
 /// Also `PUNSUBSCRIBE` and `SUNSUBSCRIBE`. Without names, it ends all subscriptions of its kind.
-pub fn unsubscribe(client: &mut Client, args: &[Bytes]) -> Result {
+pub fn unsubscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
     let command = String::from_utf8_lossy(&args[0]).to_ascii_lowercase();
-    let kind = kind_of(&command);
     let subscriptions = &mut client.subscriptions;
     let mut names = args[1..].to_vec();
     if names.is_empty() {

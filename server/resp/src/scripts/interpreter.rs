@@ -5,9 +5,9 @@
 //!
 //! **Invariant.** A script that raises an error leaves no write in the view. It cannot catch a limit or an outage.
 
-use super::{cache::Cache, count_failure, declared_keys};
+use super::{ScriptCommand, Source, cache::Cache, count_failure, declared_keys};
 use crate::{
-    commands::{self, Command, Handler, check_pattern, keyword},
+    commands::{self, Access, Command, Flag, Handler, check_pattern, keyword},
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
     glob,
     reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
@@ -98,12 +98,14 @@ impl Interpreter {
     fn run(&mut self, sandbox: &mut Sandbox, view: &mut View<'_>, command: &Command) -> Result {
         self.check_running()?;
         let args = &command.args;
-        match command.spec.name {
-            "script|load" => Ok(self.load(&args[2]).map(|(name, _)| Reply::Bulk(name.to_vec().into())).into()),
-            "script|exists" => Ok(Reply::Array(args[2..].iter().map(|name| self.find(name).is_ok().into()).collect())),
-            "script|flush" => Ok(self.flush(args).into()),
-            _ if command.spec.is_eval() => self.eval(sandbox, view, command),
-            _ => self.run_command(view, command),
+        let Handler::Script(script_command) = command.spec.handler else { return self.run_command(view, command) };
+        match script_command {
+            ScriptCommand::Load => Ok(self.load(&args[2]).map(|(name, _)| Reply::Bulk(name.to_vec().into())).into()),
+            ScriptCommand::Exists => {
+                Ok(Reply::Array(args[2..].iter().map(|name| self.find(name).is_ok().into()).collect()))
+            }
+            ScriptCommand::Flush => Ok(self.flush(args).into()),
+            ScriptCommand::Eval(source, access) => self.eval(sandbox, view, args, source, access),
         }
     }
 
@@ -136,8 +138,8 @@ impl Interpreter {
     }
 
     /// The script of an `EVAL`, and its `KEYS`.
-    fn script_of<'a>(&self, Command { spec, args }: &'a Command) -> Result<(Arc<Script>, &'a [Bytes])> {
-        let is_by_digest = spec.name.starts_with("evalsha");
+    fn script_of<'a>(&self, args: &'a [Bytes], source: Source) -> Result<(Arc<Script>, &'a [Bytes])> {
+        let is_by_digest = source == Source::Digest;
         if is_by_digest && args[1].len() != size_of::<Digest>() {
             return Err(NO_SCRIPT);
         }
@@ -146,15 +148,22 @@ impl Interpreter {
         Ok((script, keys))
     }
 
-    fn eval(&mut self, sandbox: &mut Sandbox, view: &mut View<'_>, command: &Command) -> Result {
-        let (script, keys) = match self.script_of(command) {
+    fn eval(
+        &mut self,
+        sandbox: &mut Sandbox,
+        view: &mut View<'_>,
+        args: &[Bytes],
+        source: Source,
+        access: Access,
+    ) -> Result {
+        let (script, keys) = match self.script_of(args, source) {
             Ok(found) => found,
             Err(error) => return Ok(Reply::Error(error)),
         };
         let stop = self.job.stop.clone();
-        let arguments = &command.args[3 + keys.len()..];
+        let arguments = &args[3 + keys.len()..];
         let call = Call { script: &script, keys, arguments, seed: view.random() as i32, stop: &stop };
-        let is_read_only = script.is_read_only || command.spec.name.ends_with("_ro");
+        let is_read_only = script.is_read_only || access == Access::ReadOnly;
         let db = view.db;
         view.begin();
         let mut host = ScriptHost { interpreter: self, view: &mut *view, is_read_only, failure: None };
@@ -266,7 +275,7 @@ impl ScriptHost<'_, '_> {
         let is_pure = matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_));
         match spec.name {
             "keys" => {}
-            "scan" | "dbsize" | "randomkey" | "flushdb" | "flushall" => {
+            _ if spec.has(Flag::WholeDatabase) => {
                 let name = spec.name.to_uppercase();
                 return Err(Error::new(format!("Kvorum does not support {name} in scripts: use KEYS with a prefix")));
             }
@@ -274,11 +283,10 @@ impl ScriptHost<'_, '_> {
             "select" if self.interpreter.job.is_tracking => {
                 return Err(Error::fixed("a script cannot SELECT while CLIENT TRACKING is on"));
             }
-            "unwatch" | "role" | "config|get" | "client|no-evict" | "client|no-touch" => return Err(NOT_ALLOWED),
-            _ if !is_pure => return Err(NOT_ALLOWED),
+            _ if !is_pure || spec.has(Flag::NoScript) => return Err(NOT_ALLOWED),
             _ => {}
         }
-        if self.is_read_only && (spec.is_write() || matches!(spec.name, "publish" | "spublish")) {
+        if self.is_read_only && (spec.is_write() || spec.has(Flag::SideEffect)) {
             return Err(Error::fixed("Write commands are not allowed from read-only scripts."));
         }
         Ok(Command { spec, args })

@@ -19,7 +19,7 @@ pub use supervisor::read_and_evaluate;
 
 use super::{
     client::Client,
-    commands::{Command, Handler, integer},
+    commands::{Access, Command, Handler, integer},
     reply::{Code, Error, OK, Result},
 };
 use bytes::Bytes;
@@ -59,13 +59,29 @@ impl Scripts {
     }
 }
 
+/// The commands that run on the script pool.
+#[derive(Clone, Copy, Debug)]
+pub enum ScriptCommand {
+    Eval(Source, Access),
+    Load,
+    Exists,
+    Flush,
+}
+
+/// How an `EVAL` gives its script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    Text,
+    Digest,
+}
+
 fn count_failure(reason: &'static str) {
     metrics::counter!("kv_server_redis_script_failures_total", "reason" => reason).increment(1);
 }
 
 /// Whether one of the commands needs the script pool.
 pub fn is_among(commands: &[Command]) -> bool {
-    commands.iter().any(|command| matches!(command.spec.handler, Handler::Script))
+    commands.iter().any(|command| matches!(command.spec.handler, Handler::Script(_)))
 }
 
 /// The `KEYS` among the arguments of an `EVAL`.

@@ -37,7 +37,7 @@ pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Resu
         if command.spec.is_eval() {
             databases.insert(view.db);
             keys.extend(command.spec.keys_in(&command.args).map(|key| (view.db, key.clone())));
-        } else if !matches!(command.spec.handler, Handler::Script) {
+        } else if !matches!(command.spec.handler, Handler::Script(_)) {
             run_pure(&mut view, command);
         }
     }
