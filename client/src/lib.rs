@@ -60,8 +60,6 @@ mod client;
 mod clock;
 pub mod collections;
 pub mod consumer;
-#[doc(hidden)]
-pub mod doctor;
 mod error;
 mod failure;
 #[doc(hidden)]

@@ -38,11 +38,12 @@ pub const CRATE_RULES: &[CrateRule] = &[
         forbidden: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
     CrateRule { name: "collections", may_import: &["api"], forbidden: &["tokio", "axum"] },
+    CrateRule { name: "doctor", may_import: &["api"], forbidden: &["tokio", "axum"] },
     CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
     CrateRule { name: "sinks", may_import: &["api"], forbidden: &["tonic", "prost", "axum", "openraft"] },
     CrateRule {
         name: "server/core",
-        may_import: &["api", "storage", "consensus", "analytics", "collections", "sinks", "client"],
+        may_import: &["api", "storage", "consensus", "analytics", "collections", "sinks", "client", "doctor"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -77,7 +78,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "kvctl",
-        may_import: &["api", "analytics", "collections", "client"],
+        may_import: &["api", "analytics", "collections", "client", "doctor"],
         forbidden: &["openraft", "rocksdb", "librocksdb-sys", "chitchat"],
     },
     CrateRule {

@@ -34,8 +34,8 @@ use file::{ClusterFile, FILE_BYTES_MAX};
 use kvorum_client::{
     Client,
     auth::{Grant, Permission},
-    doctor::restore_target,
 };
+use kvorum_doctor::restore_target;
 use plan::{Input, Plan};
 use serde_json::{Value, json};
 use state::State;

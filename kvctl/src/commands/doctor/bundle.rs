@@ -9,7 +9,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use kvorum_api::proto::{KeyspaceDescription, KeyspaceSample, NodeSample, ShardSample};
-use kvorum_client::doctor::Facts;
+use kvorum_doctor::Facts;
 use serde_json::{Value, json};
 use std::{
     io::Write as _,

@@ -14,8 +14,8 @@ use kvorum_api::{proto::Finding, text::plural};
 use kvorum_client::{
     Client,
     admin::hot::{HotShard, ListHotRequest},
-    doctor::{self as checks, ERROR, Facts, Thresholds, WARNING},
 };
+use kvorum_doctor::{self as checks, ERROR, Facts, Thresholds, WARNING};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

@@ -9,7 +9,8 @@ use crate::commands::cluster_file::{
     yaml::{flow, quoted},
 };
 use kvorum_api::{Feature, Mode, limits::CLUSTER_SHARDS_MAX};
-use kvorum_client::{auth::Permission, doctor::restore_target};
+use kvorum_client::auth::Permission;
+use kvorum_doctor::restore_target;
 use serde_json::Value;
 use std::collections::BTreeMap;
 

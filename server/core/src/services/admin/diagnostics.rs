@@ -9,7 +9,7 @@ use crate::{
     services::{describe, events},
 };
 use kvorum_api::{AdminError, proto};
-use kvorum_client::doctor::{self, Facts, Thresholds};
+use kvorum_doctor::{self as doctor, Facts, Thresholds};
 use std::{collections::BTreeMap, time::Duration};
 
 const EVENTS_DEFAULT: usize = 100;

@@ -10,10 +10,10 @@ use kvorum_api::{
     proto::EventRecord,
     text::{self, named},
 };
-use kvorum_client::doctor::is_restore_checkpoint;
 use kvorum_consensus::metadata::{
     ClusterMap, KeyspaceRow, NodeState, OperatorRow, OperatorState, Origin, SplitMode, Task,
 };
+use kvorum_doctor::is_restore_checkpoint;
 
 /// The events from `before` to `after`. If `before` is not bootstrapped, only those whose time the map holds.
 pub fn between(before: &ClusterMap, after: &ClusterMap, now_ms: u64) -> Vec<EventRecord> {

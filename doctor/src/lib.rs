@@ -1,4 +1,4 @@
-//! For `kvctl` and `kvd` only: the checks of `kvctl doctor` and the console, as functions from facts to findings.
+//! The checks of `kvctl doctor` and the console, as functions from facts to findings.
 //!
 //! `kvctl` runs them itself, so that it can judge nodes of any release.
 //!
