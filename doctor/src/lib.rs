@@ -4,6 +4,10 @@
 //!
 //! **Invariant.** A check whose facts could not be read says so; it never passes silently.
 
+mod state;
+
+pub use state::{LoadState, ShardHealth};
+
 use kvorum_api::{
     consumer::{ConsumerState, ConsumerStatus},
     proto::{
@@ -106,13 +110,18 @@ pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
 pub fn check_load(shards: &Result<Vec<HotShard>, String>) -> Vec<Finding> {
     let mut found = Findings::default();
     let Some(shards) = found.known("hot_shard", shards) else { return found.0 };
-    for HotShard { keyspace, shard, node, reads_per_second, writes_per_second, state, advice, .. } in shards {
+    for hot in shards {
+        let HotShard { keyspace, shard, node, reads_per_second, writes_per_second, advice, .. } = hot;
         let load = format!("shard {keyspace}/{shard} serves {} requests/s", reads_per_second + writes_per_second);
-        if state == "hot_key" {
-            let message = format!("{load}, most of them for one key; `kvctl shard hot -k {keyspace}` shows it");
-            found.warn("hot_key", message, advice);
-        } else if state == "hot" {
-            found.warn("hot_shard", format!("{load}, which gives node {node} far more than its share"), advice);
+        match LoadState::of(hot) {
+            Some(LoadState::HotKey) => {
+                let message = format!("{load}, most of them for one key; `kvctl shard hot -k {keyspace}` shows it");
+                found.warn("hot_key", message, advice);
+            }
+            Some(LoadState::Hot) => {
+                found.warn("hot_shard", format!("{load}, which gives node {node} far more than its share"), advice);
+            }
+            Some(LoadState::Normal) | None => {}
         }
     }
     found.0
@@ -421,7 +430,8 @@ impl Findings {
             let message = "the metadata group has no majority: keyspaces, users and replicas cannot change";
             self.error("no_majority", message, &recover);
         }
-        let desired = sample.keyspaces.iter().filter(|it| it.shards.iter().any(|it| it.health == "under_replicated"));
+        let desired =
+            sample.keyspaces.iter().filter(|it| it.shards.iter().any(|it| ShardHealth::UnderReplicated.describes(it)));
         let desired = desired.map(|keyspace| keyspace.replicas).max().unwrap_or(0);
         let without_node = match nodes_missing(sample, desired) {
             0 => "wait until they are rebuilt; `kvctl operator list` shows the progress, or what blocks it".to_owned(),
@@ -430,18 +440,22 @@ impl Findings {
             }
         };
         let rebuild = "otherwise they are rebuilt on a spare node after balance.replace_after (`kvctl node add`)";
-        for (check, what, fix) in [
-            ("no_majority", "without a majority of replicas", recover),
-            ("no_leader", "without a leader", "if it lasts, `kvctl shard describe ID` shows why".to_owned()),
-            ("under_replicated", "with too few replicas", remedy(rebuild, &without_node)),
+        for (health, what, fix) in [
+            (ShardHealth::NoMajority, "without a majority of replicas", recover),
+            (ShardHealth::NoLeader, "without a leader", "if it lasts, `kvctl shard describe ID` shows why".to_owned()),
+            (ShardHealth::UnderReplicated, "with too few replicas", remedy(rebuild, &without_node)),
         ] {
             let affected = |keyspace: &KeyspaceSample| -> Vec<String> {
-                let shards = keyspace.shards.iter().filter(|shard| shard.health == check);
+                let shards = keyspace.shards.iter().filter(|shard| health.describes(shard));
                 shards.map(|shard| format!("{}/{}", keyspace.name, shard.id)).collect()
             };
             let shards: Vec<String> = sample.keyspaces.iter().flat_map(affected).collect();
             if !shards.is_empty() {
-                self.error(check, format!("{} {what}: {}", plural(shards.len(), "shard"), listed(&shards)), fix);
+                self.error(
+                    health.word(),
+                    format!("{} {what}: {}", plural(shards.len(), "shard"), listed(&shards)),
+                    fix,
+                );
             }
         }
     }
@@ -464,7 +478,9 @@ impl Findings {
             }
         }
         for KeyspaceSample { name, shards, .. } in &sample.keyspaces {
-            if let Some(shard) = shards.iter().find(|it| it.health == "healthy" && !it.repair_failure.is_empty()) {
+            if let Some(shard) =
+                shards.iter().find(|it| ShardHealth::Healthy.describes(it) && !it.repair_failure.is_empty())
+            {
                 let message = format!("the last repair of {name}/{} failed: {}", shard.id, shard.repair_failure);
                 self.warn("repair", message, format!("`kvctl repair start {name}`, then `kvctl repair status {name}`"));
             }

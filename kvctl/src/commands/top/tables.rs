@@ -13,6 +13,7 @@ use crate::{
     },
 };
 use kvorum_api::proto::{KeyspaceSample, NodeSample, OperatorDescription};
+use kvorum_doctor::ShardHealth;
 use serde_json::{Value, json};
 
 /// Health, from best to worst.
@@ -60,9 +61,14 @@ fn node_state(node: &NodeSample) -> (Level, &str) {
 }
 
 fn keyspace_state(keyspace: &KeyspaceSample) -> (Level, &'static str) {
-    let states = [(Level::Bad, "no_majority"), (Level::Bad, "no_leader"), (Level::Degraded, "under_replicated")];
-    let worst = states.into_iter().find(|(_, health)| keyspace.shards.iter().any(|shard| shard.health == *health));
-    worst.unwrap_or((Level::Good, "healthy"))
+    let states = [
+        (Level::Bad, ShardHealth::NoMajority),
+        (Level::Bad, ShardHealth::NoLeader),
+        (Level::Degraded, ShardHealth::UnderReplicated),
+    ];
+    let worst = states.into_iter().find(|(_, health)| keyspace.shards.iter().any(|shard| health.describes(shard)));
+    let (level, health) = worst.unwrap_or((Level::Good, ShardHealth::Healthy));
+    (level, health.word())
 }
 
 pub fn verdict(Snapshot { sample, .. }: &Snapshot) -> (Level, &'static str) {
@@ -79,7 +85,7 @@ pub fn verdict(Snapshot { sample, .. }: &Snapshot) -> (Level, &'static str) {
 pub fn summary(Snapshot { sample, .. }: &Snapshot) -> String {
     let up = sample.nodes.iter().filter(|node| node.status.is_some()).count();
     let shards = || sample.keyspaces.iter().flat_map(|keyspace| &keyspace.shards);
-    let healthy = shards().filter(|shard| shard.health == "healthy").count();
+    let healthy = shards().filter(|shard| ShardHealth::Healthy.describes(shard)).count();
     let all = shards().count();
     format!(
         "{up} of {} nodes up, {healthy} of {all} shards healthy, seen from node {}",

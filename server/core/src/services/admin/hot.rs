@@ -13,6 +13,7 @@ use kvorum_consensus::{
     load::report::{KeyLoad, ShardLoad, merge_keys},
     metadata::{KeyspaceRow, SplitMode},
 };
+use kvorum_doctor::LoadState;
 use std::{cmp::Reverse, collections::BTreeMap};
 
 const LIMIT_DEFAULT: u32 = 10;
@@ -147,9 +148,9 @@ impl ShardTotal {
     /// Without its keys.
     fn describe(&self, shard: ShardId, keyspace: &KeyspaceRow, baseline: Baseline) -> proto::HotShard {
         let (state, advice) = match self.hot_key(baseline) {
-            Some(key) => ("hot_key", key_advice(key).to_owned()),
-            None if self.is_hot(baseline) => ("hot", shard_advice(shard, keyspace, baseline)),
-            None => ("normal", String::new()),
+            Some(key) => (LoadState::HotKey, key_advice(key).to_owned()),
+            None if self.is_hot(baseline) => (LoadState::Hot, shard_advice(shard, keyspace, baseline)),
+            None => (LoadState::Normal, String::new()),
         };
         proto::HotShard {
             keyspace: keyspace.name.clone(),
@@ -157,7 +158,7 @@ impl ShardTotal {
             node: self.busiest_node,
             reads_per_second: self.reads,
             writes_per_second: self.writes,
-            state: state.to_owned(),
+            state: state.word().to_owned(),
             advice,
             ..Default::default()
         }

@@ -3,6 +3,7 @@
 use crate::frontend::router::Keyspace;
 use kvorum_api::{Mode, proto};
 use kvorum_consensus::metadata::{METADATA_SHARD, ReplicaRow};
+use kvorum_doctor::ShardHealth;
 use std::collections::BTreeMap;
 
 /// The replicas that can serve, by shard, each with its node.
@@ -66,19 +67,19 @@ impl<'a> Reports<'a> {
         let leader = newest("leader").map(|(node, _)| *node).or(remembered).filter(|_| mode == Mode::Cp);
         let is_hibernated = reports.iter().all(|(_, replica)| replica.role == "closed");
         let health = if 2 * live <= nodes.len() {
-            "no_majority"
+            ShardHealth::NoMajority
         } else if mode == Mode::Cp && leader.is_none() && !is_hibernated {
-            "no_leader"
+            ShardHealth::NoLeader
         } else if live < desired as usize {
-            "under_replicated"
+            ShardHealth::UnderReplicated
         } else {
-            "healthy"
+            ShardHealth::Healthy
         };
         let pairs = || reports.iter().flat_map(|(_, replica)| &replica.reconciling).flat_map(|repair| &repair.others);
         proto::ShardSample {
             id,
-            health: health.to_owned(),
-            leader: leader.filter(|_| health != "no_majority"),
+            health: health.word().to_owned(),
+            leader: leader.filter(|_| health != ShardHealth::NoMajority),
             nodes,
             bytes: reports.iter().filter_map(|(_, replica)| replica.bytes).max().unwrap_or(0),
             pending_hints: pairs().map(|pair| pair.owed_keys).sum(),
