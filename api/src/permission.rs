@@ -27,7 +27,7 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// Those that this release knows.
+    /// The permissions that this release knows.
     pub const ALL: &[Permission] = &[Self::Read, Self::Write, Self::Admin, Self::Monitor];
 
     /// Its name in commands, JSON and Rego.

@@ -13,14 +13,14 @@ impl Serialize for Event {
         map.serialize_entry("kind", self.kind.as_str())?;
         map.serialize_entry("key", &TextOrBase64(&self.key))?;
         match &self.new {
-            Some(image) => add_image(&mut map, ["value", "collection"], image)?,
+            Some(image) => add_image(&mut map, "value", "collection", image)?,
             None => map.serialize_entry("value", &None::<&str>)?,
         }
         if let Some(expires_ms) = self.new.as_ref().and_then(|image| image.expires_ms) {
             map.serialize_entry("expires_ms", &expires_ms)?;
         }
         if let Some(image) = &self.old {
-            add_image(&mut map, ["previous", "previous_collection"], image)?;
+            add_image(&mut map, "previous", "previous_collection", image)?;
         }
         map.serialize_entry("version", &self.version.to_string())?;
         map.serialize_entry("time_ms", &self.time_ms)?;
@@ -37,7 +37,7 @@ impl Serialize for Event {
     }
 }
 
-fn add_image<M: SerializeMap>(map: &mut M, [value, collection]: [&str; 2], image: &Image) -> Result<(), M::Error> {
+fn add_image<M: SerializeMap>(map: &mut M, value: &str, collection: &str, image: &Image) -> Result<(), M::Error> {
     map.serialize_entry(value, &TextOrBase64(&image.value))?;
     match &image.collection {
         Some(summary) => map.serialize_entry(collection, summary),

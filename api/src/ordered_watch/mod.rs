@@ -14,7 +14,7 @@ use crate::{Stamp, Version};
 /// the other fields break ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommitOrder {
-    /// That of its last change.
+    /// The version of its last change.
     pub version: Version,
     pub transaction: Option<Version>,
     /// 0 for a transaction or an expiry, as is `seq`.

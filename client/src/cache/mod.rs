@@ -105,7 +105,7 @@ pub enum Lookup {
 pub struct Stats {
     /// Reads answered by an entry.
     pub hits: u64,
-    /// Those of them that were answered by a negative entry.
+    /// The hits that were answered by a negative entry.
     pub negative_hits: u64,
     /// Reads answered by a pending write.
     pub pending_hits: u64,

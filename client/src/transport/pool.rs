@@ -601,7 +601,7 @@ impl ConnectionPool {
         if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
     }
 
-    /// Those addresses, beginning with another at each turn, and with failed and unresponsive nodes last.
+    /// The routable addresses, beginning with another at each turn, and with failed and unresponsive nodes last.
     pub(crate) fn routable_addresses_in_turn(&self, turn: usize) -> Vec<Address> {
         let mut all = self.routable_addresses();
         let first = turn.checked_rem(all.len()).unwrap_or(0);

@@ -96,7 +96,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// That of `body`, or a [`TxnError`]. Only after [`TxnError::Unknown`] may the transaction have committed.
+    /// The error of `body`, or a [`TxnError`]. Only after [`TxnError::Unknown`] may the transaction have committed.
     pub async fn transact<T, E, F>(&self, body: impl FnMut(Txn) -> F) -> Result<T, E>
     where
         E: From<TxnError>,

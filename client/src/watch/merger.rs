@@ -161,6 +161,11 @@ impl Merger {
         self.merge.resolved().next().ms().saturating_sub(1)
     }
 
+    /// The next commit in version order, or why there is none yet.
+    ///
+    /// This is a k-way merge. A commit leaves it once no shard can still deliver an earlier one. Until then, the shards
+    /// whose updates are used up are read at once, and the others stay paused. A shard that was split is replaced by
+    /// its children.
     pub(super) async fn next(&mut self) -> Result<Merged, WatchError> {
         loop {
             if let Some(commit) = self.merge.pop() {

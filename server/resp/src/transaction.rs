@@ -142,7 +142,17 @@ impl Transaction<'_> {
         }
     }
 
-    /// Which keys the commands read may depend on values, so they are evaluated until every key is fetched.
+    /// Returns what the commands do, and the rows that they have seen.
+    ///
+    /// Which keys the commands read may depend on values, as in `SORT BY`, so the keys are found by running the
+    /// commands. The first pass runs on no rows. Each pass notes the keys that it reads, and if one was not fetched,
+    /// its result is discarded, all keys so far are fetched, and the next pass runs. The set of keys only grows and is
+    /// bounded, so the passes end.
+    ///
+    /// The rows of the last pass must come from one state. Commands that may write fetch each key on its own, which is
+    /// cheap, because their commit checks every read. If they turn out to write nothing, no commit follows, so the keys
+    /// are fetched once more at a snapshot and evaluated again. Commands that only read fetch at a snapshot at once,
+    /// unless they hold a reservation or their level is weaker than linearizable. One key needs no snapshot.
     async fn read_and_evaluate(
         &mut self,
         pages: &mut PageReads,

@@ -33,7 +33,7 @@ pub struct Error(Box<Parts>);
 #[derive(Clone, Debug)]
 struct Parts {
     reason: Reason,
-    /// That of the reason, unless another node chose it.
+    /// The code of the reason, unless another node chose it.
     code: Code,
     message: String,
     effect: Effect,

@@ -40,7 +40,7 @@ impl Frontend {
     /// [`Frontend::write`], repeated until it succeeds, its timeout has passed or the node drains.
     ///
     /// # Errors
-    /// That of the last attempt, with the effect of all attempts.
+    /// The error of the last attempt, with the effect of all attempts.
     pub async fn write_with_retries(
         &self,
         caller: &Caller,

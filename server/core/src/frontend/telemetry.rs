@@ -252,7 +252,7 @@ impl Observation<'_> {
     /// Records the result, and returns it.
     ///
     /// # Errors
-    /// That of `result`.
+    /// The error of `result`.
     pub fn end<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         match &result {
             Ok(_) => self.record(Code::Ok, None),

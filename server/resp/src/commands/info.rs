@@ -160,7 +160,7 @@ async fn key_counts(store: &Store) -> Result<String> {
     Ok(text)
 }
 
-/// Those that exist, and that the caller may monitor or read in full.
+/// The databases that exist, and that the caller may monitor or read in full.
 fn countable_databases(store: &Store) -> Result<Vec<usize>> {
     let authorizer = store.caller.authorizer()?;
     let table = store.server.frontend.router.table();

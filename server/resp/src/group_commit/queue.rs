@@ -70,7 +70,7 @@ struct Waiter {
 struct Answer {
     /// As [`run_together`] returns it.
     result: Result<Option<Vec<Reply>>>,
-    /// Those of the session that has committed.
+    /// The tokens of the session that has committed.
     tokens: BTreeMap<String, Arc<SessionToken>>,
 }
 
@@ -81,7 +81,7 @@ struct Queue {
 }
 
 pub struct Queues {
-    /// Those that are in use, each with the number of its places.
+    /// The queues that are in use, each with the number of its places.
     by_key: Mutex<BTreeMap<Key, (Arc<Queue>, usize)>>,
     combined_scripts: metrics::Counter,
     combined_commands: metrics::Counter,

@@ -83,6 +83,14 @@ impl Drop for StopOnDrop {
 }
 
 /// Returns what the commands do, and the state that they have seen.
+///
+/// The keys that the scripts are likely to read are fetched first. A script then runs on a thread of the pool, and
+/// pauses for each other key while this task fetches it. If a fetch is slow the thread is given back, and the script
+/// starts again with all that was fetched so far.
+///
+/// Keys that were fetched one by one need not come from one state. A result with writes is valid all the same, because
+/// its commit checks every read. Any other result of several reads, an error too, is confirmed: everything is read
+/// again at a snapshot, and if a version differs the scripts run again on that snapshot.
 pub async fn read_and_evaluate(
     transaction: &mut Transaction<'_>,
     pages: &mut PageReads,

@@ -42,14 +42,14 @@ const MESSAGE_KEYS: usize = 256;
 /// Which keys are tracked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// Those that were read.
+    /// The keys that were read.
     #[default]
     Read,
-    /// Those read right after `CLIENT CACHING YES`.
+    /// The keys read right after `CLIENT CACHING YES`.
     OptIn,
-    /// Those read, except right after `CLIENT CACHING NO`.
+    /// The keys read, except right after `CLIENT CACHING NO`.
     OptOut,
-    /// Those with one of the prefixes.
+    /// The keys with one of the prefixes.
     Broadcast,
 }
 

@@ -48,7 +48,7 @@ struct Cursor {
 pub struct Origin {
     pub sharding: Sharding,
     pub incarnation: u32,
-    /// That of the oldest ancestor whose history the shard continues without an unsafe recovery; else its own.
+    /// The incarnation of the oldest ancestor that the shard continues without an unsafe recovery; else its own.
     pub oldest_incarnation: u32,
     /// Of the keyspace. A cluster that is built again from the same configuration has the same ids.
     pub created_ms: u64,

@@ -54,7 +54,7 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Those of the rows of `profile`.
+    /// The notices about the rows of `profile`.
     #[must_use]
     pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };

@@ -152,7 +152,7 @@ pub enum Payload {
     None,
     /// The partial aggregate of a local replica.
     Partial(Partial),
-    /// That of a remote replica, in wire format.
+    /// The partial aggregate of a remote replica, in wire format.
     Encoded(Vec<u8>),
     /// The query fails on this shard, if the types that it used turn out to be the right ones.
     Failed(QueryFailure),

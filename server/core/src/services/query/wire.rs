@@ -32,9 +32,9 @@ const MESSAGE_BYTES: usize = 512 << 10;
 /// Which messages carry a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Those of `sql.proto`, with column types and warnings.
+    /// The messages of `sql.proto`, with column types and warnings.
     Logical,
-    /// Only those of `query.proto`, so a value must be right without its column's type.
+    /// Only the messages of `query.proto`, so a value must be right without its column's type.
     Physical,
 }
 

@@ -35,7 +35,12 @@ pub trait Optimistic {
     fn attempt(&mut self, reservation: &mut Option<Bytes>) -> impl Future<Output = Attempt<Self::Output>> + Send;
 }
 
-/// Returns `None` if every attempt within `timeout` lost a conflict.
+/// Repeats a transaction until it commits. Returns `None` if every attempt within `timeout` lost a conflict.
+///
+/// An attempt holds no lock while it reads, so a slow one could lose to fast writers for ever. After the second
+/// conflict each attempt therefore begins by reserving the keys that the last one used, which holds other writers back
+/// until it commits. A transaction whose keys are known to be contended reserves them before its first attempt. A
+/// reservation only saves attempts: the commit checks every read with or without one.
 pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Option<T::Output> {
     let deadline = Instant::now() + timeout;
     let mut reservation = None;
