@@ -51,6 +51,8 @@ async fn assert_all_settings_or_none(cluster: &Cluster) {
         let created = keyspaces.create(request(cluster, settings(&name, 1 << 20))).await.unwrap().into_inner();
         assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (60_000, 1 << 20));
         assert_eq!((created.protected, created.shards.len()), (Some(true), 2));
+        let repeated = refusal(keyspaces.create(request(cluster, settings(&name, 1))).await);
+        assert_eq!(repeated.code, tonic::Code::AlreadyExists);
         node.kv().put(request(cluster, put_in(&name, "k", "v"))).await.unwrap();
         let entry = node.kv().get(request(cluster, get_from(&name, "k"))).await.unwrap().into_inner().entry;
         assert!(entry.unwrap().expires_ms.is_some(), "the first write has the default time to live");

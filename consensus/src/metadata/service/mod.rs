@@ -520,6 +520,7 @@ impl MetadataService {
 
 fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
+        MetadataCommand::Batch(commands) => commands.iter().all(is_idempotent),
         MetadataCommand::Split(command) => !matches!(command, SplitCommand::Begin(_)),
         MetadataCommand::Consumer(change) => {
             matches!(
@@ -544,7 +545,6 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
-        | MetadataCommand::Batch(_)
         | MetadataCommand::Operate { .. }
         | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::CreateIndex { .. }

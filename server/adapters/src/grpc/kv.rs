@@ -34,6 +34,7 @@ pub async fn get(call: &Call, request: live::GetRequest) -> Result<live::GetRepl
     let (reply, scope) = match at {
         None => (call.frontend.get(&call.caller, request).await?, None),
         Some(at) => {
+            call.caller.include_call("SnapshotReads/GetAt");
             let reply = Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await?;
             (reply.get.unwrap_or_default(), reply.scope)
         }
@@ -95,6 +96,9 @@ fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<Wr
 pub async fn scan(call: &Call, request: live::ScanRequest) -> Reply<Replies<live::ScanReply>> {
     let (request, at) = call.parsed(Op::Scan, scan_request(call, request))?;
     let options = call.read_options();
+    if at.is_some() {
+        call.caller.include_call("SnapshotReads/ScanAt");
+    }
     let (pages, moment) = scan::open_at(&call.frontend, &call.caller, request, at.as_ref()).await?;
     let mut scope = moment.map(|moment| moment.scope());
     let replies = pages.map(move |page| -> Result<live::ScanReply, Error> {

@@ -39,13 +39,18 @@ pub fn filter_in(
 ) -> Reply<Replies<proto::FilterRowsReply>> {
     let live::FilterRowsRequest { filter, at, parameters } = request;
     let filter = filter.unwrap_or_default();
-    if filter.scan.as_ref().is_some_and(|scan| scan.at.is_some()) {
-        return Err(Error::from(malformed("at", "is set in the scan: set that of FilterRowsRequest instead")).into());
-    }
+    refuse_nested_at(&filter)?;
     let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form };
     let replies = node.context.queries.filter(&node.call.caller, live::convert(&filter), options)?;
     let read_options = node.call.read_options();
     with_keepalives(replies.map(move |reply| screen_rows(reply?, read_options)).boxed())
+}
+
+fn refuse_nested_at(filter: &live::FilterRequest) -> Result<(), Error> {
+    if filter.scan.as_ref().is_some_and(|scan| scan.at.is_some()) {
+        return Err(malformed("at", "is set in the scan: name the moment in the outermost message instead").into());
+    }
+    Ok(())
 }
 
 fn screen_rows(reply: proto::FilterRowsReply, options: ReadOptions) -> Result<proto::FilterRowsReply, Error> {
@@ -56,6 +61,9 @@ fn screen_rows(reply: proto::FilterRowsReply, options: ReadOptions) -> Result<pr
 }
 
 pub async fn run_shard(node: &NodeCall, request: live::ShardTaskRequest) -> Reply<Replies<proto::ShardTaskReply>> {
+    if let Some(filter) = request.query.as_ref().and_then(|query| query.rows.as_ref()) {
+        refuse_nested_at(filter)?;
+    }
     with_keepalives(node.context.queries.run_shard(live::convert(&request), node.call.timeout()?))
 }
 

@@ -19,6 +19,7 @@ pub async fn transact(call: &Call, request: live::TransactRequest) -> Result<liv
     let (mut reply, scope) = match at {
         None => (txn.transact(request).await?, None),
         Some(at) => {
+            call.caller.include_call("SnapshotReads/TransactAt");
             let reply = Box::pin(txn.transact_at(request, &at)).await?;
             (reply.transact.unwrap_or_default(), reply.scope)
         }

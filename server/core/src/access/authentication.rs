@@ -51,6 +51,8 @@ pub struct Caller {
     remote: Option<SocketAddr>,
     /// The name of the call, such as `Kv/Put`.
     pub call: &'static str,
+    /// See [`Caller::include_call`].
+    pub(super) included_calls: Mutex<Vec<&'static str>>,
     /// The grants that its open stream relies on.
     pub(super) held: Mutex<Vec<Grant>>,
 }
@@ -63,7 +65,20 @@ impl Caller {
     /// A caller without credentials.
     #[must_use]
     pub fn anonymous(access: Arc<Access>, call: &'static str) -> Self {
-        Caller { access, credential: Credential::Anonymous, connection: 0, remote: None, call, held: Mutex::default() }
+        Caller {
+            access,
+            credential: Credential::Anonymous,
+            connection: 0,
+            remote: None,
+            call,
+            included_calls: Mutex::default(),
+            held: Mutex::default(),
+        }
+    }
+
+    /// Has a Rego policy judge the request under this name too, because it does what that deprecated call does.
+    pub fn include_call(&self, call: &'static str) {
+        self.included_calls.lock().push(call);
     }
 
     /// The caller on a connection. `forwarded_for` counts only if that is a node's.

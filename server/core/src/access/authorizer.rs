@@ -121,13 +121,16 @@ impl Authorizer<'_> {
     /// Whether the grants and the Rego policy allow it; nothing is recorded.
     #[must_use]
     pub fn allows(&self, need: Need<'_>) -> bool {
-        need.met_by(self.grants()).is_some() && !self.is_denied_by_rego(self.caller.call, need)
+        need.met_by(self.grants()).is_some() && !self.is_denied_by_rego(need)
     }
 
-    fn is_denied_by_rego(&self, call: &str, need: Need<'_>) -> bool {
+    fn is_denied_by_rego(&self, need: Need<'_>) -> bool {
         let Some(rego) = &self.caller.access.rego else { return false };
-        !matches!(self.caller.credential, Credential::Node(_) | Credential::ClusterKey(_))
-            && rego.denies(self.user().unwrap_or_default(), call, need_for_rego(need, self.grants()))
+        if matches!(self.caller.credential, Credential::Node(_) | Credential::ClusterKey(_)) {
+            return false;
+        }
+        let denies = |call| rego.denies(self.user().unwrap_or_default(), call, need_for_rego(need, self.grants()));
+        denies(self.caller.call) || self.caller.included_calls.lock().iter().any(|call| denies(call))
     }
 
     /// [`Authorizer::allows`] for another user; `None` if there is no such user.
@@ -144,16 +147,8 @@ impl Authorizer<'_> {
     /// # Errors
     /// `Forbidden`, naming the missing grant.
     pub fn require(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.require_as(self.caller.call, need)
-    }
-
-    /// [`Authorizer::require`] for a part of a request that is also a call of its own, which a Rego policy may name.
-    ///
-    /// # Errors
-    /// As [`Authorizer::require`].
-    pub fn require_as(&self, call: &str, need: Need<'_>) -> Result<(), Denial> {
         self.require_grant(need)?;
-        if self.is_denied_by_rego(call, need) {
+        if self.is_denied_by_rego(need) {
             return Err(self.forbid(&format!("is refused {need} by auth.policy_file")));
         }
         Ok(())

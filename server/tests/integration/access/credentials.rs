@@ -91,7 +91,8 @@ async fn rego_policy_denies_further() {
 async fn policy_that_names_a_released_call_also_covers_its_replacements() {
     use kvorum_api::live;
     let file = tempfile::NamedTempFile::new().unwrap();
-    let policy = "package kvorum\ndeny if input.call in {\"Drops/DropWith\", \"Bounds/ConfigureBound\"}\n";
+    let policy = r#"package kvorum
+        deny if input.call in {"Drops/DropWith", "Bounds/ConfigureBound", "Splits/AlterPlaced", "SnapshotReads/GetAt"}"#;
     std::fs::write(file.path(), policy).unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
     let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
@@ -100,7 +101,14 @@ async fn policy_that_names_a_released_call_also_covers_its_replacements() {
     let alter = live::ChangeKeyspaceRequest { name: SHOP.to_owned(), bound, ..Default::default() };
     let dropped = secured.call::<()>(&owner, "Keyspaces/Drop", drop).await;
     let bounded = secured.call::<()>(&owner, "Keyspaces/Alter", alter.clone()).await;
-    for refused in [dropped, bounded] {
+    let placement = Some(live::PlacementOptions { split: Some("manual".to_owned()), ..Default::default() });
+    let place = live::ChangeKeyspaceRequest { bound: None, placement, ..alter.clone() };
+    let placed = secured.call::<()>(&owner, "Keyspaces/Alter", place).await;
+    let get =
+        live::GetRequest { at: Some((&kvorum_api::ReadAt::NewSnapshot).into()), ..live::convert(&get_from(SHOP, KEY)) };
+    let read = secured.call::<()>(&owner, "Kv/Get", get).await;
+    secured.call::<()>(&owner, "Kv/Get", get_from(SHOP, KEY)).await.unwrap();
+    for refused in [dropped, bounded, placed, read] {
         assert!(refused.unwrap_err().message().contains("auth.policy_file"));
     }
     let protect = live::ChangeKeyspaceRequest { bound: None, protect: Some(true), ..alter };

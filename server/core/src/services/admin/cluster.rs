@@ -1,19 +1,27 @@
 //! The admin API for nodes, shards and operators.
 
 use super::{AdminCall, node_status, operator};
-use crate::{error::Error, services::describe};
+use crate::{
+    error::Error,
+    services::{describe, snapshot::moment::refresh_map},
+};
 use kvorum_api::{
     AdminError, Effect, OperatorId,
     capabilities::{CAPABILITIES, Capability},
     live as proto,
 };
-use kvorum_consensus::metadata::MetadataCommand;
+use kvorum_consensus::metadata::{MetadataCommand, common_feature_version};
 
 pub async fn node_status(call: &AdminCall, _: proto::NodeStatusRequest) -> Result<proto::NodeStatusReply, Error> {
     Ok(node_status::node_status(&call.context).await)
 }
 
 pub async fn list_nodes(call: &AdminCall, _: proto::ListNodesRequest) -> Result<proto::ListNodesReply, Error> {
+    let map = call.frontend().node.map();
+    if map.feature_version < common_feature_version(&map) {
+        // The upgrade may have been finalized a moment ago.
+        refresh_map(call.frontend(), call.deadline().time_left()).await;
+    }
     let table = call.frontend().router.table();
     let nodes = describe::node_descriptions(&call.context, &table);
     Ok(proto::ListNodesReply { nodes, map_revision: table.map.revision, feature_version: table.map.feature_version.0 })

@@ -2,14 +2,11 @@
 
 use super::{AdminCall, bounds, indexes, keyspace_spec, splits};
 use crate::{
-    access::Need,
     error::Error,
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode, Permission, Refused, RowCachePolicy, WriteOrder, live as proto,
-};
+use kvorum_api::{AdminError, Effect, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
 use kvorum_consensus::metadata::{ClusterMap, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -43,7 +40,7 @@ pub async fn create(
     call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let spec = authorized_spec(call, &request).await?;
+    let spec = authorized_spec(call, &request, "Splits/CreatePlaced").await?;
     let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
     change(call, Some(create), &request).await
 }
@@ -52,18 +49,33 @@ pub async fn alter(
     call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let spec = authorized_spec(call, &request).await?;
+    let spec = authorized_spec(call, &request, "Splits/AlterPlaced").await?;
+    if let Some(bound) = request.bound {
+        refresh_map(call.frontend(), call.deadline().time_left()).await;
+        let row = &call.frontend().keyspace(&request.name).await?.row;
+        let after = row.options.bound.with(bound.max_bytes, bound.default_ttl_ms);
+        Box::pin(bounds::check(call.frontend(), row, after, call.deadline())).await?;
+    }
     // An empty command is refused, which is right only if the request has nothing else.
     if spec == KeyspaceSpec::default() && !further_commands(&request).is_empty() {
+        call.frontend().keyspace(&request.name).await?;
         return change(call, None, &request).await;
     }
     let alter = MetadataCommand::AlterKeyspace { name: request.name.clone(), spec };
     change(call, Some(alter), &request).await
 }
 
-async fn authorized_spec(call: &AdminCall, request: &proto::ChangeKeyspaceRequest) -> Result<KeyspaceSpec, Error> {
+/// `placing_call` is the deprecated call that does the same with a placement.
+async fn authorized_spec(
+    call: &AdminCall,
+    request: &proto::ChangeKeyspaceRequest,
+    placing_call: &'static str,
+) -> Result<KeyspaceSpec, Error> {
+    if request.placement.is_some() {
+        call.caller.include_call(placing_call);
+    }
     for (name, _) in further_commands(request) {
-        call.caller.authorizer()?.require_as(name, Need::keyspace(Permission::Admin, &request.name))?;
+        call.caller.include_call(name);
     }
     call.authorize(request, &request.name).await?;
     let mut spec = parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
@@ -72,13 +84,9 @@ async fn authorized_spec(call: &AdminCall, request: &proto::ChangeKeyspaceReques
 }
 
 /// The settings that have metadata commands of their own, each with the deprecated call that changes it alone.
-/// Protection comes first, and what discards data last.
 fn further_commands(request: &proto::ChangeKeyspaceRequest) -> Vec<(&'static str, MetadataCommand)> {
     let name = || request.name.clone();
     let mut commands = Vec::new();
-    if let Some(is_protected) = request.protect {
-        commands.push(("Drops/Protect", MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected })));
-    }
     if let Some(proto::HistoryOptions { keep_ms, bytes_max }) = request.history {
         let command = MetadataCommand::ConfigureHistory { name: name(), keep_ms, bytes_max };
         commands.push(("History/ConfigureHistory", command));
@@ -86,6 +94,12 @@ fn further_commands(request: &proto::ChangeKeyspaceRequest) -> Vec<(&'static str
     if let Some(proto::BoundOptions { max_bytes, default_ttl_ms }) = request.bound {
         let command = MetadataCommand::ConfigureBound { name: name(), bytes_max: max_bytes, default_ttl_ms };
         commands.push(("Bounds/ConfigureBound", command));
+    }
+    if let Some(is_protected) = request.protect {
+        // If they are applied one by one, a failure in between leaves the keyspace protected.
+        let position = if is_protected { 0 } else { commands.len() };
+        let command = MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected });
+        commands.insert(position, ("Drops/Protect", command));
     }
     commands
 }
@@ -104,16 +118,14 @@ async fn change(
     }
     let frontend = call.frontend();
     let deadline = call.deadline();
-    refresh_map(frontend, deadline.time_left()).await;
-    let map = frontend.node.map();
-    if let Some(MetadataCommand::CreateKeyspace { spec, .. } | MetadataCommand::AlterKeyspace { spec, .. }) = &first {
-        check_schema_version(&map, spec)?;
+    if !frontend.node.map().has(Feature::MetadataBatches) {
+        // With an outdated map, a change that should be atomic would be made in steps.
+        Box::pin(frontend.node.catch_up_with_map(deadline.time_left() / 2)).await.map_err(|error| {
+            AdminError::Unavailable { why: format!("the cluster map could not be read: {error}"), effect: Effect::None }
+        })?;
     }
-    if let Some(bound) = request.bound
-        && let Some(row) = map.keyspace(&request.name)
-    {
-        let after = row.options.bound.with(bound.max_bytes, bound.default_ttl_ms);
-        Box::pin(bounds::check(frontend, row, after, deadline)).await?;
+    if let Some(MetadataCommand::CreateKeyspace { spec, .. } | MetadataCommand::AlterKeyspace { spec, .. }) = &first {
+        check_schema_version(&frontend.node.map(), spec)?;
     }
     let commands = first.into_iter().chain(further.into_iter().map(|(_, command)| command)).collect();
     Box::pin(call.change_all(commands)).await?;
@@ -155,20 +167,20 @@ pub fn parsed(
     existing: Option<MergeRule>,
 ) -> Result<KeyspaceSpec, AdminError> {
     let mut spec = keyspace_spec::parsed(spec.unwrap_or_default())?;
-    let options = options.unwrap_or_default();
-    if let Some(schema) = &options.schema {
+    let proto::KeyspaceOptions { columnar, schema, row_cache, write_order } = options.unwrap_or_default();
+    if let Some(schema) = &schema {
         parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
     }
-    if options.columnar == Some(true)
+    if columnar == Some(true)
         && let Some(rule) = spec.merge.or(existing)
     {
         check_merge_rule(rule)
             .map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
     }
-    spec.options.columnar = options.columnar;
-    spec.options.schema = options.schema;
-    spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
-    let write_order = options.write_order.unwrap_or_default();
+    spec.options.columnar = columnar;
+    spec.options.schema = schema;
+    spec.options.row_cache = row_cache.as_deref().map(row_cache_policy).transpose()?;
+    let write_order = write_order.unwrap_or_default();
     spec.options.write_order =
         keyspace_spec::parse_name("write_order", &write_order, WriteOrder::parse, "quorum or clock")?;
     Ok(spec)

@@ -23,13 +23,13 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, ReadError, Refused, ShardId,
+    AdminError, Effect, Feature, KeyspaceId, Mode, ReadError, Refused, ShardId,
     live::{self as proto, BackupPageFlag},
 };
 use kvorum_consensus::{
     backup::{self, BackupError, Page, ShardReader},
     feed::FeedError,
-    metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
+    metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_feature_version, check_name},
 };
 use prost::Message as _;
 use std::{
@@ -233,6 +233,8 @@ pub async fn begin_placed_restore(
     if let Some(placement) = placement {
         spec.options.layout = splits::layout_spec(placement)?;
     }
+    // The metadata leader checks this too, but one of an older build could not even decode the command.
+    check_feature_version(&table.map, &spec, spec.mode.unwrap_or(Mode::Cp))?;
     if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {
         call.change(MetadataCommand::DropKeyspace { name: name.clone() }).await?;
     }
