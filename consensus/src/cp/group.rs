@@ -258,7 +258,7 @@ impl Group {
     /// and transfers its leadership if another is fit.
     pub async fn set_electable(&self, is_electable: bool) {
         self.core.is_electable.store(is_electable, Ordering::Relaxed);
-        if !is_electable && self.core.is_leading() {
+        if !is_electable && self.core.is_leading() && !maintenance::are_all_disks_slow(&self.core) {
             self.transfer_leadership(2 * self.core.context.timing.election_max).await;
         }
     }

@@ -167,13 +167,19 @@ pub(super) async fn check_health(group: &Group) {
         }
         return;
     }
-    let overdue = Duration::from_micros(group.core.store.journal.status().sync_pending_us);
-    // If all disks are slow, a transfer only costs an election, which is slow too.
-    let is_faster = |voter: u64| voter != group.core.replica.0 && !group.core.progress.is_slow(voter);
-    if overdue > group.core.context.timing.election_max && group.core.is_leading() && group.core.has_voter(is_faster) {
-        tracing::warn!(shard = %group.core.shard_id(), ?overdue, "local journal sync is overdue; transferring leadership");
+    if is_sync_overdue(&group.core) && group.core.is_leading() && !are_all_disks_slow(&group.core) {
+        tracing::warn!(shard = %group.core.shard_id(), "local journal sync is overdue; transferring leadership");
         group.transfer_leadership(group.core.context.timing.heartbeat).await;
     }
+}
+
+fn is_sync_overdue(core: &GroupState) -> bool {
+    Duration::from_micros(core.store.journal.status().sync_pending_us) > core.context.timing.election_max
+}
+
+/// On a leader. A transfer then only costs an election, which is slow too.
+pub(super) fn are_all_disks_slow(core: &GroupState) -> bool {
+    is_sync_overdue(core) && !core.has_voter(|voter| voter != core.replica.0 && !core.progress.is_slow(voter))
 }
 
 /// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round. Then measures the

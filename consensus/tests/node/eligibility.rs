@@ -80,6 +80,29 @@ async fn a_leader_that_cannot_sync_hands_over_and_recovers() {
     wait_until("the recovery", || node.status().degraded.is_empty()).await;
 }
 
+/// The followers finish each sync first, and so look fit while the leader's is still overdue.
+#[tokio::test(start_paused = true)]
+async fn node_keeps_leading_if_all_disks_are_slow() {
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    let term = cluster.status(leader, SHARD).term;
+    let resume = |id: u64| {
+        cluster.machines[&id].journal.stall(false);
+        cluster.journals[&id].run();
+    };
+    for _ in 0..5 {
+        cluster.machines.values().for_each(|machine| machine.journal.stall(true));
+        let slow_syncs = async {
+            sleep(Duration::from_millis(2_300)).await;
+            (1..=3).filter(|id| *id != leader).for_each(resume);
+            sleep(Duration::from_millis(600)).await;
+            resume(leader);
+        };
+        let _ = tokio::join!(put(&cluster.nodes[&leader], "k", "v"), slow_syncs);
+    }
+    assert_eq!(cluster.status(leader, SHARD).term, term);
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_disk_moves_leadership_to_node_with_space() {
     let cluster = TestCluster::bootstrapped(Setup::Static).await;

@@ -4,8 +4,8 @@
 //! its disk. The leader therefore says in each append whether its log has deletes that the follower lacks. The follower
 //! then catches up, by log or by snapshot, as far as the node's disk reserve allows.
 //!
-//! **Invariant.** While a majority has space, a full follower takes new data only on the way to a delete, and only
-//! within the reserve.
+//! **Invariant.** While the leader reaches a majority with space, a full follower takes new data only on the way to a
+//! delete, and only within the reserve.
 
 use crate::{
     config::METADATA_SHARD,
