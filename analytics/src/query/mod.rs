@@ -68,17 +68,17 @@ use thiserror::Error;
 pub enum Rules {
     /// Those of feature version 4 and earlier: five types, no parameters and no clock.
     #[default]
-    V4,
+    Released,
     /// Those of feature version 5.
-    V5,
+    Current,
 }
 
-#[expect(non_upper_case_globals, reason = "they stand in for variants")]
+/// The variants by their feature version. Their own names are released, and a constant cannot replace a variant.
 impl Rules {
-    /// Alias of [`Rules::V4`], kept for compatibility.
-    pub const Released: Rules = Rules::V4;
-    /// Alias of [`Rules::V5`], kept for compatibility.
-    pub const Current: Rules = Rules::V5;
+    /// [`Rules::Released`].
+    pub const V4: Rules = Rules::Released;
+    /// [`Rules::Current`].
+    pub const V5: Rules = Rules::Current;
 }
 
 /// A position in the text of a query.
