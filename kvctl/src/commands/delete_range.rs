@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::MergeRule;
-use kvorum_client::{ClientError, Effect, Failure, FailureKind, ReadLevel, WriteAck};
+use kvorum_client::{ClientError, Effect, Failure, FailureKind, ReadLevel, Routing, WriteAck};
 use serde_json::json;
 use std::{ffi::OsString, process::ExitCode};
 
@@ -134,6 +134,8 @@ impl Deleter {
             return outcome;
         }
         let confirmed = self.after.clone();
+        // The failed scan may have made the endpoint look slow, and the client would then ask the full replica.
+        self.access.client = self.access.client.clone().with_routing(Routing::Endpoints);
         self.pass(ReadLevel::One).await?;
         self.after = confirmed;
         self.pass(ReadLevel::Quorum).await.context("keys may remain: give --endpoints only a node that has disk space")
