@@ -567,9 +567,10 @@ async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
     let reader = Who::token(&secured.user("reader", vec![grant(Action::Read, "", "")]).await);
     for method in &[secured.methods().await, FLIGHT.map(str::to_owned).into()].concat() {
         let reads_flight = ["Flight/GetFlightInfo", "Flight/GetSchema", "Flight/DoGet"].contains(&method.as_str());
-        let reads_data = reads_flight || READS.contains(&method.as_str()) && method != "Query/Mirrors";
+        let name = released_name(method);
+        let reads_data = reads_flight || READS.contains(&name) && name != "Query/Mirrors";
         let expected =
-            reads_data || method.starts_with("Snapshots/") || secured.is_denied(&reader, method, request(method)).await;
+            reads_data || name.starts_with("Snapshots/") || secured.is_denied(&reader, method, request(method)).await;
         assert_eq!(secured.is_denied(&monitor, method, request(method)).await, expected, "{method}");
         if !expected && let Ok(reply) = secured.try_method(&monitor, method, request(method)).await {
             assert!(!contains(&reply, KEY) && !contains(&reply, MARKER), "{method} shows data");
