@@ -4,8 +4,28 @@
 //! would break the struct literals of its users. The `.proto` files may grow: what differs goes to the module `live`.
 
 use prost::Message;
-use prost_types::{DescriptorProto, FileDescriptorSet, ServiceDescriptorProto};
+use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet, ServiceDescriptorProto};
 use std::{collections::BTreeSet, env, fs, path::PathBuf};
+
+/// Copies of released messages, whose own files cannot be imported without a cycle. Each shares the Rust type of its
+/// original. To let a copy grow, take it off this list.
+const COPIES: [(&str, &str); 15] = [
+    ("PointInTime", "ReadAt"),
+    ("Scope", "ReadScope"),
+    ("TransactionsRequest", "WatchTransactionsRequest"),
+    ("TransactionsReply", "WatchTransactionsReply"),
+    ("TransactionBoundary", "TransactionEnd"),
+    ("SplitRequest", "SplitShardRequest"),
+    ("SplitReply", "SplitShardReply"),
+    ("UnpinRequest", "UnpinLeaderRequest"),
+    ("UnpinReply", "UnpinLeaderReply"),
+    ("Placement", "PlacementOptions"),
+    ("PrefixRegion", "Region"),
+    ("PlacementsRequest", "ListPlacementsRequest"),
+    ("PlacementsReply", "ListPlacementsReply"),
+    ("PlacementDescription", "KeyspacePlacement"),
+    ("ReplicaOutsideRegion", "MisplacedReplica"),
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -26,6 +46,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::create_dir_all(&out)?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
+    replace_copies(&mut descriptors)?;
     let changed = changed_types(&released, &descriptors);
     let mut live = tonic_prost_build::configure().bytes(".").build_server(false).out_dir(out);
     for file in &mut descriptors.file {
@@ -43,6 +64,40 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     live.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Replaces each of the `COPIES` with its original. Fails if their fields differ.
+fn replace_copies(descriptors: &mut FileDescriptorSet) -> Result<(), String> {
+    for file in &mut descriptors.file {
+        for field in file.message_type.iter_mut().flat_map(|message| &mut message.field) {
+            name_original(&mut field.type_name);
+        }
+        for method in file.service.iter_mut().flat_map(|service| &mut service.method) {
+            name_original(&mut method.input_type);
+            name_original(&mut method.output_type);
+        }
+    }
+    for (copy, original) in COPIES {
+        if fields_of(descriptors, copy) != fields_of(descriptors, original) {
+            return Err(format!("message {copy} differs from {original}: take it off COPIES in api/build.rs"));
+        }
+        for file in &mut descriptors.file {
+            file.message_type.retain(|message| message.name() != copy);
+        }
+    }
+    Ok(())
+}
+
+fn name_original(type_name: &mut Option<String>) {
+    let name = type_name.as_deref().and_then(|name| name.strip_prefix(".kv.v1."));
+    if let Some((_, original)) = COPIES.iter().find(|(copy, _)| name == Some(copy)) {
+        *type_name = Some(format!(".kv.v1.{original}"));
+    }
+}
+
+fn fields_of<'a>(descriptors: &'a FileDescriptorSet, name: &str) -> Option<&'a [FieldDescriptorProto]> {
+    let message = descriptors.file.iter().flat_map(|file| &file.message_type).find(|message| message.name() == name)?;
+    Some(&message.field)
 }
 
 /// The messages and enums that are new or have grown, and the messages that contain any of those.

@@ -129,13 +129,11 @@ fn live_protocol_only_adds_to_the_released_one() {
     let live = FileDescriptorSet::decode(kvorum_api::live::DESCRIPTORS).unwrap();
     let file = |name: &str| live.file.iter().find(|file| file.name() == name).unwrap();
     for old in FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file {
-        // A type may move to a file that its old file imports publicly. Generated stubs would not follow a service.
+        // Nothing moves to another file, because generated code is named after that.
         let new = file(old.name());
-        let public = new.public_dependency.iter().map(|index| file(&new.dependency[*index as usize]));
-        let visible: Vec<_> = public.chain([new]).collect();
-        assert!(old.enum_type.iter().all(|old| visible.iter().any(|file| file.enum_type.contains(old))));
+        assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
         for old in &old.message_type {
-            let new = visible.iter().flat_map(|file| &file.message_type).find(|new| new.name == old.name).unwrap();
+            let new = new.message_type.iter().find(|new| new.name == old.name).expect(old.name());
             let keeps_types =
                 new.nested_type.starts_with(&old.nested_type) && new.enum_type.starts_with(&old.enum_type);
             assert!(new.field.starts_with(&old.field) && keeps_types, "message {} has changed", old.name());

@@ -173,12 +173,10 @@ pub static METHODS: &[Method] = &[
     method("Backup/Last", MONITOR, unary!(LastBackupsRequest, backup::last)),
     method("Backup/BeginRestore", ADMIN, unary!(BeginRestoreRequest, backup::begin_restore)),
     method("Backup/Load", ADMIN, unary!(LoadRequest, backup::load)),
-    method("Backup/BeginPlaced", ADMIN, unary!(BeginPlacedRestoreRequest, backup::begin_placed_restore))
-        .released_as("Restores/BeginPlaced"),
-    method("Backup/LoadRecords", ADMIN, unary!(LoadRecordsRequest, backup::load_records))
-        .released_as("Restores/LoadRecords"),
     method("Backup/FinishRestore", ADMIN, unary!(FinishRestoreRequest, backup::finish_restore)),
     method("Backup/RestoreAccess", ADMIN, unary!(RestoreAccessRequest, super::backup::restore_access)),
+    method("Restores/BeginPlaced", ADMIN, unary!(BeginPlacedRestoreRequest, backup::begin_placed_restore)),
+    method("Restores/LoadRecords", ADMIN, unary!(LoadRecordsRequest, backup::load_records)),
 
     // Deprecated.
     method("Query/Aggregate", STREAM, stream!(AggregateRequest, deprecated::aggregate)),

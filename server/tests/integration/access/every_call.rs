@@ -133,8 +133,6 @@ const MOVED: &[(&str, &str)] = &[
     ("Diagnostics/ListHot", "Hotspots/ListHot"),
     ("Diagnostics/Sample", "Monitor/Sample"),
     ("Diagnostics/ViewGossip", "Gossip/View"),
-    ("Backup/BeginPlaced", "Restores/BeginPlaced"),
-    ("Backup/LoadRecords", "Restores/LoadRecords"),
 ];
 
 fn released_name(method: &str) -> &str {
