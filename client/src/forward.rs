@@ -121,6 +121,14 @@ impl Client {
         self.inner.pool.set_hints(&impaired.chain(dead).collect());
     }
 
+    /// Replaces the endpoints, unless there are none.
+    #[doc(hidden)]
+    pub fn set_endpoints(&self, endpoints: &[&str]) {
+        if !endpoints.is_empty() {
+            self.inner.pool.set_endpoints(endpoints.iter().copied().map(Arc::from).collect());
+        }
+    }
+
     /// Forwards a write.
     #[doc(hidden)]
     pub async fn forward_write(

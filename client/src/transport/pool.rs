@@ -36,7 +36,7 @@ use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::pending,
     sync::{
         Arc,
@@ -61,11 +61,14 @@ const HEDGE_DELAY: Duration = Duration::from_millis(250);
 struct PoolState {
     channels: ChannelFactory,
     cluster: Option<String>,
+    endpoints: Arc<[Address]>,
     nodes: BTreeMap<Address, Arc<Connection>>,
     /// The cluster's members and their advertised addresses.
     members: BTreeMap<NodeId, Address>,
     /// The newest map revision that `members` has been updated from.
     members_revision: u64,
+    /// The nodes that have reported that they are poisoned. Their cluster maps are frozen until they restart.
+    poisoned: BTreeSet<Address>,
     routing: Routing,
 }
 
@@ -82,7 +85,6 @@ pub(crate) struct OpenStream {
 #[derive(Debug)]
 pub(crate) struct ConnectionPool {
     pub(crate) cache: RoutingCache,
-    endpoints: Vec<Address>,
     known: Mutex<PoolState>,
     context: Arc<StreamContext>,
     /// How often the credentials were replaced.
@@ -121,13 +123,14 @@ impl ConnectionPool {
         };
         Ok(ConnectionPool {
             cache: RoutingCache::new(inflight),
-            endpoints: endpoints.into_iter().map(Address::from).collect(),
             known: Mutex::new(PoolState {
                 channels,
                 cluster: None,
+                endpoints: endpoints.into_iter().map(Address::from).collect(),
                 nodes: BTreeMap::new(),
                 members: BTreeMap::new(),
                 members_revision: 0,
+                poisoned: BTreeSet::new(),
                 routing: Routing::default(),
             }),
             context: Arc::new(context),
@@ -161,7 +164,7 @@ impl ConnectionPool {
         let mut known = self.known.lock();
         let mut channels = replace(known.channels.clone())?;
         channels.accepts_collections = known.channels.accepts_collections;
-        for address in &self.endpoints {
+        for address in known.endpoints.iter() {
             channels.check(address)?;
         }
         self.credential_changes.fetch_add(1, Ordering::Release);
@@ -179,8 +182,16 @@ impl ConnectionPool {
         }
     }
 
-    pub(crate) fn endpoints(&self) -> &[Address] {
-        &self.endpoints
+    pub(crate) fn endpoints(&self) -> Arc<[Address]> {
+        self.known.lock().endpoints.clone()
+    }
+
+    /// Replaces the endpoints, and has the shard maps fetched again if they differ.
+    pub(crate) fn set_endpoints(&self, endpoints: Arc<[Address]>) {
+        let previous = std::mem::replace(&mut self.known.lock().endpoints, endpoints.clone());
+        if previous != endpoints {
+            self.reset_handshakes();
+        }
     }
 
     pub(crate) fn set_routing(&self, routing: Routing) {
@@ -291,7 +302,8 @@ impl ConnectionPool {
         let others = async {
             if self.cluster().is_none() {
                 sleep(HEDGE_DELAY).await;
-                let others = self.endpoints.iter().filter(|other| ***other != *address);
+                let endpoints = self.endpoints();
+                let others = endpoints.iter().filter(|other| ***other != *address);
                 let mut attempts: FuturesUnordered<_> =
                     others.map(|other| self.connect_single(other, keyspace, time_limit)).collect();
                 while let Some(attempt) = attempts.next().await {
@@ -325,7 +337,7 @@ impl ConnectionPool {
         if self.has_handshake(&node, Some(keyspace)) {
             return Ok(node);
         }
-        let is_endpoint = self.endpoints.contains(&node.address);
+        let is_endpoint = self.endpoints().contains(&node.address);
         if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
             return Box::pin(self.connect(address, Some(keyspace), time_limit)).await;
         }
@@ -509,7 +521,7 @@ impl ConnectionPool {
         let shard_route = if is_direct { shard_route } else { None };
         let rotation =
             if is_direct && route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
-        let entry_points = self.entry_points(&nodes);
+        let entry_points = entry_points(&nodes);
         let inputs = SelectionInputs {
             leader: shard_route.as_ref().and_then(|shard_route| shard_route.leader.as_ref()),
             replicas: shard_route.as_ref().map_or(&[], |shard_route| &shard_route.replicas),
@@ -527,16 +539,6 @@ impl ConnectionPool {
         round
     }
 
-    /// The nodes to ask for a shard map: the endpoints, and the other members while every endpoint fails.
-    fn entry_points(&self, known: &PoolState) -> Cow<'_, [Address]> {
-        let mut addresses = Cow::Borrowed(&self.endpoints[..]);
-        let has_failed = |address: &Address| node_stats(known, address).health >= Health::Failed;
-        if known.routing != Routing::Endpoints && self.endpoints.iter().all(has_failed) {
-            addresses.to_mut().extend(known.members.values().cloned());
-        }
-        addresses
-    }
-
     /// The first node of [`ConnectionPool::round`], if all replicas are healthy and its stream is open.
     pub(crate) fn open_stream(&self, shard_route: &ShardRoute, route: Route, now: Instant) -> Option<OpenStream> {
         let known = self.known.lock();
@@ -547,7 +549,7 @@ impl ConnectionPool {
         let rotation = self.rotation.load(Ordering::Relaxed);
         let leader = shard_route.leader.as_ref();
         let replicas = &*shard_route.replicas;
-        let inputs = SelectionInputs { leader, replicas, endpoints: &self.endpoints, rotation };
+        let inputs = SelectionInputs { leader, replicas, endpoints: &known.endpoints, rotation };
         let (address, best_latency) = first_of_healthy(route, &inputs, stats)?;
         let node = known.nodes.get(address).filter(|node| node.has_handshake())?;
         let stream = node.ready_stream()??;
@@ -585,7 +587,7 @@ impl ConnectionPool {
 
     /// Every known address: endpoints first, then members, then replicas.
     pub(crate) fn addresses(&self) -> Vec<Address> {
-        let mut all = self.endpoints.clone();
+        let mut all = self.endpoints().to_vec();
         let members: Vec<Address> = self.known.lock().members.values().cloned().collect();
         for address in members.into_iter().chain(self.cache.addresses()) {
             if !all.contains(&address) {
@@ -598,7 +600,7 @@ impl ConnectionPool {
     /// The addresses that requests may be sent to.
     pub(crate) fn routable_addresses(&self) -> Vec<Address> {
         let routing = self.known.lock().routing;
-        if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
+        if routing == Routing::Endpoints { self.endpoints().to_vec() } else { self.addresses() }
     }
 
     /// The routable addresses, beginning with another at each turn, and with failed and unresponsive nodes last.
@@ -610,11 +612,16 @@ impl ConnectionPool {
         all
     }
 
-    /// Every known address, with failed and unresponsive nodes last.
+    /// Every known address, with poisoned, failed and unresponsive nodes last.
     pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
         let mut all = self.addresses();
-        all.sort_by_key(|address| self.health(address).max(Health::Slow));
+        let poisoned = self.known.lock().poisoned.clone();
+        all.sort_by_key(|address| (self.health(address).max(Health::Slow), poisoned.contains(address)));
         all
+    }
+
+    pub(crate) fn note_poisoned(&self, address: &Address) {
+        self.known.lock().poisoned.insert(address.clone());
     }
 
     /// Whether the cluster lists this address for a node or replica.
@@ -665,6 +672,16 @@ impl ConnectionPool {
         self.observe(Stamp(reply.stamp));
         Ok(())
     }
+}
+
+/// The nodes to ask for a shard map: the endpoints, and the other members while every endpoint fails.
+fn entry_points(known: &PoolState) -> Cow<'_, [Address]> {
+    let mut addresses = Cow::Borrowed(&known.endpoints[..]);
+    let has_failed = |address: &Address| node_stats(known, address).health >= Health::Failed;
+    if known.routing != Routing::Endpoints && known.endpoints.iter().all(has_failed) {
+        addresses.to_mut().extend(known.members.values().cloned());
+    }
+    addresses
 }
 
 fn node_stats(known: &PoolState, address: &str) -> NodeStats {

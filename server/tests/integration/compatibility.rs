@@ -133,7 +133,8 @@ fn live_protocol_only_adds_to_the_released_one() {
         let new = file(old.name());
         assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
         for old in &old.message_type {
-            let new = new.message_type.iter().find(|new| new.name == old.name).expect(old.name());
+            let new = new.message_type.iter().find(|new| new.name == old.name);
+            let new = new.unwrap_or_else(|| panic!("message {} has moved", old.name()));
             let keeps_types =
                 new.nested_type.starts_with(&old.nested_type) && new.enum_type.starts_with(&old.enum_type);
             assert!(new.field.starts_with(&old.field) && keeps_types, "message {} has changed", old.name());
@@ -295,6 +296,7 @@ fn print_redis_keys(node: &Kvd) -> String {
         (1, "CONFIG GET maxmemory"),
     ] {
         let reply = Redis::connect(node, database).call(command);
+        assert!(!reply.starts_with('-'), "{command}: {reply}");
         let is_hash = command.starts_with("HGETALL");
         let per_line = if is_hash { 2 } else { 1 };
         let mut lines: Vec<String> = strings(&reply).chunks(per_line).map(|words| words.join("\t") + "\n").collect();

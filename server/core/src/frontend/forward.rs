@@ -23,8 +23,12 @@ use kvorum_client::{
 };
 use kvorum_consensus::span::{Kind, Span};
 use kvorum_storage::RequestId;
+use parking_lot::Mutex;
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -47,6 +51,10 @@ pub struct Forwarder {
     options: Options,
     security: Security,
     client: OnceLock<Client>,
+    /// The revision of the map that the client's endpoints come from.
+    revision: AtomicU64,
+    /// Held while they are replaced.
+    updating: Mutex<()>,
     /// Separate from the node's own: nodes whose permits all wait for each other could not serve the second hop.
     admission: Arc<Admission>,
 }
@@ -90,7 +98,15 @@ impl Forwarder {
             in_flight_bytes_max: limits.request_bytes_in_flight_max as usize,
             ..Options::default()
         };
-        Forwarder { node, options, security: Security::default(), client: OnceLock::new(), admission }
+        Forwarder {
+            node,
+            options,
+            security: Security::default(),
+            client: OnceLock::new(),
+            revision: AtomicU64::new(0),
+            updating: Mutex::new(()),
+            admission,
+        }
     }
 
     /// Sets how other nodes are reached. They trust its requests, which this node has authorized.
@@ -99,20 +115,33 @@ impl Forwarder {
         Forwarder { security: Security::default().connector(connector), ..self }
     }
 
-    /// The embedded client. Its endpoints are the nodes in `table` at the first call; it learns of later ones from
-    /// them. It accepts collections, so the node that the caller reached decides whether the caller does.
+    /// The embedded client. Its endpoints are the nodes in the newest `table` so far, since all addresses may change in
+    /// one restart. It accepts collections, so the node that the caller reached decides whether the caller does.
     ///
     /// # Errors
     /// The routing table has no node, or an address that is not `host:port`.
     pub fn client(&self, table: &RoutingTable) -> Result<&Client, ClientError> {
-        if let Some(client) = self.client.get() {
+        let is_newer = || table.map.revision > self.revision.load(Ordering::Acquire);
+        if let Some(client) = self.client.get()
+            && !is_newer()
+        {
             return Ok(client);
         }
         let mut nodes: Vec<_> = table.map.nodes.values().filter(|row| !row.client.is_empty()).collect();
         nodes.sort_by_key(|row| row.node != self.node);
-        let endpoints = nodes.iter().map(|row| row.client.clone());
-        let client = Client::new_secure(endpoints, self.options.clone(), self.security.clone())?;
-        Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct).with_collections()))
+        let endpoints: Vec<&str> = nodes.iter().map(|row| row.client.as_str()).collect();
+        let _one_at_a_time = self.updating.lock();
+        let client = if let Some(client) = self.client.get() {
+            client
+        } else {
+            let client = Client::new_secure(endpoints.clone(), self.options.clone(), self.security.clone())?;
+            self.client.get_or_init(|| client.with_routing(Routing::Direct).with_collections())
+        };
+        if is_newer() {
+            client.set_endpoints(&endpoints);
+            self.revision.store(table.map.revision, Ordering::Release);
+        }
+        Ok(client)
     }
 
     /// Forwarded gets and writes that wait for their answer.
@@ -242,4 +271,33 @@ fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Sp
         principal: None,
     };
     (header, span)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::testing::maps::{map, table};
+    use std::net::TcpListener;
+
+    /// A map whose nodes all have the address of `listener`.
+    fn table_at(listener: &TcpListener, revision: u64) -> Arc<RoutingTable> {
+        let mut map = map();
+        map.revision = revision;
+        for row in map.nodes.values_mut() {
+            row.client = listener.local_addr().unwrap().to_string();
+        }
+        table(map)
+    }
+
+    #[tokio::test]
+    async fn client_follows_nodes_that_all_changed_their_addresses() {
+        let old = TcpListener::bind("127.0.0.1:0").unwrap();
+        let new = TcpListener::bind("127.0.0.1:0").unwrap();
+        let forwarder = Forwarder::new(NodeId(1), &Config::parse(None, []).unwrap());
+        forwarder.client(&table_at(&old, 1)).unwrap();
+        forwarder.client(&table_at(&new, 2)).unwrap();
+        let client = forwarder.client(&table_at(&old, 1)).unwrap();
+        let reports = client.admin().with_timeout(Duration::from_millis(50)).node_status().await;
+        assert_eq!(reports[0].address, new.local_addr().unwrap().to_string());
+    }
 }
