@@ -85,7 +85,7 @@ pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
     let sample = &facts.sample;
     for node in &sample.nodes {
         let first = found.0.len();
-        found.node(node, sample.node, thresholds.cert_ttl_min);
+        found.node(node, sample, thresholds.cert_ttl_min);
         for finding in &mut found.0[first..] {
             finding.node = Some(node_id(node));
         }
@@ -185,6 +185,21 @@ fn setting<'a>(node: &'a NodeSample, key: &str) -> &'a str {
     node.settings.get(key).map_or("", String::as_str)
 }
 
+/// The nodes that are up, and do not reach nodes that may be up too.
+fn partitioned_nodes(sample: &ClusterSample) -> Vec<u64> {
+    let is_partition = |cause: &String| cause.starts_with("cut_off") || cause.starts_with("broken_link");
+    let statuses = sample.nodes.iter().flat_map(|node| &node.status);
+    statuses.filter(|status| status.degraded.iter().any(is_partition)).map(|status| status.node).collect()
+}
+
+/// What must precede any advice to give up a node that the responding node does not reach.
+fn partition_caution(sample: &ClusterSample) -> String {
+    if !partitioned_nodes(sample).contains(&sample.node) {
+        return String::new();
+    }
+    format!("node {} may be the one that is cut off, so first check from the other hosts; then ", sample.node)
+}
+
 const CLOCK_FIX: &str = "synchronise its clock: `timedatectl set-ntp true`, or `chronyc makestep`";
 
 fn disk_fix(id: u64) -> String {
@@ -211,14 +226,15 @@ impl Findings {
         fact.as_ref().ok()
     }
 
-    fn node(&mut self, node: &NodeSample, responding: u64, cert_ttl_min: Duration) {
+    fn node(&mut self, node: &NodeSample, sample: &ClusterSample, cert_ttl_min: Duration) {
         let id = node_id(node);
         let address = node.description.as_ref().map_or("", |it| &it.client);
         let Some(status) = &node.status else {
+            let caution = partition_caution(sample);
             return self.error(
                 "node_down",
-                format!("node {id} at {address} does not answer node {responding}: {}", node.failure),
-                format!("start it (`systemctl start kvd`); if it is lost for good, `kvctl node forget {id}`"),
+                format!("node {id} at {address} does not answer node {}: {}", sample.node, node.failure),
+                format!("{caution}start it (`systemctl start kvd`); if it is lost for good, `kvctl node forget {id}`"),
             );
         };
         self.health(status, &node.unready);
@@ -263,6 +279,8 @@ impl Findings {
                 "log_ahead" => ("clock_skew", "keep the clock right, and wait that long".to_owned()),
                 "disk_full" => ("disk", disk_fix(id)),
                 "poisoned" | "sync_overdue" => ("disk", "check its disk, then `systemctl restart kvd`".to_owned()),
+                "slow_disk" => ("disk", format!("check its disk, or move its replicas with `kvctl node drain {id}`")),
+                "broken_link" => ("network", "check the network and the firewalls between them".to_owned()),
                 "differs" => {
                     ("replicas_differ", "`kvctl shard describe ID`, then `kvctl shard move` the odd one".into())
                 }
@@ -412,9 +430,12 @@ impl Findings {
         let failed =
             self.0.iter().filter(|it| it.severity == ERROR && ["disk", "replica_stopped"].contains(&&*it.check));
         let failed: Vec<u64> = failed.filter_map(|it| it.node).collect::<BTreeSet<_>>().into_iter().collect();
+        let partitioned = partitioned_nodes(sample);
         let remedy = |otherwise: &str, without_node: &str| {
-            if !down.is_empty() {
-                format!("start {}; {otherwise}", named("node", &down))
+            if !partitioned.is_empty() && 2 * down.len() < sample.nodes.len() {
+                format!("most nodes are up, so remove none: repair the network of {}", named("node", &partitioned))
+            } else if !down.is_empty() {
+                format!("{}start {}; {otherwise}", partition_caution(sample), named("node", &down))
             } else if !failed.is_empty() {
                 format!("fix the errors of {}", named("node", &failed))
             } else {
@@ -707,10 +728,17 @@ mod tests {
     #[test]
     fn remedy_for_too_few_replicas_names_the_cause() {
         type Cause = fn(&mut Facts);
-        let causes: [(&str, Cause); 4] = [
+        let causes: [(&str, Cause); 6] = [
             ("wait until they are rebuilt", |_| {}),
             ("add 2 nodes", |it| it.sample.nodes.truncate(1)),
             ("start node 1", |it| it.sample.nodes[0].status = None),
+            ("repair the network of node 1", |it| status(it).degraded.push("cut_off: 1 of 3".to_owned())),
+            ("node 1 may be the one that is cut off", |it| {
+                it.sample.node = 1;
+                it.sample.nodes[1].status = None;
+                it.sample.nodes[2].status = None;
+                status(it).degraded.push("cut_off: 1 of 3".to_owned());
+            }),
             ("fix the errors of node 1", |it| status(it).degraded.push("poisoned: sync failed".to_owned())),
         ];
         for (expected, cause) in causes {

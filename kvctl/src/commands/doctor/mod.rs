@@ -95,7 +95,7 @@ async fn facts(client: &Client) -> anyhow::Result<Facts> {
     let admin = client.admin();
     let auth = client.auth();
     let backups = client.backups();
-    let sample = admin.sample(true).await?;
+    let sample = admin.sample_across_partitions().await?;
     let (upgrade, caller, times) = tokio::join!(admin.upgrade_status(), auth.who_am_i(), backups.last());
     let ages = |times: BTreeMap<String, SystemTime>| {
         times.into_iter().map(|(keyspace, time)| (keyspace, time.elapsed().unwrap_or_default())).collect()
