@@ -83,6 +83,7 @@ features! {
     /// An older build takes every shard that a recovery lists for a Raft group, and drops lost AP replicas unasked.
     ApRecovery = 6, "recovery of ap shards that begin empty";
     DeclinedTransfers = 6, "append replies that decline leader transfers";
+    HealthReports = 6, "a node's sync time and reach in handshakes";
     HighestStamp = 6, "AP version rounds that name no keys";
     LeasePromises = 6, "followers' stated promises for leader leases";
     MetadataBatches = 6, "several changes of the cluster map in one";

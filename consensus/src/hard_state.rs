@@ -40,8 +40,12 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
-use tokio::sync::{Mutex, Notify, oneshot, watch};
+use tokio::{
+    sync::{Mutex, Notify, oneshot, watch},
+    time::Instant,
+};
 
 /// The format this build writes.
 const FORMAT: u8 = 4;
@@ -180,6 +184,14 @@ pub struct HardStateWriter {
     /// The revision of [`Peers::boots`] up to which the state is durable.
     revision: watch::Sender<u64>,
     wake: Arc<Notify>,
+    write_times: parking_lot::Mutex<WriteTimes>,
+}
+
+#[derive(Default)]
+struct WriteTimes {
+    /// How long the last two writes took.
+    last: [Duration; 2],
+    running_since: Option<Instant>,
 }
 
 impl HardStateWriter {
@@ -210,6 +222,7 @@ impl HardStateWriter {
             durable_erased_serial: AtomicU64::new(erased),
             revision,
             wake: Arc::default(),
+            write_times: parking_lot::Mutex::default(),
         })
     }
 
@@ -253,6 +266,14 @@ impl HardStateWriter {
         self.write(bound, peers).await?;
         hlc.extend(bound);
         Ok(())
+    }
+
+    /// How long a sync takes at present. The state is written every second, so this measures an idle node's disk as
+    /// well as a busy one's. One slow write counts only while it runs.
+    pub fn sync_time(&self) -> Duration {
+        let times = self.write_times.lock();
+        let running = times.running_since.map_or(Duration::ZERO, |since| since.elapsed());
+        running.max(times.last[0].min(times.last[1]))
     }
 
     /// Serial of the newest map that caused a replica to be destroyed here.
@@ -332,7 +353,15 @@ impl HardStateWriter {
             let _ = done.send(outcome);
         }));
         self.journal.append_meta(NODE_GROUP, MetaRecord::NodeState(hard_state.encode()), done)?;
-        receiver.await.unwrap_or(Err(StorageError::Stopped))?;
+        let began = Instant::now();
+        self.write_times.lock().running_since = Some(began);
+        let outcome = receiver.await.unwrap_or(Err(StorageError::Stopped));
+        {
+            let mut times = self.write_times.lock();
+            times.last = [times.last[1], began.elapsed()];
+            times.running_since = None;
+        }
+        outcome?;
         self.revision.send_if_modified(|durable| {
             let grows = revision > *durable;
             *durable = (*durable).max(revision);

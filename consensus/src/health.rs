@@ -60,6 +60,12 @@ pub struct HealthState {
     pub full_peers: BTreeSet<NodeId>,
     /// Unreachable nodes; tracked only while some disk is full.
     pub lost_peers: BTreeSet<NodeId>,
+    /// Its syncs take much longer than those of the other nodes.
+    pub slow_disk: Option<String>,
+    /// The nodes that can coordinate AP writes in its place; tracked only while its disk is slow.
+    pub fit_peers: BTreeSet<NodeId>,
+    /// It reaches fewer nodes than another node does.
+    pub broken_link: Option<String>,
     /// The process is stopping: no new requests.
     pub draining: bool,
 }
@@ -87,6 +93,22 @@ impl Health {
     #[must_use]
     pub fn is_poisoned(&self) -> bool {
         !self.is_clear() && self.causes.borrow().poisoned.is_some()
+    }
+
+    /// Whether other nodes make better progress, and so should lead if they can.
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        if self.is_clear() {
+            return false;
+        }
+        let causes = self.causes.borrow();
+        causes.slow_disk.is_some() || causes.broken_link.is_some()
+    }
+
+    /// Whether this node's syncs take much longer than those of the others.
+    #[must_use]
+    pub fn has_slow_disk(&self) -> bool {
+        !self.is_clear() && self.causes.borrow().slow_disk.is_some()
     }
 
     /// The current changelog size limit per shard. It is small on a full disk, so that deleted values free their space.
@@ -184,6 +206,19 @@ impl Health {
     /// Sets the peers that cannot accept data.
     pub fn set_unavailable_peers(&self, full: BTreeSet<NodeId>, lost: BTreeSet<NodeId>) {
         self.change(|causes| (causes.full_peers, causes.lost_peers) = (full, lost));
+    }
+
+    /// Sets or clears the slow-disk condition.
+    pub fn set_slow_disk(&self, why: Option<String>, fit_peers: BTreeSet<NodeId>) {
+        self.change(|causes| {
+            causes.fit_peers = if why.is_some() { fit_peers } else { BTreeSet::new() };
+            causes.slow_disk = why;
+        });
+    }
+
+    /// Sets or clears the broken-link condition.
+    pub fn set_broken_link(&self, why: Option<String>) {
+        self.change(|causes| causes.broken_link = why);
     }
 
     /// Refuses new requests from now on.

@@ -103,6 +103,30 @@ tests:
               runbook: 'Delete data or add space; see "A full disk" in troubleshooting.md.'
   - interval: 1m
     input_series:
+      - {series: 'kv_consensus_slow_disk_state{job="kvorum",instance="n1"}', values: 1x60}
+      - {series: 'kv_consensus_slow_disk_state{job="kvorum",instance="n2"}', values: 0x60}
+    alert_rule_test:
+      - alertname: KvorumSlowDisk
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: The disk of n1 is much slower than the others.
+              runbook: 'Check the disk, or drain the node; see troubleshooting.md.'
+  - interval: 1m
+    input_series:
+      - {series: 'kv_consensus_broken_link_state{job="kvorum",instance="n1"}', values: 1x60}
+      - {series: 'kv_consensus_broken_link_state{job="kvorum",instance="n2"}', values: 0x60}
+    alert_rule_test:
+      - alertname: KvorumBrokenLink
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: Node n1 does not reach all nodes that are up.
+              runbook: 'Check the network to the nodes that `kvctl doctor` names; see troubleshooting.md.'
+  - interval: 1m
+    input_series:
       - {series: 'kv_server_disk_free_bytes{job="kvorum",instance="n1"}', values: 100000-1000x60}
       - {series: 'kv_server_disk_free_bytes{job="kvorum",instance="n2"}', values: 100000-10x60}
     alert_rule_test:

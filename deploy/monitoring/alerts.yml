@@ -55,6 +55,20 @@ groups:
         annotations:
           summary: 'Node {{ $labels.instance }} rejects new data for lack of space.'
           runbook: 'Delete data or add space; see "A full disk" in troubleshooting.md.'
+      - alert: KvorumSlowDisk
+        expr: kv_consensus_slow_disk_state == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is much slower than the others.'
+          runbook: 'Check the disk, or drain the node; see troubleshooting.md.'
+      - alert: KvorumBrokenLink
+        expr: kv_consensus_broken_link_state == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.instance }} does not reach all nodes that are up.'
+          runbook: 'Check the network to the nodes that `kvctl doctor` names; see troubleshooting.md.'
       - alert: KvorumDiskFillingUp
         expr: predict_linear(kv_server_disk_free_bytes[1h], 12 * 3600) < 0
         for: 30m

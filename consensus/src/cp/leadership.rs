@@ -53,9 +53,7 @@ pub(crate) async fn transfer_leader_to(group: &Group, transferee: ReplicaId) -> 
     if !group.core.is_leading() || !is_ready || group.core.is_follower_declining(transferee.0) {
         return false;
     }
-    tracing::info!(
-        shard = %group.core.shard_id(), %transferee, "transferring leadership to the replica named in the cluster map"
-    );
+    tracing::info!(shard = %group.core.shard_id(), %transferee, "transferring leadership to a preferred replica");
     metrics::leader_transferred();
     group.core.start_transfer();
     matches!(

@@ -13,6 +13,9 @@ use tokio::time::{Instant, timeout};
 /// Time limit on changelog trimming per round, so that log compaction is not delayed.
 const TRIM_TIME_LIMIT: Duration = Duration::from_secs(1);
 
+/// A disk hangs if one sync takes more than this many maximum election timeouts.
+const HANG_TIMEOUTS: u32 = 7;
+
 /// The log is not retained for a follower silent for longer than this. It gets a snapshot when it returns.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -177,9 +180,13 @@ fn is_sync_overdue(core: &GroupState) -> bool {
     Duration::from_micros(core.store.journal.status().sync_pending_us) > core.context.timing.election_max
 }
 
-/// On a leader. A transfer then only costs an election, which is slow too.
+/// On a leader. A transfer then only costs an election, which is slow too. A leader whose disk hangs sends no further
+/// entry, and so would never learn that its followers have recovered.
 pub(super) fn are_all_disks_slow(core: &GroupState) -> bool {
-    is_sync_overdue(core) && !core.has_voter(|voter| voter != core.replica.0 && !core.progress.is_slow(voter))
+    let pending = Duration::from_micros(core.store.journal.status().sync_pending_us);
+    let hangs = pending > HANG_TIMEOUTS * core.context.timing.election_max;
+    let has_fast_follower = core.has_voter(|voter| voter != core.replica.0 && !core.progress.is_slow(voter));
+    is_sync_overdue(core) && !hangs && !has_fast_follower
 }
 
 /// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round. Then measures the

@@ -65,7 +65,7 @@ pub(crate) fn difference_found() {
     counter!("kv_consensus_hash_mismatches_total").increment(1);
 }
 
-/// Leadership was transferred to the replica named in the cluster map.
+/// Leadership was transferred to the replica named in the cluster map, or away from a degraded node.
 pub(crate) fn leader_transferred() {
     counter!("kv_consensus_leaders_moved_total").increment(1);
 }

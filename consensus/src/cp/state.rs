@@ -450,7 +450,8 @@ impl GroupState {
 
     /// The extra fields of this replica's append reply.
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
-        let is_declining = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
+        let has_resigned = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
+        let is_declining = has_resigned || self.context.health.is_degraded();
         // An older leader understands only that a replica is not eligible.
         let can_state_it =
             is_declining && self.store.shard.state().settings.is_some_and(|it| it.has(Feature::DeclinedTransfers));

@@ -210,6 +210,11 @@ impl ShardWatch {
         }
     }
 
+    /// Releases the engine view of the initial rows. The rest is read from a new one, as after a resumption.
+    pub fn unpin_rows(&mut self) {
+        self.snapshot = None;
+    }
+
     /// The next update, without waiting for new changes. Not cancel-safe.
     ///
     /// # Errors

@@ -12,18 +12,24 @@
 //! end: start count, boot nonce, last batch recovered (8 each)`. Request and response have the same format. The boot
 //! history proves the sender's identity (see `fencing`).
 //!
+//! Version 3, from feature version 6, has a [`HealthReport`] before the groups' rows: `sync time in ms (4) │ peers
+//! reached (2) │ flags (1): 1 fit, 2 degraded`.
+//!
 //! **Invariant.** A handshake is always answered, even by a node that may not vote yet. Otherwise nodes that start
 //! together would wait for each other.
 
 use super::fencing::PastBoot;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_storage::journal::BatchNumber;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 use thiserror::Error;
 
-/// The format this build writes.
 const FORMAT: u8 = 2;
+const FORMAT_WITH_REPORT: u8 = 3;
+
+/// Bytes of a health report.
+const REPORT_BYTES: usize = 7;
 
 /// Bytes of one group.
 const GROUP_BYTES: usize = 17;
@@ -42,6 +48,36 @@ pub struct Handshake {
     pub groups: BTreeMap<GroupId, HeldReplica>,
     /// The earlier boots of its data directory, oldest first.
     pub past_boots: Vec<PastBoot>,
+    /// `None` before feature version 6.
+    pub report: Option<HealthReport>,
+}
+
+/// How well a node makes progress, for the others to compare themselves with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HealthReport {
+    /// How long its syncs take at present. It travels in whole milliseconds.
+    pub sync_time: Duration,
+    /// How many other nodes answer it.
+    pub peers_reached: u16,
+    /// Whether it is eligible to lead, and its disk is not slow.
+    pub is_fit: bool,
+    /// Whether it declines leaderships.
+    pub is_degraded: bool,
+}
+
+impl HealthReport {
+    fn put(&self, bytes: &mut BytesMut) {
+        bytes.put_u32(u32::try_from(self.sync_time.as_millis()).unwrap_or(u32::MAX));
+        bytes.put_u16(self.peers_reached);
+        bytes.put_u8(u8::from(self.is_fit) | u8::from(self.is_degraded) << 1);
+    }
+
+    fn read(mut bytes: &[u8]) -> Self {
+        let sync_time = Duration::from_millis(bytes.get_u32().into());
+        let peers_reached = bytes.get_u16();
+        let flags = bytes.get_u8();
+        HealthReport { sync_time, peers_reached, is_fit: flags & 1 != 0, is_degraded: flags & 2 != 0 }
+    }
 }
 
 /// One replica, as its node describes it.
@@ -58,7 +94,7 @@ pub struct HeldReplica {
 pub enum HandshakeError {
     #[error("a handshake of {0} bytes is too short")]
     Short(usize),
-    #[error("handshake of format {0}: this build knows format {FORMAT}")]
+    #[error("handshake of format {0}: this build knows formats {FORMAT} and {FORMAT_WITH_REPORT}")]
     Format(u8),
     #[error("a handshake of {groups} groups has {bytes} bytes of groups and boots")]
     Length { groups: usize, bytes: usize },
@@ -71,11 +107,14 @@ impl Handshake {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = u16::try_from(self.groups.len()).expect("a node holds fewer than 65,536 replicas");
-        let mut bytes =
-            BytesMut::with_capacity(4 + self.groups.len() * GROUP_BYTES + self.past_boots.len() * BOOT_BYTES);
-        bytes.put_u8(FORMAT);
+        let rows_bytes = self.groups.len() * GROUP_BYTES + self.past_boots.len() * BOOT_BYTES;
+        let mut bytes = BytesMut::with_capacity(4 + REPORT_BYTES + rows_bytes);
+        bytes.put_u8(if self.report.is_some() { FORMAT_WITH_REPORT } else { FORMAT });
         bytes.put_u8(u8::from(self.is_disk_full) | u8::from(self.is_poisoned) << 1);
         bytes.put_u16(count);
+        if let Some(report) = &self.report {
+            report.put(&mut bytes);
+        }
         for (group, held) in &self.groups {
             bytes.put_u64(group.0);
             bytes.put_u64(held.replica.0);
@@ -97,9 +136,12 @@ impl Handshake {
         let [format, flags, high, low, rows @ ..] = bytes else {
             return Err(HandshakeError::Short(bytes.len()));
         };
-        if *format != FORMAT {
-            return Err(HandshakeError::Format(*format));
-        }
+        let (report, rows) = match (*format, rows.split_at_checked(REPORT_BYTES)) {
+            (FORMAT, _) => (None, rows),
+            (FORMAT_WITH_REPORT, Some((report, rows))) => (Some(HealthReport::read(report)), rows),
+            (FORMAT_WITH_REPORT, None) => return Err(HandshakeError::Short(bytes.len())),
+            (other, _) => return Err(HandshakeError::Format(other)),
+        };
         let count = usize::from(u16::from_be_bytes([*high, *low]));
         let split =
             rows.split_at_checked(count * GROUP_BYTES).filter(|(_, boots)| boots.len().is_multiple_of(BOOT_BYTES));
@@ -117,7 +159,7 @@ impl Handshake {
         });
         let is_disk_full = flags & 1 != 0;
         let is_poisoned = flags & 2 != 0;
-        Ok(Handshake { is_disk_full, is_poisoned, groups: groups.collect(), past_boots: past_boots.collect() })
+        Ok(Handshake { is_disk_full, is_poisoned, groups: groups.collect(), past_boots: past_boots.collect(), report })
     }
 }
 
@@ -251,6 +293,17 @@ mod tests {
     }
 
     #[test]
+    fn version_3_golden_bytes() {
+        let bytes = [3, 0, 0, 1, 0, 0, 1, 2, 0, 4, 2, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 12, 1];
+        let sync_time = Duration::from_millis(258);
+        let report = HealthReport { sync_time, peers_reached: 4, is_fit: false, is_degraded: true };
+        let expected = Handshake { report: Some(report), ..handshake(12, true) };
+        assert_eq!(Handshake::decode(&bytes), Ok(expected.clone()));
+        assert_eq!(expected.encode(), bytes.as_slice());
+        assert_eq!(Handshake::decode(&bytes[..10]), Err(HandshakeError::Short(10)));
+    }
+
+    #[test]
     fn first_initial_member_initializes_when_all_are_pristine() {
         let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, true))]);
         assert!(matches!(
@@ -325,7 +378,7 @@ mod tests {
                     (GroupId(group), HeldReplica { replica: ReplicaId(replica), is_pristine })
                 })
                 .collect();
-            let handshake = Handshake { is_disk_full, is_poisoned, groups, past_boots };
+            let handshake = Handshake { is_disk_full, is_poisoned, groups, past_boots, report: None };
             prop_assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
         }
     }
@@ -335,8 +388,8 @@ mod tests {
         let past_boots = vec![PastBoot { start: StartCount(3), boot_nonce: 4, recovered_batch: BatchNumber(5) }];
         let valid = Handshake { past_boots, ..handshake(12, true) }.encode();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
-            let of_format = Bytes::from([&[FORMAT], input].concat());
-            for bytes in raw_and_mutated(&valid, input).into_iter().chain([of_format]) {
+            let of_formats = [FORMAT, FORMAT_WITH_REPORT].map(|format| Bytes::from([&[format], input].concat()));
+            for bytes in raw_and_mutated(&valid, input).into_iter().chain(of_formats) {
                 if let Ok(handshake) = Handshake::decode(&bytes) {
                     assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
                 }

@@ -85,6 +85,12 @@ impl Liveness {
         matches!(self.of(node), NodeLiveness::Alive { .. })
     }
 
+    /// How many other nodes respond.
+    #[must_use]
+    pub fn alive_count(&self) -> usize {
+        self.known.lock().values().filter(|known| matches!(known.liveness, NodeLiveness::Alive { .. })).count()
+    }
+
     /// Whether a node is lost.
     #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {

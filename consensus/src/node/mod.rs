@@ -19,6 +19,7 @@
 //! the node's identity during this boot. Nothing here is fenced by an epoch.
 
 mod clock_monitor;
+mod degradation;
 mod dispatch;
 mod eligibility;
 mod handshakes;
@@ -44,7 +45,7 @@ use crate::{
     },
     net::{
         fencing::Identity,
-        handshake::majority,
+        handshake::{HealthReport, majority},
         liveness::Liveness,
         peers::{Peers, TRACE},
     },
@@ -58,6 +59,7 @@ use crate::{
 };
 use bytes::Bytes;
 use clock_monitor::ClockMonitor;
+use degradation::DegradationMonitor;
 use eligibility::EligibilityMonitor;
 use futures::future::join_all;
 use handshakes::HandshakeTracker;
@@ -114,6 +116,7 @@ pub struct Node {
     hard_state: Arc<HardStateWriter>,
     clock: ClockMonitor,
     eligibility: EligibilityMonitor,
+    degradation: DegradationMonitor,
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
     reconciler: Arc<Reconciler>,
@@ -194,6 +197,7 @@ impl Node {
             static_shards: config.shards,
             clock: ClockMonitor::new(Arc::clone(&context), guarded_clock, boot_clock),
             eligibility: EligibilityMonitor::new(Arc::clone(&context)),
+            degradation: DegradationMonitor::default(),
             reconciler: Arc::new(Reconciler::new(
                 Arc::clone(&replicas),
                 Arc::clone(&metadata),
@@ -447,6 +451,11 @@ impl Node {
         self.context.health.is_clock_confirmed()
     }
 
+    /// The failure that has poisoned this node, if one has.
+    pub fn poison(&self) -> Option<String> {
+        self.context.health.causes().poisoned
+    }
+
     /// Whether new data is refused for lack of space.
     pub fn is_disk_full(&self) -> bool {
         self.context.health.causes().disk_full.is_some()
@@ -468,6 +477,8 @@ impl Node {
             self.time_doubt().filter(|_| is_unconfirmed).map(|why| format!("clock_unconfirmed: {why}")),
             causes.disk_full.map(|why| format!("disk_full: {why}")),
             eligibility.sync_overdue.as_ref().map(|why| format!("sync_overdue: {why}")),
+            causes.slow_disk.map(|why| format!("slow_disk: {why}")),
+            causes.broken_link.map(|why| format!("broken_link: {why}")),
             causes.draining.then(|| "draining".to_owned()),
             self.cut_off_reason(),
         ];
@@ -494,6 +505,16 @@ impl Node {
             workers: self.workers.status(),
             clock_offset_ms,
             refused: self.context.peers.rejection(),
+        }
+    }
+
+    /// What this node compares with its peers, and they with it.
+    fn health_report(&self) -> HealthReport {
+        HealthReport {
+            sync_time: self.hard_state.sync_time(),
+            peers_reached: u16::try_from(self.context.liveness.alive_count()).unwrap_or(u16::MAX),
+            is_fit: self.eligibility.is_eligible() && !self.context.health.has_slow_disk(),
+            is_degraded: self.context.health.is_degraded(),
         }
     }
 

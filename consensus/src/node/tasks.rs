@@ -5,7 +5,7 @@
 //!   hello        250 ms   handshakes with new peers, then with each every 500 ms (liveness, clocks)
 //!   liveness     100 ms   reacts to peers going down or coming back
 //!   `founding`   250 ms   the first initial member bootstraps a new group
-//!   watch        100 ms   checks leader eligibility: poison, clock skew, overdue sync
+//!   watch        100 ms   checks leader eligibility: poison, clock skew, overdue sync; and degradation
 //!   fitness      100 ms   enables elections or transfers leadership accordingly
 //!   expiry       250 ms   leaders propose the expiry of due keys
 //!   transactions 250 ms   leaders resolve abandoned transactions and end overdue leases
@@ -60,10 +60,14 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "watch", 100, |node| async move {
         node.clock.check();
         node.eligibility.check(&node.clock);
+        node.degradation.check(&node.context, node.health_report());
         Ok(())
     });
     start(node, "fitness", 100, |node| async move {
         node.eligibility.apply(&node.replicas).await;
+        if node.context.health.is_degraded() {
+            node.replicas.shed_leaderships().await;
+        }
         Ok(())
     });
     start(node, "hello", 250, run_handshakes);

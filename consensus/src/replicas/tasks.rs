@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cp::{failover, leadership, split::CHILD_START},
-    metadata::ShardStage,
+    metadata::{ReplicaState, ShardStage},
     net::liveness::{LivenessChanges, NodeLiveness},
     worker::StepResult,
 };
@@ -39,6 +39,9 @@ const WAKES_PER_ROUND_MAX: usize = 64;
 
 /// Maximum leader transfers started per round.
 const TRANSFERS_PER_ROUND_MAX: usize = 32;
+
+/// For how many maximum election timeouts a degraded leader starts no transfer after one has failed.
+const SHED_BACKOFF_TIMEOUTS: u32 = 3;
 
 /// How long one round sweeps history. The rest is left to the next.
 const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
@@ -221,6 +224,31 @@ impl ReplicaRegistry {
             Some(report) if !ready.is_empty() => Ok(report(ready).await?),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// On a degraded node: transfers leaderships to nodes that are not, where one is caught up.
+    pub(crate) async fn shed_leaderships(&self) {
+        let shed = |replica: Arc<CpReplica>| async move {
+            let Some(group) = replica.group().filter(|group| group.core.is_leading()) else { return };
+            let backoff = SHED_BACKOFF_TIMEOUTS * self.context.timing.election_max;
+            if group.core.transferring_since().is_some() || group.core.has_transfer_failed_within(backoff) {
+                return;
+            }
+            let Some(_permit) = replica.gate.try_enter() else { return };
+            let assignment = replica.assignment();
+            // Not to a replica that is leaving, which would hand it back.
+            let members = assignment.config.replicas.iter().filter(|row| row.state == ReplicaState::Member);
+            let mut targets: Vec<_> = members.map(|row| row.replica).collect();
+            // Shards begin with different targets, so that their leaders spread.
+            let first = (replica.shard_id().0 as usize).checked_rem(targets.len()).unwrap_or(0);
+            targets.rotate_left(first);
+            for target in targets {
+                if leadership::transfer_leader_to(&group, target).await {
+                    return;
+                }
+            }
+        };
+        join_all(self.active().into_iter().map(shed)).await;
     }
 
     /// Transfers leaderships to their preferred nodes, if those are stable and caught up.

@@ -5,6 +5,7 @@ mod ap_recovery;
 mod changes;
 mod commands;
 mod consumers;
+mod degraded;
 mod dropping;
 mod moves;
 mod nodes;

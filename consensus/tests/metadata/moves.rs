@@ -456,7 +456,10 @@ async fn deposed_leader_does_not_finish_operator() {
     wait_until("another leads", || others.iter().any(leads)).await;
     assert!(leads(&former), "it does not know");
     // The metadata leader does not see them as down yet.
-    others.iter().for_each(|other| cluster.network.cut_pair(free[0], *other));
+    // No node may reach them, or the metadata leadership would move to it.
+    for node in &free {
+        others.iter().for_each(|other| cluster.network.cut_pair(*node, *other));
+    }
     let via = &cluster.nodes[&free[0]];
     let spec = OperatorSpec::Move { from: NodeId(others[0]), to: NodeId(free[1]) };
     let cause = "a test asks for it".to_owned();

@@ -103,6 +103,25 @@ async fn node_keeps_leading_if_all_disks_are_slow() {
     assert_eq!(cluster.status(leader, SHARD).term, term);
 }
 
+/// Both proposals wait for the leader's disk, so no later entry shows that the followers have recovered.
+#[tokio::test(start_paused = true)]
+async fn leader_hands_over_if_only_its_own_disk_stays_stalled() {
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    cluster.machines.values().for_each(|machine| machine.journal.stall(true));
+    let second_put = async {
+        sleep(Duration::from_millis(200)).await;
+        put(&cluster.nodes[&leader], "k", "2").await
+    };
+    let _ = tokio::join!(put(&cluster.nodes[&leader], "k", "1"), second_put, sleep(Duration::from_millis(2_500)));
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.machines[&id].journal.stall(false);
+        cluster.journals[&id].run();
+    }
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_disk_moves_leadership_to_node_with_space() {
     let cluster = TestCluster::bootstrapped(Setup::Static).await;

@@ -32,6 +32,7 @@ use crate::{
         replica_core::{Peer, ReplicaCore},
     },
     batching::BatchDelay,
+    metadata::ReplicaState,
     net::{
         message::{CallError, MessageKind},
         peers::TRACE,
@@ -230,7 +231,7 @@ impl WriteCoordinator {
             let why = format!("the request has epoch {known}");
             return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });
         }
-        if self.core.has_left() || self.core.replica_state() == crate::metadata::ReplicaState::Joining {
+        if self.core.has_left() || self.core.replica_state() == ReplicaState::Joining {
             return Err(self.moving_error());
         }
         if !self.core.is_quorum_eligible() {
@@ -248,6 +249,16 @@ impl WriteCoordinator {
         if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
             let live = quorum.count(&live);
             return Err(WriteError::TooFewReplicas { shard, ack, living: live, replicas: quorum.len() });
+        }
+        // A coordinator waits for its own disk, unless its durability is asynchronous.
+        if self.core.node.health.has_slow_disk() && !self.core.is_async_durable() {
+            let fit_peers = self.core.node.health.causes().fit_peers;
+            let fit = config.replicas.iter().filter(|row| row.state == ReplicaState::Member);
+            let fit = fit.filter(|row| fit_peers.contains(&row.node)).map(|row| row.replica).collect();
+            if quorum.is_quorum(&fit, |replicas| ack.needs(replicas), false) {
+                let why = "its disk is slow, ask another node".to_owned();
+                return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+            }
         }
         Ok(())
     }

@@ -287,8 +287,13 @@ impl ReadPath {
         if let Some(instant) = recent_proof {
             return Ok(instant);
         }
+        let is_leader = matches!(self.core.role(), RaftRole::Leader { .. });
+        if !is_leader && self.core.context.health.has_slow_disk() {
+            // Waiting for its own apply would leave the caller no time to ask another replica.
+            return Err(self.too_stale(bound, "this node's disk is slow".to_owned()));
+        }
         let fresh = async {
-            if matches!(self.core.role(), RaftRole::Leader { .. }) {
+            if is_leader {
                 let proof = self.prove_linearizable(attempt).await?;
                 return Ok(proof.since);
             }

@@ -119,7 +119,8 @@ impl Link {
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // A former leader has the longest log. It must not win again through a voter that its entries cannot reach.
-        let lane = match self.core().progress.failed_lane(self.route.target) {
+        let log_term = request.last_log_id.map_or(0, |log_id| log_id.leader_id.term);
+        let lane = match self.core().progress.failed_lane(self.route.target, log_term) {
             Some(lane) if kind == MessageKind::PreVote => lane,
             _ => Lane::Control,
         };

@@ -62,9 +62,11 @@ impl Progress {
         self.slow.lock().contains_key(&replica)
     }
 
-    /// The lane of the last transfer to `replica` if that failed, in any term.
-    pub(crate) fn failed_lane(&self, replica: u64) -> Option<Lane> {
-        self.failing.lock().get(&replica).map(|last| last.lane)
+    /// The lane of the last transfer to `replica`, if that failed. A snapshot that failed before `term` does not
+    /// count, because a later leader may have sent one.
+    pub(crate) fn failed_lane(&self, replica: u64, term: u64) -> Option<Lane> {
+        let is_current = |last: &&Failure| last.lane != Lane::Bulk || last.term >= term;
+        self.failing.lock().get(&replica).filter(is_current).map(|last| last.lane)
     }
 
     /// Call it once per heartbeat interval.

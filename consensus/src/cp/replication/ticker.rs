@@ -104,7 +104,7 @@ pub(in crate::cp) async fn run_ticker(
                         }
                         ResignReason::TransferFailed => {
                             core.record_failed_transfer();
-                            if !core.is_electable.load(Ordering::Relaxed) {
+                            if !core.is_electable.load(Ordering::Relaxed) || core.context.health.is_degraded() {
                                 timer.defer(deferral);
                             }
                         }

@@ -64,6 +64,8 @@ pub struct ClusterStats {
     pub busy: BTreeSet<ShardId>,
     /// Nodes whose disks are full, and which therefore refuse to lead.
     pub full: BTreeSet<NodeId>,
+    /// Nodes with a slow disk or a broken link, which decline leaderships.
+    pub degraded: BTreeSet<NodeId>,
     /// Nodes that came up a short time ago, and may fail again.
     pub returned: BTreeSet<NodeId>,
     /// Unix milliseconds.
@@ -121,7 +123,7 @@ struct BalanceState<'a> {
     stats: &'a ClusterStats,
     config: BalanceConfig,
     lost: BTreeSet<NodeId>,
-    /// Nodes that are given no leader: their disk is full, or a transfer to them was just cancelled.
+    /// Nodes that are given no leader: they are full or degraded, or a transfer to them was just cancelled.
     refusing: BTreeSet<NodeId>,
     /// Replicas per node once pending operators finish, including metadata replicas but not those of shards that do not
     /// serve.
@@ -140,7 +142,7 @@ impl<'a> BalanceState<'a> {
             stats,
             config,
             lost: stats.lost.keys().copied().collect(),
-            refusing: stats.full.clone(),
+            refusing: &stats.full | &stats.degraded,
             loads: map.nodes.keys().map(|node| (*node, 0)).collect(),
             incoming: BTreeMap::new(),
             busy: map.operators.values().filter(|row| row.is_open()).map(|row| row.shard).collect(),
@@ -221,11 +223,12 @@ impl<'a> BalanceState<'a> {
         };
         let lost_for = self.stats.lost.get(&node);
         match (row.state, lost_for) {
-            (NodeState::Draining, _) => Some((Origin::Drain, format!("node {node} is drained"))),
             (NodeState::Forgetting, _) => Some((Origin::Drain, format!("node {node} is to be forgotten"))),
-            (NodeState::Active, Some(lost_for)) if self.config.is_enabled && *lost_for >= self.config.replace_after => {
+            // Before draining, whose moves wait for the node to hand over.
+            (_, Some(lost_for)) if self.config.is_enabled && *lost_for >= self.config.replace_after => {
                 Some((Origin::Repair, format!("node {node} has not answered for {} s", lost_for.as_secs())))
             }
+            (NodeState::Draining, _) => Some((Origin::Drain, format!("node {node} is drained"))),
             (NodeState::Active, _) => None,
         }
     }
@@ -243,13 +246,16 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             // A dropped keyspace must not keep a node in the cluster.
-            let may_shrink = origin == Origin::Drain && replicas.len() > 1 && self.map.drop_of(shard).is_some();
+            let is_leaving = self.map.nodes.get(&from).is_some_and(|row| row.state != NodeState::Active);
+            let may_shrink = is_leaving && replicas.len() > 1 && self.map.drop_of(shard).is_some();
             match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
                 Err(NoTarget::NoNode | NoTarget::NoNodeInRegion) if self.map.is_fenced_ap_replica(shard, from) => {
                     self.propose(shard, OperatorSpec::Remove(from), origin, cause);
                 }
-                Err(_) if may_shrink => self.propose(shard, OperatorSpec::Remove(from), origin, cause),
+                Err(_) if may_shrink && (origin == Origin::Drain || self.map.mode_of(shard) == Mode::Cp) => {
+                    self.propose(shard, OperatorSpec::Remove(from), Origin::Drain, cause);
+                }
                 Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
             }
         }
@@ -669,6 +675,24 @@ pub(super) mod tests {
         );
         run_to_completion(&mut map, &dead, ENABLED);
         assert!(!map.nodes.contains_key(&NodeId(2)) && map.was_removed(NodeId(2)));
+    }
+
+    #[test]
+    fn node_that_dies_while_it_is_drained_is_repaired() {
+        let mut map = cluster(&[0, 0, 0, 0], &[(8, 3)]);
+        let state = NodeState::Draining;
+        apply_command(&mut map, &MetadataCommand::SetNodeState { node: NodeId(2), state }, &BTreeSet::new());
+        let origins = |lost_for| {
+            let mut map = map.clone();
+            for command in balance(&map, &lost(&[2], lost_for), ENABLED).commands {
+                apply_command(&mut map, &command, &BTreeSet::from([NodeId(2)]));
+            }
+            let mut origins: Vec<Origin> = map.operators.values().map(|row| row.origin).collect();
+            origins.dedup();
+            origins
+        };
+        assert_eq!(origins(ENABLED.replace_after / 2), [Origin::Drain]);
+        assert_eq!(origins(ENABLED.replace_after), [Origin::Repair]);
     }
 
     #[test]

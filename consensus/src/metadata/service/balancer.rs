@@ -78,8 +78,17 @@ impl MetadataService {
         if health.disk_full.is_some() {
             full.insert(self.me);
         }
+        let mut degraded = BTreeSet::new();
+        for (node, handshake) in self.peers.handshakes() {
+            if handshake.report.is_some_and(|report| report.is_degraded) {
+                degraded.insert(node);
+            }
+        }
+        if self.peers.health.is_degraded() {
+            degraded.insert(self.me);
+        }
         let now_ms = self.env.clock.now_ms();
-        let stats = ClusterStats { busy, full, returned: self.returned(), now_ms, ..self.stats() };
+        let stats = ClusterStats { busy, full, degraded, returned: self.returned(), now_ms, ..self.stats() };
         let mut output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
         output.blocked.extend(unconfirmed);
         *self.blocked_moves.lock() = output.blocked;

@@ -248,7 +248,7 @@ impl MetadataService {
                 }
                 CommandResult::Unknown(why) => return Err(AdminError::Unavailable { why, effect: Effect::Unknown }),
             };
-            if Instant::now() + RETRY_DELAY >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline || self.peers.health.is_poisoned() {
                 return Err(AdminError::Unavailable { why, effect });
             }
             sleep(RETRY_DELAY).await;

@@ -23,7 +23,7 @@ pub(super) fn delegated_mode(message: &Incoming) -> Option<WakeMode> {
     }
 }
 
-/// Watches the vote of a last leader that has just woken, and delegates if its sync is overdue.
+/// Watches the vote of a last leader that has just woken, and delegates if its sync is overdue or its disk is slow.
 pub(crate) async fn delegate_if_stalled(replica: Arc<CpReplica>, group: Arc<Group>) {
     let context = &replica.context;
     let assignment = replica.assignment();
@@ -35,7 +35,8 @@ pub(crate) async fn delegate_if_stalled(replica: Arc<CpReplica>, group: Arc<Grou
         if !group.is_syncing_vote() || group.is_stopped() {
             return;
         }
-        if Duration::from_micros(context.env.journal.status().sync_pending_us) > context.timing.election_max {
+        let pending = Duration::from_micros(context.env.journal.status().sync_pending_us);
+        if pending > context.timing.election_max || context.health.has_slow_disk() {
             break;
         }
     }

@@ -92,6 +92,9 @@ fn collect_replica_metrics(context: &ServerContext) {
     gauge!("kv_consensus_peers_known").set(status.peers.len() as f64);
     gauge!("kv_server_ready_state").set(f64::from(context.unready_reasons(&status).is_empty()));
     gauge!("kv_consensus_degraded_causes").set(status.degraded.len() as f64);
+    let has_cause = |cause: &str| status.degraded.iter().any(|why| why.starts_with(cause));
+    gauge!("kv_consensus_slow_disk_state").set(f64::from(has_cause("slow_disk")));
+    gauge!("kv_consensus_broken_link_state").set(f64::from(has_cause("broken_link")));
     if let Some(offset) = status.clock_offset_ms {
         gauge!("kv_consensus_clock_offset_seconds").set(offset as f64 / 1_000.0);
     }
