@@ -374,6 +374,32 @@ async fn watcher_that_does_not_read_blocks_neither_writers_nor_other_watchers() 
 }
 
 #[tokio::test]
+async fn watchers_that_stall_in_their_initial_rows_block_no_new_watch_and_miss_nothing() {
+    let (_cluster, keyspace) = start(1, "[limits]\nscans_max = 1\n", &[]).await;
+    let key = |number: usize| Bytes::from(format!("r{number:03}"));
+    let large = Bytes::from(vec![b'v'; 128 << 10]);
+    for number in 0..100 {
+        keyspace.put(key(number), large.clone()).await.unwrap();
+    }
+    keyspace.put("flag", "on").await.unwrap();
+    let mut stalled = keyspace.watch_prefix("r").initial().await.unwrap();
+    assert_eq!(next_change(&mut stalled).await.key, key(0));
+
+    let mut new = keyspace.watch("flag").initial().await.unwrap();
+    // A stalled subscription is ended after 30 s, which would free its slot too.
+    let row = timeout(Duration::from_secs(20), next_change(&mut new)).await.expect("the slot is still held");
+    assert_eq!(value(&row), Some("on".into()));
+
+    keyspace.put(key(0), "sent before").await.unwrap();
+    keyspace.put(key(99), "not sent yet").await.unwrap();
+    let changes = drain(&mut stalled).await;
+    assert_eq!(changes.len(), 100, "99 rows and one change");
+    let rows: BTreeMap<_, _> = changes.iter().map(|change| (change.key.clone(), value(change).unwrap())).collect();
+    assert!(rows.keys().cloned().eq((0..100).map(key)));
+    assert_eq!([&rows[&key(0)], &rows[&key(99)]], ["sent before", "not sent yet"]);
+}
+
+#[tokio::test]
 async fn watchers_of_one_prefix_each_get_every_change_once_in_their_own_format() {
     const PUTS: usize = 60;
     let (_cluster, keyspace) = start(1, "", &[]).await;

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
 
@@ -58,7 +58,7 @@ pub struct Usage {
     rate: Mutex<RateLimiter>,
     changes: Mutex<RateLimiter>,
     /// Its watches that may send their initial rows at a time.
-    snapshots: OnceLock<Semaphore>,
+    snapshots: OnceLock<Arc<Semaphore>>,
     held: [AtomicU64; RESOURCES],
 }
 
@@ -142,9 +142,10 @@ impl Shares {
 
 impl Share {
     /// Waits until the user holds less than a quarter of the node's snapshots for watches.
-    pub async fn snapshot(&self) -> Option<SemaphorePermit<'_>> {
+    pub async fn snapshot(&self) -> Option<OwnedSemaphorePermit> {
         let (_, scans_max) = self.shares.limits[Resource::Scans as usize];
-        self.usage.snapshots.get_or_init(|| Semaphore::new(scans_max.div_ceil(4) as usize)).acquire().await.ok()
+        let snapshots = self.usage.snapshots.get_or_init(|| Arc::new(Semaphore::new(scans_max.div_ceil(4) as usize)));
+        snapshots.clone().acquire_owned().await.ok()
     }
 }
 

@@ -60,7 +60,7 @@ pub struct Watches {
     frontend: Arc<Frontend>,
     dispatchers: Dispatchers,
     /// One permit for each initial snapshot, which pins an engine view as a scan does.
-    snapshots: Semaphore,
+    snapshots: Arc<Semaphore>,
     next_stream: AtomicU64,
 }
 
@@ -70,7 +70,7 @@ impl Watches {
     pub fn new(frontend: Arc<Frontend>) -> Arc<Self> {
         Arc::new(Watches {
             dispatchers: Dispatchers::default(),
-            snapshots: Semaphore::new(frontend.limits.scans_max as usize),
+            snapshots: Arc::new(Semaphore::new(frontend.limits.scans_max as usize)),
             next_stream: AtomicU64::new(0),
             frontend,
         })

@@ -39,7 +39,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, mpsc::Permit, watch},
+    sync::{Notify, OwnedSemaphorePermit, mpsc::Permit, watch},
     task::{JoinSet, yield_now},
     time::{Instant, sleep_until, timeout},
 };
@@ -48,6 +48,8 @@ use tokio::{
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a position is sent without events, so that the cursor of a quiet watch does not grow too old.
 pub(super) const POSITION_EVERY: Duration = Duration::from_secs(5);
+/// How long a subscription keeps a contended slot for initial rows while its client does not read.
+const SLOT_STALL_MAX: Duration = Duration::from_secs(1);
 /// The window of a client that names none.
 const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 /// What an entry or an update costs a client in memory, besides keys and values.
@@ -183,6 +185,22 @@ struct Follower {
     barrier: JoinSet<Option<u64>>,
     /// When the position was last sent, and the replica's seq then.
     reported: (Instant, u64),
+    snapshot_slot: Option<Box<SnapshotSlot>>,
+}
+
+/// The right to pin initial rows: one permit of the user's, and one of the node's.
+struct SnapshotSlot([Option<OwnedSemaphorePermit>; 2]);
+
+impl SnapshotSlot {
+    async fn acquire(watches: &Watches, share: Option<&Share>) -> Box<Self> {
+        let of_user = OptionFuture::from(share.map(Share::snapshot)).await.flatten();
+        Box::new(SnapshotSlot([of_user, watches.snapshots.clone().acquire_owned().await.ok()]))
+    }
+
+    /// Whether another subscription would have to wait for it.
+    fn is_contended(&self) -> bool {
+        self.0.iter().flatten().any(|permit| permit.semaphore().available_permits() == 0)
+    }
 }
 
 /// Serves a subscription until it fails. Returns its id, or `None` if the failure could not be sent.
@@ -340,7 +358,8 @@ async fn open(
     let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let reported = (Instant::now(), watch.next_seq());
     let sink = Arc::new(sink);
-    let mut follower = Box::new(Follower { watch, registration, sink, keys, barrier: JoinSet::new(), reported });
+    let barrier = JoinSet::new();
+    let mut follower = Box::new(Follower { watch, registration, sink, keys, barrier, reported, snapshot_slot: None });
     follower.send_position().await?;
     Ok(AnyFollower::Plain(follower))
 }
@@ -461,13 +480,13 @@ impl Follower {
     }
 
     async fn send_snapshot(&mut self, watches: &Watches, share: Option<&Share>) -> Result<(), End> {
-        if self.watch.position().snapshot_after.is_some() {
-            let _turn = OptionFuture::from(share.map(Share::snapshot)).await;
-            let _pinned_view = watches.snapshots.acquire().await;
-            while self.watch.position().snapshot_after.is_some() {
-                self.step().await?;
+        while self.watch.position().snapshot_after.is_some() {
+            if self.snapshot_slot.is_none() {
+                self.snapshot_slot = Some(SnapshotSlot::acquire(watches, share).await);
             }
+            self.step().await?;
         }
+        self.snapshot_slot = None;
         Ok(())
     }
 
@@ -552,9 +571,24 @@ impl Follower {
         if events.len() > PAGE_EVENTS_MAX && self.sink.mode == Mode::Cp && !events[0].is_initial {
             events = Box::pin(self.send_all_but_last_page(events, &position)).await?;
         }
-        self.sink.send(events, (&position).into(), mark.unwrap_or(0)).await?;
+        self.send_page(events, &position, mark.unwrap_or(0)).await?;
         self.reported = (Instant::now(), self.watch.next_seq());
         Ok(())
+    }
+
+    /// Frees the slot for initial rows if the client does not read, so that it holds up no other watch.
+    async fn send_page(&mut self, events: Vec<WatchEvent>, position: &WatchPosition, mark: u64) -> Result<(), End> {
+        let mut sending = pin!(self.sink.send(events, position.into(), mark));
+        while let Some(slot) = &self.snapshot_slot {
+            if let Ok(sent) = Box::pin(timeout(SLOT_STALL_MAX, &mut sending)).await {
+                return sent;
+            }
+            if slot.is_contended() {
+                self.watch.unpin_rows();
+                self.snapshot_slot = None;
+            }
+        }
+        sending.await
     }
 
     /// Returns the last page, which ends at `end`.
@@ -569,7 +603,7 @@ impl Follower {
             let page: Vec<WatchEvent> = rest.by_ref().take(PAGE_EVENTS_MAX).collect();
             let mut position = end.clone();
             position.next_seq = page[PAGE_EVENTS_MAX - 1].change.seq + 1;
-            self.sink.send(page, (&position).into(), 0).await?;
+            self.send_page(page, &position, 0).await?;
         }
         Ok(rest.collect())
     }
