@@ -43,6 +43,9 @@ pub(crate) const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// Too few replicas have space for the write.
 pub(crate) const DISK_FULL: &str = "DISK_FULL";
 
+/// A disk write or sync has failed on the node.
+pub(crate) const POISONED: &str = "POISONED";
+
 /// The node accepts only TLS.
 const TLS_REQUIRED: &str = "TLS_REQUIRED";
 

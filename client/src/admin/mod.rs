@@ -30,7 +30,7 @@ pub mod upgrade;
 use crate::{
     client::{Client, Inner},
     error::ClientError,
-    failure::Failure,
+    failure::{Failure, POISONED},
     kv::write::with_timeout,
     options::finite,
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
@@ -265,6 +265,9 @@ impl Admin {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
+            if failure.is(POISONED) {
+                nodes.note_poisoned(&address);
+            }
             state.record_failure(nodes, &address, sent_at, &failure, repeat);
             match next_step(&failure, repeat) {
                 RetryStep::GiveUp => return Err(state.into_failure(self.timeout, false).failure),

@@ -62,6 +62,11 @@ impl NodeCall {
 /// The types that a handler's first parameter may have.
 pub trait FromCall: Sized {
     fn from_call(call: NodeCall) -> Result<Self, Error>;
+
+    /// Adds to a handler's error what the node knows of its cause.
+    fn explain(&self, error: Error) -> Error {
+        error
+    }
 }
 
 impl FromCall for NodeCall {
@@ -79,5 +84,9 @@ impl FromCall for Call {
 impl FromCall for AdminCall {
     fn from_call(call: NodeCall) -> Result<Self, Error> {
         call.admin()
+    }
+
+    fn explain(&self, error: Error) -> Error {
+        self.context.frontend.blame_poison(error)
     }
 }

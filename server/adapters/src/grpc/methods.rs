@@ -25,27 +25,29 @@ const MONITOR: Judge = Judge::Cluster(Permission::Monitor);
 const ADMIN: Judge = Judge::Cluster(Permission::Admin);
 
 /// Decodes the live type of a request, so that a handler which would ignore a new field does not compile.
-macro_rules! handler {
-    ($erase:ident, $request:ident, $function:path) => {
-        |call, message| {
+macro_rules! unary {
+    ($request:ident, $function:path) => {
+        Handler::Unary(|call, message| {
             Box::pin(async move {
                 let request: live::$request = decode(message)?;
                 let call = FromCall::from_call(call)?;
-                Ok($erase($function(&call, request).await?))
+                let result = $function(&call, request).await;
+                Ok(erase(result.map_err(|error| FromCall::explain(&call, error.into()))?))
             })
-        }
+        })
     };
 }
 
-macro_rules! unary {
-    ($request:ident, $function:path) => {
-        Handler::Unary(handler!(erase, $request, $function))
-    };
-}
-
+/// As `unary`.
 macro_rules! stream {
     ($request:ident, $function:path) => {
-        Handler::Stream(handler!(erase_stream, $request, $function))
+        Handler::Stream(|call, message| {
+            Box::pin(async move {
+                let request: live::$request = decode(message)?;
+                let call = FromCall::from_call(call)?;
+                Ok(erase_stream($function(&call, request).await?))
+            })
+        })
     };
 }
 
@@ -205,6 +207,11 @@ mod tests {
     use kvorum_server_core::descriptors;
     use std::collections::BTreeSet;
 
+    /// A moved method may have copies of the released messages, under other names.
+    fn fields(message: &prost_reflect::MessageDescriptor) -> Vec<(u32, String)> {
+        message.fields().map(|field| (field.number(), field.name().to_owned())).collect()
+    }
+
     #[test]
     fn table_has_each_method_of_the_client_port_once() {
         let pool = prost_reflect::DescriptorPool::decode(live::DESCRIPTORS).unwrap();
@@ -217,7 +224,8 @@ mod tests {
             for path in method.paths() {
                 assert!(declared.remove(path), "{path} is listed twice, or is in no .proto file");
                 let found = descriptors::method(path).unwrap();
-                assert_eq!((found.input(), found.output()), (current.input(), current.output()), "{path}");
+                assert_eq!(fields(&found.input()), fields(&current.input()), "{path}");
+                assert_eq!(fields(&found.output()), fields(&current.output()), "{path}");
                 let streams = match method.handler {
                     Handler::Unary(_) => (false, false),
                     Handler::Stream(_) => (false, true),

@@ -14,11 +14,11 @@ use super::{
 };
 use crate::{
     access::{Authorizer, Denial, Need, Resource, Share, reveals_value},
-    error::Error,
+    error::{Error, Reason},
     observability::metrics::Op,
 };
 use bytes::Bytes;
-use kvorum_api::{Permission, Refused, frame::Operation, limits::SCAN_MESSAGE_BYTES_MAX};
+use kvorum_api::{Permission, Refused, WriteError, frame::Operation, limits::SCAN_MESSAGE_BYTES_MAX};
 use tokio::time::Instant;
 
 /// What a scan buffers: one message on the wire, and one waiting.
@@ -155,6 +155,17 @@ impl Frontend {
         if self.is_draining() { Err(Refused::Draining) } else { Ok(()) }
     }
 
+    /// A poisoned node calls no peer, so it can neither refresh nor change the cluster map. This turns an error that may
+    /// be due to that into one that sends the caller to another node.
+    #[must_use]
+    pub fn blame_poison(&self, error: Error) -> Error {
+        let needs_map = error.is(&Reason::MetadataUnavailable) || error.is(&Reason::UnknownKeyspace);
+        if needs_map && let Some(why) = self.node.poison() {
+            return WriteError::Poisoned { why, effect: error.effect() }.into();
+        }
+        error
+    }
+
     /// Admits and resolves a request to one keyspace, and starts to observe it. Unless its cost is `Requests`, it gets
     /// the deadline of a stream.
     ///
@@ -183,7 +194,8 @@ impl Frontend {
             _ => deadline.shard_timeout.min(self.limits.request_timeout_default),
         };
         let started = Instant::now();
-        let mut resolved = self.resolve_or_refresh(header, wait_max).await?;
+        let resolved = self.resolve_or_refresh(header, wait_max).await;
+        let mut resolved = resolved.map_err(|error| self.blame_poison(error.into()))?;
         let deadline = Deadline { shard_timeout: deadline.shard_timeout.saturating_sub(started.elapsed()), ..deadline };
         let mut observation = self.telemetry.observe(authorizer.caller, op, &mut resolved);
         observation.count = count;

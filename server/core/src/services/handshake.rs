@@ -3,14 +3,14 @@
 use super::describe;
 use crate::{
     access::Caller,
-    error::Error,
+    error::{Error, Reason},
     frontend::{
         Frontend,
         convert::routing,
         router::{Keyspace, RoutingTable},
     },
 };
-use kvorum_api::{Mode, ReadError, Refused, Stamp, proto};
+use kvorum_api::{Mode, ReadError, Stamp, proto};
 use std::time::Duration;
 
 /// Describes the requested keyspaces that the caller may see.
@@ -36,10 +36,10 @@ pub async fn handshake(
     let names: Vec<&String> = request.keyspaces.iter().filter(|name| authorizer.sees(name)).collect();
     let known = frontend.router.table();
     if let Some(unknown) = names.iter().find(|name| known.keyspace(name).is_err()) {
-        match frontend.keyspace(unknown).await {
+        match frontend.keyspace(unknown).await.map_err(|refused| frontend.blame_poison(refused.into())) {
             // The reply leaves out what does not exist.
-            Ok(_) | Err(Refused::UnknownKeyspace { .. }) => {}
-            Err(refused) => return Err(refused.into()),
+            Err(error) if !error.is(&Reason::UnknownKeyspace) => return Err(error),
+            Ok(_) | Err(_) => {}
         }
     }
     // A client that a sealed shard has just refused must get its children.

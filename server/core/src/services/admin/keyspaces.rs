@@ -18,7 +18,7 @@ pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Res
     for name in &request.names {
         match frontend.keyspace(name).await {
             Ok(_) => {}
-            Err(Refused::UnknownKeyspace { .. }) => {
+            Err(Refused::UnknownKeyspace { .. }) if frontend.node.poison().is_none() => {
                 return Err(AdminError::NotFound { what: format!("keyspace {name:?}") }.into());
             }
             Err(refused) => return Err(refused.into()),
