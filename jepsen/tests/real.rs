@@ -5,6 +5,9 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
+#[path = "real/sick_nodes.rs"]
+mod sick_nodes;
+
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
 use kvorum_client::{

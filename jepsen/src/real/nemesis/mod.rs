@@ -161,8 +161,8 @@ pub const KINDS: &[FaultKind] = &[
     FaultKind {
         name: "partition",
         about: "cuts links: isolates one node or the leader, splits the cluster in halves or into a ring of majorities, \
-             cuts one direction only, or cuts the leader off from clients too",
-        targets: &["one", "leader", "halves", "ring", "one-way", "deaf", "deaf-leader", "unreachable"],
+             cuts one link or one direction only, or cuts the leader off from clients too",
+        targets: &["one", "leader", "leader-link", "halves", "ring", "one-way", "deaf", "deaf-leader", "unreachable"],
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(partition::Partition::new(target, rng))),

@@ -1,6 +1,7 @@
 //! Network partition nemesis.
 //!
 //! - `one`, `leader`: isolates one node from its peers.
+//! - `leader-link`: cuts the link between the leader and one other node.
 //! - `halves`: splits a minority from the majority.
 //! - `one-way`: cuts one node's outbound links.
 //! - `deaf`, `deaf-leader`: cuts one node's inbound links.
@@ -72,6 +73,12 @@ impl Partition {
                 let (one, others) = numbers.split_at(1);
                 self.isolated = one.to_vec();
                 Ok(others.iter().map(|other| Link::between(one[0], *other)).collect())
+            }
+            "leader-link" => {
+                let leader = pick_targets("leader", cluster, &mut self.rng)?;
+                numbers.retain(|number| !leader.contains(number));
+                numbers.truncate(1);
+                Ok(both_ways(&leader, &numbers))
             }
             "deaf" | "deaf-leader" => {
                 let target = if self.target == "deaf" { "one" } else { "leader" };
