@@ -3,3 +3,4 @@
 pub(crate) mod install;
 pub(crate) mod receive;
 pub(crate) mod send;
+mod window;

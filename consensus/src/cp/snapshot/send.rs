@@ -8,7 +8,7 @@
 //! **Invariant.** From the start of a transfer until a transfer fails, the log after the snapshot is retained for the
 //! target, within the usual retention limits.
 
-use super::receive::IDLE_MAX;
+use super::{receive::IDLE_MAX, window::Window};
 use crate::{
     cp::{
         codec::snapshot::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
@@ -31,7 +31,7 @@ use openraft::{
     raft::SnapshotResponse,
 };
 use std::{pin::pin, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Attempts per chunk before the transfer restarts.
 const ATTEMPTS_MAX: u32 = 5;
@@ -108,16 +108,20 @@ impl<'link> SnapshotSender<'link> {
         }
         let mut view = Some(view);
         let mut number = 0;
-        while let Some(bytes) = self.with_step_timeout(self.next_chunk(&mut view)).await? {
+        let limits = self.link.core().context.size_limits;
+        let mut window = Window::new(limits.snapshot_chunk_bytes, limits.move_bytes_per_second);
+        while let Some(bytes) = self.with_step_timeout(self.next_chunk(&mut view, window.bytes())).await? {
             if let StepResult::Outvoted(vote) = self.wait_for_rate_limit(bytes.len(), number, &begin).await? {
                 return Ok(vote);
             }
             let chunk = SnapshotChunk { session: self.session, number, bytes }.encode();
+            let sent_at = Instant::now();
             match self.with_step_timeout(self.step(MessageKind::SnapshotChunk, chunk, CHUNK_TIMEOUT, ours)).await? {
                 StepResult::Next(next) if next == number + 1 => number = next,
                 StepResult::Next(next) => return Err(unexpected_chunk(next, number + 1)),
                 StepResult::Outvoted(vote) => return Ok(vote),
             }
+            window.record(sent_at.elapsed());
         }
         let finish = SnapshotFinish { session: self.session, chunks: number }.encode();
         match self.with_step_timeout(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {
@@ -169,9 +173,12 @@ impl<'link> SnapshotSender<'link> {
     }
 
     /// Reads the next chunk on the blocking pool.
-    async fn next_chunk(&self, view: &mut Option<Box<ShardSnapshot>>) -> Result<Option<Bytes>, StreamingError<Types>> {
+    async fn next_chunk(
+        &self,
+        view: &mut Option<Box<ShardSnapshot>>,
+        bytes_max: usize,
+    ) -> Result<Option<Bytes>, StreamingError<Types>> {
         let context = &self.link.core().context;
-        let bytes_max = context.size_limits.snapshot_chunk_bytes;
         let mut taken = view.take().expect("a view is put back after every chunk");
         let (taken, chunk) = context
             .env

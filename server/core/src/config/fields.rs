@@ -229,8 +229,8 @@ pub const FIELDS: &[Field] = &[
     field("raft", "follower_log_bytes_max", Kind::Size, Some("64MiB"),
         "log retained for a lagging follower; one that lags further is sent a snapshot"),
     field("raft", "snapshot_chunk", Kind::Size, Some("128KiB"),
-        "size of one snapshot chunk; larger chunks delay other requests but suit high-latency links, because one \
-         chunk is in flight at a time"),
+        "size of a snapshot chunk; one is in flight at a time, so over a link with a long round trip they grow, up \
+         to 4MiB"),
     field("raft", "clock_offset_max", Kind::Duration, Some("500ms"),
         "maximum clock skew; a node beyond it neither leads nor accepts writes (`clock_suspect`)"),
     field("leaderless", "tombstone_retention", Kind::Duration, Some("10m"),
