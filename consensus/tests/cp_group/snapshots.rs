@@ -73,12 +73,12 @@ async fn journal_over_its_limit_is_flushed_and_purged() {
 async fn snapshot_for_a_far_replica_takes_few_round_trips() {
     let mut cluster = two_nodes_with_purged_log().await;
     for node in 1..=2 {
-        cluster.network.delay_lane(node, 3, Lane::Bulk, Duration::from_millis(150));
+        cluster.net.delay_lane(node, 3, Lane::Bulk, Duration::from_millis(150));
     }
     cluster.start(3).await;
     cluster.converged().await;
     assert!(has_row(&cluster, 3, "k0099").await);
-    let chunks = cluster.network.arrived(MessageKind::SnapshotChunk);
+    let chunks = cluster.net.arrived(MessageKind::SnapshotChunk);
     assert!((2..=6).contains(&chunks), "{chunks} chunks for over 10 KiB, of which the first has 1 KiB");
 }
 
