@@ -5,7 +5,7 @@
 //! degraded. A verdict changes only after the opposite has held for some seconds.
 //!
 //! A degraded node hands its leaderships to replicas that are not, and gets none back. With one broken link, both of
-//! its ends are degraded, so the leaders move to nodes that everybody reaches. A node with a slow disk also leaves AP
+//! its ends are degraded, so the leaders move to nodes that both ends reach. A node with a slow disk also leaves AP
 //! writes to the other replicas.
 //!
 //! **Invariant.** The verdict is a preference. A degraded node still votes, campaigns, and leads if no other can.

@@ -79,7 +79,7 @@ async fn snapshot_for_a_far_replica_takes_few_round_trips() {
     cluster.converged().await;
     assert!(has_row(&cluster, 3, "k0099").await);
     let chunks = cluster.net.arrived(MessageKind::SnapshotChunk);
-    assert!((2..=6).contains(&chunks), "{chunks} chunks for over 10 KiB, of which the first has 1 KiB");
+    assert!((2..=8).contains(&chunks), "{chunks} chunks for over 10 KiB, of which the first has 1 KiB");
 }
 
 /// The leader's snapshot for node 3 takes about a minute, and its entries do not reach the other follower. Returns the

@@ -96,7 +96,8 @@ async fn leadership_moves_to_the_node_that_both_ends_of_a_broken_link_reach() {
     cluster.assert_stable_leader(shard).await;
     for id in 1..=3 {
         assert_eq!(cluster.is_degraded(id, "broken_link"), id != third);
-        assert_eq!(cluster.status(id, shard).state.applied, cluster.status(third, shard).state.applied);
+        let applied = |id| cluster.status(id, shard).state.applied.position;
+        assert_eq!(applied(id), applied(third));
     }
     cluster.network.heal();
     wait_until("the recovery", || (1..=3).all(|id| !cluster.is_degraded(id, "broken_link"))).await;

@@ -5,6 +5,7 @@ use kvorum_client::{Client, Options, Routing};
 use kvorum_jepsen::real::{
     cluster::{CARTS, Cluster, ClusterSize, Features, SPREAD},
     directory::RunDirectory,
+    namespace::Host,
     network::{self, Link, NetworkKind},
     shim::{
         Preload,
@@ -20,8 +21,8 @@ use tokio::{
 /// Exceeded only if a node is broken.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn start(kvd: &Path, home: &Path) -> Cluster {
-    let network = network::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
+async fn start(kvd: &Path, home: &Path, kind: NetworkKind) -> Cluster {
+    let network = network::create(kind, 3, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.join("run")).unwrap();
     let size = ClusterSize { initial_members: 3, joiners: 0 };
     let preload = Preload::find(None, kvd, false);
@@ -77,8 +78,13 @@ fn cut(cluster: &Cluster, one: u64, other: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn broken_link_fails_no_key_and_doctor_gives_up_no_running_node() {
     let Some(kvd) = kvd() else { return };
+    // Proxies cut only the peer ports, and nodes forward and sample through the client ports.
+    if let Err(refused) = Host::here().ip() {
+        println!("SKIPPED: {refused:#}");
+        return;
+    }
     let home = tempfile::tempdir().unwrap();
-    let cluster = start(&kvd, home.path()).await;
+    let cluster = start(&kvd, home.path(), NetworkKind::Namespaces).await;
     let assert_harmless = |findings: &str| {
         for harmful in ["node_down", "no_majority", "node forget", "recover plan"] {
             assert!(!findings.contains(harmful), "{findings}");
@@ -99,7 +105,7 @@ async fn broken_link_fails_no_key_and_doctor_gives_up_no_running_node() {
 async fn slow_and_then_failing_disk_costs_only_its_node() {
     let Some(kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let mut cluster = start(&kvd, home.path()).await;
+    let mut cluster = start(&kvd, home.path(), NetworkKind::Proxies).await;
 
     cluster.node(1).shim().unwrap().arm(Fault::SlowSync, ALL_PARTS, None, 600_000_000).unwrap();
     diagnosis_with(&cluster, "node 1: slow_disk").await;

@@ -155,7 +155,7 @@ impl Frontend {
         if self.is_draining() { Err(Refused::Draining) } else { Ok(()) }
     }
 
-    /// A poisoned node calls no peer, so it can neither refresh nor change the cluster map. This turns an error that may
+    /// A poisoned node calls no peer, so it cannot refresh or change the cluster map. This turns an error that may
     /// be due to that into one that sends the caller to another node.
     #[must_use]
     pub fn blame_poison(&self, error: Error) -> Error {
