@@ -36,7 +36,7 @@ use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     future::pending,
     sync::{
         Arc,
@@ -57,6 +57,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
+/// How long a node counts as poisoned. It may restart, or its address may be that of a load balancer.
+const POISONED_FOR: Duration = Duration::from_secs(30);
+
 #[derive(Debug)]
 struct PoolState {
     channels: ChannelFactory,
@@ -67,8 +70,8 @@ struct PoolState {
     members: BTreeMap<NodeId, Address>,
     /// The newest map revision that `members` has been updated from.
     members_revision: u64,
-    /// The nodes that have reported that they are poisoned. Their cluster maps are frozen until they restart.
-    poisoned: BTreeSet<Address>,
+    /// When each node last reported that it is poisoned. Its cluster map is frozen until it restarts.
+    poisoned: BTreeMap<Address, Instant>,
     routing: Routing,
 }
 
@@ -130,7 +133,7 @@ impl ConnectionPool {
                 nodes: BTreeMap::new(),
                 members: BTreeMap::new(),
                 members_revision: 0,
-                poisoned: BTreeSet::new(),
+                poisoned: BTreeMap::new(),
                 routing: Routing::default(),
             }),
             context: Arc::new(context),
@@ -615,13 +618,14 @@ impl ConnectionPool {
     /// Every known address, with poisoned, failed and unresponsive nodes last.
     pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
         let mut all = self.addresses();
-        let poisoned = self.known.lock().poisoned.clone();
-        all.sort_by_key(|address| (self.health(address).max(Health::Slow), poisoned.contains(address)));
+        let mut poisoned = self.known.lock().poisoned.clone();
+        poisoned.retain(|_, reported| reported.elapsed() < POISONED_FOR);
+        all.sort_by_key(|address| (self.health(address).max(Health::Slow), poisoned.contains_key(address)));
         all
     }
 
     pub(crate) fn note_poisoned(&self, address: &Address) {
-        self.known.lock().poisoned.insert(address.clone());
+        self.known.lock().poisoned.insert(address.clone(), Instant::now());
     }
 
     /// Whether the cluster lists this address for a node or replica.

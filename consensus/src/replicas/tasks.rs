@@ -40,9 +40,6 @@ const WAKES_PER_ROUND_MAX: usize = 64;
 /// Maximum leader transfers started per round.
 const TRANSFERS_PER_ROUND_MAX: usize = 32;
 
-/// For how many maximum election timeouts a degraded leader starts no transfer after one has failed.
-const SHED_BACKOFF_TIMEOUTS: u32 = 3;
-
 /// How long one round sweeps history. The rest is left to the next.
 const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
 
@@ -228,17 +225,22 @@ impl ReplicaRegistry {
 
     /// On a degraded node: transfers leaderships to nodes that are not, where one is caught up.
     pub(crate) async fn shed_leaderships(&self) {
+        // A node that answers calls but cannot make any is not degraded, and cannot win either.
+        let mut connected = self.context.peers.handshakes();
+        let own_reach = self.context.liveness.alive_count();
+        connected.retain(|_, hello| hello.report.is_some_and(|report| usize::from(report.peers_reached) >= own_reach));
+        let connected = &connected;
         let shed = |replica: Arc<CpReplica>| async move {
             let Some(group) = replica.group().filter(|group| group.core.is_leading()) else { return };
-            let backoff = SHED_BACKOFF_TIMEOUTS * self.context.timing.election_max;
-            if group.core.transferring_since().is_some() || group.core.has_transfer_failed_within(backoff) {
+            if group.core.transferring_since().is_some() || group.core.has_transfer_failed_within(TRANSFER_BACKOFF) {
                 return;
             }
             let Some(_permit) = replica.gate.try_enter() else { return };
             let assignment = replica.assignment();
             // Not to a replica that is leaving, which would hand it back.
             let members = assignment.config.replicas.iter().filter(|row| row.state == ReplicaState::Member);
-            let mut targets: Vec<_> = members.map(|row| row.replica).collect();
+            let mut targets: Vec<_> =
+                members.filter(|row| connected.contains_key(&row.node)).map(|row| row.replica).collect();
             // Shards begin with different targets, so that their leaders spread.
             let first = (replica.shard_id().0 as usize).checked_rem(targets.len()).unwrap_or(0);
             targets.rotate_left(first);

@@ -111,6 +111,7 @@ impl<'link> SnapshotSender<'link> {
         let limits = self.link.core().context.size_limits;
         let mut window = Window::new(limits.snapshot_chunk_bytes, limits.move_bytes_per_second);
         while let Some(bytes) = self.with_step_timeout(self.next_chunk(&mut view, window.bytes())).await? {
+            let read_at = Instant::now();
             if let StepResult::Outvoted(vote) = self.wait_for_rate_limit(bytes.len(), number, &begin).await? {
                 return Ok(vote);
             }
@@ -121,7 +122,7 @@ impl<'link> SnapshotSender<'link> {
                 StepResult::Next(next) => return Err(unexpected_chunk(next, number + 1)),
                 StepResult::Outvoted(vote) => return Ok(vote),
             }
-            window.record(sent_at.elapsed());
+            window.record(sent_at - read_at, sent_at.elapsed());
         }
         let finish = SnapshotFinish { session: self.session, chunks: number }.encode();
         match self.with_step_timeout(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {

@@ -37,11 +37,12 @@ impl Window {
         self.bytes
     }
 
-    /// Adapts to the time from sending a chunk to its acknowledgement.
-    pub(super) fn record(&mut self, took: Duration) {
+    /// Adapts to how long a chunk waited for the rate limit, and then took until its acknowledgement. Where the limit
+    /// sets the pace, as with many transfers at once, large chunks would only wait in memory.
+    pub(super) fn record(&mut self, waited: Duration, took: Duration) {
         self.round_trip = self.round_trip.min(took);
         let target = CHUNK_TIME_MAX.min(ROUND_TRIPS * self.round_trip);
-        if self.round_trip < ROUND_TRIP_MIN || took > 2 * target {
+        if self.round_trip < ROUND_TRIP_MIN || took > 2 * target || waited > took {
             self.bytes = self.bytes_min.max(self.bytes / 2);
         } else if took < target {
             self.bytes = self.bytes_max.min(2 * self.bytes);
@@ -61,7 +62,7 @@ mod tests {
         for _ in 0..20 {
             let bytes = window.bytes() as f64;
             let took = Duration::from_millis(round_trip_ms) + Duration::from_secs_f64(bytes / link_bytes_per_second);
-            window.record(took);
+            window.record(Duration::ZERO, took);
             rate = bytes / took.as_secs_f64();
         }
         rate
@@ -82,6 +83,8 @@ mod tests {
         let mut window = Window::new(CHUNK_BYTES, 1 << 20);
         rate_after(&mut window, 150, 125e6);
         assert_eq!(window.bytes(), 1 << 20);
+        window.record(Duration::from_secs(1), Duration::from_millis(160));
+        assert_eq!(window.bytes(), 1 << 19);
         rate_after(&mut window, 150, 0.2e6);
         assert_eq!(window.bytes(), CHUNK_BYTES);
     }

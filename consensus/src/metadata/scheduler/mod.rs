@@ -43,7 +43,8 @@ pub use crate::config::BalanceConfig;
 /// An operator whose target node is down for longer is cancelled, so that another node can be chosen.
 const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The balancer cancels its own leader transfer after this long, because no repair or split can start meanwhile.
+/// The balancer cancels its own leader transfer after this long, or one to a degraded node, because no repair or split
+/// can start meanwhile.
 const LEAD_TIMEOUT_MS: u64 = 10_000;
 
 /// For this long after such a transfer is cancelled, its target is given no leader.
@@ -184,8 +185,10 @@ impl<'a> BalanceState<'a> {
             };
             let is_gone = self.stats.lost.get(&to).is_some_and(|lost_for| *lost_for > TARGET_DOWN_TIMEOUT);
             let is_leaving = self.map.nodes.get(&to).is_none_or(|node| node.state != NodeState::Active);
-            let is_own_transfer = row.origin == Origin::Balance && matches!(row.task, Task::Lead(_));
-            let is_overdue = is_own_transfer && self.stats.now_ms.saturating_sub(row.created_ms) > LEAD_TIMEOUT_MS;
+            let may_time_out = row.origin == Origin::Balance || self.stats.degraded.contains(&to);
+            let is_transfer = matches!(row.task, Task::Lead(_));
+            let is_overdue =
+                is_transfer && may_time_out && self.stats.now_ms.saturating_sub(row.created_ms) > LEAD_TIMEOUT_MS;
             if is_gone || is_leaving || is_overdue {
                 self.output.commands.push(MetadataCommand::CancelOperator { operator: row.id });
             }
@@ -693,6 +696,22 @@ pub(super) mod tests {
         };
         assert_eq!(origins(ENABLED.replace_after / 2), [Origin::Drain]);
         assert_eq!(origins(ENABLED.replace_after), [Origin::Repair]);
+    }
+
+    #[test]
+    fn transfer_that_a_degraded_node_declines_is_cancelled() {
+        let mut map = cluster(&[0, 0, 0], &[(1, 3)]);
+        let row = map.shards.values().next().unwrap();
+        let to = row.replicas.iter().map(|it| it.node).find(|node| *node != row.preferred_leader).unwrap();
+        let spec = OperatorSpec::Lead(to);
+        let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::User, cause: String::new() };
+        apply_command(&mut map, &command, &BTreeSet::new());
+        let operator = map.operators.values().next().unwrap();
+        let cancel = MetadataCommand::CancelOperator { operator: operator.id };
+        let mut stats = ClusterStats { now_ms: operator.created_ms + LEAD_TIMEOUT_MS + 1, ..ClusterStats::default() };
+        assert!(!balance(&map, &stats, ENABLED).commands.contains(&cancel));
+        stats.degraded.insert(to);
+        assert!(balance(&map, &stats, ENABLED).commands.contains(&cancel));
     }
 
     #[test]
