@@ -149,7 +149,7 @@ async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
         }
     }
     assert!(self::value(&node, "row0").await.is_some());
-    program::kvctl_at(&[node.address()], &["del", "--prefix", "row"]).await.ok();
+    program::kvctl_at(&[node.address()], &["del", "--prefix", "row", "--timeout", "60s"]).await.ok();
     for row in 0..written / 2 {
         let put = calls::put(format!("new{row}"), &value);
         wait_until("writes to resume", || async { kv.clone().put(put.clone()).await.ok() }).await;

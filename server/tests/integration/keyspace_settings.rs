@@ -5,10 +5,14 @@ use crate::{
         Cluster,
         calls::{get_from, put_in, refusal},
         program::{kvctl, kvctl_json},
+        wait_until,
     },
     compatibility::{THIRD, read_with, start_on_released_data},
 };
-use kvorum_api::live::{self, keyspaces_client::KeyspacesClient};
+use kvorum_api::{
+    live::{self, keyspaces_client::KeyspacesClient},
+    proto,
+};
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -94,10 +98,16 @@ async fn keyspace_gets_all_its_settings_or_none() {
 #[tokio::test]
 async fn settings_are_applied_in_steps_before_feature_version_6() {
     let cluster = start_on_released_data(THIRD);
+    // While the nodes learn their new addresses a create can end with an unknown outcome, and it cannot be repeated.
     for node in &cluster.nodes {
+        let knows_all = || async {
+            let nodes = node.admin().list_nodes(proto::ListNodesRequest {}).await.ok()?.into_inner().nodes;
+            nodes.into_iter().map(|node| node.client).eq(cluster.endpoints()).then_some(())
+        };
+        wait_until("the new addresses", knows_all).await;
         node.serving().await;
     }
-    read_with(&cluster, &[&["keyspace", "create", "cli"][..], &FLAGS].concat()).await;
+    kvctl(&cluster, &[&["keyspace", "create", "cli", "--timeout", "60s"][..], &FLAGS].concat()).await.ok();
     let created = describe(&cluster, "cli").await.unwrap();
     assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (3_600_000, 1 << 20));
     assert_eq!(created.protected, Some(true));

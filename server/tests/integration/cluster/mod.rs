@@ -472,9 +472,13 @@ pub fn channel(port: u16) -> Channel {
 
 /// Sends one HTTP GET; `None` if there is no response.
 pub fn http(port: u16, page: &str) -> Option<(u16, String)> {
+    http_within(port, page, Duration::from_secs(5))
+}
+
+pub fn http_within(port: u16, page: &str, time_limit: Duration) -> Option<(u16, String)> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
+    stream.set_read_timeout(Some(time_limit)).ok()?;
     write!(stream, "GET {page} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).ok()?;

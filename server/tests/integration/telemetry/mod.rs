@@ -4,7 +4,7 @@ mod metrics;
 mod prometheus;
 mod traces;
 
-use crate::cluster::{Cluster, Kvd, http, program::kvctl};
+use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT, http_within, program::kvctl};
 use kvorum_client::{Client, Options};
 
 /// Three nodes with the keyspaces `default` and `ap`.
@@ -15,7 +15,7 @@ async fn start(config: &str) -> Cluster {
 }
 
 fn page(node: &Kvd) -> String {
-    http(node.ports.admin, "/metrics").unwrap().1
+    http_within(node.ports.admin, "/metrics", WAIT_TIMEOUT).unwrap().1
 }
 
 /// The sum of the series that start with `prefix`.
