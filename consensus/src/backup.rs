@@ -279,7 +279,7 @@ impl ShardReader {
             None => Box::new(self.open_scan().await?),
         };
         let read = move |_: &dyn ChangeSource| Ok((scan.next()?, scan));
-        let (records, scan) = self.subscription.blocking(read).await?;
+        let (records, scan) = self.subscription.background(read).await?;
         if records.is_some() {
             self.position.scan = Some(scan.position.clone());
             self.scan = Some(scan);

@@ -80,6 +80,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::Server
         | MessageKind::Load
         | MessageKind::Consumer
+        | MessageKind::FetchRows
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }
@@ -166,7 +167,7 @@ async fn handle_highest_stamp(core: &ReplicaCore, payload: Bytes) -> Result<Byte
 
 async fn handle_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let ranges = decode_range_digests(payload)?;
-    let differing = core.blocking(move |shard| {
+    let differing = core.background(move |shard| {
         let mut differing = Vec::new();
         for (index, remote) in ranges.iter().enumerate() {
             // One extra row is enough to detect a difference.
@@ -181,7 +182,7 @@ async fn handle_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApEr
 
 async fn handle_versions(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let offered = decode_versions(payload)?;
-    let wanted = core.blocking(move |shard| {
+    let wanted = core.background(move |shard| {
         let mut wanted = Vec::new();
         for (index, (key, digest)) in offered.iter().enumerate() {
             if shard.lacks(key, digest)? {

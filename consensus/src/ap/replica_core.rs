@@ -198,6 +198,12 @@ impl ReplicaCore {
         self.node.env.blocking.run(move || work(&shard)).await
     }
 
+    /// As [`ReplicaCore::blocking`] for the comparisons of a full repair, which yield to requests.
+    pub(super) async fn background<T: Send + 'static>(&self, work: impl FnOnce(&ApShard) -> T + Send + 'static) -> T {
+        let shard = self.shard.clone();
+        self.node.env.blocking.background().run(move || work(&shard)).await
+    }
+
     /// The local entry, including a tombstone or an expired one.
     pub(super) async fn get_entry(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
         match self.shard.entry_cached(&key)? {

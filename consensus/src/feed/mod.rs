@@ -161,9 +161,25 @@ impl Subscription {
         &self,
         job: impl FnOnce(&dyn ChangeSource) -> Result<T, SourceError> + Send + 'static,
     ) -> Result<T, FeedError> {
+        self.run_on(&self.context.env.blocking, job).await
+    }
+
+    /// As [`Subscription::blocking`] for a page of a bulk read, which yields to requests.
+    pub(crate) async fn background<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&dyn ChangeSource) -> Result<T, SourceError> + Send + 'static,
+    ) -> Result<T, FeedError> {
+        self.run_on(&self.context.env.blocking.background(), job).await
+    }
+
+    async fn run_on<T: Send + 'static>(
+        &self,
+        pool: &kvorum_storage::Blocking,
+        job: impl FnOnce(&dyn ChangeSource) -> Result<T, SourceError> + Send + 'static,
+    ) -> Result<T, FeedError> {
         let source = self.source.clone();
         // Boxed, so that an idle subscriber's future stays small.
-        Box::pin(self.context.env.blocking.run(move || job(&*source))).await.map_err(|error| match error {
+        Box::pin(pool.run(move || job(&*source))).await.map_err(|error| match error {
             SourceError::Truncated(oldest) => FeedError::Truncated(oldest),
             SourceError::Storage(error) => self.unreadable(error),
         })

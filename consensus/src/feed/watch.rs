@@ -253,7 +253,11 @@ impl ShardWatch {
         self.advance(&point);
         self.position.required.join(&point.upper_bound());
         let read = move |_: &dyn ChangeSource| Ok((snapshot.next(UPDATE_BYTES, UPDATE_ROWS_MAX)?, snapshot));
-        let (rows, snapshot) = self.subscription.blocking(read).await?;
+        let (rows, snapshot) = if self.spec.filter.is_prefix {
+            self.subscription.background(read).await?
+        } else {
+            self.subscription.blocking(read).await?
+        };
         // The position reaches the client, which may not be allowed to know of keys outside its filter.
         let last_match = rows.iter().rev().map(|row| &row.key).find(|key| self.matches(key));
         self.position.snapshot_after = (!rows.is_empty()).then(|| last_match.cloned().unwrap_or(after));

@@ -15,10 +15,33 @@ pub(crate) fn row_pages(mut scan: Scan) -> RowPages {
     Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max))
 }
 
+/// Reads the pages of one scan: those of a short one as a request's, and all later ones in the background.
+pub(crate) struct PagePool {
+    blocking: Blocking,
+    pages: u64,
+}
+
+impl PagePool {
+    /// One page of rows, and the empty one that ends a scan.
+    const FOREGROUND_PAGES: u64 = 2;
+
+    pub(crate) fn new(blocking: Blocking) -> Self {
+        PagePool { blocking, pages: 0 }
+    }
+
+    pub(crate) async fn run<T: Send + 'static>(&mut self, read: impl FnOnce() -> T + Send + 'static) -> T {
+        if self.pages == Self::FOREGROUND_PAGES {
+            self.blocking = self.blocking.background();
+        }
+        self.pages += 1;
+        self.blocking.run(read).await
+    }
+}
+
 /// Rows of one shard at one position.
 pub(crate) struct ShardRows {
     shard: ShardId,
-    blocking: Blocking,
+    blocking: PagePool,
     receipt: Receipt,
     /// Taken while a page is read; stays `None` after a failure.
     pages: Option<RowPages>,
@@ -26,7 +49,7 @@ pub(crate) struct ShardRows {
 
 impl ShardRows {
     pub(crate) fn new(pages: RowPages, shard: ShardId, blocking: Blocking, receipt: Receipt) -> Self {
-        ShardRows { shard, blocking, receipt, pages: Some(pages) }
+        ShardRows { shard, blocking: PagePool::new(blocking), receipt, pages: Some(pages) }
     }
 }
 
@@ -65,6 +88,7 @@ pub(crate) fn to_read_error(shard: ShardId, error: StorageError) -> ReadError {
         StorageError::Stopped => ReadError::Stopped { shard, why: error.to_string() },
         StorageError::Io { .. }
         | StorageError::Corrupt { .. }
+        | StorageError::Damaged(_)
         | StorageError::Encryption(_)
         | StorageError::Poisoned(_)
         | StorageError::DiskFull(_)

@@ -1,6 +1,9 @@
 //! A replica's pinned view at a snapshot, and its scans.
 
-use crate::replicator::{ReadResult, Rows, scan::to_read_error};
+use crate::replicator::{
+    ReadResult, Rows,
+    scan::{PagePool, to_read_error},
+};
 use futures::future::BoxFuture;
 use kvorum_api::{ReadError, Receipt, ShardId, Stamp};
 use kvorum_storage::{
@@ -54,7 +57,7 @@ impl SnapshotReader {
     pub(super) async fn into_rows(self, range: ScanRange, blocking: Blocking) -> Box<dyn Rows> {
         let receipt = self.receipt.clone();
         let scan = blocking.run(move || self.scan(&range)).await;
-        Box::new(SnapshotRows { blocking, receipt, scan: Some(scan) })
+        Box::new(SnapshotRows { blocking: PagePool::new(blocking), receipt, scan: Some(scan) })
     }
 }
 
@@ -87,7 +90,7 @@ impl SnapshotScan {
 }
 
 struct SnapshotRows {
-    blocking: Blocking,
+    blocking: PagePool,
     receipt: Receipt,
     /// Taken while a page is read; stays `None` after a failure.
     scan: Option<SnapshotScan>,

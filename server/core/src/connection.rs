@@ -1,5 +1,6 @@
 //! An established connection, with or without TLS, and the conditions on which it is closed.
 
+use crate::memory::Account;
 use futures::{future::ready, task::AtomicWaker};
 use hyper_util::rt::TokioIo;
 use std::{
@@ -54,15 +55,21 @@ pub struct Connection<I> {
     silence: Option<(usize, Pin<Box<Sleep>>)>,
     /// Counts towards the cap of the port that accepted it.
     slot: Option<Slot>,
+    account: Option<Arc<Account>>,
 }
 
 impl<I> Connection<I> {
     pub(crate) fn new(socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, info: I) -> Self {
-        Connection { info, socket: Box::new(socket), revocation: None, silence: None, slot: None }
+        Connection { info, socket: Box::new(socket), revocation: None, silence: None, slot: None, account: None }
     }
 
     pub(crate) fn with_revocation(self, revocation: Arc<Revocation>) -> Self {
         Connection { revocation: Some(revocation), ..self }
+    }
+
+    /// Reports its progress to `account`, and fails once that is closed.
+    pub(crate) fn with_account(self, account: Arc<Account>) -> Self {
+        Connection { account: Some(account), ..self }
     }
 
     /// Holds `slot` until it is dropped, and fails if the other end falls silent before it has sent `watched_bytes`.
@@ -72,8 +79,8 @@ impl<I> Connection<I> {
     }
 
     pub(crate) fn with_info<J>(self, info: J) -> Connection<J> {
-        let Connection { socket, revocation, silence, slot, .. } = self;
-        Connection { info, socket, revocation, silence, slot }
+        let Connection { socket, revocation, silence, slot, account, .. } = self;
+        Connection { info, socket, revocation, silence, slot, account }
     }
 
     /// A gRPC channel over this connection. It does not reconnect.
@@ -84,6 +91,20 @@ impl<I> Connection<I> {
         let mut unused = Some(TokioIo::new(self.with_info(())));
         let connect = move |_| ready(unused.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)));
         endpoint.connect_with_connector(tower::service_fn(connect)).await
+    }
+
+    /// Passes on the result of a read or write, after counting its bytes.
+    fn meter(&self, context: &Context<'_>, transfer: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        let Some(account) = &self.account else { return transfer };
+        match transfer {
+            Poll::Ready(Ok(bytes)) => account.count_transfer(bytes),
+            Poll::Ready(Err(_)) => {}
+            Poll::Pending => account.wake_on_close(context.waker()),
+        }
+        if account.is_closed() {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client is too slow")));
+        }
+        transfer
     }
 
     fn check_revocation(&self) -> io::Result<()> {
@@ -107,6 +128,7 @@ impl<I: Unpin> AsyncRead for Connection<I> {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => read,
         };
+        let read = this.meter(context, read.map_ok(|()| buffer.filled().len() - before)).map_ok(drop);
         let Some((watched_bytes, deadline)) = &mut this.silence else { return read };
         if read.is_pending() {
             ready!(deadline.as_mut().poll(context));
@@ -122,7 +144,8 @@ impl<I: Unpin> AsyncRead for Connection<I> {
 impl<I: Unpin> AsyncWrite for Connection<I> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check_revocation()?;
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        let written = Pin::new(&mut self.socket).poll_write(context, bytes);
+        self.meter(context, written)
     }
 
     fn poll_write_vectored(
@@ -131,7 +154,8 @@ impl<I: Unpin> AsyncWrite for Connection<I> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_revocation()?;
-        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, slices);
+        self.meter(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -139,7 +163,10 @@ impl<I: Unpin> AsyncWrite for Connection<I> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        match Pin::new(&mut self.socket).poll_flush(context) {
+            Poll::Pending => self.meter(context, Poll::Pending).map_ok(drop),
+            flushed => flushed,
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

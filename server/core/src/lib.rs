@@ -29,6 +29,7 @@ pub mod error;
 pub mod frontend;
 pub mod gossip;
 pub mod limits;
+pub mod memory;
 pub mod observability;
 pub mod os;
 pub mod peer;

@@ -69,6 +69,8 @@ pub struct Client {
     /// At most one of these two has commands.
     pub pipelined: Pipelined,
     run: Run,
+    /// The command that follows a paused run.
+    next_step: Option<Step>,
 }
 
 /// How a command is executed.
@@ -102,6 +104,7 @@ impl Client {
             blocked: None,
             pipelined: Pipelined::default(),
             run: Run::default(),
+            next_step: None,
         }
     }
 
@@ -153,15 +156,35 @@ impl Client {
             Ok(spec) => self.plan(spec, args),
             Err(error) => Step::Done(Err(self.refuse(&args[0], error))),
         };
+        self.run_step(step).await;
+    }
+
+    /// Whether [`Client::continue_run`] must come before any further command.
+    pub fn is_paused(&self) -> bool {
+        self.run.is_paused
+    }
+
+    pub async fn continue_run(&mut self) {
+        match self.next_step.take() {
+            Some(step) => self.run_step(step).await,
+            None => self.finish_run().await,
+        }
+    }
+
+    async fn run_step(&mut self, step: Step) {
         let joins_run = match &step {
-            Step::Get(_) => !self.run.is_empty() && self.run.takes_get(),
+            Step::Get(_) => !self.run.is_empty() && self.run.takes_get(&self.store, self.db),
             Step::Write(write) => !self.run.is_empty() && self.run.takes(write),
             Step::Shared(command) => self.pipelined.takes(command),
             Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
         };
-        if !joins_run {
+        if !joins_run || self.is_paused() {
             self.finish_run().await;
             if self.is_closing {
+                return;
+            }
+            if self.is_paused() {
+                self.next_step = Some(step);
                 return;
             }
         }

@@ -5,8 +5,8 @@
 //! A stopping node finishes the commands that have arrived, and closes the connection. It sends no error about the
 //! stop, because clients hand errors to the application but reconnect by themselves. A blocked client gets no reply.
 //!
-//! **Invariant.** A connection holds at most its own limits, and all together hold at most `SHARED_BYTES_MAX` beyond
-//! their free allowances.
+//! **Invariant.** A connection holds at most its own limits, and what exceeds its free allowance is charged to the
+//! node's client memory.
 
 use super::{
     Server,
@@ -19,7 +19,7 @@ use super::{
 };
 use bytes::{Buf as _, BytesMut};
 use futures::FutureExt as _;
-use kvorum_server_core::{access::Credential, connection::Connection, tls::ClientConnection};
+use kvorum_server_core::{access::Credential, connection::Connection, memory::Charge, tls::ClientConnection};
 use std::{
     io,
     pin::pin,
@@ -38,9 +38,8 @@ const READ_BYTES: usize = 16 << 10;
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 /// Nothing is read while more than this waits to be run.
 const INPUT_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
-/// What a connection may hold without a share of the port's memory, and at most before it has authenticated.
+/// What a connection may hold without being charged, and at most before it has authenticated.
 const FREE_BYTES: usize = 128 << 10;
-const SHARED_BYTES_MAX: usize = 512 << 20;
 /// Commands, and bytes of replies, after which replies are sent and other connections get their turn.
 const TURN_COMMANDS_MAX: usize = 2_000;
 const TURN_BYTES_MAX: usize = 256 << 10;
@@ -54,7 +53,6 @@ const STOP_LINGER_MAX: Duration = Duration::from_millis(100);
 /// A connection's place in the port's counts, which ends when it is dropped.
 struct Share {
     server: Arc<Server>,
-    bytes: usize,
 }
 
 impl Share {
@@ -62,24 +60,12 @@ impl Share {
         server.connections.fetch_add(1, Ordering::Relaxed);
         server.statistics.connections.add(1);
         metrics::counter!("kv_server_redis_connections_total").increment(1);
-        Share { server, bytes: 0 }
-    }
-
-    /// Returns false if it grew, and the port is over its limit.
-    fn resize(&mut self, held_bytes: usize) -> bool {
-        let bytes = held_bytes.saturating_sub(FREE_BYTES);
-        let shared = &self.server.shared_bytes;
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        if bytes < before {
-            shared.fetch_sub(before - bytes, Ordering::Relaxed);
-        }
-        bytes <= before || shared.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before <= SHARED_BYTES_MAX
+        Share { server }
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.resize(0);
         self.server.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -88,6 +74,7 @@ impl Drop for Share {
 struct Peer {
     client: Client,
     share: Share,
+    buffers: Charge,
     input: BytesMut,
     parser: Parser,
     /// Whether the input may hold a complete command.
@@ -106,7 +93,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     }
     let input = BytesMut::new();
     let parser = Parser::default();
-    let mut peer = Peer { client, share, input, parser, has_commands: false, was_large: false };
+    let buffers = socket.info.account.charge(0);
+    let mut peer = Peer { client, share, buffers, input, parser, has_commands: false, was_large: false };
     let (mut reader, mut writer) = tokio::io::split(socket);
     let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
     let mut drained = pin!(server.frontend.wait_for_drain());
@@ -219,14 +207,24 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_
 
 impl Peer {
     fn can_run(&self) -> bool {
-        self.has_commands && self.client.blocked.is_none() && self.client.output.buffer.len() < OUTPUT_BYTES_MAX
+        let unsent_bytes = self.client.output.buffer.len();
+        // Nothing is sent while a command waits for memory, so it must not wait for that of its own replies.
+        let has_room = unsent_bytes <= FREE_BYTES
+            || (unsent_bytes < OUTPUT_BYTES_MAX && !self.share.server.frontend.memory.is_scarce());
+        self.has_commands && self.client.blocked.is_none() && has_room
     }
 
     async fn run_commands(&mut self) {
         let output_before = self.client.output.buffer.len();
         let output_max = output_before + TURN_BYTES_MAX;
         let mut count = 0;
+        if self.client.is_paused() {
+            Box::pin(self.client.continue_run()).await;
+        }
         while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
+            if self.client.blocked.is_some() || self.client.is_paused() {
+                break;
+            }
             match self.parser.next(&mut self.input) {
                 Ok(Some(args)) => self.client.execute(args).await,
                 Ok(None) => {
@@ -235,15 +233,18 @@ impl Peer {
                 }
                 Err(error) => {
                     self.client.finish_run().await;
+                    while self.client.is_paused() {
+                        Box::pin(self.client.continue_run()).await;
+                    }
                     self.close("protocol", Error::new(format!("Protocol error: {error}")));
                 }
             }
             count += 1;
-            if self.client.blocked.is_some() {
-                break;
-            }
         }
-        self.client.finish_run().await;
+        if !self.client.is_paused() {
+            self.client.finish_run().await;
+        }
+        self.has_commands |= self.client.is_paused();
         tracking::trim(&mut self.client);
         self.end_turn(count, output_before);
     }
@@ -291,11 +292,14 @@ impl Peer {
             self.client.output.buffer = BytesMut::new();
             self.was_large = false;
         }
-        if !self.share.resize(held_bytes) {
+        let charged_bytes = held_bytes.saturating_sub(FREE_BYTES);
+        if self.buffers.try_resize(charged_bytes).is_err() {
             let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
             self.close("memory", Error::fixed(why));
             // One message is copied for every subscriber, so the copies must not outlast the limit.
-            if !self.client.subscriptions.is_empty() {
+            if self.client.subscriptions.is_empty() {
+                self.buffers.resize(charged_bytes);
+            } else {
                 self.client.output.buffer = BytesMut::new();
             }
         }

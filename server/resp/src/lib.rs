@@ -69,8 +69,6 @@ struct Server {
     databases: Vec<String>,
     started: Instant,
     connections: AtomicUsize,
-    /// What the connections hold beyond their free allowances.
-    shared_bytes: AtomicUsize,
     cursors: Cursors,
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
@@ -134,7 +132,6 @@ pub async fn serve(
         databases,
         started: context.started,
         connections: AtomicUsize::new(0),
-        shared_bytes: AtomicUsize::new(0),
         cursors: Cursors::serve(&context.frontend),
         feeds,
         inboxes: Default::default(),

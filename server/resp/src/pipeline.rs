@@ -1,7 +1,8 @@
 //! Combines consecutive pipelined commands of one kind into a run, which shares one request.
 //!
 //! A run holds either `GET`s, or writes that need no read first. In a CP keyspace it is atomic, so no client can see
-//! its commands out of order. A run that is refused is halved until the command at fault is alone.
+//! its commands out of order. A run that is refused is halved until the command at fault is alone. A run of `GET`s
+//! whose values turn out to be large pauses between its parts, so that their replies are sent first.
 //!
 //! **Invariant.** A run starts only after the one before it has been answered.
 
@@ -21,6 +22,8 @@ use kvorum_api::{
 use kvorum_server_core::frontend::{operation_bytes, router::Keyspace};
 use std::{collections::BTreeSet, ops::Range};
 
+/// Unsent replies at which a run of gets pauses.
+const PAUSE_BYTES: usize = 256 << 10;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A snapshot across shards is logged. It costs about as much as this many reads, one after the other.
 pub const SEQUENTIAL_GETS_MAX: usize = 8;
@@ -44,6 +47,8 @@ pub struct Write {
 #[derive(Debug, Default)]
 pub struct Run {
     pub gets: Vec<Bytes>,
+    /// Whether its first gets were answered, and the others are left.
+    pub is_paused: bool,
     writes: Vec<Write>,
     operations: usize,
     bytes: usize,
@@ -76,8 +81,10 @@ impl Run {
         self.gets.is_empty() && self.writes.is_empty()
     }
 
-    pub fn takes_get(&self) -> bool {
-        self.writes.is_empty() && self.gets.len() < GETS_MAX
+    pub fn takes_get(&self, store: &Store, db: usize) -> bool {
+        // The run of a tracking connection cannot pause.
+        let is_too_large = store.is_tracking && store.fills_batch(db, self.gets.len());
+        self.writes.is_empty() && self.gets.len() < GETS_MAX && !is_too_large
     }
 
     pub fn takes(&self, write: &Write) -> bool {
@@ -92,11 +99,17 @@ impl Run {
         self.writes.push(write);
     }
 
-    /// Runs its commands in database `db`, adds their replies to `output`, and is empty again.
+    /// Runs its commands in database `db`, adds their replies to `output`, and is empty again unless it pauses.
     pub async fn finish(&mut self, store: &mut Store, db: usize, output: &mut Output) {
         let mut part = 0..self.gets.len() + self.writes.len();
         let mut later: Vec<Range<usize>> = Vec::new();
+        self.is_paused = false;
         loop {
+            while self.writes.is_empty() && part.len() > 1 && store.fills_batch(db, part.len() / 2) {
+                let middle = part.start + part.len() / 2;
+                later.push(middle..part.end);
+                part.end = middle;
+            }
             let replies = if self.writes.is_empty() {
                 get(store, db, &self.gets[part.clone()]).await
             } else {
@@ -109,7 +122,9 @@ impl Run {
                     }
                 }
                 Err(error) if error.is_refusal() && part.len() > 1 => {
-                    let middle = part.start + part.len() / 2;
+                    // The first get alone shows how large the values are.
+                    let is_first_get = self.writes.is_empty() && part.start == 0;
+                    let middle = if is_first_get { 1 } else { part.start + part.len() / 2 };
                     later.extend([middle..part.end, part.start..middle]);
                 }
                 Err(error) => {
@@ -121,6 +136,12 @@ impl Run {
             }
             let Some(next) = later.pop() else { break };
             part = next;
+            // An invalidation that is sent during a pause would end the tracking of a key before it is read.
+            if self.writes.is_empty() && part.start > 0 && output.buffer.len() > PAUSE_BYTES && !store.is_tracking {
+                self.gets.drain(..part.start);
+                self.is_paused = true;
+                return;
+            }
         }
         self.gets.clear();
         self.writes = Vec::new();

@@ -181,6 +181,12 @@ impl Store {
         }
     }
 
+    /// Whether the values of a database are so large that no more than `count` should be read at once.
+    pub fn fills_batch(&self, db: usize, count: usize) -> bool {
+        let table = self.server.frontend.router.table();
+        table.keyspace(&self.server.databases[db]).is_ok_and(|keyspace| keyspace.stats.value_size.fills_batch(count))
+    }
+
     /// Whether plain reads of a keyspace are linearizable.
     pub fn is_strict(&self, keyspace: &Keyspace) -> bool {
         keyspace.row.mode == Mode::Cp && (self.is_tracking || keyspace.row.read_level == ReadLevel::Linearizable)

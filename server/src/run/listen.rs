@@ -9,7 +9,7 @@ use kvorum_api::proto::{self, peer_server::PeerServer};
 use kvorum_server_adapters::{
     flight::FlightService,
     grpc, http, probes,
-    rpc::{LocalGrpc, decode_error_layer},
+    rpc::{LocalGrpc, MemoryLayer, decode_error_layer},
 };
 use kvorum_server_core::{
     acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
@@ -166,8 +166,11 @@ pub async fn serve_clients(
     };
     let acceptor =
         Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES).sharing(client_slots);
-    let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
+    let memory = context.frontend.memory.clone();
+    let incoming =
+        acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), memory.clone(), socket)).map(io::Result::Ok);
     server(context.config.limits.streams_per_connection_max)
+        .layer(MemoryLayer)
         .layer(decode_error_layer())
         .layer(grpc::access_layer(&context))
         .add_routes(grpc::routes(&context))
@@ -186,7 +189,8 @@ pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
     let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().http, 0);
-    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
+    let memory = context.frontend.memory.clone();
+    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), memory.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let services = grpc::access_layer(&context).layer(grpc::routes(&context).prepare());
     http::serve(incoming, context.clone(), LocalGrpc::new(services), &context.config, stop).await;
@@ -201,7 +205,8 @@ pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
     if tls.client.is_none() {
         acceptor = acceptor.refusing_with("-ERR max number of clients reached\r\n");
     }
-    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED);
+    let memory = context.frontend.memory.clone();
+    let handshake = move |socket| tls::accept_adapter(tls.client.clone(), memory.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
     let databases = context.config.redis_databases.clone();
     resp::serve(incoming, context, databases, stop).await;
@@ -226,13 +231,14 @@ pub async fn serve_peers(
         async move { node.handle(envelope).await }
     };
     let acceptor = Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES);
+    let peer_tls = tls.peer.clone();
     let incoming = acceptor.handshakes(move |socket| tls.peer.clone().accept(socket));
     server(PEER_STREAMS_MAX)
         .layer(decode_error_layer())
         .add_service(peer)
         .add_service(proto::discovery_server::DiscoveryServer::new(discovery))
         .serve_with_incoming_shutdown(
-            kvorum_server_core::peer::acceptor::demultiplex(incoming, handle, stop.clone()),
+            kvorum_server_core::peer::acceptor::demultiplex(incoming, peer_tls, handle, stop.clone()),
             wait_for_stop(stop),
         )
         .await

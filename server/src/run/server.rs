@@ -99,6 +99,7 @@ impl Server {
         let cluster_keys = startup.keys.clone();
         let peer_tls = &startup.tls.peer;
         let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone(), peer_tls.clone());
+        let routes = transport.routes();
         let env = Env {
             engine: storage.engine,
             journal: storage.journal,
@@ -121,20 +122,23 @@ impl Server {
         let keys = cluster_keys.clone();
         let access = Access::new(&config, &node, identity.node, env.clock.clone(), Box::new(move || keys.accepted()));
         let parts = FrontendParts {
+            background: env.blocking.background(),
             access: access.map_err(Fatal::of)?,
             router,
             node,
-            forwarder: Forwarder::new(identity.node, &config).with_connector(peer_tls.connector()),
+            forwarder: Forwarder::new(identity.node, &config).with_connector(routes.connector()),
             cluster: identity.cluster,
             id: identity.node,
         };
         let frontend = Frontend::new(&config, parts);
         let gossip = gossip(&config, &startup, &frontend, gossip_port).await;
         let mut tasks = JoinSet::new();
+        tasks.spawn(routes.maintain(identity.node, frontend.node.liveness().clone()));
         hints::spawn_all(&frontend, &mut tasks);
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
+        tasks.spawn(frontend.memory.clone().close_slow_connections());
         tasks.spawn(sinks.run(frontend.clone()));
         let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors());

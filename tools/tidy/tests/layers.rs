@@ -37,7 +37,7 @@ const SERVER: [&[&str]; 6] = [
     &["services"],
     &["frontend"],
     &["acceptor", "access", "cluster_key", "config", "connection", "datadir", "gossip", "observability", "peer", "tls"],
-    &["build", "descriptors", "error", "limits", "os", "text"],
+    &["build", "descriptors", "error", "limits", "memory", "os", "text"],
 ];
 
 /// The modules of `server` that know no protocol.

@@ -397,7 +397,7 @@ impl Repairer {
         &self,
         mut start: Bytes,
     ) -> Result<(Vec<RangeDigest>, u64, Option<Bytes>), StorageError> {
-        let ranges = self.core.blocking(move |shard| {
+        let ranges = self.core.background(move |shard| {
             let mut ranges = Vec::new();
             let mut bytes = 0;
             while ranges.len() < RANGES_PER_MESSAGE {
@@ -422,7 +422,7 @@ impl Repairer {
     async fn repair_range(&self, peer: Peer, range: &PlacementRange) -> Result<(), ApError> {
         let range = range.clone();
         // No row limit: the range has grown only by the rows written since its digest.
-        let versions = self.core.blocking(move |shard| shard.versions(&range, usize::MAX)).await?;
+        let versions = self.core.background(move |shard| shard.versions(&range, usize::MAX)).await?;
         let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(&versions)).await?;
         let lacking = decode_indexes(lacking, versions.len())?;
         if lacking.is_empty() {

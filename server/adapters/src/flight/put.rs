@@ -126,6 +126,9 @@ impl Loader {
             () = frontend.wait_for_drain() => return Err(Refused::Draining),
             received = timeout(idle_max, messages.message()) => match received {
                 Ok(Ok(message)) => return Ok(message),
+                Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => {
+                    return Err(frontend.memory.refuse());
+                }
                 Ok(Err(status)) => format!("broke off: {}", rewrite_status(status).message()),
                 Err(_) => format!("sent nothing for limits.scan_timeout_max ({idle_max:?})"),
             },

@@ -9,7 +9,7 @@ use super::{
     methods::METHODS,
 };
 use crate::rpc::{self, AccessLayer, Judge, REQUEST_BYTES_MAX};
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use kvorum_server_core::services::ServerContext;
 use prost::Message;
@@ -129,6 +129,16 @@ pub trait Encode: Send {
 impl<T: Message> Encode for T {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
         self.encode(buffer)
+    }
+}
+
+/// A message that was encoded on another thread.
+pub struct EncodedMessage(pub Vec<u8>);
+
+impl Encode for EncodedMessage {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
+        buffer.put_slice(&self.0);
+        Ok(())
     }
 }
 

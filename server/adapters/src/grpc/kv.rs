@@ -1,7 +1,12 @@
 //! The `kv.v1.Kv` service: handshake, get, put, delete, increment, batch and scan; and the versions of a key.
 
-use super::{Replies, Reply, call::Call};
-use futures::{StreamExt as _, TryStreamExt as _};
+use super::{
+    Replies, Reply,
+    call::{Call, NodeCall},
+    dispatch::{AnyMessage, EncodedMessage, decode},
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use kvorum_api::{
     ReadAt, live,
     proto::{self, operation::Kind},
@@ -19,6 +24,7 @@ use kvorum_server_core::{
         },
     },
 };
+use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Response, metadata::MetadataValue};
 
@@ -91,6 +97,22 @@ fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<Wr
     let id = request.request_id.as_ref().map(from_proto::request_id).transpose()?;
     let operations = request.operations.into_iter().map(from_proto::operation).collect::<Result<_, _>>()?;
     Ok(WriteRequest { header, operations, id, ack, op })
+}
+
+/// [`scan`], with its pages encoded as bulk work.
+pub fn encoded_scan(node: NodeCall, message: Bytes) -> BoxFuture<'static, Reply<Replies<AnyMessage>>> {
+    Box::pin(async move {
+        let response = scan(&node.call, decode(message)?).await?;
+        let frontend = node.call.frontend;
+        let encode = move |page: live::ScanReply| {
+            let frontend = frontend.clone();
+            async move {
+                let bytes = frontend.process_page(page.entries.len(), move || page.encode_to_vec()).await;
+                Ok(Box::new(EncodedMessage(bytes)) as AnyMessage)
+            }
+        };
+        Ok(response.map(|pages| pages.and_then(encode).boxed()))
+    })
 }
 
 pub async fn scan(call: &Call, request: live::ScanRequest) -> Reply<Replies<live::ScanReply>> {

@@ -12,8 +12,8 @@ use kvorum_server_core::services::{
     admin::{
         bounds, cluster,
         consumers::{manage, worker},
-        diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor, recovery, repair, snapshots, splits,
-        upgrade,
+        diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor, recovery, repair, scrub, snapshots,
+        splits, upgrade,
     },
     auth, backup,
 };
@@ -63,7 +63,7 @@ pub static METHODS: &[Method] = &[
     method("Kv/Delete", HANDLER, unary!(DeleteRequest, kv::delete)),
     method("Kv/Increment", HANDLER, unary!(IncrementRequest, kv::increment)),
     method("Kv/Batch", HANDLER, unary!(BatchRequest, kv::batch)),
-    method("Kv/Scan", STREAM, stream!(ScanRequest, kv::scan)),
+    method("Kv/Scan", STREAM, Handler::Stream(kv::encoded_scan)),
     method("Kv/Handshake", HANDLER, unary!(HandshakeRequest, kv::handshake)),
 
     method("KvStream/Exchange", HANDLER, Handler::Duplex(stream::exchange)),
@@ -156,6 +156,7 @@ pub static METHODS: &[Method] = &[
     method("Admin/ChangeNode", ADMIN, unary!(ChangeNodeRequest, cluster::change_node)),
     method("Admin/FinalizeUpgrade", ADMIN, unary!(FinalizeUpgradeRequest, upgrade::finalize)),
     method("Admin/StartRepair", ADMIN, unary!(StartRepairRequest, repair::start)),
+    method("Admin/Scrub", ADMIN, unary!(ScrubRequest, scrub::scrub)),
     method("Admin/ForeseeRecovery", ADMIN, unary!(ForeseeRecoveryRequest, recovery::plan)),
     method("Admin/Recover", ADMIN, unary!(RecoverRequest, recovery::recover)),
     method("Admin/ListTorn", ADMIN, unary!(ListTornRequest, recovery::list_torn)).released_as("Recoveries/ListTorn"),

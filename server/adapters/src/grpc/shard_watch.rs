@@ -62,7 +62,7 @@ enum Update {
 /// Lazy, so that a stream which is not read holds no copies.
 fn updates_of(outgoing: Outgoing, options: ReadOptions) -> impl Stream<Item = Result<Update, Status>> {
     match outgoing {
-        Outgoing::Single(mut update) => {
+        Outgoing::Single(mut update, _charge) => {
             options.screen_events(&mut update.events);
             Either::Left(stream::iter([Ok(Update::Single(update))]))
         }

@@ -17,6 +17,7 @@ use kvorum_client::{
 use kvorum_server_core::{
     error::Error,
     frontend::convert::to_proto,
+    memory::Charge,
     services::watch::{self, Watch, WatchFailure, WatchRequest},
 };
 use prost::Message as _;
@@ -34,7 +35,8 @@ pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<p
         Err(failure) => return Ok(Response::new(stream::iter([Ok(last_reply(failure)?)]).boxed())),
     };
     let first = proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() };
-    let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
+    let read_ahead = frontend.account(&call.caller).charge(0);
+    let open = OpenWatch { watch, read_ahead, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
     let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
         options.screen_events(&mut reply.events);
@@ -50,17 +52,24 @@ pub(super) fn request_from(request: proto::WatchRequest) -> WatchRequest {
 
 struct OpenWatch {
     watch: Watch,
+    /// For the events that arrive until the next reply is asked for.
+    read_ahead: Charge,
     drain: BoxFuture<'static, ()>,
 }
 
 impl OpenWatch {
     /// The next reply, and the watch unless that reply ends it.
     async fn next(mut self) -> Option<(Result<proto::WatchReply, Status>, Option<Self>)> {
+        self.read_ahead.resize(0);
         let reply = tokio::select! {
             biased;
             () = &mut self.drain => return Some((Err(Error::from(Refused::Draining).into()), None)),
             reply = next_reply(&mut self.watch.events) => reply?,
         };
+        // A full reply shows a backlog. Any other waits for a moment whenever a connection has many watches.
+        if reply.as_ref().is_ok_and(|reply| reply.encoded_len() >= REPLY_BYTES / 2) {
+            self.read_ahead.resize(watch::READ_AHEAD_BYTES);
+        }
         Some((reply.or_else(|error| last_reply(error.into())), Some(self)))
     }
 }

@@ -11,6 +11,7 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 use kvorum_api::Refused;
+use kvorum_server_core::memory::Charge;
 use serde_json::Value;
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -92,7 +93,12 @@ impl Budget {
     }
 
     /// Reads a body of at most `max` bytes. It is counted as it arrives, so an announced length reserves nothing.
-    pub async fn read(&self, body: Incoming, max: usize) -> Result<(Bytes, Option<OwnedSemaphorePermit>), Problem> {
+    pub async fn read(
+        &self,
+        body: Incoming,
+        max: usize,
+        mut charge: Charge,
+    ) -> Result<(Bytes, Option<OwnedSemaphorePermit>), Problem> {
         let too_large = || {
             let detail = format!("the body is over this route's limit of {max} bytes: send less in one request");
             Problem::over_limit(StatusCode::PAYLOAD_TOO_LARGE, "body_bytes_max", max, detail)
@@ -116,6 +122,9 @@ impl Budget {
             let size = bytes.len() + chunk.len();
             if size > max {
                 return Err(too_large());
+            }
+            if size > SMALL_BYTES_MAX {
+                charge.try_resize(size)?;
             }
             match &mut held {
                 Some(held) => held.merge(self.take(chunk.len())?),

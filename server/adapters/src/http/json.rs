@@ -258,7 +258,8 @@ pub fn add_collection(document: &mut Value, [about, content]: [&str; 2], descrip
 /// One line of JSON. DEL and the C1 controls are escaped too, because a terminal acts on them.
 pub fn encode(value: &Value) -> String {
     let text = serde_json::to_string(value).expect("a JSON value has a text");
-    if !text.contains(char::is_control) {
+    // The first bytes of the control characters that JSON can hold unescaped. Searching bytes is faster than decoding.
+    if !b"\t\n\r\x7f\xc2".iter().any(|byte| text.as_bytes().contains(byte)) {
         return text;
     }
     let mut escaped = String::with_capacity(text.len());

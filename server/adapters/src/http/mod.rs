@@ -159,9 +159,12 @@ impl Server {
         let response = self.handle(client, request).await.unwrap_or_else(Problem::into_response);
         let (mut head, content) = response.into_parts();
         let body = match content {
-            Content::Events(events) => axum::body::Body::from_stream(events.map(Ok::<_, Infallible>)),
+            Content::Events(events) => {
+                let account = client.account.clone();
+                axum::body::Body::from_stream(events.map(move |chunk| Ok::<_, Infallible>(account.hold(chunk))))
+            }
             Content::Full(bytes) => match self.responses.hold(bytes) {
-                Ok(bytes) => bytes.into(),
+                Ok(bytes) => client.account.hold(bytes).into(),
                 Err(refused) => {
                     let problem = Problem::from(refused);
                     let problem = if is_read { problem } else { problem.with_unknown_effect() };

@@ -179,7 +179,8 @@ impl<'a> Request<'a> {
         if self.head.headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
             return Err(unsupported("Content-Encoding is not supported: leave it out, and the body is taken as it is"));
         }
-        let (bytes, held) = Box::pin(self.server.requests.read(body, self.route.input.bytes_max())).await?;
+        let charge = self.frontend().account(&self.caller).charge(0);
+        let (bytes, held) = Box::pin(self.server.requests.read(body, self.route.input.bytes_max(), charge)).await?;
         if self.route.input == Input::None && !bytes.is_empty() {
             return Err(Problem::malformed("body", "is not taken by this route: use query parameters"));
         }

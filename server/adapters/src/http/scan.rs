@@ -26,6 +26,9 @@ const ENTRIES_MAX: u64 = 10_000;
 /// A page ends with the entry that takes its text past this size.
 const PAGE_BYTES: usize = 4 << 20;
 
+/// Entries that are encoded before other requests get their turn.
+const TURN_ENTRIES: u64 = 128;
+
 /// How long a scan at a moment may pause between pages. Its snapshot is kept for twice that, so few pages renew it.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A page that is read does not wait longer for the renewal.
@@ -79,7 +82,7 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     }
     let (mut replies, moment) = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await?;
     let mut entries = ArrayText::default();
-    let mut count = 0;
+    let mut count: u64 = 0;
     let mut receipts = Vec::new();
     let mut last = Bytes::new();
     let has_more = 'replies: loop {
@@ -97,6 +100,9 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;
             last = entry.key;
+            if count.is_multiple_of(TURN_ENTRIES) {
+                tokio::task::yield_now().await;
+            }
         }
     };
     drop(replies);

@@ -27,6 +27,7 @@ use kvorum_api::{Refused, Retry, snapshot::time_text, units};
 use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
 use kvorum_server_core::{
     frontend::{Frontend, Pass, ReadOptions},
+    memory::Charge,
     services::watch::{self, WatchFailure, WatchRequest},
 };
 use serde_json::{Value, json};
@@ -53,6 +54,8 @@ struct EventStream {
     /// Completes with the error that ends the stream, or with `None` at its timeout.
     end: BoxFuture<'static, Option<Problem>>,
     budget: Budget,
+    /// For the events that arrive until the next chunk is asked for.
+    read_ahead: Charge,
     _pass: Pass,
 }
 
@@ -160,7 +163,9 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
             () = sleep(duration) => None,
         }
     };
-    let events = EventStream { follower, end: end.boxed(), budget: request.server.responses.clone(), _pass: pass };
+    let read_ahead = request.frontend().account(&request.caller).charge(0);
+    let events =
+        EventStream { follower, read_ahead, end: end.boxed(), budget: request.server.responses.clone(), _pass: pass };
     let rest = stream::unfold(Some(events), |events| async move { Some(events?.next_chunk().await) });
     Ok(response(stream::iter([Bytes::from(first)]).chain(rest).boxed()))
 }
@@ -168,6 +173,7 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
 impl EventStream {
     /// The next chunk, and the stream unless that chunk is its last.
     async fn next_chunk(mut self) -> (Bytes, Option<Self>) {
+        self.read_ahead.resize(0);
         let written = tokio::select! {
             biased;
             problem = &mut self.end => {
@@ -181,6 +187,7 @@ impl EventStream {
         if let Err(failure) = written {
             return ((text + &failure_event(self.follower.writer.problem(failure))).into(), None);
         }
+        self.read_ahead.resize(watch::READ_AHEAD_BYTES);
         match self.budget.hold(text.into()) {
             Ok(chunk) => (chunk, Some(self)),
             Err(refused) => (failure_event(refused.into()).into(), None),

@@ -2,10 +2,12 @@
 
 mod access_layer;
 mod decode_error_layer;
+mod memory_layer;
 
 pub use access_layer::{AccessLayer, Judge};
 pub use decode_error_layer::{decode_error_layer, rewrite_status};
 pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
+pub use memory_layer::MemoryLayer;
 
 use kvorum_api::{Refused, collection};
 use kvorum_client::forward::SKIP_LEASED;

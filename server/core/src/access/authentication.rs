@@ -8,6 +8,7 @@ use super::{
     token,
 };
 use crate::{
+    memory::Account,
     text::quoted,
     tls::{ClientCertificate, ClientConnection, TlsIdentity},
 };
@@ -49,6 +50,8 @@ pub struct Caller {
     pub credential: Credential,
     connection: u64,
     remote: Option<SocketAddr>,
+    /// That of its connection, if it has one.
+    pub(crate) account: Option<Arc<Account>>,
     /// The name of the call, such as `Kv/Put`.
     pub call: &'static str,
     /// See [`Caller::include_call`].
@@ -70,6 +73,7 @@ impl Caller {
             credential: Credential::Anonymous,
             connection: 0,
             remote: None,
+            account: None,
             call,
             included_calls: Mutex::default(),
             held: Mutex::default(),
@@ -86,6 +90,7 @@ impl Caller {
     pub fn on(mut self, connection: &ClientConnection, forwarded_for: impl FnOnce() -> Option<Arc<str>>) -> Self {
         self.connection = connection.id;
         self.remote = connection.remote;
+        self.account = Some(connection.account.clone());
         self.credential = match &connection.identity {
             TlsIdentity::None => Credential::Anonymous,
             TlsIdentity::Node(_) => Credential::Node(forwarded_for()),

@@ -136,6 +136,8 @@ pub struct Limits {
     /// The memory from which budgets were derived; `None` if they have their fixed defaults.
     pub memory: Option<u64>,
     pub request_bytes_in_flight_max: u64,
+    /// Bytes of unsent replies and unfinished requests.
+    pub client_buffers: u64,
     pub requests_in_flight_max: u64,
     pub scans_max: u64,
     /// Concurrent watches, counted per shard.
@@ -177,6 +179,8 @@ pub struct Storage {
     pub change_age_max: Duration,
     /// How long a dropped keyspace can be undropped.
     pub drop_retention: Duration,
+    pub scrub_interval: Duration,
+    pub scrub_bytes_per_second: u64,
     /// Threads for blocking disk I/O.
     pub blocking_threads: usize,
 }
@@ -526,6 +530,9 @@ impl Config {
         if self.limits.request_timeout_default.is_zero() {
             return invalid("limits.request_timeout_default", "must be above 0".into());
         }
+        if self.limits.client_buffers < 64 << 20 {
+            return invalid("limits.client_buffers", "must be at least 64MiB".into());
+        }
         // The largest request must fit, or it could never be admitted.
         if self.limits.request_bytes_in_flight_max < REQUEST_BYTES_MAX as u64 {
             let problem = format!("must be at least {}MiB, the largest request", REQUEST_BYTES_MAX >> 20);
@@ -557,6 +564,7 @@ fn limits(read: &Reader<'_>) -> Limits {
         memory: read.optional("limits", "memory").map(|_| read.size("limits", "memory")).filter(|bytes| *bytes > 0),
         request_bytes_in_flight_max: read.size("limits", "request_bytes_in_flight_max"),
         requests_in_flight_max: read.number("limits", "requests_in_flight_max"),
+        client_buffers: read.size("limits", "client_buffers"),
         scans_max: read.number("limits", "scans_max"),
         watches_max: read.number("limits", "watches_max"),
         watch_buffer: read.size("limits", "watch_buffer"),
@@ -580,6 +588,8 @@ fn storage(read: &Reader<'_>) -> Storage {
         change_bytes_max: read.size("storage", "change_bytes_max"),
         change_age_max: read.duration("storage", "change_age_max"),
         drop_retention: read.duration("storage", "drop_retention"),
+        scrub_interval: read.duration("storage", "scrub_interval"),
+        scrub_bytes_per_second: read.size("storage", "scrub_bytes_per_second"),
         blocking_threads: read.number("storage", "blocking_threads") as usize,
     }
 }

@@ -1,6 +1,7 @@
 //! Derives the memory budgets that are not configured from the memory that the node may use.
 //!
-//! The budgets add up to about 60 %. The rest is for connections, Raft state, the allocator and the page cache.
+//! The budgets add up to about 85 %, and are rarely full at once. The rest is for idle connections,
+//! Raft state, the allocator and the page cache.
 
 use super::{ConfigError, layers::section_mut, units};
 use toml::Table;
@@ -11,11 +12,12 @@ const MIB: u64 = 1 << 20;
 const MEMORY_MIN: u64 = 256 * MIB;
 
 /// Section, name, divisor of the memory, and the bounds in MiB. Buffers gain nothing beyond their defaults.
-const BUDGETS: [(&str, &str, u64, u64, u64); 6] = [
+const BUDGETS: [(&str, &str, u64, u64, u64); 7] = [
     ("storage", "engine_memory", 4, 0, u64::MAX),
     ("query", "memory_max", 8, 0, u64::MAX),
     ("query", "mirror_bytes_max", 8, 0, u64::MAX),
     ("limits", "request_bytes_in_flight_max", 16, (crate::limits::REQUEST_BYTES_MAX as u64).div_ceil(MIB), 128),
+    ("limits", "client_buffers", 4, 0, u64::MAX),
     ("limits", "watch_buffer", 32, 0, 64),
     ("storage", "journal_cache", 64, 0, 16),
 ];

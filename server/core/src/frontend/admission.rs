@@ -13,6 +13,9 @@ use std::sync::{
 /// Fixed per-request overhead charged on top of the payload: headers, tasks, bookkeeping.
 pub const REQUEST_BYTES_MIN: u64 = 1 << 10;
 
+/// A larger request, such as a batch of an import, leaves the last eighth of the bytes to point requests and leases.
+const POINT_BYTES_MAX: u64 = 64 << 10;
+
 /// The limits of one node, and how much of each is in use.
 #[derive(Debug)]
 pub struct Admission {
@@ -39,6 +42,9 @@ impl Admission {
     /// Admits a request with a payload of `bytes`.
     pub(super) fn request(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
         let bytes = bytes + REQUEST_BYTES_MIN;
+        if bytes > POINT_BYTES_MAX {
+            self.check_bulk_room(bytes)?;
+        }
         self.acquire(Resource::Requests, 1)?;
         if let Err(refused) = self.acquire(Resource::RequestBytes, bytes) {
             self.release(Resource::Requests, 1);
@@ -47,9 +53,20 @@ impl Admission {
         Ok(Permit { admission: self.clone(), bytes, slot: None })
     }
 
-    /// Admits a scan, which is also a request that buffers at most `bytes` at a time.
-    pub(super) fn scan(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
-        let mut permit = self.request(bytes)?;
+    fn check_bulk_room(&self, bytes: u64) -> Result<(), Refused> {
+        let (limit, max) = self.limits[Resource::RequestBytes as usize];
+        let used = self.used(Resource::RequestBytes);
+        let spared = max / 8;
+        // The largest request may need all of the limit, and gets it on a quiet node.
+        if used > spared && used.saturating_add(bytes) > max - spared {
+            return Err(Refused::Overloaded { limit, max });
+        }
+        Ok(())
+    }
+
+    /// Admits a scan, which is also a request. Its pages are charged to its connection.
+    pub(super) fn scan(self: &Arc<Self>) -> Result<Permit, Refused> {
+        let mut permit = self.request(0)?;
         self.acquire(Resource::Scans, 1)?;
         permit.slot = Some(Resource::Scans);
         Ok(permit)
@@ -126,14 +143,24 @@ mod tests {
         let admission = admission(10 << 10, 3, 1);
         let first = admission.request(8 << 10).unwrap();
         assert_eq!(limit_of(admission.request(1 << 10)), "request_bytes_in_flight_max");
-        let scan = admission.scan(0).unwrap();
+        let scan = admission.scan().unwrap();
         drop(first);
-        assert_eq!(limit_of(admission.scan(0)), "scans_max");
+        assert_eq!(limit_of(admission.scan()), "scans_max");
         let _second = admission.request(0).unwrap();
         let _third = admission.request(0).unwrap();
         assert_eq!(limit_of(admission.request(0)), "requests_in_flight_max");
         drop(scan);
         assert_eq!(COUNTED.map(|resource| admission.used(resource)), [2 << 10, 2, 0]);
+    }
+
+    #[test]
+    fn bulk_requests_leave_room_for_point_requests() {
+        let admission = admission(8 << 20, 100, 1);
+        let batch_bytes = (1 << 20) - REQUEST_BYTES_MIN;
+        let batches: Vec<_> = std::iter::from_fn(|| admission.request(batch_bytes).ok()).collect();
+        assert!(admission.request(100).is_ok());
+        drop(batches);
+        assert!(admission.request(8 * batch_bytes).is_ok());
     }
 
     #[test]

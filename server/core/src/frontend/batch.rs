@@ -15,6 +15,7 @@ use super::{
 use crate::{
     access::{Authorizer, Caller},
     error::Error,
+    memory::Charge,
     observability::metrics::{Op, code_of},
 };
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use kvorum_storage::{Entry, RequestId, WriteCommand};
 use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum gets per batch, which bounds the values held in memory at once.
+/// Maximum gets per batch. A batch of large values has fewer.
 pub const GETS_MAX: usize = 32;
 
 /// A call that has passed the gate.
@@ -59,6 +60,9 @@ enum Outcomes {
     Values(Vec<Option<Entry>>, Box<WireReceipt>),
 }
 
+/// Outcomes, and the memory of their values if those are large.
+type ChargedOutcomes = (Outcomes, Option<Charge>);
+
 /// What the calls of one unit of work have in common.
 struct Origin {
     /// The frame's header, with the trace context of `span`.
@@ -73,6 +77,7 @@ pub struct Completion {
     /// `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
     outcomes: Outcomes,
+    _charge: Option<Charge>,
     /// The calls that are still pending.
     pending: Option<Work>,
 }
@@ -82,7 +87,7 @@ pub struct Work {
     origin: Origin,
     /// In submission order; `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
-    future: BoxFuture<'static, Outcomes>,
+    future: BoxFuture<'static, ChargedOutcomes>,
 }
 
 /// The result of starting a call or a batch.
@@ -231,7 +236,9 @@ impl Frame<'_> {
                 }
                 let gets = batches.gets.entry(batch_key).or_insert_with(|| new_batch(self.calls.min(GETS_MAX)));
                 gets.add(admitted, routed.key);
-                let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
+                let count = gets.calls.len();
+                let is_full = count == GETS_MAX || self.resolved.keyspace.stats.value_size.fills_batch(count);
+                let full = if is_full { batches.gets.remove(&batch_key) } else { None };
                 return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
             }
             Body::Single { request, operation } => (request, Mutations::Single(operation)),
@@ -306,7 +313,7 @@ impl Frame<'_> {
                 let written = written.and_then(|written| response::written(written, resolved.keyspace_id()));
                 written.map_err(|error| routing::write_error(error, &resolved.table))
             });
-            Outcomes::Each(Box::new(outcomes))
+            (Outcomes::Each(Box::new(outcomes)), None)
         };
         Work { origin, calls, future: Box::pin(future) }
     }
@@ -320,7 +327,7 @@ impl Frame<'_> {
         let future = async move {
             let written = write.run(&resolved, deadline).await;
             let outcome = written.map_err(|error| routing::write_error(error, &resolved.table));
-            Outcomes::Each(Box::new(std::iter::once(outcome)))
+            (Outcomes::Each(Box::new(std::iter::once(outcome))), None)
         };
         Work { origin, calls: vec![Some(call)], future: Box::pin(future) }
     }
@@ -330,13 +337,27 @@ impl Frame<'_> {
         let context = origin.resolved.context(&gets.route, epoch, gets.max_timeout());
         let ShardBatch { replicator, requests, calls, .. } = gets;
         let resolved = self.resolved.clone();
+        let account = self.frontend.account(self.authorizer.caller).clone();
         let future = async move {
+            let count = requests.len();
+            let value_size = &resolved.keyspace.stats.value_size;
+            let reserved = match account.reserve(count * value_size.bytes(), context.timeout).await {
+                Ok(reserved) => reserved,
+                Err(refused) => return refuse_all(count, refused),
+            };
             // The keys are needed only to build the causal contexts of siblings.
             let keys = if resolved.keyspace.row.merge == MergeRule::Siblings { requests.clone() } else { Vec::new() };
-            let read = match replicator.get_many(requests, level, context).await {
+            let read = replicator.get_many(requests, level, context).await;
+            let bytes = value_bytes(&read);
+            value_size.record(count, bytes);
+            let charge = match account.settle(reserved, count, bytes) {
+                Ok(charge) => charge,
+                Err(refused) => return refuse_all(count, refused),
+            };
+            let read = match read {
                 MultiGetResult::SharedReceipt { entries, receipt } if resolved.keyspace.row.merge == MergeRule::Lww => {
                     let wire_receipt = WireReceipt { keyspace: resolved.keyspace_id(), receipt };
-                    return Outcomes::Values(entries, Box::new(wire_receipt));
+                    return (Outcomes::Values(entries, Box::new(wire_receipt)), charge);
                 }
                 read => read.into_per_key(),
             };
@@ -344,11 +365,24 @@ impl Frame<'_> {
                 Ok(found) => Ok(response::found(found, keys.get(index).map_or(&[], |key| key), &resolved.keyspace.row)),
                 Err(error) => Err(routing::read_error(error, &resolved.table)),
             });
-            Outcomes::Each(Box::new(outcomes))
+            (Outcomes::Each(Box::new(outcomes)), charge)
         };
         let future = within(&origin.resolved.trace, Box::pin(future));
         Work { origin, calls, future }
     }
+}
+
+fn value_bytes(read: &MultiGetResult) -> usize {
+    let bytes = |entry: &Entry| entry.value.as_ref().map_or(0, Bytes::len);
+    match read {
+        MultiGetResult::SharedReceipt { entries, .. } => entries.iter().flatten().map(bytes).sum(),
+        MultiGetResult::PerKey(results) => results.iter().flatten().flat_map(|read| &read.entry).map(bytes).sum(),
+    }
+}
+
+#[cold]
+fn refuse_all(count: usize, refused: Refused) -> ChargedOutcomes {
+    (Outcomes::Each(Box::new(std::iter::repeat_n(Error::from(refused), count).map(Err))), None)
 }
 
 impl<T> ShardBatch<T> {
@@ -401,8 +435,8 @@ impl Work {
         }
     }
 
-    fn into_completion(self, outcomes: Outcomes) -> Completion {
-        Completion { origin: self.origin, calls: self.calls, outcomes, pending: None }
+    fn into_completion(self, (outcomes, charge): ChargedOutcomes) -> Completion {
+        Completion { origin: self.origin, calls: self.calls, outcomes, _charge: charge, pending: None }
     }
 
     /// Fails the calls whose deadline has passed; the effect of such a write is unknown.
@@ -427,11 +461,16 @@ impl Work {
         let is_finished = self.calls.iter().all(Option::is_none);
         let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
         let pending = if is_finished { None } else { Some(self) };
-        Completion { origin, calls, outcomes, pending }
+        Completion { origin, calls, outcomes, _charge: None, pending }
     }
 }
 
 impl Completion {
+    /// Takes the work that is still pending, so that it can go on before these calls are answered.
+    pub fn take_pending(&mut self) -> Option<Work> {
+        self.pending.take()
+    }
+
     /// Records the calls, passes each its response, and returns the work that is still pending.
     pub fn respond(
         self,

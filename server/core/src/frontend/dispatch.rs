@@ -111,6 +111,11 @@ impl Frontend {
         let row = &resolved.keyspace.row;
         let WriteCall { id, mutations, author, epoch, ack } = request;
         let ack = validate::write_ack(ack, row)?;
+        for operation in mutations.as_slice() {
+            if let Operation::Put { value, .. } = operation {
+                resolved.keyspace.stats.value_size.raise(value.len().min(row.limits.value_bytes_max));
+            }
+        }
         let mut command = match mutations {
             Mutations::Single(operation) => validate::single(id, operation, row)?,
             Mutations::Batch(operations) => validate::batch(id, operations, row)?,

@@ -18,11 +18,8 @@ use crate::{
     observability::metrics::Op,
 };
 use bytes::Bytes;
-use kvorum_api::{Permission, Refused, WriteError, frame::Operation, limits::SCAN_MESSAGE_BYTES_MAX};
+use kvorum_api::{Permission, Refused, WriteError, frame::Operation};
 use tokio::time::Instant;
-
-/// What a scan buffers: one message on the wire, and one waiting.
-const SCAN_BYTES: u64 = 2 * SCAN_MESSAGE_BYTES_MAX as u64;
 
 /// What a request wants to do.
 #[derive(Clone, Copy)]
@@ -83,7 +80,8 @@ pub struct Pass {
 }
 
 impl Pass {
-    /// Releases the node's capacity, for a request that goes on at another node. The forwarder has limits of its own.
+    /// Releases the node's capacity, for a scan that is not read, or a request that goes on at another node. The
+    /// forwarder has limits of its own.
     pub fn release_permit(&mut self) {
         self.permit = None;
     }
@@ -139,12 +137,18 @@ impl Frontend {
                     authorizer.take_share(count, &[(Resource::Requests, count), (Resource::RequestBytes, charged)])?;
                 Pass { share, permit: Some(self.admission.request(bytes as u64)?) }
             }
-            Cost::Scan => Pass { share: share(Resource::Scans, 1)?, permit: Some(self.admission.scan(SCAN_BYTES)?) },
+            Cost::Scan => Pass { share: share(Resource::Scans, 1)?, permit: Some(self.admission.scan()?) },
             Cost::Query => Pass { share: share(Resource::Queries, 1)?, permit: slot(Resource::Queries)? },
             Cost::Subscription => Pass { share: share(Resource::Watches, 1)?, permit: slot(Resource::Watches)? },
             Cost::Watch { shards } => Pass { share: share(Resource::Watches, shards)?, permit: None },
             Cost::RateOnly => Pass { share: authorizer.take_share(1, &[])?, permit: None },
         })
+    }
+
+    /// Takes the node's capacity again for a scan that has released it.
+    pub(crate) fn readmit_scan(&self, pass: &mut Pass) -> Result<(), Refused> {
+        pass.permit = Some(self.admission.scan()?);
+        Ok(())
     }
 
     /// Refuses new work while the node is stopping.

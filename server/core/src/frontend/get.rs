@@ -13,12 +13,13 @@ use super::{
 use crate::{
     access::Caller,
     error::Error,
+    memory::Charge,
     observability::metrics::{Op, code_of},
 };
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    ReadError, ReadLevel, Receipt, SessionToken,
+    ReadError, ReadLevel, Receipt, Refused, SessionToken,
     frame::{Entry, Outcome},
     proto,
 };
@@ -74,12 +75,49 @@ impl Frontend {
         reply
     }
 
+    /// Waits for the memory that `count` gets are expected to need, and takes that time from their deadline.
+    #[inline]
+    pub(crate) async fn reserve_values(
+        &self,
+        caller: &Caller,
+        resolved: &ResolvedRequest,
+        count: usize,
+        deadline: &mut Deadline,
+    ) -> Result<Option<Charge>, Refused> {
+        let bytes = count * resolved.keyspace.stats.value_size.bytes();
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let started = Instant::now();
+        let reserved = self.account(caller).reserve(bytes, deadline.shard_timeout).await;
+        deadline.shard_timeout = deadline.shard_timeout.saturating_sub(started.elapsed());
+        reserved
+    }
+
+    /// Ends a reservation once `count` gets have read `bytes`. The adapter charges the reply that it makes of them.
+    #[inline]
+    pub(crate) fn settle_values(
+        &self,
+        caller: &Caller,
+        resolved: &ResolvedRequest,
+        reserved: Option<Charge>,
+        count: usize,
+        bytes: usize,
+    ) -> Result<(), Refused> {
+        resolved.keyspace.stats.value_size.record(count, bytes);
+        self.account(caller).settle(reserved, count, bytes).map(drop)
+    }
+
     async fn serve_get(&self, caller: &Caller, request: GetRequest) -> Result<proto::GetReply, Error> {
         let GetRequest { header, key, level } = request;
         let authorizer = caller.authorizer()?;
         let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
-        let OpenRequest { mut pass, resolved, deadline, mut observation } =
+        let OpenRequest { mut pass, resolved, mut deadline, mut observation } =
             self.open(&authorizer, Op::Get, &header, intent, Cost::request(key.len())).await?;
+        let reserved = match self.reserve_values(caller, &resolved, 1, &mut deadline).await {
+            Ok(reserved) => reserved,
+            Err(refused) => return observation.end(Err(refused.into())),
+        };
         let local = match self.prepare_get(&resolved, &key, level, header.epoch) {
             Ok(RoutedGet { route, replicator, key, level }) => {
                 let shard = *observation.shard.insert(route.row.shard);
@@ -103,6 +141,10 @@ impl Frontend {
             }
             Err(error) => Err(routing::read_error(error, &resolved.table)),
         };
+        let reply = reply.and_then(|reply| {
+            self.settle_values(caller, &resolved, reserved, 1, reply_bytes(&reply))?;
+            Ok(reply)
+        });
         match observation.end(reply)? {
             Reply::Unary(reply) => Ok(reply),
             Reply::Framed(Outcome::Found { delivered, entry, context }) => Ok(proto::GetReply {
@@ -120,11 +162,12 @@ impl Frontend {
         let authorizer = caller.authorizer()?;
         let intent = Intent::Read { keyspace: &header.keyspace, keys };
         let cost = Cost::Requests { count: keys.len() as u64, bytes: keys.iter().map(Bytes::len).sum() };
-        let OpenRequest { mut pass, mut resolved, deadline, observation } =
+        let OpenRequest { mut pass, mut resolved, mut deadline, observation } =
             self.open(&authorizer, Op::Get, &header, intent, cost).await?;
         resolved.session = session.filter(|token| token.keyspace == resolved.keyspace.row.id);
         let read = async {
             let level = validate::read_level(level, &resolved.keyspace.row)?;
+            let reserved = self.reserve_values(caller, &resolved, keys.len(), &mut deadline).await?;
             let reply = MultiGetReply { entries: vec![None; keys.len()], seen: Vec::new() };
             let mut get =
                 MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, reply, remote: Vec::new() };
@@ -133,9 +176,23 @@ impl Frontend {
             if !get.remote.is_empty() {
                 Box::pin(get.forward()).await?;
             }
+            let bytes = get.reply.entries.iter().flatten().map(entry_bytes).sum();
+            self.settle_values(caller, &resolved, reserved, keys.len(), bytes)?;
             Ok(get.reply)
         };
         observation.end(read.await)
+    }
+}
+
+fn entry_bytes(entry: &Entry) -> usize {
+    entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
+}
+
+fn reply_bytes(reply: &Reply<proto::GetReply>) -> usize {
+    match reply {
+        Reply::Unary(reply) => prost::Message::encoded_len(reply),
+        Reply::Framed(Outcome::Found { entry: Some(entry), .. }) => entry_bytes(entry),
+        Reply::Framed(_) => 0,
     }
 }
 

@@ -4,7 +4,7 @@
 //! a dropped keyspace leaves no series, and a name that does not exist creates none.
 
 use super::router::RoutingTable;
-use crate::observability::metrics::Op;
+use crate::{memory::SizeEstimate, observability::metrics::Op};
 use kvorum_api::ShardId;
 use kvorum_storage::engine::{Engine, ReadSource};
 use std::{
@@ -36,9 +36,16 @@ pub enum Outcome {
     Error,
 }
 
-/// The requests of one keyspace that reached this node: reads, then writes.
+/// The requests of one keyspace that reached this node.
 #[derive(Debug, Default)]
-pub struct KeyspaceStats([KindStats; 2]);
+pub struct KeyspaceStats {
+    /// Reads, then writes.
+    kinds: [KindStats; 2],
+    /// What a get returns.
+    pub value_size: SizeEstimate,
+    /// What a transaction with a scan returns for each of its reads.
+    pub range_size: SizeEstimate,
+}
 
 #[derive(Debug, Default)]
 struct KindStats {
@@ -52,7 +59,7 @@ struct KindStats {
 impl KeyspaceStats {
     /// Counts requests that ended together.
     pub fn record(&self, op: Op, outcome: Outcome, elapsed: Duration, count: u64) {
-        let stats = &self.0[usize::from(!matches!(op, Op::Get | Op::Scan))];
+        let stats = &self.kinds[usize::from(!matches!(op, Op::Get | Op::Scan))];
         let us = elapsed.as_micros() as u64;
         stats.outcomes[outcome as usize].fetch_add(count, Relaxed);
         // Redirects are immediate, and would hide the latency of real work.
@@ -69,7 +76,7 @@ impl KeyspaceStats {
     /// All requests since the node started.
     #[must_use]
     pub fn requests(&self) -> u64 {
-        self.0.iter().flat_map(|stats| &stats.outcomes).map(|count| count.load(Relaxed)).sum()
+        self.kinds.iter().flat_map(|stats| &stats.outcomes).map(|count| count.load(Relaxed)).sum()
     }
 }
 
@@ -113,7 +120,7 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
     for keyspace in table.keyspaces() {
         // Names consist of `a-z 0-9 -`, so they need no escaping.
         let label = format!("keyspace=\"{}\"", keyspace.row.name);
-        for (kind, stats) in KINDS.iter().zip(&keyspace.stats.0) {
+        for (kind, stats) in KINDS.iter().zip(&keyspace.stats.kinds) {
             let counts = stats.outcomes.each_ref().map(|count| count.load(Relaxed));
             if counts != [0; 3] {
                 let labels = format!("{label},kind=\"{kind}\"");

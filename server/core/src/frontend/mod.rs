@@ -41,9 +41,10 @@ pub use resolve::ResolvedRequest;
 pub use retry::Throttling;
 
 use crate::{
-    access::{Access, Resource},
+    access::{Access, Caller, Resource},
     config::{Config, Limits},
     gossip::{GossipState, Rank},
+    memory::{Account, ClientMemory},
     observability::metrics::RequestMetrics,
 };
 use admission::Admission;
@@ -53,6 +54,7 @@ use kvorum_consensus::{
     Node,
     metadata::{NO_NODE, ShardRow},
 };
+use kvorum_storage::Blocking;
 use router::{Router, RoutingTable};
 use std::{
     sync::{
@@ -65,6 +67,9 @@ use telemetry::Telemetry;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
+/// Fewer rows cost less to convert than to hand to another thread.
+const BULK_ROWS_MIN: usize = 256;
+
 /// State shared by all request handlers.
 pub struct Frontend {
     pub node: Arc<Node>,
@@ -72,6 +77,10 @@ pub struct Frontend {
     pub access: Arc<Access>,
     pub router: Router,
     pub admission: Arc<Admission>,
+    pub memory: Arc<ClientMemory>,
+    internal_account: Arc<Account>,
+    /// The threads for bulk work, which those of requests preempt.
+    background: Blocking,
     /// Reaches shards on other nodes.
     pub forwarder: Forwarder,
     /// What other nodes say about themselves.
@@ -96,6 +105,7 @@ pub struct Frontend {
 /// What a frontend is built from, besides the configuration.
 pub struct FrontendParts {
     pub node: Arc<Node>,
+    pub background: Blocking,
     pub access: Arc<Access>,
     pub router: Router,
     pub forwarder: Forwarder,
@@ -105,13 +115,17 @@ pub struct FrontendParts {
 
 impl Frontend {
     pub fn new(config: &Config, parts: FrontendParts) -> Arc<Self> {
-        let FrontendParts { node, access, router, forwarder, cluster, id } = parts;
+        let FrontendParts { node, background, access, router, forwarder, cluster, id } = parts;
+        let memory = ClientMemory::new(config.limits.client_buffers);
         Arc::new(Frontend {
             node,
             access,
             router,
             admission: Admission::new(Resource::limits(config)),
             forwarder,
+            internal_account: memory.open_internal_account(),
+            memory,
+            background,
             gossip: GossipState::default(),
             telemetry: Telemetry::new(config),
             metrics: RequestMetrics::new(),
@@ -123,6 +137,17 @@ impl Frontend {
             is_draining: AtomicBool::new(false),
             drain_signal: watch::Sender::new(false),
         })
+    }
+
+    /// The account that is charged for a caller's reads.
+    #[inline]
+    pub fn account<'a>(&'a self, caller: &'a Caller) -> &'a Arc<Account> {
+        caller.account.as_ref().unwrap_or(&self.internal_account)
+    }
+
+    /// Converts or encodes a page of `rows` rows, off the request threads unless they are few.
+    pub async fn process_page<T: Send + 'static>(&self, rows: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if rows < BULK_ROWS_MIN { work() } else { self.background.run(work).await }
     }
 
     /// Whether the node is stopping.

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The producer is paced by its channel, so a slow reader costs one queued message and one engine view, both
-//! released at the deadline. The first page is small, to return the first row quickly.
+//! released at the deadline. Its pages are charged to the caller's connection, and it gives up its place among the
+//! node's scans while it is not read. The first page is small, to return the first row quickly.
 //!
 //! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are refused unless the
 //! request allows a full scan, which reads every shard and filters the rows.
@@ -27,19 +28,20 @@ use crate::{
         forward::{can_forward_past_read, can_forward_read},
         scan_plan::{self, ScanSpec, ShardScan},
     },
+    memory::{Account, Charge},
     observability::metrics::{self, Op},
 };
 use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_api::{Mode, ReadAt, ReadError, ReadLevel, limits, proto};
+use kvorum_api::{Mode, ReadAt, ReadError, ReadLevel, Refused, limits, proto};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
 use std::{collections::VecDeque, slice, sync::Arc, time::Duration};
 use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
+    sync::mpsc::{self, error::TrySendError},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 const FIRST_PAGE_BYTES: usize = 16 << 10;
@@ -52,6 +54,13 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// After so long without a message, the node that serves a forwarded scan counts as failed.
 const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// How long a scan that is not read keeps its place, and how often it then asks for a new one.
+const SLOT_STALL_MAX: Duration = Duration::from_secs(5);
+const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a row takes in memory besides its key and values.
+const ROW_BYTES: usize = size_of::<proto::Entry>();
 
 /// How often in a row a shard at a moment is opened again without having returned a row.
 const RESUMES_MAX: u32 = 3;
@@ -86,6 +95,17 @@ struct ScanProducer {
     page_bytes: usize,
     /// `None` for a scan of the present.
     moment: Option<Moment>,
+    /// Set once it is open.
+    resources: Option<Resources>,
+}
+
+/// What a running scan holds.
+struct Resources {
+    pass: Pass,
+    account: Arc<Account>,
+    /// For the page in the channel, and the one that waits for it.
+    pages: Charge,
+    last_page_bytes: usize,
 }
 
 /// Admits a scan, opens its first shard, and spawns the producer task.
@@ -124,7 +144,7 @@ async fn start(
         frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
     let time_limit = deadline.shard_timeout;
     let opening = async {
-        let producer = match at {
+        let mut producer = match at {
             Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
             None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
         };
@@ -136,7 +156,9 @@ async fn start(
         let shard = *observation.shard.insert(first.route.row.shard);
         let source = producer.open_part(first).await?;
         let (sender, receiver) = mpsc::channel(1);
-        frontend.tasks.spawn(producer.run(source, sender, pass, keep_alive));
+        let account = frontend.account(caller).clone();
+        producer.resources = Some(Resources { pass, pages: account.charge(0), account, last_page_bytes: 0 });
+        frontend.tasks.spawn(producer.run(source, sender, keep_alive));
         Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment))
     };
     let opened = opening.await;
@@ -177,6 +199,7 @@ impl ScanProducer {
             rows_left: if request.limit == 0 { None } else { Some(request.limit) },
             page_bytes: FIRST_PAGE_BYTES,
             moment: None,
+            resources: None,
             frontend,
             resolved,
             request,
@@ -257,13 +280,7 @@ impl ScanProducer {
         }
     }
 
-    async fn run(
-        mut self,
-        first: Source,
-        sender: mpsc::Sender<ScanMessage>,
-        _pass: Pass,
-        _keep_alive: Option<KeepAlive>,
-    ) {
+    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _keep_alive: Option<KeepAlive>) {
         let last = match self.send_all_shards(first, &sender).await {
             Ok(true) => None,
             // The client is gone or the deadline has passed.
@@ -327,6 +344,7 @@ impl ScanProducer {
             if !self.send(sender, Some(Ok(message))).await {
                 return Ok(false);
             }
+            drop(self.reserve_page(sender).await?);
             next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| Error::forwarded(&failure))?;
         }
         Ok(true)
@@ -350,15 +368,22 @@ impl ScanProducer {
                 Some(left) if self.spec.is_unfiltered() => left.min(PAGE_ROWS_MAX as u64) as usize,
                 Some(_) | None => PAGE_ROWS_MAX,
             };
+            let reserved = if rows_max == 0 { None } else { self.reserve_page(sender).await? };
             let page = match rows_max {
                 0 => Vec::new(),
                 _ => rows.next(self.page_bytes, rows_max).await?,
             };
             self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
             let is_end = page.is_empty();
-            let kept = page.into_iter().filter(|row| !self.request.skips_leased || row.entry.number == 0);
-            let mut entries: Vec<_> = kept.map(|row| to_proto::row(row, sharding)).collect();
-            entries.retain(|entry| self.spec.matches(&entry.key));
+            let skips_leased = self.request.skips_leased;
+            let spec = self.spec.clone();
+            let converting = self.frontend.process_page(page.len(), move || {
+                let kept = page.into_iter().filter(|row| !skips_leased || row.entry.number == 0);
+                let entries = kept.map(|row| to_proto::row(row, sharding));
+                entries.filter(|entry| spec.matches(&entry.key)).collect::<Vec<_>>()
+            });
+            let mut entries = converting.await;
+            drop(reserved);
             if let Some(left) = &mut self.rows_left {
                 entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                 *left -= entries.len() as u64;
@@ -386,10 +411,58 @@ impl ScanProducer {
         }
     }
 
-    /// Returns false if the client is gone or too slow.
-    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, message: ScanMessage) -> bool {
-        matches!(timeout_at(self.deadline, sender.send(message)).await, Ok(Ok(())))
+    /// Waits for the memory of a page like the last one. A scan of a few rows needs none.
+    async fn reserve_page(&mut self, sender: &mpsc::Sender<ScanMessage>) -> Result<Option<Charge>, Refused> {
+        let Some(resources) = self.resources.as_mut().filter(|it| it.last_page_bytes > FIRST_PAGE_BYTES) else {
+            return Ok(None);
+        };
+        let wait_max = self.deadline.saturating_duration_since(Instant::now());
+        let mut reserving = Box::pin(resources.account.reserve_page(resources.last_page_bytes, wait_max));
+        tokio::select! {
+            biased;
+            reserved = &mut reserving => return reserved.map(Some),
+            // Scans that waited with a charge for a page that is gone would wait for each other.
+            _ = sender.reserve() => resources.pages.resize(0),
+        }
+        loop {
+            if let Ok(reserved) = timeout(SILENCE_MAX, &mut reserving).await {
+                return reserved.map(Some);
+            }
+            if let Err(TrySendError::Closed(_)) = sender.try_send(Some(Ok(proto::ScanReply::default()))) {
+                return Ok(None);
+            }
+        }
     }
+
+    /// Returns false if the client is gone or too slow.
+    async fn send(&mut self, sender: &mpsc::Sender<ScanMessage>, message: ScanMessage) -> bool {
+        if let Some(resources) = &mut self.resources
+            && let Some(Ok(page)) = &message
+        {
+            let bytes = page.entries.iter().map(entry_bytes).sum();
+            resources.pages.resize(resources.last_page_bytes + bytes);
+            resources.last_page_bytes = bytes;
+        }
+        let deadline = self.deadline;
+        let sending = async {
+            if timeout(SLOT_STALL_MAX, sender.reserve()).await.is_err()
+                && let Some(resources) = &mut self.resources
+            {
+                resources.pass.release_permit();
+                while sender.reserve().await.is_ok() && self.frontend.readmit_scan(&mut resources.pass).is_err() {
+                    // Without a message the client would consider the node dead.
+                    let _ = sender.try_send(Some(Ok(proto::ScanReply::default())));
+                    sleep(SLOT_RETRY_INTERVAL).await;
+                }
+            }
+            sender.send(message).await
+        };
+        matches!(timeout_at(deadline, sending).await, Ok(Ok(())))
+    }
+}
+
+fn entry_bytes(entry: &proto::Entry) -> usize {
+    ROW_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(|value| value.len()).sum::<usize>()
 }
 
 /// The messages of a producer, and the error `cut_off` if it stops early.

@@ -42,6 +42,7 @@ fn collect(context: &ServerContext) {
     let used = |resource| context.frontend.admission.used(resource) as f64;
     gauge!("kv_server_in_flight_bytes").set(used(Resource::RequestBytes));
     gauge!("kv_server_in_flight_requests").set(used(Resource::Requests));
+    gauge!("kv_server_client_buffer_bytes").set(context.frontend.memory.used_bytes() as f64);
     gauge!("kv_server_in_flight_scans").set(used(Resource::Scans));
     gauge!("kv_server_watch_subscriptions").set(used(Resource::Watches));
     gauge!("kv_query_in_flight_requests").set(used(Resource::Queries));
@@ -95,6 +96,8 @@ fn collect_replica_metrics(context: &ServerContext) {
     let has_cause = |cause: &str| status.degraded.iter().any(|why| why.starts_with(cause));
     gauge!("kv_consensus_slow_disk_state").set(f64::from(has_cause("slow_disk")));
     gauge!("kv_consensus_broken_link_state").set(f64::from(has_cause("broken_link")));
+    gauge!("kv_storage_damaged_state").set(f64::from(has_cause("damaged")));
+    counter!("kv_storage_salvages_total").absolute(context.frontend.node.salvages());
     if let Some(offset) = status.clock_offset_ms {
         gauge!("kv_consensus_clock_offset_seconds").set(offset as f64 / 1_000.0);
     }

@@ -10,7 +10,11 @@ use super::{
     handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
     sessions::Sessions,
 };
-use crate::{config::CertificateFiles, connection::Connection};
+use crate::{
+    config::CertificateFiles,
+    connection::Connection,
+    memory::{Account, ClientMemory},
+};
 use kvorum_api::NodeId;
 use kvorum_client::certificates::{is_of_other_ca, overdue_from_s, problem};
 use parking_lot::Mutex;
@@ -44,6 +48,7 @@ pub struct ClientConnection {
     pub id: u64,
     pub remote: Option<SocketAddr>,
     pub identity: TlsIdentity,
+    pub account: Arc<Account>,
 }
 
 /// What the TLS handshake proved about a caller.
@@ -280,14 +285,18 @@ impl ClientTls {
 ///
 /// # Errors
 /// The connection failed or was refused.
-pub async fn accept_client(tls: NodeTls, socket: TcpStream) -> io::Result<Connection<ClientConnection>> {
+pub async fn accept_client(
+    tls: NodeTls,
+    memory: Arc<ClientMemory>,
+    socket: TcpStream,
+) -> io::Result<Connection<ClientConnection>> {
     let remote = socket.peer_addr().ok();
     let connection = match (handshake::first_byte(&socket).await?, &tls.client) {
         (TLS_FIRST_BYTE, _) => accept_tls(&tls, socket).await?,
         (_, Some(_)) => return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await),
         (_, None) => Connection::new(socket, TlsIdentity::None),
     };
-    Ok(identified(connection, remote))
+    Ok(identified(connection, remote, &memory))
 }
 
 /// Runs the handshake of a connection to the HTTP or Redis port. A client that lacks TLS is sent `tls_required`.
@@ -296,24 +305,31 @@ pub async fn accept_client(tls: NodeTls, socket: TcpStream) -> io::Result<Connec
 /// The connection failed or was refused.
 pub async fn accept_adapter(
     tls: Option<Arc<ClientTls>>,
+    memory: Arc<ClientMemory>,
     mut socket: TcpStream,
     tls_required: &'static str,
 ) -> io::Result<Connection<ClientConnection>> {
     let remote = socket.peer_addr().ok();
-    let Some(tls) = tls else { return Ok(identified(Connection::new(socket, TlsIdentity::None), remote)) };
+    let Some(tls) = tls else { return Ok(identified(Connection::new(socket, TlsIdentity::None), remote, &memory)) };
     if handshake::first_byte(&socket).await? != TLS_FIRST_BYTE {
         socket.write_all(tls_required.as_bytes()).await?;
         handshake::linger(handshake::buffered(socket)).await;
         return Err(refusal("it does not use TLS"));
     }
     let connection = tls.accept(handshake::start(socket).await?, |loaded| &loaded.adapter_config).await?;
-    Ok(identified(connection, remote))
+    Ok(identified(connection, remote, &memory))
 }
 
-fn identified(connection: Connection<TlsIdentity>, remote: Option<SocketAddr>) -> Connection<ClientConnection> {
+fn identified(
+    connection: Connection<TlsIdentity>,
+    remote: Option<SocketAddr>,
+    memory: &Arc<ClientMemory>,
+) -> Connection<ClientConnection> {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let identity = connection.info.clone();
-    connection.with_info(ClientConnection { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), remote, identity })
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    let account = memory.open_account(matches!(identity, TlsIdentity::Node(_)));
+    connection.with_account(account.clone()).with_info(ClientConnection { id, remote, identity, account })
 }
 
 async fn accept_tls(tls: &NodeTls, socket: TcpStream) -> io::Result<Connection<TlsIdentity>> {

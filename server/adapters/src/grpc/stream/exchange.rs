@@ -30,7 +30,7 @@ const CALLS_IN_FLIGHT_MAX: usize = 4 * CALLS_MAX;
 /// Maximum bytes of unanswered calls plus unsent responses per stream.
 const BYTES_IN_FLIGHT_MAX: usize = 4 * BYTES_MAX;
 
-/// Bytes of unsent responses above which calls in flight are not polled until the client reads.
+/// Bytes of unsent responses above which completed calls are not answered until the client reads.
 const UNSENT_BYTES_MAX: usize = 4 * BYTES_MAX;
 
 /// Size at which a response frame is closed: small enough to still be in the CPU cache when it is sent.
@@ -122,9 +122,14 @@ impl Exchange {
         let mut draining = std::pin::pin!(self.frontend.wait_for_drain());
         let mut revoked = Box::pin(self.caller.clone().revoked());
         let mut running = FuturesUnordered::new();
+        // Calls are always polled, so that their values are charged and they keep no other waiting for memory.
+        let mut completed = VecDeque::new();
+        let mut unsent = self.frontend.account(&self.caller).charge(0);
         // Once `Some`, no more frames are read, and the stream ends with this status (`None` for OK).
         let mut end_status: Option<Option<Status>> = None;
         while end_status.is_none() || !running.is_empty() || self.has_responses() {
+            // Frames of small responses come and go without touching the node's counter.
+            unsent.resize(self.full_bytes);
             let reads = end_status.is_none() && self.can_read();
             let event = tokio::select! {
                 biased;
@@ -133,7 +138,7 @@ impl Exchange {
                     Ok(_) => Event::Writable,
                     Err(_) => Event::Disconnected,
                 },
-                Some(done) = running.next(), if !running.is_empty() && self.can_buffer_responses() => Event::Done(done),
+                Some(done) = running.next(), if !running.is_empty() => Event::Done(done),
                 () = &mut draining, if end_status.is_none() => Event::Draining,
                 frame = frames.next(), if reads => Event::Frame(frame),
                 _ = &mut revoked, if end_status.is_none() => Event::Revoked,
@@ -149,6 +154,15 @@ impl Exchange {
                         running.extend(self.complete(done).map(Work::run));
                     }
                     self.send();
+                    while self.can_buffer_responses()
+                        && let Some(done) = completed.pop_front()
+                    {
+                        running.extend(self.complete(done).map(Work::run));
+                    }
+                }
+                Event::Done(mut done) if !self.can_buffer_responses() => {
+                    running.extend(done.take_pending().map(Work::run));
+                    completed.push_back(done);
                 }
                 Event::Done(done) => running.extend(self.complete(done).map(Work::run)),
                 Event::Draining => end_status = Some(Some(Error::from(Refused::Draining).into())),

@@ -180,7 +180,16 @@ impl Fixture {
         let node = node(map);
         let access = Access::new(&config, &node, LOCAL_NODE, Clock::new(|| NOW_MS), Box::new(Vec::new)).unwrap();
         let forwarder = Forwarder::new(LOCAL_NODE, &config);
-        let parts = FrontendParts { node, access, router, forwarder, cluster: ClusterId::default(), id: LOCAL_NODE };
+        let background = Blocking::inline();
+        let parts = FrontendParts {
+            node,
+            background,
+            access,
+            router,
+            forwarder,
+            cluster: ClusterId::default(),
+            id: LOCAL_NODE,
+        };
         Fixture { frontend: Frontend::new(&config, parts), shards }
     }
 

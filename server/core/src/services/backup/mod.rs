@@ -189,7 +189,13 @@ impl ShardBackup {
         if matches!(page, Page::End) {
             retain_in_children(&self.frontend, shard);
         }
-        Ok(convert::page(page, self.reader.position(), self.origin))
+        let rows = match &page {
+            Page::Scan { records, .. } | Page::Changes { records, .. } => records.len(),
+            Page::Resolved(_) | Page::End => 0,
+        };
+        let position = self.reader.position().clone();
+        let origin = self.origin;
+        Ok(self.frontend.process_page(rows, move || convert::page(page, &position, origin)).await)
     }
 }
 

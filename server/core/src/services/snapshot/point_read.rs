@@ -90,11 +90,12 @@ async fn serve_get(
 ) -> Result<proto::GetAtReply, Error> {
     let GetRequest { header, key, level } = request;
     let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
-    let OpenRequest { mut pass, resolved, deadline, mut observation } =
+    let OpenRequest { mut pass, resolved, mut deadline, mut observation } =
         frontend.open(&caller.authorizer()?, Op::Get, &header, intent, Cost::request(key.len())).await?;
     observation.shard = Some(resolved.keyspace.shard_of_key(&key));
     let reading = async {
         check_level(level)?;
+        let reserved = frontend.reserve_values(caller, &resolved, 1, &mut deadline).await?;
         let moment = Moment::resolve(frontend, at, slice::from_ref(&resolved.keyspace), deadline.time_left()).await?;
         let local = async {
             let LocalRead { shard, placement, context } =
@@ -114,6 +115,7 @@ async fn serve_get(
             }
             reply => reply?,
         };
+        frontend.settle_values(caller, &resolved, reserved, 1, prost::Message::encoded_len(&reply))?;
         Ok(proto::GetAtReply { get: Some(reply), scope: Some(moment.scope()) })
     };
     let reply = reading.await;

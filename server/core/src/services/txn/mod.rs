@@ -6,6 +6,7 @@
 mod collection;
 mod convert;
 pub mod optimistic;
+mod read_memory;
 mod request;
 
 pub use collection::CollectionWrite;
@@ -32,6 +33,7 @@ use kvorum_consensus::txn::{
     Action, Lease, LeaseId, LeaseInfo, Leases, PageRead, PendingPart, PendingState, Reply, Request, Reservation,
     Transactions, TxnError, yield_if_large,
 };
+use read_memory::ReadMemory;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -86,8 +88,13 @@ impl<'a> TxnCall<'a> {
             request::check_size(&self.frontend.node.map(), operations)?;
             let token_bytes = request.reservation.as_ref().map_or(0, Bytes::len);
             let bytes = cost_bytes(operations) + token_bytes;
-            let call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
-            call.transact(request, &self.trace).await
+            let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
+            let reads = ReadMemory::reserve(self, operations, &mut call.timeout).await?;
+            let reply = call.transact(request, &self.trace).await?;
+            if let Some(reads) = reads {
+                reads.settle(self, &reply)?;
+            }
+            Ok(reply)
         };
         self.counted(Op::Txn, work).await
     }
@@ -97,8 +104,13 @@ impl<'a> TxnCall<'a> {
         let work = async {
             let operations = &request.operations;
             request::check_size(&self.frontend.node.map(), operations)?;
-            let call = self.admit(operations.iter().flat_map(TxnOperation::intents), cost_bytes(operations))?;
-            call.transact_at(request, at, &self.trace).await
+            let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), cost_bytes(operations))?;
+            let reads = ReadMemory::reserve(self, operations, &mut call.timeout).await?;
+            let reply = call.transact_at(request, at, &self.trace).await?;
+            if let Some(reads) = reads {
+                reads.settle(self, &reply)?;
+            }
+            Ok(reply)
         };
         self.counted(Op::Txn, work).await
     }

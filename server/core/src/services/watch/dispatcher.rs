@@ -460,7 +460,8 @@ mod tests {
         let (updates, queue) = mpsc::channel(queued_max);
         let mut state = State::default();
         for window_bytes in windows {
-            let control = Arc::new(Control::new(*window_bytes));
+            let account = crate::memory::ClientMemory::new(1 << 30).open_internal_account();
+            let control = Arc::new(Control::new(*window_bytes, account));
             let id = state.insert(&KeyFilter::new(Bytes::from_static(b"a"), true), control.clone());
             let format = Format { with_values: true, with_previous: false };
             let updates = updates.clone();

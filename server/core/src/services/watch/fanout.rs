@@ -6,7 +6,7 @@
 //! Nothing here waits: a subscription without room is left out, and reads the changes itself.
 
 use super::subscription::{Format, Sink, update_of};
-use crate::{error::Error, frontend::ReadOptions};
+use crate::{error::Error, frontend::ReadOptions, memory::Charge};
 use bytes::Bytes;
 use kvorum_api::proto;
 use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
@@ -19,15 +19,15 @@ use tokio::sync::mpsc::OwnedPermit;
 
 /// An item in the queue of a watch stream.
 pub enum Outgoing {
-    /// For the subscription that it names.
-    Single(Box<proto::ShardUpdate>),
+    /// For the subscription that it names. A large one is charged to the connection.
+    Single(Box<proto::ShardUpdate>, Option<Charge>),
     /// For each of these subscriptions.
     Shared { update: Arc<SharedUpdate>, ids: Vec<u64> },
 }
 
 impl From<proto::ShardUpdate> for Outgoing {
     fn from(update: proto::ShardUpdate) -> Self {
-        Outgoing::Single(Box::new(update))
+        Outgoing::Single(Box::new(update), None)
     }
 }
 

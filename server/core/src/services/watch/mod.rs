@@ -50,6 +50,8 @@ use tokio_stream::{Stream, StreamExt as _};
 
 /// How long a subscription waits for a client that does not read.
 const STALL_MAX: Duration = Duration::from_secs(30);
+/// What a watch that runs inside the node receives from one shard while its caller does not read.
+pub const READ_AHEAD_BYTES: usize = 2 << 20;
 /// Updates that wait for the connection.
 const QUEUED_UPDATES_MAX: usize = 64;
 
@@ -161,7 +163,8 @@ impl WatchStream {
                 return sent.map_err(|_| Refused::Overloaded { limit: "watches_max", max });
             }
         };
-        let control = Arc::new(Control::new(request.window_bytes));
+        let account = self.watches.frontend.account(&self.caller).clone();
+        let control = Arc::new(Control::new(request.window_bytes, account));
         let subscriber =
             Subscriber { id, stream: self.number, control: control.clone(), updates: self.updates.clone() };
         let task = subscription::run(self.watches.clone(), subscriber, Box::new(request), Box::new(pass));

@@ -14,6 +14,7 @@ use crate::{
         Pass, RequestHeader,
         convert::{routing, to_proto, validate},
     },
+    memory::{Account, SMALL_BYTES_MAX},
 };
 use bytes::Bytes;
 use futures::future::OptionFuture;
@@ -49,7 +50,9 @@ const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a position is sent without events, so that the cursor of a quiet watch does not grow too old.
 pub(super) const POSITION_EVERY: Duration = Duration::from_secs(5);
 /// How long a subscription keeps a contended slot for initial rows while its client does not read.
-const SLOT_STALL_MAX: Duration = Duration::from_secs(1);
+const SLOT_STALL_MAX: Duration = Duration::from_millis(100);
+/// The usual size of a page of initial rows.
+const PAGE_BYTES: usize = 256 << 10;
 /// The window of a client that names none.
 const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 /// What an entry or an update costs a client in memory, besides keys and values.
@@ -64,12 +67,18 @@ pub(super) struct Control {
     /// The newest progress mark that was not taken yet; 0 = none.
     mark: AtomicU64,
     wakeup: Notify,
+    account: Arc<Account>,
 }
 
 impl Control {
-    pub(super) fn new(window_bytes: u32) -> Self {
+    pub(super) fn new(window_bytes: u32, account: Arc<Account>) -> Self {
         let window_bytes = if window_bytes == 0 { WINDOW_BYTES_DEFAULT } else { window_bytes };
-        Control { credit_bytes: AtomicI64::new(window_bytes.into()), mark: AtomicU64::new(0), wakeup: Notify::new() }
+        Control {
+            credit_bytes: AtomicI64::new(window_bytes.into()),
+            mark: AtomicU64::new(0),
+            wakeup: Notify::new(),
+            account,
+        }
     }
 
     pub(super) fn wake(&self) {
@@ -109,6 +118,16 @@ impl Control {
         while !self.has_credit() {
             self.wakeup.notified().await;
         }
+    }
+
+    /// Queues an update once there is room for it.
+    async fn send(&self, updates: &Updates, update: proto::ShardUpdate) -> Result<(), End> {
+        let bytes = update.bytes as usize;
+        let memory = if bytes > SMALL_BYTES_MAX { Some(self.account.charge(bytes)) } else { None };
+        let permit = self.reserve(updates).await?;
+        self.charge(update.bytes);
+        permit.send(Ok(Outgoing::Single(Box::new(update), memory)));
+        Ok(())
     }
 
     /// Waits until the client's window and the connection have room for an update.
@@ -431,9 +450,7 @@ async fn relay(watches: &Watches, subscriber: &Subscriber, request: proto::Shard
         if update.truncated {
             return Err(End::Last(Box::new(update)));
         }
-        let permit = control.reserve(updates).await?;
-        control.charge(update.bytes);
-        permit.send(Ok(update.into()));
+        control.send(updates, update).await?;
     }
 }
 
@@ -480,7 +497,9 @@ impl Follower {
     }
 
     async fn send_snapshot(&mut self, watches: &Watches, share: Option<&Share>) -> Result<(), End> {
+        let sink = self.sink.clone();
         while self.watch.position().snapshot_after.is_some() {
+            drop(self.wait_for_client(sink.control.reserve(&sink.updates)).await?);
             if self.snapshot_slot.is_none() {
                 self.snapshot_slot = Some(SnapshotSlot::acquire(watches, share).await);
             }
@@ -546,7 +565,18 @@ impl Follower {
             return Ok(false);
         }
         let was_in_snapshot = self.watch.position().snapshot_after.is_some();
-        let update = match self.watch.next().await {
+        if !self.sink.control.has_credit() {
+            // Nothing is read that would only wait in memory.
+            drop(self.sink.control.reserve(&self.sink.updates).await?);
+        }
+        let mut reserved = None;
+        if was_in_snapshot {
+            let reserving = Box::pin(self.sink.control.account.reserve_page(PAGE_BYTES, STALL_MAX));
+            reserved = Some(reserving.await.map_err(ReadError::from)?);
+        }
+        let update = self.watch.next().await;
+        drop(reserved);
+        let update = match update {
             Err(FeedError::Split) => {
                 // The children continue from the position that the client has.
                 self.send_position().await?;
@@ -576,11 +606,19 @@ impl Follower {
         Ok(())
     }
 
-    /// Frees the slot for initial rows if the client does not read, so that it holds up no other watch.
     async fn send_page(&mut self, events: Vec<WatchEvent>, position: &WatchPosition, mark: u64) -> Result<(), End> {
-        let mut sending = pin!(self.sink.send(events, position.into(), mark));
+        if self.snapshot_slot.is_none() {
+            return self.sink.send(events, position.into(), mark).await;
+        }
+        let sink = self.sink.clone();
+        Box::pin(self.wait_for_client(sink.send(events, position.into(), mark))).await
+    }
+
+    /// Frees the slot for initial rows if the client does not read, so that it holds up no other watch.
+    async fn wait_for_client<T>(&mut self, sending: impl Future<Output = T>) -> T {
+        let mut sending = pin!(sending);
         while let Some(slot) = &self.snapshot_slot {
-            if let Ok(sent) = Box::pin(timeout(SLOT_STALL_MAX, &mut sending)).await {
+            if let Ok(sent) = timeout(SLOT_STALL_MAX, &mut sending).await {
                 return sent;
             }
             if slot.is_contended() {
@@ -627,7 +665,6 @@ impl Sink {
         position: proto::ShardPosition,
         mark: u64,
     ) -> Result<(), End> {
-        let permit = self.control.reserve(&self.updates).await?;
         let mut encoded = Vec::with_capacity(events.len());
         for event in events {
             if !encoded.is_empty() && encoded.len().is_multiple_of(PAGE_EVENTS_MAX) {
@@ -636,9 +673,7 @@ impl Sink {
             encoded.push(self.encode(event));
         }
         let update = proto::ShardUpdate { id: self.id, mark, ..update_of(encoded, position) };
-        self.control.charge(update.bytes);
-        permit.send(Ok(update.into()));
-        Ok(())
+        self.control.send(&self.updates, update).await
     }
 
     pub(super) fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {

@@ -1,0 +1,177 @@
+//! A node stays within `limits.memory` when its clients ask for too much, do not read, or do not finish.
+
+use crate::{
+    cluster::{
+        Cluster, Kvd, WAIT_TIMEOUT,
+        calls::{self, ErrorDetails},
+        http, wait_until,
+    },
+    resp::Redis,
+    watch::next_change,
+};
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    future::join_all,
+    stream::{self, FuturesUnordered},
+};
+use kvorum_client::{Client, Cp, Keyspace, Options};
+use std::{convert::Infallible, fs, io::Write as _, net::TcpStream};
+use tonic::{Status, body::Body, codegen::http::Request};
+use tower::ServiceExt as _;
+
+const LIMIT_MIB: u64 = 512;
+const VALUE_BYTES: usize = 1_000_000;
+const KEYS: usize = 20;
+
+fn key(number: usize) -> String {
+    format!("k{}", number % KEYS)
+}
+
+async fn start() -> Cluster {
+    let limits = format!("[limits]\nmemory = \"{LIMIT_MIB}MiB\"\nrequest_timeout_default = \"60s\"\n");
+    let cluster = Cluster::start_with(1, |_| limits.clone()).await;
+    let mut kv = cluster.nodes[0].kv();
+    for number in 0..KEYS {
+        kv.put(calls::put(key(number), vec![b'v'; VALUE_BYTES])).await.unwrap();
+    }
+    cluster
+}
+
+/// Afterwards the values are on disk, and the node does not know how large they are.
+async fn restart(node: &mut Kvd) {
+    node.stop().await;
+    node.start();
+    node.ready().await;
+}
+
+async fn connect(cluster: &Cluster) -> Keyspace<Cp> {
+    let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
+    Client::connect(cluster.endpoints(), options).await.unwrap().keyspace("default")
+}
+
+fn metric(node: &Kvd, name: &str) -> u64 {
+    let page = http(node.ports.admin, "/metrics").unwrap().1;
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or(0)
+}
+
+/// Checks the peak without the program's own pages, and that nothing stays charged.
+async fn assert_within_limit(node: &Kvd) {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    let kib = |name: &str| -> u64 {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.trim_end_matches("kB").trim().parse().unwrap()
+    };
+    let peak_mib = (kib("VmHWM:") - kib("RssFile:")) >> 10;
+    println!("peak: {peak_mib} MiB");
+    assert!(peak_mib <= LIMIT_MIB);
+    let is_released = || async { (metric(node, "kv_server_client_buffer_bytes") == 0).then_some(()) };
+    wait_until("all charges to be released", is_released).await;
+}
+
+fn assert_overloaded(status: &Status) {
+    let error = ErrorDetails::of(status);
+    assert_eq!([&error.reason, &error.metadata["limit"], error.effect()], ["OVERLOADED", "client_buffers", "none"]);
+}
+
+/// Connections that send `request` and never read.
+fn stall(address: &str, count: usize, request: &str) -> Vec<TcpStream> {
+    let mut sockets = Vec::new();
+    for _ in 0..count {
+        let mut socket = TcpStream::connect(address).unwrap();
+        socket.write_all(request.as_bytes()).unwrap();
+        sockets.push(socket);
+    }
+    sockets
+}
+
+async fn wait_for_closures(node: &Kvd) {
+    let are_closed = || async { (metric(node, "kv_server_slow_clients_closed_total") > 0).then_some(()) };
+    wait_until("slow clients to be closed", are_closed).await;
+}
+
+#[tokio::test]
+async fn unary_gets_of_large_values_wait_for_memory() {
+    let mut cluster = start().await;
+    restart(cluster.node(1)).await;
+    let node = &cluster.nodes[0];
+    let kv = node.kv();
+    let get = async |number| match kv.clone().get(calls::get(key(number))).await {
+        Ok(reply) => assert_eq!(reply.into_inner().entry.unwrap().value.len(), VALUE_BYTES),
+        Err(status) => assert_overloaded(&status),
+    };
+    join_all((0..1_000).map(get)).await;
+    assert_within_limit(node).await;
+}
+
+#[tokio::test]
+async fn batched_gets_of_large_values_wait_for_memory() {
+    let mut cluster = start().await;
+    restart(cluster.node(1)).await;
+    let keyspace = connect(&cluster).await;
+    let get = async |number| drop(keyspace.get(key(number)).await.unwrap());
+    join_all((0..1_000).map(get)).await;
+    assert_within_limit(&cluster.nodes[0]).await;
+}
+
+#[tokio::test]
+async fn redis_clients_that_do_not_read_are_closed_and_others_are_served() {
+    let mut cluster = start().await;
+    restart(cluster.node(1)).await;
+    let node = &cluster.nodes[0];
+    let pipeline: Vec<_> = (0..200).map(|number| format!("GET {}\r\n", key(number))).collect();
+    let stalled = stall(&node.redis_address(), 80, &pipeline.concat());
+    wait_for_closures(node).await;
+    assert_eq!(calls::value(&mut node.kv(), key(0)).await.unwrap().unwrap().len(), VALUE_BYTES);
+    drop(stalled);
+    assert_within_limit(node).await;
+}
+
+#[tokio::test]
+async fn redis_pipeline_of_large_values_is_answered_in_order() {
+    let mut cluster = start().await;
+    restart(cluster.node(1)).await;
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    let gets = "GET k0\r\nGET absent\r\n".repeat(40);
+    redis.send(format!("{gets}DEL k0\r\nGET k0\r\n{}", "GET k1\r\n".repeat(9)));
+    for _ in 0..40 {
+        assert!(redis.read().len() > VALUE_BYTES);
+        assert_eq!(redis.read(), "$-1");
+    }
+    assert_eq!([redis.read(), redis.read()], [":1", "$-1"]);
+    assert!((0..9).all(|_| redis.read().len() > VALUE_BYTES));
+}
+
+#[tokio::test]
+async fn http_watchers_that_do_not_read_block_no_new_watch() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let request = "GET /v1/keyspaces/default/watch?initial=true HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let stalled = stall(&node.http_address(), 40, request);
+    wait_for_closures(node).await;
+    let mut watch = connect(&cluster).await.watch(key(0)).initial().await.unwrap();
+    assert_eq!(next_change(&mut watch).await.key, key(0));
+    drop((stalled, watch));
+    assert_within_limit(node).await;
+}
+
+#[tokio::test]
+async fn unfinished_requests_are_refused_and_then_closed() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let channel = node.channel();
+    // The start of a message of 16 MiB.
+    let start = Bytes::from([&[0, 1, 0, 0, 0], &[0; 1_000][..]].concat());
+    let mut uploads = FuturesUnordered::new();
+    for _ in 0..9 {
+        let chunks = stream::iter([Ok::<_, Infallible>(start.clone())]).chain(stream::pending());
+        let request = Request::post("http://127.0.0.1/kv.v1.Kv/Put").header("content-type", "application/grpc");
+        uploads.push(channel.clone().oneshot(request.body(Body::new(axum::body::Body::from_stream(chunks))).unwrap()));
+    }
+    let refused = tokio::time::timeout(WAIT_TIMEOUT, uploads.next()).await.unwrap().unwrap().unwrap();
+    assert_overloaded(&Status::from_header_map(refused.headers()).unwrap());
+    node.kv().put(calls::put("small", "v")).await.unwrap();
+    assert_eq!(calls::value(&mut node.kv(), key(0)).await.unwrap().unwrap().len(), VALUE_BYTES);
+    assert!(uploads.next().await.unwrap().is_err());
+    assert_within_limit(node).await;
+}
