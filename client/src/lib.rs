@@ -103,3 +103,5 @@ pub use security::Security;
 pub use security::{Connector, Io};
 pub use snapshot::{GetAt, GetAtReply, ReadScope};
 pub use trace::with_traceparent;
+#[doc(hidden)]
+pub use transport::send_window::Pacer;

@@ -44,7 +44,9 @@ pub struct Options {
     /// message, and the longest silence after it.
     pub timeout: Duration,
     /// Timeout of one attempt, also sent as the request's deadline. After it the request goes to another node (a write
-    /// keeps its id). Each MiB of request size adds two seconds.
+    /// keeps its id). Each MiB of request size adds two seconds. It starts anew, without that addition, while large
+    /// replies, or large requests on the stream, are moving. Scans, queries and the upload of a unary request (such as
+    /// a commit, a collection write or a forwarded write) get no more time.
     pub attempt_timeout: Duration,
     /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,

@@ -3,6 +3,7 @@
 //! The shards that have requests left share the call's window evenly, so a shard that is down delays only its own. A
 //! window can be too small for all shards, so they take turns. If the whole call stalls, every shard that has not
 //! failed gets one request beyond the window: trying them one by one would take a timeout for each.
+//! Their shares shrink to what the links carry: see `send_window`.
 //!
 //! **Invariant.** The writes of one key are sent one after another. None is sent after one whose outcome is unknown,
 //! because that one could still be applied later.
@@ -13,6 +14,7 @@ use crate::{
     failure::{Failure, FailureKind},
     options::Options,
     routing::shard_map::Target,
+    transport::send_window::SendWindow,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -155,6 +157,7 @@ struct Scheduler<'a, R: BulkRequest> {
     /// The queue that started a request last. The next turn begins after it.
     last_served: Option<ShardId>,
     is_routed: bool,
+    send_window: SendWindow,
     in_flight: Window,
     progress: Progress,
     results: Vec<Option<Result<R::Reply, ClientError>>>,
@@ -225,6 +228,7 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
             queues: BTreeMap::from([(None, unrouted)]),
             last_served: None,
             is_routed: false,
+            send_window: SendWindow::default(),
             in_flight: Window::default(),
             progress: Progress::default(),
             results: requests.iter().map(|_| None).collect(),
@@ -249,7 +253,8 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
         self.queues.retain(|_, queue| !queue.waiting.is_empty() || queue.in_flight.requests > 0);
         let window = Window::of_call(&self.context.inner.options);
         let shards = self.queues.len().max(1);
-        let mut share = Window { requests: window.requests / shards, bytes: window.bytes / shards };
+        let mut share =
+            Window { requests: window.requests / shards, bytes: window.bytes.min(self.send_window.bytes()) / shards };
         if !self.is_routed {
             share.requests = share.requests.min(UNROUTED_REQUESTS_MAX);
         }
@@ -295,6 +300,9 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
     fn finish(&mut self, started: &ActiveRequest, result: Result<R::Reply, ClientError>) {
         let bytes = self.requests[started.index].bytes();
         let error = result.as_ref().err();
+        if error.is_none() {
+            self.send_window.record(bytes, started.at, self.in_flight.bytes);
+        }
         self.in_flight.remove(bytes);
         self.progress.record(started.at, error);
         let queue = self.queues.entry(started.shard).or_default();

@@ -553,6 +553,10 @@ impl Call for ShardScan<'_> {
         if self.request.at.is_some() { Route::Any } else { Route::of(self.level.or(default)) }
     }
 
+    fn uses_bulk_channel(&self) -> bool {
+        true
+    }
+
     fn retry_policy(&self) -> RetryPolicy {
         RetryPolicy::Always
     }

@@ -141,6 +141,10 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
         Route::Any
     }
 
+    fn uses_bulk_channel(&self) -> bool {
+        true
+    }
+
     fn retry_policy(&self) -> RetryPolicy {
         RetryPolicy::Always
     }

@@ -4,7 +4,7 @@
 //! **Invariant.** It goes to the node that the retry loop would try first. If it fails, the loop continues as if it had
 //! made the attempt itself.
 
-use super::{Attempt, Call, CallResponse, FramedCall, attempt_budget, route};
+use super::{Attempt, Call, CallResponse, FramedCall, attempt_budget, attempt_timeout, route};
 use crate::{
     client::Inner,
     failure::Failure,
@@ -61,6 +61,8 @@ impl<'a> DirectSender<'a> {
             shard_route: call.assign(inner, Some(shard_route)),
             elapsed: Duration::ZERO,
             budget: attempt_budget(inner, call, time_limit),
+            silence_max: attempt_timeout(inner, call),
+            deadline: now + time_limit,
             node,
             may_forward: false,
         };

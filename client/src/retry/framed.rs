@@ -10,7 +10,7 @@ use kvorum_api::frame::Outcome;
 use std::sync::Arc;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
-    time::{Instant, timeout_at},
+    time::Instant,
 };
 
 /// An attempt that is queued on a stream, or sent.
@@ -42,7 +42,8 @@ impl FramedCall {
             session_token: call.session_token(attempt),
             ack: call.ack(),
             body,
-            deadline: now + attempt.budget,
+            budget: attempt.budget,
+            deadline: attempt.deadline,
             reply,
         };
         if !stream.send(queued) {
@@ -57,15 +58,15 @@ impl FramedCall {
         let budget = attempt.budget;
         // A response that has arrived needs no timer.
         let response = match self.response.try_recv() {
-            Ok(outcome) => Ok(Some(outcome)),
-            Err(TryRecvError::Closed) => Ok(None),
-            Err(TryRecvError::Empty) => timeout_at(self.sent_at + budget, &mut self.response).await.map(Result::ok),
+            Ok(outcome) => Some(Some(outcome)),
+            Err(TryRecvError::Closed) => Some(None),
+            Err(TryRecvError::Empty) => attempt.wait(self.sent_at, &mut self.response).await.map(Result::ok),
         };
         match response {
-            Ok(Some(outcome)) => call.decode_outcome(outcome?, address),
-            Ok(None) => Err(Failure::broken(address, "the client is closing")),
-            Err(_) if self.stream.last_response() > self.sent_at => Err(Failure::call_timed_out(address, budget)),
-            Err(_) => Err(Failure::no_answer(address, budget)),
+            Some(Some(outcome)) => call.decode_outcome(outcome?, address),
+            Some(None) => Err(Failure::broken(address, "the client is closing")),
+            None if self.stream.last_response() > self.sent_at => Err(Failure::call_timed_out(address, budget)),
+            None => Err(Failure::no_answer(address, budget)),
         }
     }
 }

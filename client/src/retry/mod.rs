@@ -39,8 +39,8 @@ use kvorum_api::{
     frame::{Body, Outcome},
 };
 use state::{CallFailure, RetryState};
-use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout};
+use std::{pin::pin, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// When a request with an unknown outcome may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +62,10 @@ pub(crate) struct Attempt {
     pub(crate) elapsed: Duration,
     /// This attempt's timeout. Sent with the request, so that the server can report the outcome before it expires.
     pub(crate) budget: Duration,
+    /// How long it waits after the connection's last progress.
+    silence_max: Duration,
+    /// The deadline of the call.
+    deadline: Instant,
     /// Whether the node may forward it.
     pub(crate) may_forward: bool,
 }
@@ -72,6 +76,22 @@ impl Attempt {
         match &self.shard_route {
             Some(shard_route) if !self.may_forward => shard_route.epoch,
             _ => 0,
+        }
+    }
+
+    /// Waits for `response` for the budget, and then while the connection makes progress, at most until the deadline.
+    /// The node counts the budget from the arrival of the request, so a shard that is stuck gains no time.
+    async fn wait<F: Future + Unpin>(&self, sent_at: Instant, mut response: F) -> Option<F::Output> {
+        let mut expires_at = sent_at + self.budget;
+        loop {
+            if let Ok(response) = timeout_at(expires_at, &mut response).await {
+                return Some(response);
+            }
+            let extended = self.deadline.min(self.node.progress.last()? + self.silence_max.min(self.budget));
+            if extended <= expires_at {
+                return None;
+            }
+            expires_at = extended;
         }
     }
 
@@ -97,6 +117,11 @@ pub(crate) trait Call: Sync {
     /// How many times [`crate::Options::attempt_timeout`] the next attempt gets.
     fn attempt_scale(&self) -> u32 {
         1
+    }
+
+    /// Whether it travels on the connection for scans, whose progress is not observed.
+    fn uses_bulk_channel(&self) -> bool {
+        false
     }
 
     /// Whether a write that a full disk refuses is retried until its deadline.
@@ -397,21 +422,38 @@ async fn try_node<C: Call>(
     let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
     state.record_send(now);
     call.on_send(address);
-    let attempt = Attempt { shard_route: call.assign(inner, None), elapsed, budget, node, may_forward };
+    let attempt = Attempt {
+        shard_route: call.assign(inner, None),
+        elapsed,
+        budget,
+        silence_max: attempt_timeout(inner, call),
+        deadline,
+        node,
+        may_forward,
+    };
     let reply = match stream {
         Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(call, &attempt).await,
-        None => match timeout(budget, call.send(inner, &attempt)).await {
-            Ok(response) => response,
-            Err(_elapsed) => Err(Failure::no_answer(address, budget)),
-        },
+        None => {
+            let sending = pin!(call.send(inner, &attempt));
+            let response = if call.uses_bulk_channel() {
+                timeout(budget, sending).await.ok()
+            } else {
+                attempt.wait(now, sending).await
+            };
+            response.unwrap_or_else(|| Err(Failure::no_answer(address, budget)))
+        }
     }?;
     Ok(Some(attempt.succeed(reply, Some(now))))
 }
 
 /// The timeout of the next attempt, with `left` until the call's deadline.
 fn attempt_budget<C: Call>(inner: &Inner, call: &C, left: Duration) -> Duration {
-    let attempt_timeout = inner.options.attempt_timeout.saturating_mul(call.attempt_scale());
-    left.min(attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(call.bytes())))
+    left.min(attempt_timeout(inner, call).saturating_add(kvorum_api::limits::transfer_time(call.bytes())))
+}
+
+/// The timeout of an attempt without the time for the request's size.
+fn attempt_timeout<C: Call>(inner: &Inner, call: &C) -> Duration {
+    inner.options.attempt_timeout.saturating_mul(call.attempt_scale())
 }
 
 /// Updates the clock and routing cache from a failure. Returns `true` if that determined the next step.

@@ -2,22 +2,26 @@
 //!
 //! **Invariant.** Every request carries the credentials, and they never leave this machine in plaintext.
 
-use super::tls::{self, TlsError, host_of};
+use super::{
+    progress::{Progress, limit_unsent_bytes},
+    tls::{self, TlsError, host_of},
+};
 use crate::{
     error::ClientError,
     security::{Connector, Credentials, Security},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use hyper_util::rt::TokioIo;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use kvorum_api::{Refused, collection};
 use std::{future::ready, io, net::IpAddr, time::Duration};
-use tokio::time::timeout;
+use tokio::{net::TcpStream, time::timeout};
 use tonic::{
     Request, Status,
     metadata::AsciiMetadataValue,
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Endpoint, Uri},
 };
+use tower::util::MapResponse;
 
 pub type Channel = InterceptedService<tonic::transport::Channel, CommonMetadata>;
 
@@ -112,6 +116,11 @@ impl ChannelFactory {
 
     /// A channel that connects on first use.
     pub(crate) fn open(&self, address: &str, endpoint: Endpoint) -> Channel {
+        self.open_observed(address, endpoint, Progress::default())
+    }
+
+    /// As [`ChannelFactory::open`], and records its transfers in `progress`.
+    pub(crate) fn open_observed(&self, address: &str, endpoint: Endpoint, progress: Progress) -> Channel {
         // h2 remembers only 50 cancelled streams, and counts a late frame of any other as an error. By default it
         // closes the connection after 1,024 errors, which scans that end early reach within seconds.
         let endpoint = endpoint.http2_max_local_error_reset_streams(None);
@@ -121,7 +130,16 @@ impl ChannelFactory {
             Connector::new(move |_| Box::pin(ready(Err(io::Error::other(TlsError(text.clone()))))))
         });
         let channel = match refusing.or_else(|| self.connector.clone()) {
-            None => endpoint.connect_timeout(self.connect_timeout).connect_lazy(),
+            None => {
+                let mut tcp = HttpConnector::new();
+                tcp.set_nodelay(true);
+                tcp.set_connect_timeout(Some(self.connect_timeout));
+                let observe = move |socket: TokioIo<TcpStream>| {
+                    limit_unsent_bytes(socket.inner());
+                    TokioIo::new(progress.observe(socket.into_inner()))
+                };
+                endpoint.connect_with_connector_lazy(MapResponse::new(tcp, observe))
+            }
             // tonic's own timeout would not be reported as a failure to connect.
             Some(connector) => {
                 let address = address.to_owned();
@@ -129,7 +147,8 @@ impl ChannelFactory {
                 let origin = Uri::try_from(format!("https://{address}")).unwrap_or_else(|_| endpoint.uri().clone());
                 endpoint.origin(origin).connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
                     let connecting = timeout(time_limit, connector.connect(address.clone()));
-                    async move { io::Result::Ok(TokioIo::new(connecting.await??)) }
+                    let progress = progress.clone();
+                    async move { io::Result::Ok(TokioIo::new(progress.observe(connecting.await??))) }
                 }))
             }
         };

@@ -12,6 +12,7 @@ use super::{
     channel::{Channel, ChannelFactory},
     lazy_channel::{LazyChannel, is_foreign},
     limiter::InflightLimiter,
+    progress::Progress,
     single_flight::{Flight, SingleFlight},
     stream::{Stream, StreamContext},
     tasks::Tasks,
@@ -71,6 +72,8 @@ pub(crate) type Handshake = Flight<HandshakeResult>;
 pub(crate) struct Connection {
     pub(crate) address: Address,
     channel: LazyChannel,
+    /// Of the transfers on `channel`.
+    pub(crate) progress: Progress,
     endpoint: Endpoint,
     channels: ChannelFactory,
     scans: LazyChannel,
@@ -94,6 +97,7 @@ impl Connection {
         let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
         Connection {
             channel: LazyChannel::default(),
+            progress: Progress::default(),
             address,
             endpoint,
             channels,
@@ -113,7 +117,7 @@ impl Connection {
     }
 
     pub(crate) fn channel(&self) -> Channel {
-        self.channel.get(|| self.channels.open(&self.address, self.endpoint.clone()))
+        self.channel.get(|| self.channels.open_observed(&self.address, self.endpoint.clone(), self.progress.clone()))
     }
 
     pub(crate) fn kv(&self) -> KvClient<Channel> {

@@ -8,6 +8,8 @@ pub(crate) mod convert;
 pub(crate) mod lazy_channel;
 pub(crate) mod limiter;
 pub(crate) mod pool;
+pub(crate) mod progress;
+pub(crate) mod send_window;
 pub(crate) mod single_flight;
 pub(crate) mod stream;
 pub(crate) mod tasks;

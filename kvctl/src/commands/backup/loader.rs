@@ -11,7 +11,7 @@ use kvorum_api::{
     collection::Descriptor,
     proto::{self, BackupRecord, BackupRow, backup_record::Kind},
 };
-use kvorum_client::{ClientError, Failure, FailureKind};
+use kvorum_client::{ClientError, Failure, FailureKind, Pacer};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -106,6 +106,7 @@ pub struct Loader<'a> {
     failures: Vec<AtomicUsize>,
     /// One permit for each batch in flight.
     in_flight: Semaphore,
+    pacer: Pacer,
 }
 
 impl<'a> Loader<'a> {
@@ -128,6 +129,7 @@ impl<'a> Loader<'a> {
             keeps_protection: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
+            pacer: Pacer::default(),
             routes,
         }
     }
@@ -228,14 +230,16 @@ impl<'a> Loader<'a> {
         }
         let rows = records.iter().filter(|record| record.kind() != Kind::Page).count();
         let _permit = self.in_flight.acquire().await?;
-        self.progress.add(rows as u64, records.iter().map(bytes_of).sum()).await;
+        let bytes = records.iter().map(bytes_of).sum();
+        self.progress.add(rows as u64, bytes).await;
         let mut by_shard: BTreeMap<usize, Vec<BackupRecord>> = BTreeMap::new();
         for record in records {
             let placement = self.sharding.placement_key(&record.key);
             let shard = self.routes.partition_point(|shard| shard.start <= placement).saturating_sub(1);
             by_shard.entry(shard).or_default().push(record);
         }
-        try_join_all(by_shard.into_iter().map(|(shard, records)| self.send(shard, records))).await?;
+        let sends = by_shard.into_iter().map(|(shard, records)| self.send(shard, records));
+        self.pacer.run(bytes, try_join_all(sends)).await?;
         Ok(())
     }
 

@@ -40,7 +40,7 @@ use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
 use clock::Clock;
 use indicatif::HumanCount;
 use kvorum_api::{MergeRule, proto::KeyspaceDescription};
-use kvorum_client::Client;
+use kvorum_client::{Client, Pacer};
 use report::{Input, Report};
 use rows::{Chunk, Rows};
 use shard_grouping::ShardGrouping;
@@ -116,6 +116,7 @@ impl Target {
             mode: write_mode(&self.client, globals, import, self.described.as_ref())?,
             is_if_absent: import.if_absent,
             collection_permits: Semaphore::new(COLLECTION_REQUESTS_MAX),
+            pacer: Pacer::default(),
         }))
     }
 }

@@ -1,7 +1,7 @@
 //! Parallel import writers that keep the rows of each key in order.
 //!
 //! Rows are hashed by key to a lane. A lane takes one load of rows at a time, groups it by shard, and writes the shards
-//! concurrently, each with sequential requests.
+//! concurrently, each with sequential requests. All lanes share one send window.
 
 use super::{
     checkpoint::Checkpointer, clock::Clock, collection, crdt::CrdtWriter, report::Report, rows::Row,
@@ -10,7 +10,7 @@ use super::{
 use crate::{commands::export::spool::PART_WEIGHT_MAX, output::escaped};
 use futures::future::join_all;
 use kvorum_api::{Expiry, proto::KeyspaceDescription};
-use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Put, WriteAck};
+use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Pacer, Put, WriteAck};
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -43,6 +43,7 @@ pub struct ImportContext {
     pub is_if_absent: bool,
     /// One for each request with collections in flight.
     pub collection_permits: Semaphore,
+    pub pacer: Pacer,
 }
 
 /// How rows are stored.
@@ -203,7 +204,7 @@ impl ImportContext {
         }
         if self.is_if_absent {
             for part in requests(rows, self.batch_rows) {
-                Box::pin(self.store_absent(part)).await?;
+                self.pacer.run(weight_of(&part), Box::pin(self.store_absent(part))).await?;
             }
             return Ok(());
         }
@@ -217,7 +218,10 @@ impl ImportContext {
                 Box::pin(collection::store(self, row, large)).await?;
                 continue;
             }
-            match Box::pin(self.store(&part)).await {
+            while part.len() > 1 && weight_of(&part) > self.pacer.request_bytes() {
+                parts.push(part.split_off(part.len() / 2));
+            }
+            match self.pacer.run(weight_of(&part), Box::pin(self.store(&part))).await {
                 Ok(()) => {}
                 Err(error) if !is_row_error(&error) => return Err(error),
                 // A row is over a limit, or the rows span shards. Bisect to find out, keeping the order.
@@ -371,6 +375,11 @@ impl ImportContext {
             None => write.await.map(drop),
         }
     }
+}
+
+/// A large collection is sent one part at a time.
+fn weight_of(request: &[Row]) -> usize {
+    request.iter().map(|row| if row.large_collection().is_some() { PART_WEIGHT_MAX } else { row.weight() }).sum()
 }
 
 fn put_of(row: &Row, expiry: Option<Expiry>) -> Put {
