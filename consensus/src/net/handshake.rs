@@ -57,7 +57,7 @@ pub struct Handshake {
 pub struct HealthReport {
     /// How long its syncs take at present. It travels in whole milliseconds.
     pub sync_time: Duration,
-    /// How many other nodes answer it.
+    /// How many other nodes answer it directly.
     pub peers_reached: u16,
     /// Whether it is eligible to lead, and its disk is not slow.
     pub is_fit: bool,

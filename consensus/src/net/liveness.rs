@@ -85,10 +85,11 @@ impl Liveness {
         matches!(self.of(node), NodeLiveness::Alive { .. })
     }
 
-    /// How many other nodes respond.
+    /// How many other nodes respond, apart from `excluded`.
     #[must_use]
-    pub fn alive_count(&self) -> usize {
-        self.known.lock().values().filter(|known| matches!(known.liveness, NodeLiveness::Alive { .. })).count()
+    pub fn alive_count(&self, excluded: &[NodeId]) -> usize {
+        let is_alive = |known: &NodeEntry| matches!(known.liveness, NodeLiveness::Alive { .. });
+        self.known.lock().iter().filter(|(node, known)| is_alive(known) && !excluded.contains(node)).count()
     }
 
     /// Whether a node is lost.

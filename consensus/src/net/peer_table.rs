@@ -29,6 +29,8 @@ pub struct PeerState {
     pub clock: Option<(i64, Instant)>,
     /// What its wall clock showed at an instant, in Unix milliseconds. Unlike the offset, it outlasts a local jump.
     pub time: Option<(u64, Instant)>,
+    /// The round trip of handshakes. It falls at once and rises slowly, so that a busy moment does not count.
+    pub(super) round_trip: Duration,
     /// Why this node does not talk to it.
     pub refused: Option<String>,
     /// Its last handshake response in this run, and when that arrived.

@@ -226,6 +226,7 @@ impl Peers {
         let peer = table.peers.get_mut(&to).ok_or_else(|| CallError::Unreachable(not_in_cluster_message(to)))?;
         peer.hello = Some((hello, Instant::now()));
         peer.has_exited = false;
+        peer.round_trip = round_trip.min(peer.round_trip * 3 / 2 + Duration::from_millis(1));
         let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);
         let offset_ms = offset_ms.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
         // The measurement error is up to half a round trip, so a slow response counts only if it proves a disagreement.
@@ -297,6 +298,11 @@ impl Peers {
     /// The state of every other node.
     pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
         self.table.lock().peers.clone()
+    }
+
+    /// The round trip to a node; zero until it is known.
+    pub(crate) fn round_trip(&self, node: NodeId) -> Duration {
+        self.table.lock().peers.get(&node).map_or(Duration::ZERO, |peer| peer.round_trip)
     }
 
     /// The handshake responses received in this run.

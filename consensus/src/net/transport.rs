@@ -62,6 +62,11 @@ pub trait Transport: Send + Sync + 'static {
     /// this.
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>);
 
+    /// The nodes that this one reaches only through a third.
+    fn relayed_nodes(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// Reports each node that refuses a connection at an address where it has responded before. Its process has most
     /// likely ended, but a firewall can look the same, so only liveness may depend on it.
     fn on_refused_connection(&self, _listener: RefusalListener) {}

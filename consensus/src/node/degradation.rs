@@ -62,8 +62,9 @@ impl DegradationMonitor {
     pub(super) fn check(&self, context: &NodeContext, own: HealthReport) {
         let mut reports = BTreeMap::new();
         let mut lost = Vec::new();
+        let relayed = context.env.transport.relayed_nodes();
         for (node, state) in context.peers.peer_states() {
-            if context.liveness.is_lost(node) {
+            if context.liveness.is_lost(node) || relayed.contains(&node) {
                 lost.push(node);
             } else if let Some(report) = state.hello.and_then(|(hello, _)| hello.report) {
                 reports.insert(node, report);

@@ -13,11 +13,11 @@ use crate::{
     replicator::Replicator as _,
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId, ShardId};
+use kvorum_api::{NodeId, ReplicaId, ShardId, limits::transfer_time};
 use kvorum_storage::{StorageError, journal::NODE_GROUP};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The time for a leader's answer to arrive, so that a call that times out there reports its exact effect.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
@@ -44,6 +44,15 @@ pub(crate) enum SendError {
     Unanswered(String),
 }
 
+/// The time limits of one try.
+#[derive(Clone, Copy)]
+pub(crate) struct TryLimits {
+    /// How long the node may take.
+    pub(crate) timeout: Duration,
+    /// The deadline of the call, up to which a slow transfer may extend the try.
+    pub(crate) deadline: Instant,
+}
+
 pub(crate) struct LeaderRouter {
     replicas: Arc<ReplicaRegistry>,
     kind: MessageKind,
@@ -68,13 +77,15 @@ impl LeaderRouter {
         node: NodeId,
         lane: Lane,
         payload: Bytes,
-        timeout: Duration,
+        TryLimits { timeout, deadline }: TryLimits,
         decode: fn(Bytes) -> Result<T, StorageError>,
     ) -> Result<T, SendError> {
         let peers = &self.replicas.context.peers;
         if let Some(why) = peers.send_block_reason(self.kind) {
             return Err(SendError::NotSent(why));
         }
+        // On a slow link, the transport waits for as long as bytes move.
+        let last_moment = deadline.max(Instant::now()) + 2 * ANSWER_MARGIN + transfer_time(payload.len());
         let answer = peers.call(Outgoing {
             to: node,
             lane,
@@ -86,7 +97,10 @@ impl LeaderRouter {
             timeout: timeout + ANSWER_MARGIN,
         });
         let unanswered = |why: String| SendError::Unanswered(format!("node {node}: {why}"));
-        let answer = answer.await.map_err(|error| unanswered(error.to_string()))?;
+        let Ok(answer) = timeout_at(last_moment, answer).await else {
+            return Err(unanswered("no answer before the deadline".to_owned()));
+        };
+        let answer = answer.map_err(|error| unanswered(error.to_string()))?;
         decode(answer).map_err(|error| unanswered(error.to_string()))
     }
 

@@ -227,7 +227,7 @@ impl ReplicaRegistry {
     pub(crate) async fn shed_leaderships(&self) {
         // A node that answers calls but cannot make any is not degraded, and cannot win either.
         let mut connected = self.context.peers.handshakes();
-        let own_reach = self.context.liveness.alive_count();
+        let own_reach = self.context.liveness.alive_count(&self.context.env.transport.relayed_nodes());
         connected.retain(|_, hello| hello.report.is_some_and(|report| usize::from(report.peers_reached) >= own_reach));
         let connected = &connected;
         let shed = |replica: Arc<CpReplica>| async move {

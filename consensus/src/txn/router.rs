@@ -13,7 +13,7 @@ use crate::{
     net::{peers::MessageKind, transport::Lane},
     replicas::{
         ReplicaRegistry,
-        leader_router::{Guess, LeaderRouter, NO_NODE, SendError},
+        leader_router::{Guess, LeaderRouter, NO_NODE, SendError, TryLimits},
     },
 };
 use kvorum_api::{
@@ -149,7 +149,8 @@ impl Router {
         }
         let payload = wire::encode_call(shard, timeout, call);
         let lane = if payload.len() <= DATA_LANE_BYTES_MAX { Lane::Data } else { Lane::Bulk };
-        let answer = match self.leaders.send(node, lane, payload, timeout, wire::decode_answer).await {
+        let limits = TryLimits { timeout, deadline };
+        let answer = match self.leaders.send(node, lane, payload, limits, wire::decode_answer).await {
             Ok(response) => response?,
             Err(SendError::NotSent(why)) => return Err(ShardError::Unavailable(why)),
             Err(SendError::Unanswered(why)) => return Err(ShardError::Unknown(why)),

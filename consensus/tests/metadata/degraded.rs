@@ -124,3 +124,24 @@ async fn slow_node_coordinates_only_the_ap_writes_that_need_it() {
     sleep(Duration::from_millis(200)).await;
     assert!(cluster.put_through(1, shard, "k", WriteAck::Quorum).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_writes_to_a_distant_majority_take_about_one_round_trip() {
+    const ROUND_TRIP: Duration = Duration::from_millis(150);
+    let (cluster, shard) = TestCluster::with_shard(3, hash(1)).await;
+    for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+        cluster.network.delay(from, to, ROUND_TRIP);
+    }
+    sleep(REACTION_MAX).await;
+    let leader = cluster.leader_after(shard, |_| true).await;
+    let replica = &cluster.nodes[&leader].replica(shard).unwrap();
+    let write = |number: u64| async move {
+        sleep(Duration::from_millis(7 * number)).await;
+        let started = Instant::now();
+        replica.write(put("k", "v", None), context(5_000)).await.unwrap();
+        started.elapsed()
+    };
+    let alone = write(0).await.min(write(0).await);
+    let mean = futures::future::join_all((0..300).map(write)).await.iter().sum::<Duration>() / 300;
+    assert!(alone >= ROUND_TRIP && mean < alone * 11 / 10, "{mean:?} for {alone:?} alone");
+}

@@ -29,11 +29,11 @@ use openraft::{
     errors::{NetworkError, RPCError, Unreachable},
     raft::{AppendEntriesRequest, AppendError, AppendResult},
 };
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
-/// Maximum appends in flight to one follower.
+/// Maximum appends in flight to one follower, besides as many commit notifications.
 pub(crate) const APPENDS_MAX: usize = 8;
 
 /// How long a commit notification may wait to piggyback on entries. It bounds the extra delay of `session` and
@@ -70,6 +70,8 @@ pub(crate) struct Pipeline<'s, S, F> {
     input: Option<S>,
     send: F,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedAppend>>,
+    /// For each append in flight, whether it is a commit notification.
+    are_notifications: VecDeque<bool>,
     /// Whether the last append got a response. The link keeps this across streams.
     is_responsive: &'s mut bool,
     /// The last log id known to match.
@@ -105,6 +107,7 @@ where
             input: Some(input),
             send,
             in_flight: FuturesOrdered::new(),
+            are_notifications: VecDeque::new(),
             is_responsive,
             matching: None,
             sent: None,
@@ -133,7 +136,8 @@ where
 
     async fn next(&mut self) -> Option<Result<AppendResult<Types>, RPCError<Types>>> {
         loop {
-            let room = if *self.is_responsive { APPENDS_MAX } else { 1 };
+            let notifications = self.are_notifications.iter().filter(|it| **it).count();
+            let room = if *self.is_responsive { APPENDS_MAX + notifications.min(APPENDS_MAX) } else { 1 };
             let has_room = self.in_flight.len() < room && self.delayed_until.is_none();
             let lazy_stream = self.lazy_stream.as_ref();
             let generation = self.announced.map(|announced| announced.generation);
@@ -188,6 +192,7 @@ where
         }
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        self.are_notifications.push_back(self.sent == Some(last));
         self.sent = Some(last);
         let result = (self.send)(request);
         self.in_flight.push_back(Box::pin(async move { CompletedAppend { prev, last, result: result.await } }));
@@ -230,6 +235,7 @@ where
     }
 
     fn handle_response(&mut self, sent: CompletedAppend) -> Result<AppendResult<Types>, RPCError<Types>> {
+        self.are_notifications.pop_front();
         let result = match sent.result {
             Ok(AppendReply::Conflict) if sent.prev.is_some() && sent.prev <= self.matching => {
                 Err(RPCError::Network(NetworkError::new(&StaleResponse)))
@@ -251,6 +257,7 @@ where
         self.lazy_stream = None;
         self.delayed_until = None;
         self.in_flight.clear();
+        self.are_notifications.clear();
     }
 }
 

@@ -60,10 +60,11 @@ impl WritePath {
         trace: &Bytes,
     ) -> Vec<ProposalResult> {
         let shard = self.core.shard_id();
-        if let RaftRole::Stopped { why } = self.core.role() {
+        let role = self.core.role();
+        if let RaftRole::Stopped { why } = role {
             return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
         }
-        let handle = self.queue.submit(commands, trace);
+        let handle = self.queue.submit(commands, trace, matches!(role, RaftRole::Leader { .. }));
         let timed_out = timeout(time_limit, handle.wait()).await.is_err();
         let no_result_error = |effect| match timed_out {
             true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },

@@ -8,13 +8,14 @@
 //! While an entry is in flight, the next is proposed only if it has at least as many commands (Nagle's algorithm).
 //! Otherwise closed-loop callers would stay split into small groups forever, each paying for an entry. An entry stuck
 //! for an election timeout no longer blocks the queue, since later commands may need to be refused. On a CPU-bound
-//! node the proposer also waits for the next cross-shard batch.
+//! node the proposer also waits for the next cross-shard batch. With a distant majority it waits less: see `pacing`.
 //!
 //! **Invariant.** A command refused here, or by openraft before the append, has `Effect::None`. Any other failure has
 //! `Effect::Unknown`. Nothing is proposed before the group's initial settings are applied.
 
 use super::{
     cross_shard_batch::BatchSlot,
+    pacing::Pacing,
     queue::{AppliedCommand, ProposalQueue, ProposalResult, QueuedCommand},
 };
 use crate::{
@@ -80,29 +81,34 @@ impl Proposer {
         let mut commands_in_flight = 0;
         let mut batch_delay = BatchDelay::default();
         let mut last_progress = Instant::now();
-        let time_limit = self.core.context.timing.election_min;
+        let mut pacing = Pacing::of(&self.core);
         let limits = self.core.context.size_limits;
         let batcher = &self.core.batcher;
         let mut is_initialized = false;
         let mut busy = None;
         let mut batch_wait: Option<BoxFuture<'_, BatchSlot>> = None;
         loop {
-            let has_room = in_flight.len() < limits.proposals_in_flight_max.max(1) && batch_wait.is_none();
-            let is_stuck = last_progress.elapsed() >= time_limit;
+            if last_progress >= pacing.valid_until {
+                pacing = Pacing::of(&self.core);
+            }
+            let has_room = in_flight.len() < pacing.in_flight_max && batch_wait.is_none();
+            let is_due = last_progress.elapsed() >= pacing.wait_max;
             let commands_min =
-                if is_stuck { 1 } else { commands_in_flight.clamp(1, limits.proposal_commands_max.max(1)) };
+                if is_due { 1 } else { commands_in_flight.clamp(1, limits.proposal_commands_max.max(1)) };
             let slot = tokio::select! {
                 // Completions first: they free capacity for new proposals, and the cross-shard batch waits for them.
                 biased;
                 Some(commands) = in_flight.next() => {
                     commands_in_flight -= commands;
-                    last_progress = Instant::now();
+                    if !pacing.is_distant {
+                        last_progress = Instant::now();
+                    }
                     busy.take_if(|_| in_flight.is_empty());
                     self.queue.set_in_flight(in_flight.len());
                     continue;
                 }
                 Some(slot) = OptionFuture::from(batch_wait.as_mut()) => Some(slot),
-                () = sleep_until(last_progress + time_limit), if has_room && commands_min > 1 => continue,
+                () = sleep_until(last_progress + pacing.wait_max), if has_room && commands_min > 1 => continue,
                 () = self.queue.wait(commands_min), if has_room => None,
             };
             // A full proposal gains nothing from waiting.
@@ -230,6 +236,7 @@ impl Proposer {
         let (mut span, trace) = Span::shared("cp.replicate", batch.iter().map(|pending| &pending.trace));
         span.number("kvorum.shard", self.core.shard_id().0);
         span.number("kvorum.commands", count as u64);
+        let joinable = self.queue.accept_retries(&batch);
         let (commands, responders): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.command, pending.responder)).unzip();
         let results: Vec<ProposalResult> = match self.propose_commands(commands, trace).await {
@@ -241,6 +248,9 @@ impl Proposer {
         };
         drop(span);
         assert_eq!(results.len(), responders.len(), "a shard returns one outcome per applied command");
+        for (index, request) in joinable {
+            self.queue.answer_retries(request, &results[index]);
+        }
         for (responder, result) in responders.into_iter().zip(results) {
             responder.respond(result);
         }

@@ -1,5 +1,8 @@
 //! The proposal queue: bounded in bytes. A caller that stops waiting withdraws its commands.
 //!
+//! The retry of a large write is not queued while its first attempt is being replicated. It joins that attempt and gets
+//! its result, as it would from deduplication, so a slow link does not carry the value again.
+//!
 //! **Invariant.** Commands are taken in arrival order. The commands of one call are queued contiguously, and if one is
 //! refused, so are all after it.
 
@@ -10,13 +13,29 @@ use kvorum_api::{LogPosition, Refused, WriteError};
 use kvorum_storage::{Outcome, codec::encoded_command_bytes, command::Command};
 use parking_lot::Mutex;
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 use tokio::sync::Notify;
 
 /// Memory overhead per command, on top of its encoded size.
 const COMMAND_BYTES: usize = 64;
+
+/// A smaller write costs less to replicate again than to track.
+const JOINABLE_BYTES_MIN: usize = 8 << 10;
+
+/// Retries that may join one write. Further ones are queued.
+const JOINED_MAX: usize = 64;
+
+/// The client and the sequence of a request id.
+type RequestKey = (u128, u64);
+
+fn joinable_key(command: &Command, weight: usize) -> Option<RequestKey> {
+    match command {
+        Command::Write(write) if weight >= JOINABLE_BYTES_MIN => write.request.map(|id| (id.client, id.sequence)),
+        _ => None,
+    }
+}
 
 /// A committed and applied command.
 #[derive(Clone, Debug)]
@@ -41,6 +60,8 @@ struct QueueState {
     commands: VecDeque<QueuedCommand>,
     bytes: usize,
     is_closed: bool,
+    /// The large writes in flight, each with the retries that have joined it.
+    retries: BTreeMap<RequestKey, Vec<Responder>>,
 }
 
 impl QueueState {
@@ -77,8 +98,8 @@ impl ProposalQueue {
     }
 
     /// Queues commands under one lock and returns one reply handle for all. Commands that do not fit are refused
-    /// through the handle.
-    pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes) -> ReplyHandle {
+    /// through the handle. Retries join only at a leader: a deposed one must redirect them.
+    pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes, is_leader: bool) -> ReplyHandle {
         let (handle, responders) = reply_channel(commands.len());
         let weighed = commands.into_iter().map(|command| (COMMAND_BYTES + encoded_command_bytes(&command), command));
         let weighed: Vec<_> = weighed.collect();
@@ -87,6 +108,17 @@ impl ProposalQueue {
         for ((weight, command), responder) in weighed.into_iter().zip(responders) {
             if state.is_closed {
                 // Dropping the responder releases the caller.
+                continue;
+            }
+            if let Some(key) = joinable_key(&command, weight)
+                && is_leader
+                && !is_full
+                && let Some(joined) = state.retries.get_mut(&key)
+                && joined.len() < JOINED_MAX
+            {
+                // From here on its effect is unknown, as that of the first attempt is.
+                responder.take();
+                joined.push(responder);
                 continue;
             }
             is_full = is_full || !state.has_room(weight, self.bytes_max);
@@ -103,10 +135,37 @@ impl ProposalQueue {
         handle
     }
 
+    /// Lets retries join the large writes of a batch that is being proposed. Returns their indexes and keys.
+    pub(crate) fn accept_retries(&self, batch: &[QueuedCommand]) -> Vec<(usize, RequestKey)> {
+        let mut joinable = Vec::new();
+        for (index, pending) in batch.iter().enumerate() {
+            if let Some(key) = joinable_key(&pending.command, pending.weight)
+                && let Entry::Vacant(entry) = self.state.lock().retries.entry(key)
+            {
+                entry.insert(Vec::new());
+                joinable.push((index, key));
+            }
+        }
+        joinable
+    }
+
+    /// Gives the result of a write to the retries that have joined it.
+    pub(crate) fn answer_retries(&self, key: RequestKey, result: &ProposalResult) {
+        let joined = self.state.lock().retries.remove(&key);
+        for responder in joined.unwrap_or_default() {
+            let mut result = result.clone();
+            if let Ok(AppliedCommand { outcome: Outcome::Written { repeated, .. }, .. }) = &mut result {
+                *repeated = true;
+            }
+            responder.respond(result);
+        }
+    }
+
     /// Called when the proposer stops. Releases all callers; commands not yet taken have no effect.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
+        state.retries.clear();
         state.commands = VecDeque::new();
         state.bytes = 0;
     }
@@ -190,7 +249,7 @@ mod tests {
     }
 
     fn put_one(queue: &ProposalQueue, bytes: usize) -> ReplyHandle {
-        queue.submit(vec![put(bytes)], &Bytes::new())
+        queue.submit(vec![put(bytes)], &Bytes::new(), true)
     }
 
     #[test]
@@ -207,7 +266,7 @@ mod tests {
     #[test]
     fn proposal_is_bounded_but_accepts_one_oversized_command() {
         let queue = ProposalQueue::new(1 << 20);
-        let _handle = queue.submit([5_000, 10, 10, 10].map(put).into(), &Bytes::new());
+        let _handle = queue.submit([5_000, 10, 10, 10].map(put).into(), &Bytes::new(), true);
         assert_eq!(queue.take(1_000, 10).len(), 1, "an oversized command is proposed alone");
         assert_eq!(queue.take(1_000, 2).len(), 2);
         assert_eq!(queue.take(1_000, 2).len(), 1);
@@ -224,7 +283,7 @@ mod tests {
             "{outcomes:?}"
         );
         drop(first);
-        let outcomes = queue.submit([600, 600, 1].map(put).into(), &Bytes::new()).close();
+        let outcomes = queue.submit([600, 600, 1].map(put).into(), &Bytes::new(), true).close();
         let [
             ProposalOutcome::Withdrawn,
             ProposalOutcome::Completed(Err(second)),

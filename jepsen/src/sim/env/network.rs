@@ -35,7 +35,7 @@ use kvorum_consensus::{
         transport::RefusalListener,
     },
 };
-use kvorum_server_core::peer::backlog::Backlog;
+use kvorum_server_core::peer::backlog::{Backlog, PROGRESS_INTERVAL};
 use kvorum_storage::journal::BatchNumber;
 use parking_lot::Mutex;
 use std::{
@@ -425,18 +425,28 @@ impl Network {
     }
 
     /// Waits until a message has passed its link's bandwidth limit. False if the caller gave up before its turn.
-    async fn transmit(&self, flow: Flow, mut bytes: usize, respond: &oneshot::Sender<Bytes>) -> bool {
+    async fn transmit(
+        &self,
+        flow: Flow,
+        mut bytes: usize,
+        backlog: &Backlog,
+        respond: &oneshot::Sender<Bytes>,
+    ) -> bool {
         let transmitter = Arc::clone(self.state.lock().transmitters.entry(flow).or_default());
         let queued_at = Instant::now();
         let _turn = transmitter.lock().await;
         if respond.is_closed() && !queued_at.elapsed().is_zero() {
             return false;
         }
+        let started = Instant::now();
         while bytes > 0 {
             let Some(rate) = self.state.lock().bandwidth(flow.link()) else { break };
             let piece = bytes.min(PIECE_BYTES);
             sleep(Duration::from_millis(piece as u64 * 1_000 / rate)).await;
             bytes -= piece;
+            if bytes > 0 && started.elapsed() >= PROGRESS_INTERVAL {
+                backlog.record_progress();
+            }
         }
         true
     }
@@ -497,7 +507,7 @@ impl Network {
         let requests = Flow { caller: route.from, callee: route.to, lane: route.lane, direction: Direction::Requests };
         let replies = Flow { direction: Direction::Replies, ..requests };
         sleep(delay).await;
-        if !self.transmit(requests, route.envelope.len(), &respond).await {
+        if !self.transmit(requests, route.envelope.len(), &route.backlog, &respond).await {
             return;
         }
         self.pass_holds(requests).await;
@@ -516,7 +526,7 @@ impl Network {
             return;
         }
         sleep(delivery.delay).await;
-        if !self.transmit(replies, response.len(), &respond).await {
+        if !self.transmit(replies, response.len(), &route.backlog, &respond).await {
             return;
         }
         tokio::select! {
@@ -543,6 +553,7 @@ struct Route {
     envelope: Bytes,
     sender: Boot,
     sent: SendTime,
+    backlog: Backlog,
     /// As the caller gave it, without the time for the backlog.
     timeout: Duration,
 }
@@ -576,7 +587,8 @@ impl Transport for Link {
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let timer = self.backlogs.lock().entry((to, lane)).or_default().add(envelope.len(), timeout);
+        let backlog = self.backlogs.lock().entry((to, lane)).or_default().clone();
+        let timer = backlog.add(envelope.len(), timeout);
         let sent = self.network.next_send_time();
         if let Ok(request) = Envelope::decode(&envelope)
             && request.kind == MessageKind::TransferLeader as u8
@@ -584,7 +596,7 @@ impl Transport for Link {
         {
             self.network.state.lock().transfers.push((sent.at, request));
         }
-        let route = Route { from: self.from, to, lane, envelope, sender: self.boot.clone(), sent, timeout };
+        let route = Route { from: self.from, to, lane, envelope, sender: self.boot.clone(), sent, backlog, timeout };
         let response = Arc::clone(&self.network).exchange(route);
         Box::pin(async move { timer.wait(to, response).await? })
     }

@@ -1,22 +1,28 @@
-//! Dispatch on the peer port: a connection is either a raw TCP lane or gRPC.
+//! Dispatch on the peer port: a connection is a raw TCP lane, a tunnel to another node, or gRPC.
 //!
-//! **Invariant.** Raw lanes end when the listener stops.
+//! **Invariant.** Raw lanes and tunnels end when the listener stops.
 
-use super::{inbound, tcp};
+use super::{inbound, tcp, tunnel};
 use crate::{
     connection::Connection,
     observability::metrics,
-    tls::{PeerInfo, Protocol},
+    tls::{PeerInfo, PeerTls, Protocol},
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready};
-use std::io;
-use tokio::{sync::watch, task::JoinSet, time::timeout};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
+use kvorum_api::proto::LaneFrame;
+use std::{io, task::Poll};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::timeout,
+};
 use tonic::Status;
 
 /// Yields the gRPC connections among `connections`. Raw TCP lanes are served with `handle` until `stop` is set.
 pub fn demultiplex<H, F>(
     connections: impl Stream<Item = Connection<PeerInfo>>,
+    tls: PeerTls,
     handle: H,
     stop: watch::Receiver<bool>,
 ) -> impl Stream<Item = io::Result<Connection<PeerInfo>>>
@@ -30,29 +36,37 @@ where
         if connection.info.protocol == Protocol::Grpc {
             return ready(Some(Ok(connection)));
         }
-        lanes.spawn(serve_lane(connection, handle.clone(), stop.clone()));
+        lanes.spawn(serve_lane(connection, tls.clone(), handle.clone(), stop.clone()));
         ready(None)
     })
 }
 
-async fn serve_lane<H, F>(mut connection: Connection<PeerInfo>, handle: H, stop: watch::Receiver<bool>)
+async fn serve_lane<H, F>(mut connection: Connection<PeerInfo>, tls: PeerTls, handle: H, stop: watch::Receiver<bool>)
 where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
 {
-    match timeout(tcp::SILENCE_MAX, tcp::handshake(&mut connection)).await {
-        Ok(true) => {}
-        Ok(false) => return metrics::undecodable(),
+    match timeout(tcp::SILENCE_MAX, tcp::exchange_preambles(&mut connection, &Protocol::LANE_PREAMBLE)).await {
+        Ok(Ok(Protocol::LANE_PREAMBLE)) => {}
+        Ok(Ok(tunnel::PREAMBLE)) => return tunnel::serve(connection, &tls, stop).await,
+        Ok(_) => return metrics::undecodable(),
         Err(_) => return,
     }
     let identity = connection.info.identity;
     let (reader, writer) = tokio::io::split(connection);
-    let calls = tcp::receive(reader).map_err(|why| match why.kind() {
+    let (report, mut reports) = mpsc::channel(1);
+    // One report that waits is enough.
+    let on_progress = move || drop(report.try_send(LaneFrame::default()));
+    let calls = tcp::receive_with_progress(reader, on_progress).map_err(|why| match why.kind() {
         io::ErrorKind::InvalidData => Status::internal(why.to_string()),
         _ => Status::unavailable(why.to_string()),
     });
-    let responses = inbound::serve(inbound::authenticate(calls, identity), handle, stop);
-    if let Err(error) = tcp::send(responses.filter_map(|frame| ready(frame.ok())), writer).await {
+    let mut responses = inbound::serve(inbound::authenticate(calls, identity), handle, stop);
+    let frames = stream::poll_fn(|context| match reports.poll_recv(context) {
+        Poll::Ready(Some(report)) => Poll::Ready(Some(Ok(report))),
+        _ => responses.poll_next_unpin(context),
+    });
+    if let Err(error) = tcp::send(frames.filter_map(|frame| ready(frame.ok())), writer).await {
         tracing::debug!(%error, "inbound peer connection failed");
     }
 }

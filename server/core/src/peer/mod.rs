@@ -8,6 +8,8 @@ pub mod join;
 pub mod join_client;
 mod multiplex;
 mod outbound;
+pub mod routes;
 pub mod service;
 pub mod tcp;
 pub mod transport;
+mod tunnel;

@@ -9,6 +9,8 @@
 //! The connection pulls the next frame when it can send one. The frame carries everything queued since the last,
 //! including what other runnable tasks add; there is no timer.
 //!
+//! Small calls overtake the large calls of other groups, in every other frame. The calls of one group keep their order.
+//!
 //! **Invariant.** Every waiting caller gets a response or a connection error. A dropped call leaves no state behind,
 //! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are refused.
 
@@ -20,10 +22,13 @@ use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics};
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::batching::BatchDelay;
+use kvorum_consensus::{
+    batching::BatchDelay,
+    net::{envelope::Envelope, message::MessageKind},
+};
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker},
@@ -35,6 +40,12 @@ use tokio::{
 
 /// Maximum bytes queued for one peer on one lane. The largest envelope fits.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// An envelope of this size is large. It is also the most that overtakes in one frame.
+const LARGE_BYTES: usize = 64 << 10;
+
+/// How many queued calls are searched for those that may overtake.
+const SEARCHED_CALLS_MAX: usize = 1_024;
 
 /// Why a call to a peer got no response.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +82,40 @@ struct State {
     waker: Option<Waker>,
     /// Reconnect backoff: calls fail with this error until then.
     backoff: Option<(Instant, String)>,
+}
+
+impl State {
+    /// Takes the small calls that are behind no large call of their group, if any is behind that of another group.
+    fn take_overtaking(&mut self) -> Option<LaneFrame> {
+        let mut delayed_groups = BTreeSet::new();
+        let mut ids = Vec::new();
+        let mut bytes = 0;
+        let mut overtakes = false;
+        for (id, envelope) in self.queued.iter().take(SEARCHED_CALLS_MAX) {
+            let group = Envelope::decode(envelope).ok()?.group;
+            if envelope.len() >= LARGE_BYTES {
+                delayed_groups.insert(group);
+            } else if !delayed_groups.contains(&group) {
+                bytes += envelope.len();
+                if bytes > LARGE_BYTES {
+                    break;
+                }
+                overtakes = !delayed_groups.is_empty();
+                ids.push(*id);
+            }
+        }
+        if !overtakes {
+            return None;
+        }
+        let mut frame = LaneFrame::default();
+        for id in ids {
+            let envelope = self.queued.remove(&id).expect("it was just seen");
+            self.queued_bytes -= envelope.len() + CALL_OVERHEAD_BYTES;
+            metrics::peer_sent(envelope.len());
+            frame.calls.push(LaneCall { id, envelope });
+        }
+        Some(frame)
+    }
 }
 
 impl CallQueue {
@@ -119,7 +164,12 @@ impl CallQueue {
     pub(super) fn frames(self: &Arc<Self>) -> FrameStream {
         let mut state = self.state.lock();
         state.connection += 1;
-        FrameStream { calls: Arc::clone(self), connection: state.connection, batch_delay: BatchDelay::default() }
+        FrameStream {
+            calls: Arc::clone(self),
+            connection: state.connection,
+            batch_delay: BatchDelay::default(),
+            has_overtaken: false,
+        }
     }
 
     /// Delivers the responses of a frame to their callers.
@@ -172,6 +222,17 @@ pub(super) struct Call {
 }
 
 impl Call {
+    /// Returns a check of whether this call is an AP write that is still queued.
+    pub(super) fn unsent_ap_write_check(&self) -> impl Fn() -> bool + use<> {
+        let calls = Arc::clone(&self.calls);
+        let id = self.id;
+        move || {
+            let state = calls.state.lock();
+            let Some(envelope) = state.queued.get(&id) else { return false };
+            Envelope::decode(envelope).is_ok_and(|request| request.kind == MessageKind::Replicate as u8)
+        }
+    }
+
     pub(super) async fn response(&mut self) -> CallResult {
         (&mut self.response)
             .await
@@ -190,6 +251,8 @@ pub(super) struct FrameStream {
     calls: Arc<CallQueue>,
     connection: u64,
     batch_delay: BatchDelay,
+    /// Whether the last frame overtook large calls.
+    has_overtaken: bool,
 }
 
 impl Stream for FrameStream {
@@ -205,6 +268,14 @@ impl Stream for FrameStream {
         if this.calls.is_batching && !is_full && this.batch_delay.should_yield(state.queued.len()) {
             context.waker().wake_by_ref();
             return Poll::Pending;
+        }
+        if !std::mem::take(&mut this.has_overtaken)
+            && state.queued_bytes > LARGE_BYTES
+            && let Some(frame) = state.take_overtaking()
+        {
+            this.has_overtaken = true;
+            metrics::peer_frame_sent();
+            return Poll::Ready(Some(frame));
         }
         let mut frame = LaneFrame { calls: Vec::new() };
         let mut bytes = 0;
@@ -320,5 +391,23 @@ mod tests {
         assert_eq!(calls.add(Bytes::new()).err(), Some(CallError::Disconnected("refused".to_owned())));
         calls.fail("refused", Some(Instant::now()));
         assert!(calls.add(Bytes::new()).is_ok());
+    }
+
+    fn envelope(group: u64, bytes: usize) -> Bytes {
+        let empty_request = Envelope::decode(&[&[1, 1][..], &[0; 103]].concat().into()).unwrap();
+        Envelope { group: kvorum_api::GroupId(group), payload: vec![0; bytes].into(), ..empty_request }.encode()
+    }
+
+    #[tokio::test]
+    async fn small_calls_overtake_large_calls_of_other_groups_without_starving_them() {
+        let calls = Arc::new(CallQueue::new(true));
+        let mut frames = calls.frames();
+        let add = |(group, bytes)| calls.add(envelope(group, bytes)).unwrap();
+        let _kept = [(2, 10), (1, 1 << 20), (1, 1 << 20), (1, 10), (2, 10)].map(add);
+        assert_eq!(next(&mut frames).await, Some(vec![1, 5]));
+        let _later = add((2, 10));
+        for expected in [2, 6, 3, 4] {
+            assert_eq!(next(&mut frames).await, Some(vec![expected]));
+        }
     }
 }

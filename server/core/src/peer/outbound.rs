@@ -13,11 +13,13 @@ use super::{
     backlog::{Backlog, CallTimer},
     inbound::{FRAME_BYTES_MAX, is_sent_by},
     multiplex::{Call, CallError, CallQueue},
+    routes::{DIRECT_TIMEOUT, RELAYED_TIMEOUT, Routes},
     tcp,
     transport::{CONNECT_TIMEOUT, grpc_endpoint},
+    tunnel::{self, Port},
 };
 use crate::{
-    connection::Connection,
+    connection::{Connection, Revocation},
     tls::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol},
 };
 use bytes::Bytes;
@@ -54,6 +56,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Dialler {
     pub(super) addresses: AddressBook,
     pub(super) tls: PeerTls,
+    pub(super) routes: Arc<Routes>,
     pub(super) on_refused: OnceLock<RefusalListener>,
 }
 
@@ -70,8 +73,9 @@ impl PeerConnection {
     pub(super) fn new(node: NodeId, address: String, dialler: Arc<Dialler>, lane: Lane) -> Self {
         let calls = Arc::new(CallQueue::new(lane != Lane::Control));
         let mut task = JoinSet::new();
-        task.spawn(run(Arc::clone(&calls), node, address, dialler, lane));
-        PeerConnection { calls, backlog: Backlog::default(), _task: task }
+        let backlog = Backlog::default();
+        task.spawn(run(Arc::clone(&calls), backlog.clone(), node, address, dialler, lane));
+        PeerConnection { calls, backlog, _task: task }
     }
 
     /// Queues one envelope.
@@ -105,6 +109,8 @@ enum LinkError {
     Connect(io::Error),
     #[error("no connection: {0}")]
     Tls(#[from] ConnectError),
+    #[error("no connection through node {0}: {1}")]
+    Relay(NodeId, io::Error),
     #[error("the sender of a response is not the node of the connection's certificate")]
     WrongSender,
     #[error("connection timed out")]
@@ -136,8 +142,8 @@ enum CloseReason {
     Misdialled(LaneFrame),
 }
 
-async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, dialler: Arc<Dialler>, lane: Lane) {
-    let Dialler { addresses, tls, on_refused } = &*dialler;
+async fn run(calls: Arc<CallQueue>, backlog: Backlog, node: NodeId, mapped: String, dialler: Arc<Dialler>, lane: Lane) {
+    let Dialler { addresses, tls, routes, on_refused } = &*dialler;
     let mut backoff = BACKOFF;
     let mut resolvers = BTreeMap::<String, Resolver>::new();
     let mut failures = 0;
@@ -151,8 +157,13 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, dialler: Arc<D
         redials = u32::saturating_sub(redials, 1);
         let mut candidates = addresses.fallbacks(node, &mapped);
         candidates.insert(0, mapped.clone());
-        let address = &candidates[failures % candidates.len()];
-        let why = match connect(&calls, tls, address, resolvers.entry(address.clone()).or_default()).await {
+        let (relay, revocation) = routes.choose(node);
+        let address = if relay.is_some() { &mapped } else { &candidates[failures % candidates.len()] };
+        let link = match relay {
+            Some(relay) => Box::pin(connect_through(tls, relay, node)).await,
+            None => connect(&calls, tls, address, resolvers.entry(address.clone()).or_default()).await,
+        };
+        let why = match link {
             Err(why) if why.is_refused() => {
                 redials = 0;
                 if responded_at.take_if(|at| at == address).is_some()
@@ -174,10 +185,10 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, dialler: Arc<D
                     has_responded = true;
                     addresses.is_misdialled(node, address, response)
                 };
-                match exchange(&calls, link, is_misdialled).await {
+                match exchange(&calls, &backlog, link, revocation, is_misdialled).await {
                     CloseReason::Broken(why) => {
                         // Handshakes keep the control lane connected, so it is enough to watch that.
-                        if has_responded && lane == Lane::Control {
+                        if has_responded && lane == Lane::Control && relay.is_none() {
                             responded_at = Some(address.clone());
                             redials = REDIALS_MAX;
                         }
@@ -218,18 +229,27 @@ async fn connect(
 }
 
 async fn connect_to(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
-    // Three round trips: TCP, TLS, and the peer's acceptance of the lane.
-    let time_limit = 3 * CONNECT_TIMEOUT;
     let late = |_| LinkError::TimedOut;
-    match timeout(time_limit, connect_raw(tls, address)).await.map_err(late)?? {
+    match timeout(DIRECT_TIMEOUT, connect_raw(tls, address)).await.map_err(late)?? {
         Some(connection) => Ok(Link::Raw(connection)),
-        None => timeout(time_limit, connect_grpc(calls, tls, address)).await.map_err(late)?,
+        None => timeout(DIRECT_TIMEOUT, connect_grpc(calls, tls, address)).await.map_err(late)?,
     }
+}
+
+async fn connect_through(tls: &PeerTls, relay: NodeId, node: NodeId) -> Result<Link, LinkError> {
+    let connecting = async {
+        let opened = tunnel::open(tls, relay, node, Port::Peer).await;
+        let mut connection = opened.map_err(|why| LinkError::Relay(relay, why))?;
+        if tcp::handshake(&mut connection).await { Ok(Link::Raw(connection)) } else { Err(LinkError::Closed) }
+    };
+    timeout(RELAYED_TIMEOUT, connecting).await.map_err(|_| LinkError::TimedOut)?
 }
 
 async fn dial(tls: &PeerTls, address: SocketAddr, protocol: Protocol) -> Result<Connection<PeerInfo>, LinkError> {
     let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
-    Ok(tls.connect(socket.map_err(LinkError::Connect)?, protocol).await?)
+    let socket = socket.map_err(LinkError::Connect)?;
+    tcp::limit_unsent_bytes(&socket);
+    Ok(tls.connect(socket, protocol).await?)
 }
 
 /// Returns `None` if the peer does not support raw TCP lanes.
@@ -249,7 +269,13 @@ async fn connect_grpc(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr
 }
 
 /// Sends calls and receives responses until the connection ends.
-async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce(&Bytes) -> bool) -> CloseReason {
+async fn exchange(
+    calls: &Arc<CallQueue>,
+    backlog: &Backlog,
+    link: Link,
+    revocation: Arc<Revocation>,
+    is_misdialled: impl FnOnce(&Bytes) -> bool,
+) -> CloseReason {
     let connection = match link {
         Link::Raw(connection) => connection,
         Link::Grpc(responses, identity) => {
@@ -257,11 +283,12 @@ async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce
         }
     };
     let identity = connection.info.identity;
-    let (reader, writer) = tokio::io::split(connection);
+    let (reader, writer) = tokio::io::split(Connection::new(connection, ()).with_revocation(revocation));
+    let responses = tcp::receive_with_progress(reader, || backlog.record_progress());
     tokio::select! {
         // Deliver the responses received before the connection broke.
         biased;
-        end = receive_responses(calls, tcp::receive(reader).err_into(), identity, is_misdialled) => end,
+        end = receive_responses(calls, responses.err_into(), identity, is_misdialled) => end,
         sent = tcp::send(calls.frames(), writer) => {
             CloseReason::Broken(sent.map_or_else(LinkError::Io, |()| LinkError::Replaced))
         }

@@ -8,19 +8,26 @@
 //! A lane is the only stream on its connection, so HTTP/2 would add nothing to TCP. The port is shared with
 //! `kv.v1.Peer`; ALPN selects the protocol, or without TLS the first byte.
 //!
+//! While a frame of calls arrives slowly, the receiver sends keepalives much more often than an idle one does. The
+//! caller takes those for reports of progress.
+//!
 //! **Invariant.** A connection is closed if nothing arrives for [`SILENCE_MAX`] (up to twice that within a frame), or
 //! if the peer stops reading. No frame is sent before the handshake completes.
 
-use super::inbound::FRAME_BYTES_MAX;
+use super::{
+    backlog::{PAUSE_MAX, PROGRESS_INTERVAL},
+    inbound::FRAME_BYTES_MAX,
+};
 use crate::tls::Protocol;
 use bytes::BytesMut;
 use futures::{Stream, StreamExt as _, stream};
 use kvorum_api::proto::LaneFrame;
 use prost::Message as _;
-use std::{io, pin::pin, time::Duration};
+use std::{future::poll_fn, io, pin::pin, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    time::timeout,
+    net::TcpStream,
+    time::{Instant, timeout},
 };
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
@@ -34,17 +41,36 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Bytes per write.
-const WRITE_BYTES: usize = 1 << 20;
+const WRITE_BYTES: usize = 128 << 10;
 
 /// Initial size of the read buffer.
 const READ_BYTES: usize = 32 << 10;
 
+/// The unsent bytes that the kernel takes. The rest wait in the queue, where small calls can overtake them.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
+/// Sets `TCP_NOTSENT_LOWAT` on Linux.
+pub(super) fn limit_unsent_bytes(_socket: &TcpStream) {
+    // The connection works without the option too.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(_socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+}
+
 /// Exchanges preambles and returns whether they match. A gRPC-only peer sends something else or closes the connection.
 pub async fn handshake(connection: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
+    exchange_preambles(connection, &Protocol::LANE_PREAMBLE).await.is_ok_and(|it| it == Protocol::LANE_PREAMBLE)
+}
+
+/// Sends `own`, and returns the preamble of the other end.
+pub(super) async fn exchange_preambles(
+    connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    own: &[u8],
+) -> io::Result<[u8; 8]> {
     let mut received = [0; Protocol::LANE_PREAMBLE.len()];
-    write(connection, &Protocol::LANE_PREAMBLE).await.is_ok()
-        && connection.read_exact(&mut received).await.is_ok()
-        && received == Protocol::LANE_PREAMBLE
+    write(connection, own).await?;
+    connection.read_exact(&mut received).await?;
+    Ok(received)
 }
 
 /// Sends frames until the stream ends.
@@ -73,29 +99,61 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
 
 /// Yields incoming frames, skipping keepalives. A malformed or oversized frame is `InvalidData`.
 pub fn receive(socket: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<LaneFrame>> {
+    receive_with_progress(socket, || {})
+}
+
+/// As [`receive`], and calls `on_progress` while a frame is slowly arriving at either end.
+pub(super) fn receive_with_progress(
+    socket: impl AsyncRead + Unpin,
+    on_progress: impl FnMut(),
+) -> impl Stream<Item = io::Result<LaneFrame>> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
-    stream::try_unfold(FramedRead::with_capacity(socket, codec, READ_BYTES), |mut socket| async move {
-        while let Some(bytes) = next_frame(&mut socket).await? {
+    let socket = FramedRead::with_capacity(socket, codec, READ_BYTES);
+    stream::try_unfold(Box::new(FrameReader { socket, on_progress, last_keepalive: None }), |mut reader| async move {
+        while let Some(bytes) = reader.next().await? {
             if !bytes.is_empty() {
                 let frame = LaneFrame::decode(bytes.freeze());
-                return Ok(Some((frame.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?, socket)));
+                return Ok(Some((frame.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?, reader)));
+            }
+            if reader.last_keepalive.replace(Instant::now()).is_some_and(|last| last.elapsed() < PAUSE_MAX) {
+                (reader.on_progress)();
             }
         }
         Ok(None)
     })
 }
 
-/// Reads the next frame, waiting as long as bytes keep arriving.
-async fn next_frame(
-    socket: &mut FramedRead<impl AsyncRead + Unpin, LengthDelimitedCodec>,
-) -> io::Result<Option<BytesMut>> {
-    loop {
-        let buffered = socket.read_buffer().len();
-        match timeout(SILENCE_MAX, socket.next()).await {
-            Ok(bytes) => return bytes.transpose(),
-            Err(_) if socket.read_buffer().len() != buffered => {}
-            Err(_) => {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing received for {SILENCE_MAX:?}")));
+struct FrameReader<S, F> {
+    socket: FramedRead<S, LengthDelimitedCodec>,
+    on_progress: F,
+    last_keepalive: Option<Instant>,
+}
+
+impl<S: AsyncRead + Unpin, F: FnMut()> FrameReader<S, F> {
+    /// Reads the next frame, waiting as long as bytes keep arriving.
+    async fn next(&mut self) -> io::Result<Option<BytesMut>> {
+        let mut unreported_since = None;
+        loop {
+            let buffered = self.socket.read_buffer().len();
+            let frame = poll_fn(|context| {
+                let before = self.socket.read_buffer().len();
+                let frame = self.socket.poll_next_unpin(context);
+                let has_grown = frame.is_pending() && self.socket.read_buffer().len() > before;
+                if has_grown && unreported_since.get_or_insert_with(Instant::now).elapsed() >= PROGRESS_INTERVAL {
+                    unreported_since = Some(Instant::now());
+                    (self.on_progress)();
+                }
+                frame
+            });
+            match timeout(SILENCE_MAX, frame).await {
+                Ok(bytes) => return bytes.transpose(),
+                Err(_) if self.socket.read_buffer().len() != buffered => {}
+                Err(_) => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        format!("nothing received for {SILENCE_MAX:?}"),
+                    ));
+                }
             }
         }
     }
@@ -105,10 +163,7 @@ async fn next_frame(
 mod tests {
     use super::*;
     use kvorum_api::proto::LaneCall;
-    use tokio::{
-        io::duplex,
-        time::{Instant, sleep},
-    };
+    use tokio::{io::duplex, time::sleep};
 
     fn frame() -> LaneFrame {
         LaneFrame { calls: vec![LaneCall { id: 7, envelope: "hi".into() }] }
@@ -158,5 +213,18 @@ mod tests {
         sent.unwrap();
         assert!(matches!(&received[..], [Ok(_), Err(why)] if why.kind() == io::ErrorKind::TimedOut), "{received:?}");
         assert_eq!(started.elapsed(), 11 * SILENCE_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_frequent_keepalives_are_progress() {
+        for (interval, expected) in [(PROGRESS_INTERVAL, 2), (KEEPALIVE, 0)] {
+            let (local, remote) = duplex(64);
+            let keepalives = stream::iter(0..3).then(|_| sleep(interval)).map(|()| LaneFrame::default());
+            let mut reports = 0;
+            let (sent, _) =
+                tokio::join!(send(keepalives, local), receive_with_progress(remote, || reports += 1).count());
+            sent.unwrap();
+            assert_eq!(reports, expected);
+        }
     }
 }

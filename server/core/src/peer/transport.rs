@@ -13,6 +13,7 @@
 use super::{
     addresses::AddressBook,
     outbound::{Dialler, PeerConnection},
+    routes::Routes,
 };
 use crate::tls::PeerTls;
 use bytes::Bytes;
@@ -53,8 +54,16 @@ impl TcpTransport {
     /// `listed` and `seeds` are dialled when a peer does not answer at its address in the cluster map.
     #[must_use]
     pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>, tls: PeerTls) -> Self {
-        let dialler = Dialler { addresses: AddressBook::new(cluster, listed, seeds), tls, on_refused: OnceLock::new() };
+        let routes = Routes::new(tls.clone());
+        let dialler =
+            Dialler { addresses: AddressBook::new(cluster, listed, seeds), tls, routes, on_refused: OnceLock::new() };
         TcpTransport { dialler: Arc::new(dialler), peers: RwLock::default() }
+    }
+
+    /// The routes that the lanes follow. They are direct unless [`Routes::maintain`] runs.
+    #[must_use]
+    pub fn routes(&self) -> Arc<Routes> {
+        self.dialler.routes.clone()
     }
 }
 
@@ -82,7 +91,12 @@ impl Transport for TcpTransport {
         };
         Box::pin(async move {
             let result = match queued {
-                Ok((mut call, timer)) => timer.wait(to, call.response()).await?,
+                Ok((mut call, timer)) => {
+                    // AP writes have no flow control, so they must expire into hints before they fill the lane.
+                    let is_unsent_ap_write = call.unsent_ap_write_check();
+                    let is_extensible = move || lane != Lane::Data || !is_unsent_ap_write();
+                    timer.wait_extending_if(to, call.response(), is_extensible).await?
+                }
                 Err(why) => Err(why),
             };
             result.map_err(|why| TransportError::Unreachable { node: to, why: why.to_string() })
@@ -99,6 +113,10 @@ impl Transport for TcpTransport {
                 Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
             });
         }
+    }
+
+    fn relayed_nodes(&self) -> Vec<NodeId> {
+        self.dialler.routes.relayed_nodes()
     }
 
     fn on_refused_connection(&self, listener: RefusalListener) {

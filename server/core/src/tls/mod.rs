@@ -22,6 +22,7 @@ pub use client::{ClientCertificate, ClientConnection, ClientTls, TlsIdentity, ac
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use files::{TlsError, now_s};
 pub use peer::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol};
+pub(crate) use sessions::Sessions;
 
 use std::sync::Arc;
 

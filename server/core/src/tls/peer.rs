@@ -27,8 +27,11 @@ use rustls::{
     pki_types::{CertificateDer, UnixTime},
 };
 use std::{io, net::SocketAddr, sync::Arc};
-use tokio::{io::AsyncBufReadExt as _, net::TcpStream};
-use tokio_rustls::{StartHandshake, TlsConnector};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::{Connect, StartHandshake, TlsConnector, client::TlsStream};
 
 const TLS_REQUIRED: &str = "this peer port requires TLS: nodes need a newer build, and clients use the client port";
 
@@ -140,6 +143,11 @@ impl PeerTls {
     #[must_use]
     pub fn keys(&self) -> &ClusterKeys {
         &self.0.keys
+    }
+
+    /// The cluster map by which connections are admitted.
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.0.state.lock().map.clone()
     }
 
     pub(super) fn expiries(&self) -> Vec<Expiry> {
@@ -255,6 +263,28 @@ impl PeerTls {
         })
     }
 
+    /// As [`PeerTls::connect`], with the node at the far end of a tunnel.
+    pub(crate) async fn connect_through(
+        &self,
+        tunnel: Connection<PeerInfo>,
+        protocol: Protocol,
+    ) -> Result<Connection<PeerInfo>, ConnectError> {
+        let remote = tunnel.info.remote;
+        let stream = self.start_tls(tunnel, remote, protocol).await.map_err(|error| self.explain(error))?;
+        self.finish_tls(stream, remote, protocol, false).await
+    }
+
+    fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: S,
+        remote: SocketAddr,
+        protocol: Protocol,
+    ) -> Connect<S> {
+        TlsConnector::from(self.credentials().client.clone())
+            .with_alpn(vec![protocol.alpn().to_vec()])
+            .connect(remote.ip().into(), socket)
+    }
+
     async fn connect_to(
         &self,
         socket: TcpStream,
@@ -262,10 +292,8 @@ impl PeerTls {
         protocol: Protocol,
         admits_joiner: bool,
     ) -> Result<Connection<PeerInfo>, ConnectError> {
-        let connector = TlsConnector::from(self.credentials().client.clone());
-        let connecting = connector.with_alpn(vec![protocol.alpn().to_vec()]);
-        let connecting = connecting.connect(remote.ip().into(), handshake::buffered(socket));
-        let mut stream = match connecting.await.map_err(|error| self.explain(error)) {
+        let connecting = self.start_tls(handshake::buffered(socket), remote, protocol);
+        let stream = match connecting.await.map_err(|error| self.explain(error)) {
             Ok(stream) => stream,
             // A build without TLS answers in HTTP/2, or only closes the connection.
             Err(why @ (ConnectError::NoTls | ConnectError::Io(_))) => {
@@ -277,6 +305,16 @@ impl PeerTls {
             }
             Err(why) => return Err(why),
         };
+        self.finish_tls(stream, remote, protocol, admits_joiner).await
+    }
+
+    async fn finish_tls(
+        &self,
+        mut stream: TlsStream<impl Io + 'static>,
+        remote: SocketAddr,
+        protocol: Protocol,
+        admits_joiner: bool,
+    ) -> Result<Connection<PeerInfo>, ConnectError> {
         // In TLS 1.3 the verdict on this end's certificate follows the handshake. Both protocols start with the server.
         stream.fill_buf().await.map_err(|error| self.explain(error))?;
         match self.admit(stream.get_ref().1).map_err(ConnectError::Certificate)? {

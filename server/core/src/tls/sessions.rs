@@ -4,15 +4,15 @@ use crate::connection::Revocation;
 use std::sync::{Arc, Weak};
 
 /// Open connections, each with what admitted it.
-pub(super) struct Sessions<T>(Vec<(Weak<Revocation>, T)>);
+pub(crate) struct Sessions<T>(Vec<(Weak<Revocation>, T)>);
 
 impl<T> Sessions<T> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Sessions(Vec::new())
     }
 
     /// The entry lasts as long as the returned handle.
-    pub(super) fn add(&mut self, session: T) -> Arc<Revocation> {
+    pub(crate) fn add(&mut self, session: T) -> Arc<Revocation> {
         if self.0.len() == self.0.capacity() {
             self.revoke_if(|_| false);
             self.0.reserve(self.0.len());
@@ -23,7 +23,7 @@ impl<T> Sessions<T> {
     }
 
     /// Ends the matching connections, and drops the entries of closed ones.
-    pub(super) fn revoke_if(&mut self, is_untrusted: impl Fn(&T) -> bool) {
+    pub(crate) fn revoke_if(&mut self, is_untrusted: impl Fn(&T) -> bool) {
         self.0.retain(|(revocation, session)| {
             let Some(revocation) = revocation.upgrade() else { return false };
             let is_untrusted = is_untrusted(session);

@@ -14,6 +14,7 @@
 pub mod calls;
 pub mod certificates;
 pub mod program;
+pub mod proxy;
 
 use kvorum_api::proto::{self, admin_client::AdminClient, kv_client::KvClient};
 use std::{

@@ -103,7 +103,7 @@ impl RemotePeer {
             };
             let tls = tls_of(2);
             let incoming = Acceptor::new(listener, "peer", 64, 0).handshakes(move |socket| tls.clone().accept(socket));
-            let incoming = acceptor::demultiplex(incoming, move |envelope| plain(envelope), lanes_end);
+            let incoming = acceptor::demultiplex(incoming, tls_of(2), move |envelope| plain(envelope), lanes_end);
             server.serve_with_incoming_shutdown(incoming, shutdown).await.unwrap();
         });
         RemotePeer { address: found.await.unwrap(), runtime: Some(runtime), stop }
