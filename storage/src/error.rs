@@ -16,6 +16,9 @@ pub enum StorageError {
         /// What was found, and what to do.
         why: String,
     },
+    /// A block of one of the engine's table files is unreadable. Other rows and all writes are unaffected.
+    #[error("corruption in engine: {0}")]
+    Damaged(String),
     /// An earlier write or sync failed. The node acknowledges no writes until it is restarted.
     #[error("poisoned: {0}")]
     Poisoned(String),

@@ -136,8 +136,8 @@ fn flipped_byte_in_sst_is_reported_as_corruption() {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
     let found = std::iter::from_fn(|| cursor.next().transpose()).find_map(Result::err);
-    assert!(matches!(found, Some(StorageError::Corrupt { .. })), "{found:?}");
-    assert!(matches!(engine.get(ColumnFamily::Data, &0u32.to_be_bytes()), Err(StorageError::Corrupt { .. })));
+    assert!(matches!(found, Some(StorageError::Damaged(_))), "{found:?}");
+    assert!(matches!(engine.get(ColumnFamily::Data, &0u32.to_be_bytes()), Err(StorageError::Damaged(_))));
 }
 
 /// A cache-only read returns `WouldBlock` instead of going to disk, until the block is cached.

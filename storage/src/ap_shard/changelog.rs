@@ -105,7 +105,11 @@ impl LogState {
         if let Some((bounds, next_seq)) = row.map(decode_bounds).transpose()? {
             state.stored = Some(bounds);
             state.next_seq = next_seq;
-            let last = Page::at(&*engine.view(), shard, next_seq - 1)?;
+            let last = match Page::at(&*engine.view(), shard, next_seq - 1) {
+                // The replica must open, so that it can reset its changelog.
+                Err(StorageError::Damaged(_)) => None,
+                last => last?,
+            };
             state.overflow = last.map(|page| page.end.overflow).unwrap_or_default();
         }
         state.note_overflow(vector);
@@ -156,6 +160,16 @@ impl LogState {
             self.put_bounds(batch, shard);
         }
         changes
+    }
+
+    /// Begins the stored changelog anew. `batch` must have deleted its pages.
+    pub(super) fn reset(&mut self, batch: &mut Batch, shard: ShardId, vector: &VersionVector) {
+        let oldest = self.point(vector);
+        if let Some(stored) = &mut self.stored {
+            stored.oldest = oldest;
+            stored.bytes = 0;
+        }
+        self.put_bounds(batch, shard);
     }
 
     fn put_bounds(&self, batch: &mut Batch, shard: ShardId) {

@@ -48,7 +48,7 @@ impl PendingHints {
     }
 
     /// Records a miss that has no hint, which the next full repair must cover.
-    fn record_unhinted_miss(&mut self, merged: u64) {
+    pub(super) fn record_unhinted_miss(&mut self, merged: u64) {
         self.peer_hints.needs_full_repair = true;
         self.lost_at = merged;
         self.is_repairing = false;
@@ -123,7 +123,13 @@ impl ApShard {
         let mut batch = Batch::new();
         for (key, version) in writes {
             let hint_key = keys::hint_key(self.spec.shard, replica, key);
-            let hinted = self.hinted(&batch, &hint_key)?;
+            let hinted = match self.hinted(&batch, &hint_key) {
+                Err(StorageError::Damaged(_)) => {
+                    pending.record_unhinted_miss(merged);
+                    continue;
+                }
+                hinted => hinted?,
+            };
             if hinted.is_none_or(|hinted| hinted < *version) {
                 pending.peer_hints.keys += u64::from(hinted.is_none());
                 batch.put(ColumnFamily::Meta, hint_key, encode(*version));

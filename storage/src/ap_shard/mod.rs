@@ -42,6 +42,7 @@ mod overflow;
 #[cfg(test)]
 mod proptests;
 mod record;
+mod restore;
 mod scan;
 mod state;
 #[cfg(any(test, feature = "suite"))]
@@ -212,14 +213,25 @@ impl ApShard {
         if records.is_empty() {
             return Ok(Vec::new());
         }
+        for ((index, _), expected) in records.iter().zip(self.merged() + 1..) {
+            assert_eq!(*index, expected, "a log is merged in order and without a gap");
+        }
+        self.merge_onto(&mut log, Batch::new(), NEVER, records)
+    }
+
+    /// Merges records on top of the edits in `batch`, whose rows can be collected from `gc_due` on.
+    fn merge_onto(
+        &self,
+        log: &mut LogState,
+        mut batch: Batch,
+        mut gc_due: Stamp,
+        records: &[(u64, ApRecord)],
+    ) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
         let mut superseded = Vec::with_capacity(records.len());
         let mut state = self.state();
-        let mut batch = Batch::new();
-        let mut gc_due = NEVER;
         let mut pending = (log.is_stored() || self.ring.get().is_some()).then(PendingChanges::default);
         let vector = Arc::make_mut(&mut state.vector);
         for (index, record) in records {
-            assert_eq!(*index, state.merged + 1, "a log is merged in order and without a gap");
             assert!(record.is_within(&self.spec.range), "a record writes into its own shard");
             let mut losers = Vec::new();
             for (write, position) in record.writes.iter().zip(0..) {

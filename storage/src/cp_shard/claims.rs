@@ -78,7 +78,11 @@ pub(super) fn delete_ranges(
     ranges: impl IntoIterator<Item = (ColumnFamily, KeyRange)>,
 ) -> Result<(), StorageError> {
     for (column, range) in ranges {
-        if view.cursor(column, range.clone(), Direction::Forward).next()?.is_some() {
+        let may_have_rows = match view.cursor(column, range.clone(), Direction::Forward).next() {
+            Err(StorageError::Damaged(_)) => true,
+            first => first?.is_some(),
+        };
+        if may_have_rows {
             let end = range.end.expect("the last shard and the last keyspace are reserved");
             batch.delete_range(column, range.start, end);
         }

@@ -232,7 +232,11 @@ impl CpShard {
         if applied.is_err() {
             // The cache and the lock table may hold changes that were never written.
             dedup.clear();
-            self.txns.replace(Records::in_view(&*self.engine.view(), self.spec.shard)?);
+            match Records::in_view(&*self.engine.view(), self.spec.shard) {
+                // Nothing may be applied on top of this table, so the error must stop the node.
+                Err(error @ StorageError::Damaged(_)) => return Err(StorageError::Poisoned(error.to_string())),
+                records => self.txns.replace(records?),
+            }
         }
         applied
     }

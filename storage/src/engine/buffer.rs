@@ -23,7 +23,7 @@ mod writeback;
 pub use row_cache::{CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
 use super::{
-    Batch, CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange,
+    Batch, CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange,
     StageManifest, View,
 };
 use crate::error::StorageError;
@@ -388,6 +388,10 @@ impl Engine for Buffer {
 
     fn reclaim(&self) {
         self.shared.engine.reclaim();
+    }
+
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        self.shared.engine.integrity()
     }
 
     fn stats(&self) -> EngineStats {

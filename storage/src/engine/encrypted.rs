@@ -7,7 +7,7 @@
 //! plaintext by its bytes.
 
 use super::{
-    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef,
+    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, RowRef,
     StageManifest, View,
 };
 use crate::{
@@ -128,6 +128,10 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
 
     fn reclaim(&self) {
         self.inner.reclaim();
+    }
+
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        self.inner.integrity()
     }
 
     fn stats(&self) -> EngineStats {

@@ -14,13 +14,15 @@
 //!
 //! There is no clock and no randomness: faults happen only when a test injects them.
 
+mod damage;
 mod disk;
 mod ingest;
 
 pub use disk::MemDisk;
 
 use super::{
-    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View,
+    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange,
+    StageManifest, View, integrity::RangeSet,
 };
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -43,11 +45,27 @@ const CURSOR_ROWS: usize = 64;
 struct Columns {
     maps: [RedBlackTreeMapSync<Bytes, Bytes>; ColumnFamily::ALL.len()],
     bytes: u64,
+    /// `None` unless a fault has damaged them.
+    holes: Option<RangeSet>,
 }
 
 impl Columns {
-    fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-        self.maps[column.slot()].get(key).cloned()
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let value = self.maps[column.slot()].get(key).cloned();
+        // A row that was written after the damage is in a newer file.
+        if value.is_none() && self.holes.is_some() {
+            self.check_readable(column, &KeyRange::new(key, Some([key, &[0]].concat())))?;
+        }
+        Ok(value)
+    }
+
+    fn check_readable(&self, column: ColumnFamily, range: &KeyRange) -> Result<(), StorageError> {
+        match &self.holes {
+            Some(holes) if !holes.within(&(column, range.clone())).is_empty() => {
+                Err(StorageError::Damaged(damage::MESSAGE.to_owned()))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     fn put(&mut self, column: ColumnFamily, key: Bytes, value: Bytes) {
@@ -67,6 +85,9 @@ impl Columns {
     fn delete_range(&mut self, column: ColumnFamily, start: &[u8], end: &[u8]) {
         if start >= end {
             return;
+        }
+        if let Some(holes) = &mut self.holes {
+            holes.remove(&(column, KeyRange::new(start, Some(end))));
         }
         let bounds = (Bound::Included(start), Bound::Excluded(end));
         let keys: Vec<Bytes> = self.maps[column.slot()].range::<[u8], _>(bounds).map(|(key, _)| key.clone()).collect();
@@ -92,7 +113,7 @@ impl Columns {
 pub struct MemEngine {
     disk: MemDisk,
     boot: u64,
-    live: RwLock<Columns>,
+    live: Arc<RwLock<Columns>>,
     unflushed_bytes: AtomicU64,
 }
 
@@ -117,7 +138,7 @@ impl MemEngine {
 impl Engine for MemEngine {
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.ensure_running()?;
-        Ok(self.live.read().get(column, key))
+        self.live.read().get(column, key)
     }
 
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
@@ -125,7 +146,7 @@ impl Engine for MemEngine {
     }
 
     fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.disk.with_state(self.boot, |state| Ok(state.flushed.get(column, key)))
+        self.disk.with_state(self.boot, |state| state.flushed.get(column, key))
     }
 
     fn view(&self) -> Arc<dyn View> {
@@ -197,6 +218,10 @@ impl Engine for MemEngine {
         self.disk.with_state(self.boot, |state| Ok(state.background_error.clone())).ok().flatten()
     }
 
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        Some(Arc::new(damage::MemIntegrity { disk: self.disk.clone(), boot: self.boot, live: self.live.clone() }))
+    }
+
     fn stats(&self) -> EngineStats {
         let disk_bytes = self.disk.with_state(self.boot, |state| Ok(state.flushed.bytes)).unwrap_or_default();
         EngineStats {
@@ -228,17 +253,19 @@ struct MemView {
 
 impl View for MemView {
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.columns.get(column, key))
+        self.columns.get(column, key)
     }
 
     fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
         let map = self.columns.maps[column.slot()].clone();
-        Box::new(MemCursor { map, range, direction, last: None, rows: VecDeque::new() })
+        let readable = self.columns.check_readable(column, &range);
+        Box::new(MemCursor { readable, map, range, direction, last: None, rows: VecDeque::new() })
     }
 }
 
 /// Iterates over its own copy of a map, a few rows at a time.
 struct MemCursor {
+    readable: Result<(), StorageError>,
     map: RedBlackTreeMapSync<Bytes, Bytes>,
     range: KeyRange,
     direction: Direction,
@@ -268,6 +295,7 @@ impl MemCursor {
 
 impl Cursor for MemCursor {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+        self.readable.clone()?;
         if self.rows.is_empty() && !self.range.is_empty() {
             self.refill();
         }

@@ -14,6 +14,7 @@
 pub mod batch;
 pub mod buffer;
 mod encrypted;
+pub mod integrity;
 pub mod mem;
 mod order;
 #[cfg(feature = "rocks")]
@@ -24,6 +25,7 @@ pub mod suite;
 pub use batch::{Batch, Edit};
 pub use buffer::{Buffer, BufferOptions, CacheUsage, KeyspaceCache, ReadSource, RowCache};
 pub use encrypted::Encrypted;
+pub use integrity::Integrity;
 
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -108,6 +110,13 @@ impl KeyRange {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_deref().is_some_and(|end| end <= self.start.as_slice())
+    }
+
+    /// The keys that are in both; it may be empty.
+    #[must_use]
+    pub fn intersection(&self, other: &KeyRange) -> KeyRange {
+        let end = [&self.end, &other.end].into_iter().flatten().min();
+        KeyRange { start: (&self.start).max(&other.start).clone(), end: end.cloned() }
     }
 }
 
@@ -285,6 +294,11 @@ pub trait Engine: Send + Sync + 'static {
     /// Starts a round of compaction in the background that frees the space of deleted and overwritten rows. Repeated
     /// calls finish the work, and then cost nothing.
     fn reclaim(&self) {}
+
+    /// The detection and repair of damaged files, if this engine supports them.
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        None
+    }
 
     /// Statistics for `/metrics` and node status.
     fn stats(&self) -> EngineStats;

@@ -2,42 +2,42 @@
 //!
 //! ```text
 //!   <dir>/db        RocksDB: all column families are flushed atomically
+//!   <dir>/db.1      its copy during and after a salvage, until the next start
 //!   <dir>/stage/7   files of stage 7: sorted, synced, with checksums; `ingest` hard-links them into db
 //! ```
 //!
 //! **Invariant.** Only a flush makes data durable; closing does not flush. After the first failure of a write, flush or
 //! background job, every write and flush fails with that error until restart, because a successful retry could hide
-//! lost data. Only a flush or compaction that ran out of space is retried.
+//! lost data. Only a flush or compaction that ran out of space is retried. An unreadable block is no such failure.
 //!
 //! RocksDB's recovery from other background errors, transactions and prefix extractors are not used. Shards are ranges
 //! rather than prefixes, so every seek is in total order.
 
+mod database;
 mod error;
 mod ffi;
 mod file_deleter;
 mod ingest;
+mod layout;
 mod options;
+mod salvage;
 mod snapshot;
+mod verify;
 
 pub use options::RocksOptions;
 
-use super::{CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest, View};
+use super::{
+    CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, RowRef, StageManifest, View,
+};
 use crate::error::StorageError;
 use bytes::Bytes;
-use error::{Health, engine_error};
+use database::Database;
 use ingest::{RocksIngestWriter, StageDirectory};
 use options::Tuning;
-use rocksdb::{
-    BoundColumnFamily, Cache, DB, ErrorKind, FlushOptions, IngestExternalFileOptions, ReadOptions, ReadTier,
-    WriteBatch, WriteOptions, properties,
-};
-use self_cell::self_cell;
+use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, properties};
+use salvage::Databases;
 use snapshot::RocksView;
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -46,39 +46,13 @@ const ROW_OVERHEAD_BYTES: usize = 12;
 const COUNTED_BYTES_TOTAL: u64 = 2 << 20;
 const COUNTED_BYTES_MAX: u64 = 64 << 10;
 
-type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
-
-self_cell!(
-    /// The database with its column family handles, cached to avoid a lookup by name on every read.
-    struct Database {
-        owner: DB,
-        #[covariant]
-        dependent: Handles,
-    }
-);
-
-impl Database {
-    fn db(&self) -> &DB {
-        self.borrow_owner()
-    }
-
-    fn handle(&self, column: ColumnFamily) -> &Arc<BoundColumnFamily<'_>> {
-        &self.borrow_dependent()[column.slot()]
-    }
-}
-
 /// RocksDB as an [`Engine`]. Views and cursors keep the database open after the engine is dropped.
 pub struct RocksEngine {
-    database: Arc<Database>,
-    health: Arc<Health>,
-    cache: Cache,
-    tuning: Tuning,
+    databases: Arc<Databases>,
     stages: StageDirectory,
-    directory: PathBuf,
     read_all: ReadOptions,
     read_cached: ReadOptions,
     read_persisted: ReadOptions,
-    write: WriteOptions,
 }
 
 impl RocksEngine {
@@ -88,49 +62,28 @@ impl RocksEngine {
     /// The directory is in use by another process, is not writable, or is corrupt.
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
         ffi::return_freed_memory();
-        let path = directory.join("db");
-        // RocksDB would create it without syncing its name. Opening the stages syncs both.
-        fs::create_dir_all(&path).map_err(|why| StorageError::io("create", path.display().to_string(), &why))?;
-        let stages = StageDirectory::open(directory)?;
-        let tuning = Tuning::new(options);
-        let health = Arc::new(Health::default());
-        let map_open_error = |error: rocksdb::Error| error::open_error(&path, &error);
-        let database_options = tuning.database();
-        ffi::configure(&database_options, Arc::clone(&health));
-        let db = DB::open_cf_descriptors(&database_options, &path, tuning.columns()).map_err(map_open_error)?;
-        let database = Database::new(db, |db| {
-            ColumnFamily::ALL
-                .map(|column| db.cf_handle(column.name()).expect("every column was opened with the database"))
-        });
-        let mut write = WriteOptions::default();
-        write.disable_wal(true);
         Ok(RocksEngine {
-            database: Arc::new(database),
-            health,
-            cache: tuning.cache().clone(),
-            tuning,
-            stages,
-            directory: directory.to_owned(),
+            stages: StageDirectory::open(directory)?,
+            databases: Arc::new(Databases::open(directory, Tuning::new(options))?),
             read_all: ReadOptions::default(),
             read_cached: read_options(ReadTier::BlockCache),
             read_persisted: read_options(ReadTier::Persisted),
-            write,
         })
     }
 
     #[must_use]
     pub fn directory(&self) -> &Path {
-        &self.directory
+        &self.databases.directory
     }
 
-    fn read(&self, column: ColumnFamily, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, rocksdb::Error> {
-        let value = self.database.db().get_pinned_cf_opt(self.database.handle(column), key, options)?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    fn read(&self, column: ColumnFamily, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, StorageError> {
+        let database = self.databases.current.load();
+        database.get(column, key, options).map_err(|error| database.read_error(column, key, &error))
     }
 
-    /// RocksDB consumes a batch, so `build` is called again for each attempt.
-    fn write_batch(&self, build: impl Fn() -> WriteBatch) -> Result<(), StorageError> {
-        self.health.run("write", || self.database.db().write_opt(build(), &self.write))
+    /// RocksDB consumes a batch, so `build` is called again for each attempt. `edits` must have its range deletes.
+    fn write_batch(&self, edits: &[Edit], build: impl Fn(&Database) -> WriteBatch) -> Result<(), StorageError> {
+        self.databases.health.run(|| self.databases.change(edits, |database| database.write(build(database))))
     }
 
     /// The bytes of the keys and values in a range. Stops once it has counted `bytes_max`.
@@ -142,7 +95,8 @@ impl RocksEngine {
         if let Some(end) = &range.end {
             options.set_iterate_upper_bound(end.clone());
         }
-        let mut rows = self.database.db().raw_iterator_cf_opt(self.database.handle(column), options);
+        let database = self.databases.current.load();
+        let mut rows = database.db().raw_iterator_cf_opt(database.handle(column), options);
         rows.seek(&range.start);
         let mut bytes = 0;
         while let Some((key, value)) = rows.item() {
@@ -153,16 +107,6 @@ impl RocksEngine {
             rows.next();
         }
         rows.status().map(|()| bytes)
-    }
-
-    fn sum_over_columns(&self, property: &properties::PropName) -> u64 {
-        let of = |column| self.database.db().property_int_value_cf(self.database.handle(column), property);
-        // An unavailable property counts as 0.
-        ColumnFamily::ALL.into_iter().filter_map(|column| of(column).ok().flatten()).sum()
-    }
-
-    fn int_property(&self, property: &properties::PropName) -> u64 {
-        self.database.db().property_int_value(property).ok().flatten().unwrap_or_default()
     }
 }
 
@@ -185,51 +129,53 @@ fn read_options(tier: ReadTier) -> ReadOptions {
 
 impl Engine for RocksEngine {
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.read(column, key, &self.read_all).map_err(|error| engine_error("read", &error))
+        self.read(column, key, &self.read_all)
     }
 
     fn get_many(&self, column: ColumnFamily, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StorageError> {
         if keys.len() < 2 {
             return keys.iter().map(|key| self.get(column, key)).collect();
         }
-        let db = self.database.db();
-        let handle = self.database.handle(column);
+        let database = self.databases.current.load();
+        let db = database.db();
+        let handle = database.handle(column);
         let mut values = Vec::with_capacity(keys.len());
         for value in db.batched_multi_get_cf_opt(handle, keys.iter().copied(), keys.is_sorted(), &self.read_all) {
-            let value = value.map_err(|error| engine_error("read", &error))?;
+            let value = value.map_err(|error| database.read_error(column, keys[values.len()], &error))?;
             values.push(value.map(|value| Bytes::copy_from_slice(&value)));
         }
         Ok(values)
     }
 
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
-        match self.read(column, key, &self.read_cached) {
+        let database = self.databases.current.load();
+        match database.get(column, key, &self.read_cached) {
             Ok(value) => Ok(CachedRead::Known(value)),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(CachedRead::WouldBlock),
-            Err(error) => Err(engine_error("read", &error)),
+            Err(error) => Err(database.read_error(column, key, &error)),
         }
     }
 
     fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.read(column, key, &self.read_persisted).map_err(|error| engine_error("read", &error))
+        self.read(column, key, &self.read_persisted)
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(RocksView::new(Arc::clone(&self.database)))
+        Arc::new(RocksView::new(self.databases.current.load_full()))
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         let bytes = edits.iter().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
-        self.write_batch(|| {
+        self.write_batch(edits, |database| {
             let mut rows = WriteBatch::with_capacity_bytes(bytes);
             for edit in edits {
                 match edit {
                     Edit::Put(column, key, value) | Edit::PutNew(column, key, value) => {
-                        rows.put_cf(self.database.handle(*column), key, value);
+                        rows.put_cf(database.handle(*column), key, value);
                     }
-                    Edit::Delete(column, key) => rows.delete_cf(self.database.handle(*column), key),
+                    Edit::Delete(column, key) => rows.delete_cf(database.handle(*column), key),
                     Edit::DeleteRange(column, start, end) => {
-                        rows.delete_range_cf(self.database.handle(*column), start, end);
+                        rows.delete_range_cf(database.handle(*column), start, end);
                     }
                 }
             }
@@ -240,10 +186,10 @@ impl Engine for RocksEngine {
     fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
         let bytes =
             rows.iter().map(|(_, key, value)| key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES).sum();
-        self.write_batch(|| {
+        self.write_batch(&[], |database| {
             let mut batch = WriteBatch::with_capacity_bytes(bytes);
             for (column, key, value) in rows {
-                let column = self.database.handle(*column);
+                let column = database.handle(*column);
                 match value {
                     Some(value) => batch.put_cf(column, key, value),
                     None => batch.delete_cf(column, key),
@@ -254,19 +200,13 @@ impl Engine for RocksEngine {
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        let handles: Vec<_> = ColumnFamily::ALL.map(|column| self.database.handle(column)).to_vec();
-        self.health.run("flush", || {
-            // A stopped database refuses this empty write at once. It would queue a flush and spend a second on failing
-            // it, and it resumes only when that queue is empty.
-            self.database.db().write_opt(WriteBatch::default(), &self.write)?;
-            self.database.db().flush_cfs_opt(&handles, &FlushOptions::default())
-        })?;
-        self.health.record_flush();
+        self.databases.health.run(|| self.databases.current.load_full().flush())?;
+        self.databases.health.record_flush();
         Ok(())
     }
 
     fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
-        Ok(Box::new(RocksIngestWriter::begin(&self.stages, &self.tuning, id)?))
+        Ok(Box::new(RocksIngestWriter::begin(&self.stages, &self.databases.tuning, id)?))
     }
 
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError> {
@@ -275,20 +215,16 @@ impl Engine for RocksEngine {
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         // Check for missing files before changing anything, so that they fail the ingest and not the engine.
-        let files = self.stages.links(manifest)?;
+        self.stages.paths(manifest)?;
         // Ingested rows are durable immediately, so earlier writes must be flushed first.
         self.flush()?;
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        options.set_snapshot_consistency(true);
-        for column in ColumnFamily::ALL {
-            let paths: Vec<&PathBuf> = files.iter().filter(|(of, _)| *of == column).map(|(_, path)| path).collect();
-            if paths.is_empty() {
-                continue;
-            }
-            let handle = self.database.handle(column);
-            self.health
-                .run("ingest", || self.database.db().ingest_external_file_cf_opts(handle, &options, paths.clone()))?;
+        for files in manifest.files.chunk_by(|file, next| file.column == next.column) {
+            let part = StageManifest { id: manifest.id, files: files.to_vec() };
+            let ingest = |database: &Database| {
+                let links = self.stages.links(&part)?;
+                database.ingest(files[0].column, links.into_iter().map(|(_, link)| link).collect())
+            };
+            self.databases.health.run(|| self.databases.change(&[], ingest))?;
         }
         Ok(())
     }
@@ -302,43 +238,50 @@ impl Engine for RocksEngine {
     }
 
     fn background_error(&self) -> Option<StorageError> {
-        self.health.check().err()
+        self.databases.health.check().err()
     }
 
     fn set_wait_for_space(&self, is_enabled: bool) {
-        self.health.set_wait_for_space(is_enabled);
+        self.databases.health.set_wait_for_space(is_enabled);
     }
 
     fn is_out_of_space(&self) -> bool {
-        self.health.is_out_of_space()
+        self.databases.health.is_out_of_space()
     }
 
     fn scratch_space_bytes(&self) -> u64 {
-        let of = |column| self.database.db().property_value_cf(self.database.handle(column), properties::LEVELSTATS);
+        let database = self.databases.current.load();
+        let of = |column| database.db().property_value_cf(database.handle(column), properties::LEVELSTATS);
         let levels = ColumnFamily::ALL.into_iter().filter_map(|column| of(column).ok().flatten());
         // One compaction runs at a time.
         let compaction = levels.map(|levels| level_zero_compaction_bytes(&levels)).max().unwrap_or(0);
-        compaction + self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES)
+        compaction + database.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES)
     }
 
     fn reclaim(&self) {
+        let database = self.databases.current.load();
         for column in ColumnFamily::ALL {
-            ffi::suggest_compaction(self.database.db(), self.database.handle(column));
+            ffi::suggest_compaction(database.db(), database.handle(column));
         }
     }
 
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        Some(self.databases.clone())
+    }
+
     fn stats(&self) -> EngineStats {
+        let database = self.databases.current.load();
         EngineStats {
-            memory_bytes: self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
-            disk_bytes: self.sum_over_columns(properties::TOTAL_SST_FILES_SIZE),
-            cache_bytes: self.cache.get_usage() as u64,
-            is_stalled: self.int_property(properties::IS_WRITE_STOPPED) != 0
-                || self.int_property(properties::ACTUAL_DELAYED_WRITE_RATE) != 0,
+            memory_bytes: database.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
+            disk_bytes: database.sum_over_columns(properties::TOTAL_SST_FILES_SIZE),
+            cache_bytes: self.databases.tuning.cache().get_usage() as u64,
+            is_stalled: database.is_stalled(),
         }
     }
 
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
-        let mut sizes = ffi::estimate(self.database.db(), self.database.handle(column), ranges);
+        let database = self.databases.current.load();
+        let mut sizes = ffi::estimate(database.db(), database.handle(column), ranges);
         // RocksDB measures in whole blocks and samples its memtables, so a range with few rows often comes out as 0.
         let bytes_max = (COUNTED_BYTES_TOTAL / ranges.len().max(1) as u64).clamp(1, COUNTED_BYTES_MAX);
         for (size, range) in sizes.iter_mut().zip(ranges) {

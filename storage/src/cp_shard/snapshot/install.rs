@@ -90,7 +90,9 @@ impl CpShard {
         state.change_oldest_seq = state.change_next_seq;
         state.change_bytes = 0;
         let mut pages = view.cursor(ColumnFamily::Changes, keys::changes_from(self.spec.shard, 0), Direction::Forward);
-        while let Some((key, row)) = pages.next()? {
+        // A seek in an empty range may still read the damaged block that this install replaces.
+        let has_pages = staged.manifest.files.iter().any(|file| file.column == ColumnFamily::Changes);
+        while has_pages && let Some((key, row)) = pages.next()? {
             state.change_bytes += (key.len() + row.len()) as u64;
             let first_seq = PageReader::open(keys::change_seq(&key), row)?.next_seq();
             state.change_oldest_seq = state.change_oldest_seq.min(first_seq);

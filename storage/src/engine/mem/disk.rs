@@ -5,12 +5,15 @@
 //! The disk never fails at random: the simulator chooses the faults and calls these methods.
 
 use super::{Columns, MemEngine, ingest::MemFiles};
-use crate::error::StorageError;
+use crate::{
+    engine::{ColumnFamily, KeyRange},
+    error::StorageError,
+};
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -32,6 +35,8 @@ struct Shared {
 #[derive(Default)]
 pub(super) struct DiskState {
     pub(super) flushed: Columns,
+    /// The rows of the running engine.
+    live: Weak<RwLock<Columns>>,
     pub(super) stages: BTreeMap<u64, MemFiles>,
     pub(super) flushes: u64,
     pub(super) background_error: Option<StorageError>,
@@ -104,7 +109,8 @@ impl MemDisk {
         state.background_error = None;
         state.operations_left = None;
         let boot = self.shared.boot.fetch_add(1, Ordering::SeqCst) + 1;
-        let live = RwLock::new(state.flushed.clone());
+        let live = Arc::new(RwLock::new(state.flushed.clone()));
+        state.live = Arc::downgrade(&live);
         Arc::new(MemEngine { disk: self.clone(), boot, live, unflushed_bytes: AtomicU64::new(0) })
     }
 
@@ -126,6 +132,25 @@ impl MemDisk {
         copied.stages = state.stages.clone();
         drop(copied);
         copy
+    }
+
+    /// Destroys the rows from `start` to `end`. Reads that look for them fail until the range is deleted.
+    pub fn damage(&self, column: ColumnFamily, start: &[u8], end: &[u8]) {
+        let mut state = self.shared.state.lock();
+        let destroy = |columns: &mut Columns| {
+            columns.delete_range(column, start, end);
+            columns.holes.get_or_insert_default().0.push((column, KeyRange::new(start, Some(end))));
+        };
+        destroy(&mut state.flushed);
+        if let Some(live) = state.live.upgrade() {
+            destroy(&mut live.write());
+        }
+    }
+
+    /// Whether it has damage that is not salvaged.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.shared.state.lock().flushed.holes.is_some()
     }
 
     /// The next write fails with `error` and changes nothing.

@@ -66,20 +66,17 @@ impl Health {
         }
     }
 
-    /// Runs a write or flush, and repeats it while RocksDB refuses it for lack of space. Any other error is latched.
-    pub(super) fn run(
-        &self,
-        operation: &'static str,
-        mut attempt: impl FnMut() -> Result<(), rocksdb::Error>,
-    ) -> Result<(), StorageError> {
+    /// Runs a write or flush, and repeats it while RocksDB refuses it for lack of space. Any other error is latched,
+    /// except for damage, which an ingest may meet before it has changed anything.
+    pub(super) fn run(&self, mut attempt: impl FnMut() -> Result<(), StorageError>) -> Result<(), StorageError> {
         loop {
             // The listener latches a full disk that RocksDB does not recover from, such as one in the manifest.
             self.check()?;
             let Err(error) = attempt() else { return Ok(()) };
-            let error = engine_error(operation, &error);
             let mut may_wait = self.may_wait.lock();
             match &error {
                 StorageError::DiskFull(why) if *may_wait => self.record_out_of_space(why),
+                StorageError::Damaged(_) => return Err(error),
                 _ => return Err(self.fail(error)),
             }
             self.may_wait_changed.wait_for(&mut may_wait, RETRY_INTERVAL);

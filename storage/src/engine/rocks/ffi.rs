@@ -14,10 +14,11 @@
 
 #![expect(
     unsafe_code,
-    reason = "the event listener, three options, estimates, writing back and the allocator's settings exist in C only"
+    reason = "the event listener, some options, estimates, writing back and the allocator's settings exist in C only"
 )]
 
 use super::{
+    database::Damage,
     error::{Health, from_message},
     file_deleter::FileDeleter,
     options::SYNC_CHUNK_BYTES,
@@ -26,7 +27,7 @@ use crate::{engine::KeyRange, error::StorageError, runtime::sched};
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, DB, Options};
 use std::{
-    ffi::{CStr, OsStr, c_char, c_void},
+    ffi::{CStr, CString, OsStr, c_char, c_void},
     fs::File,
     ops::Range,
     os::{fd::AsRawFd as _, unix::ffi::OsStrExt as _},
@@ -38,6 +39,7 @@ use std::{
 /// The state of the RocksDB event listener.
 struct ErrorListener {
     health: Arc<Health>,
+    damage: Arc<Damage>,
     deleter: FileDeleter,
 }
 
@@ -86,8 +88,9 @@ pub(super) fn write_back(_file: &File, _range: Range<u64>) {}
 /// Configures `options` so that the database reports background errors to `health`, resumes by itself only after a
 /// full disk, never flushes on close (only an explicit flush makes data durable), and has at most one chunk of a file
 /// in flight to the disk.
-pub(super) fn configure(options: &Options, health: Arc<Health>) {
-    let state = Box::into_raw(Box::new(ErrorListener { health, deleter: FileDeleter::start() })).cast::<c_void>();
+pub(super) fn configure(options: &Options, health: Arc<Health>, damage: Arc<Damage>) {
+    let state =
+        Box::into_raw(Box::new(ErrorListener { health, damage, deleter: FileDeleter::start() })).cast::<c_void>();
     // SAFETY: the pointer is that of a live `Options`, used within this call only; the setters copy their argument. The
     // listener takes `state` (one `ErrorListener`, freed in `release`) and ten static functions.
     // `rocksdb_options_add_eventlistener` takes ownership of the listener, so it is freed with the last options or
@@ -162,6 +165,29 @@ pub(super) fn suggest_compaction(db: &DB, column: &impl AsColumnFamilyRef) {
     }
 }
 
+/// Verifies the checksums of a table file of another database, and moves it into the empty `db`.
+pub(super) fn ingest_verified(db: &DB, path: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let paths = [path.as_ptr()];
+    let mut message: *mut c_char = ptr::null_mut();
+    // SAFETY: the database and the one path outlive this call, and the options are created and destroyed within it. An
+    // error message is a C string that we own and free.
+    unsafe {
+        let options = ffi::rocksdb_ingestexternalfileoptions_create();
+        ffi::rocksdb_ingestexternalfileoptions_set_move_files(options, 1);
+        ffi::rocksdb_ingestexternalfileoptions_set_allow_db_generated_files(options, 1);
+        ffi::rocksdb_ingestexternalfileoptions_set_verify_checksums_before_ingest(options, 1);
+        ffi::rocksdb_ingest_external_file(db.as_raw_ptr(), paths.as_ptr(), 1, options, &raw mut message);
+        ffi::rocksdb_ingestexternalfileoptions_destroy(options);
+        if message.is_null() {
+            return Ok(());
+        }
+        let text = CStr::from_ptr(message).to_string_lossy().into_owned();
+        ffi::rocksdb_free(message.cast::<c_void>());
+        Err(text.into())
+    }
+}
+
 unsafe extern "C" fn release(state: *mut c_void) {
     // SAFETY: `state` came from `Box::into_raw` in `configure`, and RocksDB destroys a listener once.
     drop(unsafe { Box::from_raw(state.cast::<ErrorListener>()) });
@@ -191,7 +217,7 @@ unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status
     let mut message: *mut c_char = ptr::null_mut();
     // SAFETY: `state` is the `ErrorListener` that `release` frees. It lives as long as the listener and is `Sync`, as
     // RocksDB calls from its own threads. `status` is valid for this call; its text is a C string that we own and free.
-    let (health, text) = unsafe {
+    let (ErrorListener { health, damage, .. }, text) = unsafe {
         ffi::rocksdb_status_ptr_get_error(status, &raw mut message);
         let text = if message.is_null() {
             format!("unknown background error, reason {reason}")
@@ -200,8 +226,13 @@ unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status
             ffi::rocksdb_free(message.cast::<c_void>());
             text
         };
-        (&(*state.cast_const().cast::<ErrorListener>()).health, text)
+        (&*state.cast_const().cast::<ErrorListener>(), text)
     };
+    if reason == REASON_COMPACTION && damage.record(&text) {
+        damage.stop_compaction(text);
+        // SAFETY: `status` is valid for this call. Resetting it makes RocksDB ignore the error, and keep the inputs.
+        return unsafe { ffi::rocksdb_reset_status(status) };
+    }
     // RocksDB resumes a flush only after ENOSPC, but a compaction can always be repeated.
     let error = match reason {
         REASON_COMPACTION if text.contains("quota exceeded") => StorageError::DiskFull(text),

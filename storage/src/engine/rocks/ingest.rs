@@ -245,12 +245,12 @@ fn size_and_crc(path: &Path) -> Result<(u64, u32), StorageError> {
     }
 }
 
-fn sync_directory(path: &Path) -> Result<(), StorageError> {
+pub(super) fn sync_directory(path: &Path) -> Result<(), StorageError> {
     let synced = File::open(path).and_then(|directory| directory.sync_all());
     synced.map_err(|why| io_error("sync", path, &why))
 }
 
-fn io_error(operation: &'static str, path: &Path, why: &io::Error) -> StorageError {
+pub(super) fn io_error(operation: &'static str, path: &Path, why: &io::Error) -> StorageError {
     StorageError::io(operation, path.display().to_string(), why)
 }
 

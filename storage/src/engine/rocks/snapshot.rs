@@ -9,7 +9,7 @@
 //!
 //! There is no deadline: the holder of a view bounds its lifetime.
 
-use super::{Database, error::engine_error};
+use super::database::Database;
 use crate::{
     engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     error::StorageError,
@@ -56,7 +56,7 @@ impl View for RocksView {
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let handle = self.snapshot.borrow_owner().handle(column);
         let value = self.snapshot.borrow_dependent().get_pinned_cf(handle, key);
-        let value = value.map_err(|error| engine_error("read", &error))?;
+        let value = value.map_err(|error| self.snapshot.borrow_owner().read_error(column, key, &error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -132,7 +132,8 @@ impl Cursor for RocksCursor {
             }
             Ok(Some(row))
         });
-        let row = step.map_err(|error| engine_error("scan", &error))?;
+        let database = iter.borrow_owner().borrow_owner();
+        let row = step.map_err(|error| database.read_error(self.column, &self.range.start, &error))?;
         let Some((key, value)) = row else {
             self.iter = None;
             return Ok(None);
