@@ -71,6 +71,8 @@ pub struct Client {
     run: Run,
     /// The command that follows a paused run.
     next_step: Option<Step>,
+    /// The memory of the newest command, which is that of `next_step` if there is one.
+    command_bytes: usize,
 }
 
 /// How a command is executed.
@@ -105,6 +107,7 @@ impl Client {
             pipelined: Pipelined::default(),
             run: Run::default(),
             next_step: None,
+            command_bytes: 0,
         }
     }
 
@@ -123,7 +126,8 @@ impl Client {
         let watched = if self.watches.is_empty() { 0 } else { self.watched_bytes };
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
         let blocked = self.blocked.as_ref().map_or(0, |blocked| blocked.bytes);
-        self.output.buffer.len() + watched + queued + blocked + self.tracking.as_ref().map_or(0, Tracking::bytes)
+        let next = if self.next_step.is_some() { self.command_bytes } else { 0 };
+        self.output.buffer.len() + watched + queued + blocked + next + self.tracking.as_ref().map_or(0, Tracking::bytes)
     }
 
     pub fn change_caller(&mut self, caller: Caller) {
@@ -152,6 +156,7 @@ impl Client {
     /// Executes a command, or adds it to the run. [`Client::finish_run`] must follow before the connection waits.
     pub async fn execute(&mut self, args: Vec<Bytes>) {
         self.store.server.frontend.node.wait_for_clock_check(self.store.timeout()).await;
+        self.command_bytes = args.iter().map(|argument| ELEMENT_BYTES + argument.len()).sum();
         let step = match commands::look_up(&args) {
             Ok(spec) => self.plan(spec, args),
             Err(error) => Step::Done(Err(self.refuse(&args[0], error))),

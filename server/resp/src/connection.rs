@@ -93,6 +93,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     }
     let input = BytesMut::new();
     let parser = Parser::default();
+    socket.info.account.set_sequential();
     let buffers = socket.info.account.charge(0);
     let mut peer = Peer { client, share, buffers, input, parser, has_commands: false, was_large: false };
     let (mut reader, mut writer) = tokio::io::split(socket);

@@ -246,7 +246,13 @@ impl Store {
     ) -> Result<Vec<Option<Entry>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for keys in keys.chunks(GETS_MAX) {
+        while entries.len() < keys.len() {
+            let rest = &keys[entries.len()..];
+            let mut count = rest.len().min(GETS_MAX);
+            while count > 1 && self.fills_batch(db, count / 2) {
+                count /= 2;
+            }
+            let keys = &rest[..count];
             let found = self.session.get_many(&self.caller, &self.server.databases[db], keys, level).await?;
             bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
             if bytes > REPLY_BYTES_MAX {

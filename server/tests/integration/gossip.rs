@@ -180,11 +180,15 @@ async fn requests_avoid_a_node_that_gossip_calls_full_busy_or_dead() {
     fixture.space.set(id, 1 << 40);
     wait_until_named(entry, id).await;
 
-    // A scan that is not read keeps the node at its `scans_max`.
+    // A scan that is not read keeps the node at its `scans_max`, but only for 5 seconds.
     let level = read_one("a").level;
     let scan = proto::ScanRequest { header: calls::header_of("carts"), level, ..calls::scan() };
-    let unread = first.kv().scan(scan).await.unwrap();
-    wait_until_avoided(entry, id).await;
+    let mut unread = first.kv().scan(scan.clone()).await.unwrap();
+    let mut avoided = Box::pin(wait_until_avoided(entry, id));
+    while tokio::time::timeout(std::time::Duration::from_secs(5), &mut avoided).await.is_err() {
+        drop(unread);
+        unread = wait_until("a new scan", || async { first.kv().scan(scan.clone()).await.ok() }).await;
+    }
     drop(unread);
     wait_until_named(entry, id).await;
 

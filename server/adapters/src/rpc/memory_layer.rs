@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
 use kvorum_server_core::{
     error::Error,
-    memory::{Account, Charge},
+    memory::{Account, Charge, SMALL_BYTES_MAX},
     tls::ClientConnection,
 };
 use std::{
@@ -27,6 +27,10 @@ const POINT_BYTES_MAX: usize = 64 << 10;
 
 /// A flag and the length precede each message.
 const PREFIX_BYTES: usize = 5;
+
+/// The methods that take a stream of requests. Of any other, tonic keeps the message until the body ends.
+const STREAMING_METHODS: [&str; 6] =
+    ["/Exchange", "/Follow", "/DoPut", "/DoExchange", "/Handshake", "/ServerReflectionInfo"];
 
 /// Wraps a service in [`MemoryService`].
 #[derive(Clone)]
@@ -64,7 +68,9 @@ where
             return Box::pin(async { Ok(Status::from(Error::from(refused)).into_http()) });
         }
         let charge = account.charge(0);
-        let request = request.map(|body| Body::new(RequestBody { body, framing: Framing::default(), charge }));
+        let is_streaming = STREAMING_METHODS.iter().any(|method| request.uri().path().ends_with(*method));
+        let framing = Framing::default();
+        let request = request.map(|body| Body::new(RequestBody { body, framing, charge, is_streaming, received: 0 }));
         let responding = self.0.call(request);
         Box::pin(
             async move { Ok(responding.await?.map(|body| Body::new(ReplyBody { body, account, is_first: true }))) },
@@ -105,6 +111,22 @@ struct RequestBody {
     body: Body,
     framing: Framing,
     charge: Charge,
+    is_streaming: bool,
+    /// The bytes of the body so far, unless it is a stream.
+    received: usize,
+}
+
+impl RequestBody {
+    /// Returns the bytes to charge once `chunk` has arrived.
+    fn advance(&mut self, chunk: &[u8]) -> usize {
+        let unfinished = self.framing.advance(chunk);
+        if self.is_streaming {
+            return unfinished;
+        }
+        self.received += chunk.len();
+        let kept = self.received.saturating_sub(PREFIX_BYTES).min(super::REQUEST_BYTES_MAX);
+        if kept <= SMALL_BYTES_MAX { unfinished } else { unfinished.max(kept) }
+    }
 }
 
 impl http_body::Body for RequestBody {
@@ -116,7 +138,7 @@ impl http_body::Body for RequestBody {
         if let Some(Ok(frame)) = &frame
             && let Some(chunk) = frame.data_ref()
         {
-            let bytes = self.framing.advance(chunk);
+            let bytes = self.advance(chunk);
             if bytes <= POINT_BYTES_MAX {
                 self.charge.resize(bytes);
             } else if bytes <= super::REQUEST_BYTES_MAX {

@@ -349,7 +349,13 @@ impl Frame<'_> {
             let keys = if resolved.keyspace.row.merge == MergeRule::Siblings { requests.clone() } else { Vec::new() };
             let read = replicator.get_many(requests, level, context).await;
             let bytes = value_bytes(&read);
-            value_size.record(count, bytes);
+            let succeeded = match &read {
+                MultiGetResult::SharedReceipt { .. } => count,
+                MultiGetResult::PerKey(results) => results.iter().flatten().count(),
+            };
+            if succeeded > 0 {
+                value_size.record(succeeded, bytes);
+            }
             let charge = match account.settle(reserved, count, bytes) {
                 Ok(charge) => charge,
                 Err(refused) => return refuse_all(count, refused),

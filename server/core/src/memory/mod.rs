@@ -37,7 +37,7 @@ use std::{
 };
 use tokio::{
     sync::Notify,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +45,9 @@ use tokio_util::sync::CancellationToken;
 pub const SMALL_BYTES_MAX: usize = 4 << 10;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the reads of idle connections may overtake the head of the queue.
+const OVERTAKE_MAX: Duration = Duration::from_millis(100);
 
 /// A connection is slow if, at its present rate, it needs more intervals than this to empty its buffers.
 const DRAIN_INTERVALS_MAX: usize = 10;
@@ -55,6 +58,8 @@ pub struct ClientMemory {
     bytes_max: usize,
     used: AtomicUsize,
     queue: WaitQueue,
+    /// When the head of `queue` began to wait for room.
+    head_since: Mutex<Option<Instant>>,
     /// Whether anything was held back since the last check.
     was_short: AtomicBool,
     accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
@@ -68,6 +73,15 @@ struct WaitQueue {
     released: Notify,
 }
 
+/// Clears `head_since` when the head leaves the queue, also if it is cancelled.
+struct HeadGuard<'a>(&'a ClientMemory);
+
+impl Drop for HeadGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.head_since.lock() = None;
+    }
+}
+
 /// One connection's part of the memory.
 pub struct Account {
     memory: Arc<ClientMemory>,
@@ -75,6 +89,7 @@ pub struct Account {
     /// Another node has already reserved memory for the reads that it forwards. If those waited for the reservations
     /// here, two nodes could wait for each other.
     is_node: bool,
+    is_sequential: AtomicBool,
     reserved: AtomicUsize,
     buffered: AtomicUsize,
     buffered_at_check: AtomicUsize,
@@ -122,6 +137,7 @@ impl ClientMemory {
             memory: self.clone(),
             id: self.next_id.fetch_add(1, Relaxed),
             is_node,
+            is_sequential: AtomicBool::new(false),
             reserved: AtomicUsize::new(0),
             buffered: AtomicUsize::new(0),
             buffered_at_check: AtomicUsize::new(0),
@@ -154,6 +170,15 @@ impl ClientMemory {
     pub fn refuse(&self) -> Refused {
         self.was_short.store(true, Relaxed);
         Refused::Overloaded { limit: "client_buffers", max: self.bytes_max as u64 }
+    }
+
+    fn enter_head(&self) -> HeadGuard<'_> {
+        *self.head_since.lock() = Some(Instant::now());
+        HeadGuard(self)
+    }
+
+    fn is_head_starved(&self) -> bool {
+        self.head_since.lock().is_some_and(|since| since.elapsed() >= OVERTAKE_MAX)
     }
 
     fn read_bytes_max(&self) -> usize {
@@ -192,7 +217,8 @@ impl ClientMemory {
                 slow.push((backlog, account));
             }
         }
-        slow.sort_by_key(|(backlog, _)| *backlog);
+        // Many clients share the connection of another node, so it is closed last.
+        slow.sort_by_key(|(backlog, account)| (!account.is_node, *backlog));
         let mut connections = 0;
         while slow_bytes > self.share_bytes()
             && let Some((_, slowest)) = slow.pop()
@@ -227,6 +253,23 @@ impl Account {
         charge
     }
 
+    /// Marks a connection that runs one command at a time, and cannot empty its buffers while that waits.
+    pub fn set_sequential(&self) {
+        self.is_sequential.store(true, Relaxed);
+    }
+
+    fn may_skip_queue(&self) -> bool {
+        if self.is_node {
+            return true;
+        }
+        if self.bytes() == 0 {
+            // A client with one get at a time does not queue behind those with many: its value may well be small.
+            return !self.memory.is_head_starved();
+        }
+        // The queue may be waiting for the memory of this connection's own input.
+        self.is_sequential.load(Relaxed) && self.reserved.load(SeqCst) == 0
+    }
+
     /// Counts a buffer that exists already, whether or not there is room.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         self.charge_for(Purpose::Buffer, bytes)
@@ -249,7 +292,7 @@ impl Account {
         Ok(())
     }
 
-    /// Reserves memory for a read that is expected to return `bytes`. With 0 it costs nothing.
+    /// Reserves memory for a read that is expected to return `bytes`, up to one share. With 0 it costs nothing.
     ///
     /// # Errors
     /// There was no room within `wait_max`, or the connection was closed.
@@ -259,8 +302,8 @@ impl Account {
             return Ok(None);
         }
         let memory = &self.memory;
-        // A client with one get at a time does not queue behind those with many: its value may well be small.
-        if (self.is_node || self.bytes() == 0) && memory.used_bytes() + bytes <= memory.burst_bytes_max() {
+        let bytes = bytes.min(memory.share_bytes());
+        if self.may_skip_queue() && memory.used_bytes() + bytes <= memory.burst_bytes_max() {
             return Ok(Some(self.charge_for(Purpose::Read, bytes)));
         }
         if self.is_node {
@@ -277,7 +320,7 @@ impl Account {
     /// As [`Account::reserve`].
     pub async fn reserve_page(self: &Arc<Self>, bytes: usize, wait_max: Duration) -> Result<Charge, Refused> {
         let memory = &self.memory;
-        // A larger read would never fit. It is still charged in full.
+        // A larger read would never fit. It is charged in full once its size is known.
         let needed = bytes.min(memory.share_bytes());
         let waiting = async {
             let _own_turn = self.queue.turn.lock().await;
@@ -285,11 +328,12 @@ impl Account {
                 self.queue.released.notified().await;
             }
             let _turn = memory.queue.turn.lock().await;
+            let _head = memory.enter_head();
             while memory.used_bytes() + needed > memory.read_bytes_max() {
                 memory.was_short.store(true, Relaxed);
                 memory.queue.released.notified().await;
             }
-            self.charge_for(Purpose::Read, bytes)
+            self.charge_for(Purpose::Read, needed)
         };
         match timeout(wait_max, self.closed.run_until_cancelled(waiting)).await {
             Ok(Some(charge)) => Ok(charge),
@@ -361,14 +405,15 @@ impl Charge {
         self.bytes = bytes;
     }
 
-    /// Sets its size.
+    /// Sets its size. Another node is never refused: that would leave all calls on its stream in doubt.
     ///
     /// # Errors
     /// It would grow beyond the limit, and stays as it is.
     #[inline]
     pub fn try_resize(&mut self, bytes: usize) -> Result<(), Refused> {
         let memory = &self.account.memory;
-        if bytes > self.bytes && memory.used_bytes() + (bytes - self.bytes) > memory.bytes_max {
+        if !self.account.is_node && bytes > self.bytes && memory.used_bytes() + (bytes - self.bytes) > memory.bytes_max
+        {
             return Err(memory.refuse());
         }
         self.resize(bytes);
@@ -436,6 +481,63 @@ mod tests {
         assert!(client.reserve(0, WAIT).await.is_ok());
         assert!(client.settle(None, 1, 100).is_ok());
         assert!(client.settle(None, 1, MIB).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reservation_is_capped_until_it_is_settled() {
+        let memory = memory();
+        let account = memory.open_account(false);
+        let page = account.reserve_page(40 * MIB, WAIT).await.unwrap();
+        assert_eq!(memory.used_bytes(), 8 * MIB);
+        drop(page);
+        let reserved = account.reserve(40 * MIB, WAIT).await.unwrap();
+        assert_eq!(memory.used_bytes(), 8 * MIB);
+        let _settled = account.settle(reserved, 40, 40 * MIB).unwrap();
+        assert_eq!(memory.used_bytes(), 40 * MIB);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connections_stop_overtaking_a_starved_head() {
+        let memory = memory();
+        let scanning = memory.open_account(false);
+        let idle = memory.open_account(false);
+        let _unsent = scanning.charge(32 * MIB);
+        let mut head = scanning.reserve_page(MIB, WAIT).boxed();
+        assert!(poll!(&mut head).is_pending());
+        assert!(idle.reserve(MIB, WAIT).await.is_ok());
+        sleep(OVERTAKE_MAX).await;
+        assert!(idle.reserve(MIB, WAIT).now_or_never().is_none());
+        drop(head);
+        assert!(idle.reserve(MIB, WAIT).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sequential_connection_does_not_wait_for_its_own_input() {
+        let account = memory().open_account(false);
+        let _input = account.charge(32 * MIB);
+        assert!(account.reserve(MIB, WAIT).await.is_err());
+        account.set_sequential();
+        assert!(account.reserve(MIB, WAIT).await.is_ok());
+    }
+
+    #[test]
+    fn request_of_a_node_is_charged_but_not_refused() {
+        let memory = memory();
+        let mut request = memory.open_account(true).charge(64 * MIB);
+        assert!(request.try_resize(65 * MIB).is_ok());
+        assert_eq!(memory.used_bytes(), 65 * MIB);
+    }
+
+    #[test]
+    fn slow_node_is_closed_after_slow_clients() {
+        let memory = memory();
+        let node = memory.open_account(true);
+        let client = memory.open_account(false);
+        let _unsent = [node.charge(7 * MIB), client.charge(2 * MIB)];
+        memory.check_connections();
+        assert!(client.charge(0).try_resize(64 * MIB).is_err());
+        memory.check_connections();
+        assert_eq!([node.is_closed(), client.is_closed()], [false, true]);
     }
 
     #[test]

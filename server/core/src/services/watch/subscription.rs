@@ -205,6 +205,10 @@ struct Follower {
     /// When the position was last sent, and the replica's seq then.
     reported: (Instant, u64),
     snapshot_slot: Option<Box<SnapshotSlot>>,
+    /// What a page of initial rows reserves; 0 for one key among small values.
+    snapshot_page_bytes: usize,
+    /// Whether it was resumed and has not reached the newest change since.
+    is_catching_up: bool,
 }
 
 /// The right to pin initial rows: one permit of the user's, and one of the node's.
@@ -357,6 +361,8 @@ async fn open(
         return Err(error.into());
     }
     let replica = LocalReplica { shard, sharding: row.sharding, replicator: &replicator };
+    let snapshot_page_bytes =
+        if filter.is_prefix { PAGE_BYTES } else { resolved.keyspace.stats.value_size.bytes().min(PAGE_BYTES) };
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
     let registration = watches.dispatchers.register(frontend, replica, &spec, control.clone()).await?;
     let sink = Sink {
@@ -374,11 +380,22 @@ async fn open(
         let follower = Box::pin(OrderedFollower::open(source, spec, ordered, registration, sink)).await?;
         return Ok(AnyFollower::Ordered(follower));
     }
+    let is_catching_up = !matches!(start, WatchStart::Now | WatchStart::Snapshot);
     let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let reported = (Instant::now(), watch.next_seq());
     let sink = Arc::new(sink);
     let barrier = JoinSet::new();
-    let mut follower = Box::new(Follower { watch, registration, sink, keys, barrier, reported, snapshot_slot: None });
+    let mut follower = Box::new(Follower {
+        watch,
+        registration,
+        sink,
+        keys,
+        barrier,
+        reported,
+        snapshot_slot: None,
+        snapshot_page_bytes,
+        is_catching_up,
+    });
     follower.send_position().await?;
     Ok(AnyFollower::Plain(follower))
 }
@@ -558,6 +575,7 @@ impl Follower {
         let next_seq = self.watch.next_seq();
         self.registration.fast_forward(next_seq, |point| self.watch.skip_to(point))?;
         if !self.watch.is_ready() {
+            self.is_catching_up = false;
             if self.reported.1 != self.watch.next_seq() && self.reported.0.elapsed() >= POSITION_EVERY {
                 self.send_position().await?;
                 return Ok(true);
@@ -569,9 +587,16 @@ impl Follower {
             // Nothing is read that would only wait in memory.
             drop(self.sink.control.reserve(&self.sink.updates).await?);
         }
+        let page_bytes = if was_in_snapshot {
+            self.snapshot_page_bytes
+        } else if self.is_catching_up {
+            PAGE_BYTES
+        } else {
+            0
+        };
         let mut reserved = None;
-        if was_in_snapshot {
-            let reserving = Box::pin(self.sink.control.account.reserve_page(PAGE_BYTES, STALL_MAX));
+        if page_bytes > 0 {
+            let reserving = Box::pin(self.sink.control.account.reserve_page(page_bytes, STALL_MAX));
             reserved = Some(reserving.await.map_err(ReadError::from)?);
         }
         let update = self.watch.next().await;
