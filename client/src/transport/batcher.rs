@@ -16,6 +16,7 @@ use kvorum_api::{
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 use tokio::{sync::oneshot, time::Instant};
 
@@ -32,7 +33,9 @@ pub(crate) struct QueuedCall {
     pub(crate) session_token: Bytes,
     pub(crate) ack: Option<WriteAck>,
     pub(crate) body: Body,
-    /// When the caller stops waiting.
+    /// The time that the node gets, however long the call was queued.
+    pub(crate) budget: Duration,
+    /// When the caller stops waiting at the latest.
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Outcome, Failure>>,
 }
@@ -111,7 +114,7 @@ impl Batcher {
                 left.push_back(queued);
                 continue;
             }
-            let wait = queued.deadline.saturating_duration_since(now).as_millis();
+            let wait = queued.deadline.saturating_duration_since(now).min(queued.budget).as_millis();
             let call = Call {
                 id: first_id + batch.calls.len() as u64,
                 // 0 would mean the server's own default.
@@ -162,7 +165,6 @@ mod tests {
     use super::*;
     use kvorum_api::frame::{Condition, Operation};
     use proptest::prelude::*;
-    use std::time::Duration;
 
     type ResponseReceiver = oneshot::Receiver<Result<Outcome, Failure>>;
 
@@ -178,11 +180,22 @@ mod tests {
                 Body::Single { request: None, operation }
             }
         };
-        let deadline = Instant::now() + Duration::from_secs(1);
+        let budget = Duration::from_secs(1);
+        let deadline = Instant::now() + 5 * budget;
         let keyspace = keyspace.into();
         let shard = Some(ShardId(shard));
         (
-            QueuedCall { keyspace, shard, epoch: 1, session_token: Bytes::new(), ack: None, body, deadline, reply },
+            QueuedCall {
+                keyspace,
+                shard,
+                epoch: 1,
+                session_token: Bytes::new(),
+                ack: None,
+                body,
+                budget,
+                deadline,
+                reply,
+            },
             waiting,
         )
     }
@@ -214,6 +227,17 @@ mod tests {
         assert_eq!((&*batch.keyspace, batch.lowest_unanswered, ids), ("a", 5, vec![7, 8, 9]));
         assert_eq!(&*batcher.next_batch(Instant::now(), 10, constant_watermarks(5)).unwrap().keyspace, "b");
         assert!(batcher.next_batch(Instant::now(), 11, constant_watermarks(5)).is_none());
+    }
+
+    #[test]
+    fn queued_call_keeps_its_budget_within_the_deadline() {
+        for (left_ms, expected_ms) in [(5_000, 1_000), (2_000, 1_000), (300, 300), (0, 1)] {
+            let call = queued_call("a", 1, None);
+            let now = call.0.deadline - Duration::from_millis(left_ms);
+            let (mut batcher, _waiting) = queue(vec![call]);
+            let batch = batcher.next_batch(now, 1, constant_watermarks(1)).unwrap();
+            assert_eq!(batch.calls[0].deadline_ms, expected_ms);
+        }
     }
 
     #[test]

@@ -110,6 +110,7 @@ async fn connect(tls: TlsConnector, address: String, own: Option<Arc<OwnCertific
     })?;
     let socket = TcpStream::connect(&address).await?;
     socket.set_nodelay(true)?;
+    super::progress::limit_unsent_bytes(&socket);
     let explained = |error: io::Error| match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(cause) => io::Error::other(TlsError(explain(cause, own.as_deref()))),
         None => error,

@@ -9,7 +9,7 @@ use crate::{
     net::{peers::MessageKind, transport::Lane},
     replicas::{
         CpReplica,
-        leader_router::{Guess, LeaderRouter, NO_NODE, SendError},
+        leader_router::{Guess, LeaderRouter, NO_NODE, SendError, TryLimits},
     },
 };
 use kvorum_api::{
@@ -73,7 +73,8 @@ impl Router {
         let response = if node == self.leader.context.me() {
             self.serve(request).await
         } else {
-            match self.leaders.send(node, lane, request.encode(), timeout, wire::decode_response).await {
+            let limits = TryLimits { timeout, deadline };
+            match self.leaders.send(node, lane, request.encode(), limits, wire::decode_response).await {
                 Ok(response) => response,
                 // Every call may be repeated.
                 Err(SendError::NotSent(why) | SendError::Unanswered(why)) => Err(ShardError::Unavailable(why)),

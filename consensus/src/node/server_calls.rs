@@ -11,7 +11,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, NodeId, ReplicaId};
+use kvorum_api::{Feature, NodeId, ReplicaId, limits::transfer_time};
 use kvorum_storage::journal::NODE_GROUP;
 use parking_lot::RwLock;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -68,7 +68,10 @@ impl ServerCalls {
             payload: [&[topic as u8][..], body].concat().into(),
             timeout,
         };
-        self.context.peers.call(request).await
+        // On a slow link, the transport waits for as long as bytes move.
+        let wait_max = timeout + transfer_time(body.len());
+        let response = tokio::time::timeout(wait_max, self.context.peers.call(request)).await;
+        response.map_err(|_| CallError::Timeout(wait_max))?
     }
 
     pub(super) fn handle(&self, mut payload: Bytes) -> Result<Bytes, &'static str> {

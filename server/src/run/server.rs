@@ -133,7 +133,7 @@ impl Server {
         let frontend = Frontend::new(&config, parts);
         let gossip = gossip(&config, &startup, &frontend, gossip_port).await;
         let mut tasks = JoinSet::new();
-        tasks.spawn(routes.maintain(identity.node, frontend.node.liveness().clone()));
+        tasks.spawn(routes.clone().maintain(identity.node, frontend.node.liveness().clone()));
         hints::spawn_all(&frontend, &mut tasks);
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
@@ -151,7 +151,7 @@ impl Server {
             config,
             recorder,
             watches: Watches::new(frontend.clone()),
-            events: events::spawn_all(&frontend, peer_tls.connector(), &mut tasks),
+            events: events::spawn_all(&frontend, routes.connector(), &mut tasks),
             frontend,
             journal: env.journal.clone(),
             engine: env.engine.clone(),

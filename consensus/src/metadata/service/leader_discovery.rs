@@ -11,12 +11,12 @@ use crate::{
         wire::{CommandResult, MetadataRequest, MetadataResponse},
     },
     net::{
-        message::{MessageKind, Outgoing},
+        message::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId};
+use kvorum_api::{NodeId, ReplicaId, limits::transfer_time};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -146,7 +146,11 @@ impl MetadataService {
         request: &MetadataRequest,
         time_limit: Duration,
     ) -> Result<MetadataResponse, MetadataError> {
-        let response = self.call(node, MessageKind::MetadataCommand, request.encode(), time_limit).await?;
+        let payload = request.encode();
+        // On a slow link, the transport waits for as long as bytes move.
+        let wait_max = time_limit + transfer_time(payload.len());
+        let response = timeout(wait_max, self.call(node, MessageKind::MetadataCommand, payload, time_limit)).await;
+        let response = response.map_err(|_| CallError::Timeout(wait_max))??;
         MetadataResponse::decode(response).map_err(Into::into)
     }
 
