@@ -88,6 +88,8 @@ features! {
     LeasePromises = 6, "followers' stated promises for leader leases";
     MetadataBatches = 6, "several changes of the cluster map in one";
     OverflowReports = 6, "AP read replies that report a hint overflow";
+    Salvage = 6, "the repair of damaged table files";
+    Relays = 6, "connections between nodes through a third";
     WakePayloads = 6, "wake requests with a payload";
     WriteOrder = 6, "a choice of write order";
 }

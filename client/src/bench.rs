@@ -23,7 +23,8 @@ pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
     let inflight = InflightWrites::new();
     let now = Instant::now();
     let keyspace: Arc<str> = "orders".into();
-    let deadline = now + Duration::from_secs(5);
+    let budget = Duration::from_secs(5);
+    let deadline = now + budget;
     let mut waiting = Vec::with_capacity(puts.len());
     for (sequence, (key, value)) in (1..).zip(puts.iter().cloned()) {
         let operation = Operation::Put { key, value, ttl_ms: None, condition: Condition::None, return_previous: false };
@@ -39,6 +40,7 @@ pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
             session_token: Bytes::new(),
             ack: None,
             body,
+            budget,
             deadline,
             reply,
         });

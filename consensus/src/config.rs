@@ -171,7 +171,7 @@ pub struct SizeLimits {
     /// Commands of one proposal.
     pub proposal_commands_max: usize,
     /// Proposals in flight per group. Each costs every replica messages, a log record and an apply, so few large ones
-    /// are cheaper. Two are enough to keep the pipeline busy.
+    /// are cheaper. Two are enough to keep the pipeline busy. A distant majority gets four times as many.
     pub proposals_in_flight_max: usize,
     /// Bytes of commands queued per group.
     pub queue_bytes_max: usize,
@@ -198,6 +198,8 @@ pub struct SizeLimits {
     pub balance: BalanceConfig,
     /// Request sampling and automatic splits.
     pub split: SplitConfig,
+    /// The verification of table files.
+    pub scrub: ScrubConfig,
 }
 
 impl Default for SizeLimits {
@@ -221,8 +223,18 @@ impl Default for SizeLimits {
             drop_retention: Duration::from_secs(24 * 3_600),
             balance: BalanceConfig::default(),
             split: SplitConfig::default(),
+            scrub: ScrubConfig::default(),
         }
     }
+}
+
+/// Scrub settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScrubConfig {
+    /// The pause between two passes; 0 = only on request.
+    pub interval: Duration,
+    /// 0 = unlimited.
+    pub bytes_per_second: u64,
 }
 
 /// Balancer settings.

@@ -23,7 +23,7 @@ pub(crate) async fn wait_durable(
 }
 
 /// Poisons the node after an error that makes further acknowledgements unsafe. A full disk, a shutdown, a snapshot
-/// install and bad input from a peer do not.
+/// install, a damaged table file and bad input from a peer do not.
 pub(crate) fn poison_if_fatal(health: &Health, error: &StorageError) {
     match error {
         StorageError::Io { .. }
@@ -33,7 +33,8 @@ pub(crate) fn poison_if_fatal(health: &Health, error: &StorageError) {
         | StorageError::Engine(_) => {
             health.poison(error.to_string());
         }
-        StorageError::DiskFull(_)
+        StorageError::Damaged(_)
+        | StorageError::DiskFull(_)
         | StorageError::Refused(_)
         | StorageError::UnknownFormat { .. }
         | StorageError::Installing

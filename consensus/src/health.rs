@@ -66,6 +66,8 @@ pub struct HealthState {
     pub fit_peers: BTreeSet<NodeId>,
     /// It reaches fewer nodes than another node does.
     pub broken_link: Option<String>,
+    /// One of its table files has an unreadable block.
+    pub damaged: Option<String>,
     /// The process is stopping: no new requests.
     pub draining: bool,
 }
@@ -102,7 +104,7 @@ impl Health {
             return false;
         }
         let causes = self.causes.borrow();
-        causes.slow_disk.is_some() || causes.broken_link.is_some()
+        causes.slow_disk.is_some() || causes.broken_link.is_some() || causes.damaged.is_some()
     }
 
     /// Whether this node's syncs take much longer than those of the others.
@@ -219,6 +221,11 @@ impl Health {
     /// Sets or clears the broken-link condition.
     pub fn set_broken_link(&self, why: Option<String>) {
         self.change(|causes| causes.broken_link = why);
+    }
+
+    /// Sets or clears the damaged-file condition.
+    pub fn set_damaged(&self, why: Option<String>) {
+        self.change(|causes| causes.damaged = why);
     }
 
     /// Refuses new requests from now on.

@@ -103,6 +103,18 @@ tests:
               runbook: 'Delete data or add space; see "A full disk" in troubleshooting.md.'
   - interval: 1m
     input_series:
+      - {series: 'kv_storage_salvages_total{job="kvorum",instance="n1"}', values: 0x30 1x30}
+      - {series: 'kv_storage_salvages_total{job="kvorum",instance="n2"}', values: 0x60}
+    alert_rule_test:
+      - alertname: KvorumDamagedFile
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: Node n1 has found a damaged table file.
+              runbook: 'Check the disk, and run `kvctl doctor`; see damage.md.'
+  - interval: 1m
+    input_series:
       - {series: 'kv_consensus_slow_disk_state{job="kvorum",instance="n1"}', values: 1x60}
       - {series: 'kv_consensus_slow_disk_state{job="kvorum",instance="n2"}', values: 0x60}
     alert_rule_test:

@@ -55,6 +55,12 @@ groups:
         annotations:
           summary: 'Node {{ $labels.instance }} rejects new data for lack of space.'
           runbook: 'Delete data or add space; see "A full disk" in troubleshooting.md.'
+      - alert: KvorumDamagedFile
+        expr: kv_storage_damaged_state == 1 or increase(kv_storage_salvages_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.instance }} has found a damaged table file.'
+          runbook: 'Check the disk, and run `kvctl doctor`; see damage.md.'
       - alert: KvorumSlowDisk
         expr: kv_consensus_slow_disk_state == 1
         for: 1m

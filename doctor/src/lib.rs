@@ -264,6 +264,10 @@ impl Findings {
             let message = format!("node {id} has {} of {} free on its disk", text::size(free), text::size(total));
             self.warn("disk", message, disk_fix(id));
         }
+        if gauge(node, "kv_storage_salvages_total") > 0 {
+            let message = format!("node {id} has repaired a damaged table file since it started");
+            self.warn("damage", message, format!("check its disk, or move its replicas with `kvctl node drain {id}`"));
+        }
         self.open_files(id, resources);
         self.certificates(id, address, resources, cert_ttl_min);
         self.security_gauges(node);
@@ -280,6 +284,7 @@ impl Findings {
                 "disk_full" => ("disk", disk_fix(id)),
                 "poisoned" | "sync_overdue" => ("disk", "check its disk, then `systemctl restart kvd`".to_owned()),
                 "slow_disk" => ("disk", format!("check its disk, or move its replicas with `kvctl node drain {id}`")),
+                "damaged" => ("damage", "check its disk; it repairs itself unless a failing task says why not".into()),
                 "broken_link" => ("network", "check the network and the firewalls between them".to_owned()),
                 "differs" => {
                     ("replicas_differ", "`kvctl shard describe ID`, then `kvctl shard move` the odd one".into())
@@ -302,7 +307,8 @@ impl Findings {
         }
         let stopped = status.replicas.iter().filter(|replica| replica.role == "stopped");
         let stopped: Vec<String> = stopped.map(|replica| format!("{}/{}", replica.keyspace, replica.shard)).collect();
-        if !stopped.is_empty() {
+        // A rebuild stops its replica for a while.
+        if !stopped.is_empty() && !status.degraded.iter().any(|cause| cause.starts_with("damaged")) {
             let message = format!("node {id} has stopped its replica of {}", named("shard", &stopped));
             self.error("replica_stopped", message, "its log says why; then `systemctl restart kvd`");
         }

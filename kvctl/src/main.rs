@@ -107,6 +107,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Operator(operator) => commands::operator::run(&globals, &output, operator).await,
         Command::Recover(command) => commands::recover::run(&globals, &output, command).await,
         Command::Repair(command) => commands::repair::run(&globals, &output, command).await,
+        Command::Scrub(args) => commands::scrub::run(&globals, &output, &args).await,
         Command::Cache(commands::cache::Cache::Stats) => {
             commands::cache::stats(&globals, &output, is_keyspace_given).await
         }

@@ -23,6 +23,7 @@ pub mod operators;
 mod placement;
 pub mod recovery;
 pub mod repair;
+pub mod scrub;
 mod splits;
 pub(crate) mod status;
 pub mod upgrade;

@@ -43,6 +43,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// With fewer purgeable records than this, the flush check is skipped unless the journal is full.
 const PURGE_RECORDS_MIN: u64 = 256;
 
+const DAMAGE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The result of applying a record: the writes that were superseded by a newer entry.
 pub(super) type ApplyResult = Result<Vec<SupersededWrite>, StorageError>;
 
@@ -74,6 +76,10 @@ pub(super) struct ApLog {
     unsynced: parking_lot::Mutex<VecDeque<(u64, Instant)>>,
     /// Why the log accepts no more records.
     ended: OnceLock<StorageError>,
+    /// Why the next record cannot be applied until its rows are restored. The log accepts no records meanwhile.
+    damage: parking_lot::Mutex<Option<StorageError>>,
+    /// Held while a batch is merged, and while rows are restored.
+    pub(super) merge_lock: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -101,6 +107,8 @@ impl ApLog {
             interval,
             unsynced: parking_lot::Mutex::default(),
             ended: OnceLock::new(),
+            damage: parking_lot::Mutex::default(),
+            merge_lock: Mutex::default(),
         })
     }
 
@@ -122,6 +130,9 @@ impl ApLog {
         let mut state = self.state.lock().await;
         if let Some(ended) = self.ended.get() {
             return Err(ended.clone());
+        }
+        if let Some(damage) = self.damage() {
+            return Err(damage);
         }
         let index = self.last() + 1;
         let weight = bytes.len();
@@ -241,10 +252,7 @@ impl ApLog {
         let (records, senders): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|waiting| ((waiting.index, waiting.ap_record), waiting.done)).unzip();
         let applied = match applicable {
-            Ok(()) => {
-                let shard = self.shard.clone();
-                self.shared.env.blocking.run(move || shard.merge(&records)).await
-            }
+            Ok(()) => self.merge(Arc::new(records)).await,
             Err(error) => Err(error),
         };
         match applied {
@@ -261,6 +269,28 @@ impl ApLog {
                 Err(error)
             }
         }
+    }
+
+    /// Merges records. If one of their rows is damaged, it waits until that is restored.
+    async fn merge(&self, records: Arc<Vec<(u64, ApRecord)>>) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
+        loop {
+            let shard = self.shard.clone();
+            let records = records.clone();
+            let guard = self.merge_lock.lock().await;
+            let merged = self.shared.env.blocking.run(move || shard.merge(&records)).await;
+            drop(guard);
+            if !matches!(merged, Err(StorageError::Damaged(_))) || self.ended.get().is_some() {
+                *self.damage.lock() = None;
+                return merged;
+            }
+            *self.damage.lock() = merged.err();
+            sleep(DAMAGE_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The damage that holds up this log, if any.
+    pub(super) fn damage(&self) -> Option<StorageError> {
+        self.damage.lock().clone()
     }
 
     /// Purges records that crash recovery no longer needs, because the engine has flushed them. Requests a flush if the

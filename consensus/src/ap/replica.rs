@@ -168,6 +168,11 @@ impl ApReplica {
         self.restart.mark_clean_shutdown(&self.writes.queue).await;
     }
 
+    /// Merges no records until the guard is dropped.
+    pub(crate) async fn pause_merges(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.core.log.merge_lock.lock().await
+    }
+
     /// Whether this replica may serve reads. A joining replica may once it has caught up.
     pub fn is_ready(&self) -> bool {
         self.core.is_ready()
@@ -308,7 +313,7 @@ impl Replicator for ApReplica {
         self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
         self.reads.check_clock()?;
         let causes = self.core.node.health.causes();
-        if let Some(why) = causes.poisoned {
+        if let Some(why) = causes.poisoned.clone().or_else(|| self.core.log.damage().map(|error| error.to_string())) {
             return Err(ReadError::Stopped { shard: self.shard_id(), why });
         }
         if causes.disk_full.is_some() && !self.core.replicas_with_space(&causes).is_empty() {

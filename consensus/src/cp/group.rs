@@ -39,7 +39,7 @@ use super::{
 use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError, net::message::Incoming};
 use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
-use kvorum_storage::{CpShard, cp_shard::ShardSpec, planted};
+use kvorum_storage::{CpShard, StorageError, cp_shard::ShardSpec, planted};
 use openraft::{
     Config, Raft, SnapshotPolicy,
     async_runtime::watch::{RecvError, WatchReceiver},
@@ -321,6 +321,11 @@ impl Group {
         self.core.stopped.get().is_some()
     }
 
+    /// Whether openraft has stopped by itself, after an error.
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.core.role(), RaftRole::Stopped { .. }) && !self.is_stopped()
+    }
+
     /// Like [`Group::set_electable`] with `false`, without the transfer.
     pub(crate) fn mark_ineligible(&self) {
         self.core.is_electable.store(false, Ordering::Relaxed);
@@ -366,7 +371,11 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
         let engine = engine.clone();
         blocking.run(move || CpShard::open(engine, spec)).await?
     };
-    finish_interrupted(journal, engine, blocking, &shard).await?;
+    match finish_interrupted(journal, engine, blocking, &shard).await {
+        // The shard stays in its install, and the rebuild finishes that.
+        Err(StorageError::Damaged(_)) => return Ok(shard),
+        finished => finished?,
+    }
     begin_child_log(&**journal, &shard)?;
     Ok(shard)
 }

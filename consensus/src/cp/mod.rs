@@ -46,5 +46,6 @@ mod write;
 pub use group::{Group, GroupContext};
 pub use membership::{Members, MembershipView};
 pub use read::shared_round::SharedRounds;
+pub(crate) use snapshot::offline::{install_offline, log_start};
 pub use split::SealSignal;
 pub use write::cross_shard_batch::CrossShardBatcher;

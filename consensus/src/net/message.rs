@@ -74,6 +74,8 @@ pub enum MessageKind {
     Consumer = 31,
     /// AP: requests the highest stamp that the replica stores. From feature version 6 on.
     HighestStamp = 32,
+    /// From a damaged replica: requests rows in place of its own. From feature version 6 on.
+    FetchRows = 33,
 }
 
 impl MessageKind {
@@ -113,6 +115,7 @@ impl MessageKind {
             30 => MessageKind::Load,
             31 => MessageKind::Consumer,
             32 => MessageKind::HighestStamp,
+            33 => MessageKind::FetchRows,
             _ => return None,
         })
     }

@@ -19,6 +19,7 @@
 //! the node's identity during this boot. Nothing here is fenced by an epoch.
 
 mod clock_monitor;
+mod damage;
 mod degradation;
 mod dispatch;
 mod eligibility;
@@ -26,6 +27,7 @@ mod handshakes;
 #[cfg(test)]
 mod hibernate_tests;
 mod load;
+mod scrub;
 mod server_calls;
 mod tasks;
 
@@ -50,7 +52,7 @@ use crate::{
         peers::{Peers, TRACE},
     },
     recovery::{Coordinator, RecoveryPlan},
-    replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
+    replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry, rebuild::RowSource},
     replicator::{ReplicaStatus, Replicator},
     snapshot::Snapshots,
     span::{Kind, Span},
@@ -59,25 +61,28 @@ use crate::{
 };
 use bytes::Bytes;
 use clock_monitor::ClockMonitor;
+use damage::DamageRepair;
 use degradation::DegradationMonitor;
 use eligibility::EligibilityMonitor;
 use futures::future::join_all;
 use handshakes::HandshakeTracker;
 use kvorum_api::{AdminError, ClusterId, GroupId, NodeId, ShardId, Stamp, StartCount};
 use kvorum_storage::{StorageError, index::Indexing, planted};
+use scrub::Scrubber;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use tokio::{sync::watch, time::sleep};
 
 pub use crate::{
-    config::{ApConfig, ShardConfig, SizeLimits, Timing},
+    config::{ApConfig, ScrubConfig, ShardConfig, SizeLimits, Timing},
     error::StartError,
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
 };
 pub use load::{LoadError, LoadService};
+pub use scrub::ScrubPass;
 pub use server_calls::{ServerCalls, Topic};
 
 /// Timeout of each final write at shutdown.
@@ -117,6 +122,10 @@ pub struct Node {
     clock: ClockMonitor,
     eligibility: EligibilityMonitor,
     degradation: DegradationMonitor,
+    /// `None` if the engine cannot find damage, and so is the next.
+    damage: Option<DamageRepair>,
+    scrubber: Option<Scrubber>,
+    row_source: RowSource,
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
     reconciler: Arc<Reconciler>,
@@ -193,11 +202,15 @@ impl Node {
         let replicas = Arc::new(ReplicaRegistry::new(Arc::clone(&context), hard_state.erased_serial()));
         let hard_state = Arc::new(hard_state);
         let transactions = Transactions::new(&context, &replicas, &metadata);
+        let integrity = context.env.engine.integrity();
         Ok(Arc::new(Node {
             static_shards: config.shards,
             clock: ClockMonitor::new(Arc::clone(&context), guarded_clock, boot_clock),
             eligibility: EligibilityMonitor::new(Arc::clone(&context)),
             degradation: DegradationMonitor::default(),
+            damage: integrity.clone().map(|it| DamageRepair::new(it, config.limits.move_bytes_per_second)),
+            scrubber: integrity.map(|it| Scrubber::new(it, config.limits.scrub)),
+            row_source: RowSource::default(),
             reconciler: Arc::new(Reconciler::new(
                 Arc::clone(&replicas),
                 Arc::clone(&metadata),
@@ -289,6 +302,20 @@ impl Node {
             replica.request_full_repair().await?;
         }
         Ok(wanted.iter().map(|replica| replica.shard_id()).collect())
+    }
+
+    /// The newest pass of the scrub, after requesting one if `starts`.
+    pub fn scrub(&self, starts: bool) -> Option<ScrubPass> {
+        let scrubber = self.scrubber.as_ref()?;
+        if starts {
+            scrubber.request();
+        }
+        scrubber.pass()
+    }
+
+    /// How often this process has replaced a damaged engine.
+    pub fn salvages(&self) -> u64 {
+        self.damage.as_ref().map_or(0, |damage| damage.salvages.load(Ordering::Relaxed))
     }
 
     /// The transaction and lease service.
@@ -479,6 +506,7 @@ impl Node {
             eligibility.sync_overdue.as_ref().map(|why| format!("sync_overdue: {why}")),
             causes.slow_disk.map(|why| format!("slow_disk: {why}")),
             causes.broken_link.map(|why| format!("broken_link: {why}")),
+            causes.damaged.map(|why| format!("damaged: {why}")),
             causes.draining.then(|| "draining".to_owned()),
             self.cut_off_reason(),
         ];
@@ -510,9 +538,10 @@ impl Node {
 
     /// What this node compares with its peers, and they with it.
     fn health_report(&self) -> HealthReport {
+        let relayed = self.context.env.transport.relayed_nodes();
         HealthReport {
             sync_time: self.hard_state.sync_time(),
-            peers_reached: u16::try_from(self.context.liveness.alive_count()).unwrap_or(u16::MAX),
+            peers_reached: u16::try_from(self.context.liveness.alive_count(&relayed)).unwrap_or(u16::MAX),
             is_fit: self.eligibility.is_eligible() && !self.context.health.has_slow_disk(),
             is_degraded: self.context.health.is_degraded(),
         }

@@ -25,6 +25,9 @@
 //!   sizes        1 s      counts the rows of growing shards in keyspaces that split automatically
 //!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
 //!   consumers    1 s      leaders open and close consumers' rows, mark them lost, release the children of splits
+//!   salvage      250 ms   reports a damaged table file, finds the unreadable rows, and copies the others
+//!   rebuild      250 ms   replaces unreadable rows with those of other replicas
+//!   scrub        1 s      verifies the table files when a pass is due
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
@@ -125,6 +128,22 @@ pub(super) fn start_all(node: &Arc<Node>) {
         |node| async move { run_splits(&node.replicas, &node.metadata).await },
     );
     start_woken(node, "consumers", 1_000, node.consumers.work(), |node| async move { node.consumers.maintain().await });
+    start_integrity_tasks(node);
+}
+
+fn start_integrity_tasks(node: &Arc<Node>) {
+    start(node, "salvage", 250, |node| async move {
+        let Some(damage) = &node.damage else { return Ok(()) };
+        damage.salvage(&node).await
+    });
+    start(node, "rebuild", 250, |node| async move {
+        let Some(damage) = &node.damage else { return Ok(()) };
+        damage.rebuild(&node).await
+    });
+    start(node, "scrub", 1_000, |node| async move {
+        let Some(scrubber) = &node.scrubber else { return Ok(()) };
+        scrubber.run(&node.context.env.blocking).await
+    });
 }
 
 fn start<F: Future<Output = StepResult> + Send + 'static>(
@@ -168,6 +187,7 @@ async fn expire(node: Arc<Node>) -> StepResult {
 }
 
 async fn run_retention(node: Arc<Node>) -> StepResult {
+    node.row_source.sweep();
     let active = node.replicas.active();
     join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
     let mut failures = node.replicas.sweep_history().await;

@@ -19,11 +19,11 @@ use crate::{
     hard_state::{FencedNodes, HardStateWriter},
     metadata::{METADATA_SHARD, MetadataService, RecoveredShard, RecoveryId},
     net::{message::CallError, peers::VerifiedRequest},
-    replicas::{Reconciler, ReplicaRegistry},
+    replicas::{Reconciler, ReplicaRegistry, rebuild::awaits_rebuild},
     replicator::Replicator as _,
 };
 use bytes::Bytes;
-use kvorum_api::{GroupId, LogPosition, NodeId};
+use kvorum_api::{GroupId, LogPosition, NodeId, ShardId};
 use kvorum_storage::{StorageError, journal::NODE_GROUP};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,6 +53,8 @@ pub(super) fn heard_recently_error(
 pub(crate) enum ParticipantError {
     #[error("it is starting")]
     Starting,
+    #[error("its replica of shard {0} is damaged: wait until it is rebuilt, or stop this node and declare it lost too")]
+    Damaged(ShardId),
     #[error("a later recovery, {0}, was begun through node {node}", node = .0.node)]
     Superseded(RecoveryId),
     #[error("it was declared lost but is running")]
@@ -102,7 +104,10 @@ impl<'a> Participant<'a> {
             return Err(ParticipantError::Starting);
         }
         let report = match recovery_request {
-            RecoveryRequest::Report(lost) => self.recovery_report(&lost).await?,
+            RecoveryRequest::Report(lost) => {
+                self.check_undamaged(lost.clone()).await?;
+                self.recovery_report(&lost).await?
+            }
             RecoveryRequest::Fence(id, lost) => self.fence_lost_nodes(id, lost).await?,
             RecoveryRequest::ForceNewGroup(id, recovered) => {
                 let reconciler = self.reconciler.clone();
@@ -117,6 +122,16 @@ impl<'a> Participant<'a> {
             RecoveryRequest::Traces(window) => return Ok(encode_traces(&self.traces(window).await)),
         };
         Ok(report.encode())
+    }
+
+    /// A recovery keeps one survivor of a shard, which must not be a damaged one while another may be whole.
+    async fn check_undamaged(&self, lost: BTreeSet<NodeId>) -> Result<(), ParticipantError> {
+        let replicas = self.replicas.all();
+        let find = move || replicas.into_iter().find(|replica| awaits_rebuild(replica, &lost));
+        match self.context.env.blocking.run(find).await {
+            Some(replica) => Err(ParticipantError::Damaged(replica.shard_id())),
+            None => Ok(()),
+        }
     }
 
     /// Leaves out a replica that cannot be read, which the coordinator then counts as unexamined.

@@ -8,6 +8,8 @@
 //!    Stopped ◀── the instance is released ─── Stopping
 //! ```
 //!
+//! A replica that is *suspended* for a rebuild is stopped too, but can return to `Hibernated`.
+//!
 //! The shard always stays open: it is cheap, and serves reads that need no leader. The expensive part is the Raft
 //! instance with its tasks and timers.
 //!
@@ -34,7 +36,10 @@ use crate::{
         hibernate::last_leader,
         membership::is_applied_member,
         storage::{
-            apply_fence::ApplyFence, commit_timer::CommitTimer, destroy::erase, force_new_group::write_first_entry,
+            apply_fence::{ApplyFence, FenceToken},
+            commit_timer::CommitTimer,
+            destroy::erase,
+            force_new_group::write_first_entry,
         },
     },
     error::StartError,
@@ -64,6 +69,9 @@ const WAKES_MAX: usize = 16;
 
 /// Maximum concurrent hibernations.
 const HIBERNATIONS_MAX: usize = 16;
+
+/// The stop reason of a suspended replica.
+const SUSPENDED: &str = "its replica on this node is damaged, and is being rebuilt: ask another node";
 
 /// The cluster map's assignment of a replica to this node.
 #[derive(Clone, Debug, PartialEq)]
@@ -104,9 +112,9 @@ enum Lifecycle {
     /// No instance runs. A wake starts one.
     Hibernated,
     Active(Arc<Group>),
-    /// Permanently stopped for this reason, but still holding its last instance.
+    /// Stopped for this reason, but still holding its last instance.
     Stopping(Arc<Group>, String),
-    /// Permanently stopped for this reason.
+    /// Stopped for this reason.
     Stopped(String),
 }
 
@@ -133,6 +141,10 @@ impl Lifecycle {
             Lifecycle::Stopping(_, why) | Lifecycle::Stopped(why) => Some(why.clone()),
             Lifecycle::Hibernated | Lifecycle::Active(_) => None,
         }
+    }
+
+    fn permanent_reason(&self) -> Option<String> {
+        self.stop_reason().filter(|why| why != SUSPENDED)
     }
 }
 
@@ -215,6 +227,7 @@ impl CpReplica {
             next_due_ms: state.next_due_ms(),
             ..HibernatedState::default()
         };
+        let lifecycle = Lifecycle::new(None, state.is_installing.then(|| SUSPENDED.to_owned()));
         Ok(Arc::new_cyclic(|me| CpReplica {
             context,
             instances,
@@ -230,7 +243,7 @@ impl CpReplica {
             lifecycle_lock: tokio::sync::Mutex::new(()),
             assignment: ArcSwap::from_pointee(assignment),
             settings: SettingsSync::default(),
-            lifecycle: ArcSwap::from_pointee(Lifecycle::Hibernated),
+            lifecycle: ArcSwap::from_pointee(lifecycle),
             promised_before: Mutex::new(Instant::now()),
             is_in_transition: AtomicBool::new(false),
             is_admitted: AtomicBool::new(false),
@@ -360,7 +373,7 @@ impl CpReplica {
         self.hibernation.record_redirect() > self.context.timing.election_max
     }
 
-    /// Why the replica stopped permanently, if it did.
+    /// Why the replica is stopped or suspended, if it is.
     pub(crate) fn stop_reason(&self) -> Option<String> {
         self.lifecycle.load().stop_reason()
     }
@@ -379,9 +392,11 @@ impl CpReplica {
         };
     }
 
-    /// Refuses requests and wakes from now on, without waiting for the lifecycle lock. The first reason is kept.
+    /// Refuses requests and wakes from now on, without waiting for the lifecycle lock. The first permanent reason
+    /// is kept.
     fn mark_stopped(&self, why: &str) {
-        self.lifecycle.rcu(|state| Lifecycle::new(state.instance(), state.stop_reason().or_else(|| Some(why.into()))));
+        self.lifecycle
+            .rcu(|state| Lifecycle::new(state.instance(), state.permanent_reason().or_else(|| Some(why.into()))));
     }
 
     /// Starts or restarts the instance in the background, unless that is already in progress. Attempts must not pile up
@@ -505,11 +520,25 @@ impl CpReplica {
     /// Stops the Raft instance and saves the hibernated state.
     async fn stop_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
         let _guard = self.lifecycle_lock.lock().await;
+        // A suspension may have stopped it first.
+        if self.group().is_some_and(|running| Arc::ptr_eq(&running, group)) {
+            self.stop_locked(group, why, skipped).await;
+        }
+    }
+
+    async fn stop_locked(&self, group: &Group, why: &str, skipped: Vec<ReplicaId>) {
         let agreed = group.core.known_leader();
         group.shut_down(why).await;
         if let Some(promised_at) = group.promised_at() {
             *self.promised_before.lock() = promised_at;
         }
+        self.save_hibernated_state(Some(agreed), skipped);
+        self.set_instance(None);
+        tracing::debug!(shard = %self.shard_id(), ?agreed, why, "Raft instance stopped");
+    }
+
+    /// `agreed` is the term and the leader with which the group went to rest, if it did.
+    fn save_hibernated_state(&self, agreed: Option<(u64, Option<ReplicaId>)>, skipped: Vec<ReplicaId>) {
         // The vote may have changed until the instance stopped, so read it from the journal. An outdated state could
         // redirect to a replica whose newer state redirects back here.
         let (term, leader) = last_leader(&*self.context.env.journal, self.group_id());
@@ -519,11 +548,35 @@ impl CpReplica {
             leader,
             position: state.applied.position,
             next_due_ms: state.next_due_ms(),
-            is_clean: (term, leader) == agreed,
+            is_clean: Some((term, leader)) == agreed,
             skipped,
         });
-        self.set_instance(None);
-        tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
+    }
+
+    /// Stops the replica until [`CpReplica::resume`]. Returns the right to modify its shard and log, which a permanent
+    /// stop takes away; `None` after one.
+    pub(crate) async fn suspend(&self) -> Option<FenceToken> {
+        self.mark_stopped(SUSPENDED);
+        let _guard = self.lifecycle_lock.lock().await;
+        if let Some(group) = self.group() {
+            self.stop_locked(&group, SUSPENDED, Vec::new()).await;
+        }
+        self.is_suspended().then(|| self.fence.new_token())
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.stop_reason().is_some_and(|why| why == SUSPENDED)
+    }
+
+    /// Ends a suspension, during which a snapshot may have been installed.
+    pub(crate) fn resume(&self) {
+        self.commit_timer.restart_for_install();
+        if self.shard.sealed().is_some() {
+            self.instances.seal_signal.raise();
+        }
+        self.save_hibernated_state(None, Vec::new());
+        self.lifecycle.rcu(|state| Lifecycle::new(state.instance(), state.permanent_reason()));
+        self.spawn_wake(WakeMode::Start);
     }
 
     /// Permanently stops a replica that the map dropped, fails its pending requests and erases its data. The erase is

@@ -18,6 +18,7 @@ pub(crate) mod hibernate;
 mod indexes;
 pub(crate) mod leader_router;
 pub mod operator;
+pub(crate) mod rebuild;
 mod reconciler;
 mod service;
 mod settings;
@@ -276,7 +277,10 @@ impl ReplicaRegistry {
         self.track_creating(&replica);
         if starts_active {
             let opened = replica.wake(WakeMode::Start).await;
-            opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why: why.to_string() })?;
+            // A damaged replica is started by its rebuild.
+            if self.context.env.engine.integrity().is_none_or(|integrity| integrity.damage().is_none()) {
+                opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why: why.to_string() })?;
+            }
         }
         Ok(())
     }

@@ -209,6 +209,8 @@ pub enum Command {
     /// Check and repair the replicas of ap keyspaces
     #[command(subcommand)]
     Repair(Repair),
+    /// Verify the checksums of the table files on every node
+    Scrub(crate::commands::scrub::Scrub),
     /// The row cache of the nodes
     #[command(subcommand)]
     Cache(crate::commands::cache::Cache),
@@ -302,6 +304,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Operator(_)
         | Command::Recover(_)
         | Command::Repair(_)
+        | Command::Scrub(_)
         | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::Split(_))
         | Command::Shard(Shard::TransferLeader(_) | Shard::UnpinLeader { .. })
         | Command::Workers(_) => &["level", "request_id", "keyspace", "session", "transport"],
@@ -385,6 +388,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Operator(_)
                 | Command::Recover(_)
                 | Command::Repair(_)
+                | Command::Scrub(_)
                 | Command::Cache(_)
                 | Command::Workers(_)
                 | Command::Auth(_)

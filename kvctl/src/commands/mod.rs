@@ -29,6 +29,7 @@ pub(crate) mod operator;
 pub(crate) mod recover;
 pub(crate) mod repair;
 pub(crate) mod scan;
+pub(crate) mod scrub;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
 mod split;

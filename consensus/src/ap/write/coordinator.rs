@@ -619,6 +619,9 @@ pub(super) fn append_error(core: &ReplicaCore, error: StorageError) -> WriteErro
     match error {
         StorageError::DiskFull(why) => WriteError::DiskFull { why },
         StorageError::Stopped => stopped_error(core, Effect::None),
+        StorageError::Damaged(_) => {
+            WriteError::Stopped { shard: core.shard_id(), why: error.to_string(), effect: Effect::None }
+        }
         error => WriteError::Poisoned { why: error.to_string(), effect: Effect::None },
     }
 }

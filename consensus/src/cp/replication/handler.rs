@@ -88,6 +88,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::Server
         | MessageKind::Load
         | MessageKind::Consumer
+        | MessageKind::FetchRows
         | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.

@@ -187,6 +187,7 @@ impl CpReplica {
             | MessageKind::Server
             | MessageKind::Load
             | MessageKind::Consumer
+            | MessageKind::FetchRows
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

@@ -9,7 +9,7 @@ use kvorum_consensus::{
     NodeConfig,
     load::SplitConfig,
     metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
-    node::{SizeLimits, Timing},
+    node::{ScrubConfig, SizeLimits, Timing},
 };
 use kvorum_server_core::{build, config::Config};
 use std::{collections::BTreeMap, time::Duration};
@@ -82,6 +82,10 @@ pub fn node_config(config: &Config, startup: &StartupInfo) -> Result<NodeConfig,
             drop_retention: config.storage.drop_retention,
             change_ring_bytes_max: config.limits.watch_buffer as usize,
             move_bytes_per_second: config.balance.move_bytes_per_second,
+            scrub: ScrubConfig {
+                interval: config.storage.scrub_interval,
+                bytes_per_second: config.storage.scrub_bytes_per_second,
+            },
             erased_wait_max: ERASED_WAIT_MAX,
             recover_after: config.balance.recover_after,
             balance: BalanceConfig {

@@ -28,6 +28,7 @@ mod node_status;
 mod operator;
 pub mod recovery;
 pub mod repair;
+pub mod scrub;
 pub mod snapshots;
 pub mod splits;
 pub mod upgrade;
