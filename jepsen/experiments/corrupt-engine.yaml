@@ -1,7 +1,7 @@
 name: corrupt-engine
 about: >
-  Bits are flipped in the SST files of a stopped node. It refuses to start and names the file, or returns errors for the
-  damaged rows; no client gets corrupt data. With the bits restored it serves as before.
+  Bits are flipped in the SST files of a stopped node. It refuses to start and names the file, or repairs itself; no
+  client gets corrupt data. With the bits restored it serves as before.
 nodes: 3
 seconds: 60
 workloads:

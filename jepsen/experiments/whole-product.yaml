@@ -53,6 +53,12 @@ faults:
   - {fault: hold-lane, target: one, every: 2s, hold: 1s..3s}
   - {fault: hold-lane, target: deposed-leader, every: 2s, hold: 2s..3s}
   - {fault: low-disk, target: one, every: 2s, hold: 9s..11s}
+  - {fault: slow-sync, target: one, delay: 300ms, every: 2s, hold: 6s..9s}
+  - {fault: partition, target: leader-link, every: 2s, hold: 6s..9s}
+  - {fault: degrade-links, target: one, bandwidth_mbit: 20, every: 2s, hold: 4s..6s}
+  - {fault: damage-table, target: one, every: 2s, hold: 3s}
+  - {fault: bulk-readers, target: busy, every: 1s, hold: 3s}
+  - {fault: bulk-readers, target: stalled, every: 1s, hold: 3s}
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
   - {fault: split, target: several, every: 1s, hold: 1s}

@@ -26,7 +26,7 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 14] = [
+const LEADER_SAFE_FAULTS: [&str; 15] = [
     "degrade-links",
     "slow-sync",
     "clock-offset",
@@ -38,6 +38,7 @@ const LEADER_SAFE_FAULTS: [&str; 14] = [
     "drain",
     "idle",
     "bulk-load",
+    "bulk-readers",
     "drop-keyspace",
     "backup-restore",
     "export-import",

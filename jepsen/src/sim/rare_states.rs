@@ -44,6 +44,8 @@ pub enum RareState {
     UnsafeRecovery,
     /// A survivor lost power during an unsafe recovery.
     InterruptedRecovery,
+    /// Rows of a replica became unreadable.
+    DamagedRows,
 }
 
 impl fmt::Display for RareState {

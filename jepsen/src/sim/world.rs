@@ -162,6 +162,7 @@ impl World {
         if self.bootstrap().await {
             let ctx = self.workload_context(length, &history, &changelog_reads);
             self.run_workload(&ctx, schedule).await;
+            self.check_damage_is_repaired().await;
             self.run_final_checks(&ctx).await;
             if self.violations.lock().is_empty() {
                 self.run_lasting_faults(&ctx).await;
@@ -363,6 +364,7 @@ impl World {
                 let corrupted = self.machine(node).disk.corrupt_journal(&mut SimRng::new(draw, "rot"));
                 self.trace.event(format_args!("node {node}: {corrupted:?}"));
             }
+            Fault::DamageRows(node, draw) => self.damage_rows(node, draw),
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
             Fault::TransferShard(shard, to) => self.transfer_shard(shard, to),

@@ -1,7 +1,7 @@
 //! Engine corruption nemesis: flips bits in the SST files of a stopped node.
 //!
-//! The node is killed, or stopped gracefully if it has not flushed yet. After the restart it refuses to start, serves
-//! and fails the reads of corrupt blocks, or becomes poisoned.
+//! The node is killed, or stopped gracefully if it has not flushed yet. After the restart it refuses to start, or
+//! serves and rebuilds the replicas with corrupt blocks. Older builds may become poisoned.
 //!
 //! Bits are flipped in the first three quarters of a file, which hold the data blocks; filters and indexes follow. A
 //! block's checksum is verified only when it is read, so corruption may be found late or never.
@@ -166,7 +166,7 @@ fn byte(file: &Path, at: u64) -> io::Result<u8> {
 }
 
 /// The engine's SST files, sorted by name.
-fn sst_files(data: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn sst_files(data: &Path) -> Result<Vec<PathBuf>> {
     let mut found = corrupt_journal::files(&data.join("engine"))?;
     found.retain(|file| file.extension().is_some_and(|kind| kind == "sst"));
     found.retain(|file| fs::metadata(file).is_ok_and(|found| found.len() >= FILE_BYTES_MIN));

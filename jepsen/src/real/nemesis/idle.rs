@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A CP keyspace of one shard.
-const BULK: &str = "bulk";
+pub(super) const BULK: &str = "bulk";
 
 /// Together 40 MiB, which is enough log for a purge.
 const BATCHES: usize = 20;
@@ -28,7 +28,7 @@ const FIRST_WRITE_MAX: Duration = Duration::from_secs(2);
 /// How long the clients run again before the snapshots are counted.
 const WAKE_TIME: Duration = Duration::from_secs(1);
 
-async fn load(administrator: &Administrator) -> Result<()> {
+pub(super) async fn load(administrator: &Administrator) -> Result<()> {
     let keyspace = administrator.client.keyspace(BULK);
     for batch in 0..BATCHES {
         let rows = (0..BATCH_ROWS).map(|row| (format!("{batch}/{row}"), vec![b'x'; ROW_BYTES]));

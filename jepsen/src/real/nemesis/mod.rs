@@ -6,10 +6,12 @@
 //! **Invariant.** A nemesis reports what it observed, not what it attempted: a fault that had no effect is reported as
 //! such.
 
+mod bulk_readers;
 mod clock;
 mod clock_boot;
 mod corrupt_engine;
 mod corrupt_journal;
+mod damage_table;
 mod disk;
 mod hold_lane;
 mod idle;
@@ -295,6 +297,14 @@ pub const KINDS: &[FaultKind] = &[
         build: |_, target, rng| Ok(Box::new(corrupt_engine::CorruptEngine::new(target, rng))),
     },
     FaultKind {
+        name: "damage-table",
+        about: "restarts a node with one flipped bit among its rows, and starts a scrub: the node must repair itself",
+        targets: &["one", "leader"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(damage_table::DamageTable::new(target, rng))),
+    },
+    FaultKind {
         name: "slow-sync",
         about: "every sync takes longer",
         targets: &["one", "leader", "minority", "all"],
@@ -381,6 +391,14 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, _, _| Ok(Box::new(idle::BulkLoad)),
+    },
+    FaultKind {
+        name: "bulk-readers",
+        about: "8 more clients scan 40 MiB without a pause, or 64 begin such a scan and stop reading",
+        targets: &["busy", "stalled"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, _| Ok(Box::new(bulk_readers::BulkReaders::new(target))),
     },
     FaultKind {
         name: "drop-keyspace",

@@ -80,6 +80,11 @@ pub struct OpenedDisk {
 }
 
 impl SimDisk {
+    #[must_use]
+    pub fn engine(&self) -> &engine::mem::MemDisk {
+        &self.engine
+    }
+
     /// An empty disk that syncs in a millisecond.
     pub fn new(options: JournalOptions) -> Self {
         SimDisk {

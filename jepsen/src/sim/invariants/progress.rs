@@ -93,6 +93,7 @@ impl World {
             && !self.members.has_lost_data(id)
             && !machine.disk.has_failed()
             && !machine.disk.is_full()
+            && !machine.disk.engine().is_damaged()
             && machine.clock.is_within(CLOCK_OFFSET_MS_MAX / 2)
     }
 

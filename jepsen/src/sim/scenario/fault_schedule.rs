@@ -155,6 +155,9 @@ pub fn schedule_faults(seed: u64, scenario: &Scenario, nodes: &[NodeId], length:
     if let Some(consumers) = scenario.consumers {
         builder.steps.extend(consumers.steps(seed, nodes, length));
     }
+    if scenario.has(Feature::Damage) {
+        builder.steps.extend(super::damage::steps(seed, nodes, length));
+    }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }
 

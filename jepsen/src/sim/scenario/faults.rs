@@ -58,6 +58,8 @@ pub enum Fault {
     LowDisk(NodeId, bool),
     /// Crashes the machine and flips a bit in its journal. The number seeds the position.
     CorruptJournal(NodeId, u64),
+    /// Makes rows of one of the node's replicas unreadable. The number selects them.
+    DamageRows(NodeId, u64),
     /// Pauses or resumes the machine.
     Pause(NodeId, bool),
     /// Sets the disk's sync latency, in milliseconds.
@@ -108,6 +110,7 @@ impl Fault {
             | Fault::DiskFull(node, _)
             | Fault::LowDisk(node, _)
             | Fault::CorruptJournal(node, _)
+            | Fault::DamageRows(node, _)
             | Fault::Pause(node, _)
             | Fault::SlowDisk(node, _)
             | Fault::Resign(node)
@@ -169,6 +172,7 @@ impl fmt::Display for Fault {
             Fault::DiskFull(node, true) => write!(f, "the disk of node {node} is full"),
             Fault::DiskFull(node, false) => write!(f, "the disk of node {node} has room"),
             Fault::CorruptJournal(node, draw) => write!(f, "node {node} loses power, and its journal rots {draw}"),
+            Fault::DamageRows(node, draw) => write!(f, "rows {draw} of node {node} become unreadable"),
             Fault::Pause(node, true) => write!(f, "node {node} is paused"),
             Fault::Pause(node, false) => write!(f, "node {node} resumes"),
             Fault::SlowDisk(node, sync_ms) => write!(f, "a sync on node {node} takes {sync_ms} ms"),

@@ -26,13 +26,15 @@ pub enum Feature {
     Elections,
     /// Unsafe recovery after the loss of a majority.
     Recovery,
+    /// Unreadable rows on one node.
+    Damage,
 }
 
 impl Feature {
     fn per_mille(self) -> u32 {
         match self {
             Feature::Consumers | Feature::Snapshots | Feature::Transactions | Feature::Elections => 120,
-            Feature::Splits => 180,
+            Feature::Splits | Feature::Damage => 180,
             Feature::LargeValues | Feature::MixedSettings | Feature::Recovery => 250,
         }
     }

@@ -6,6 +6,7 @@ pub mod ap;
 pub(crate) mod ap_faults;
 pub mod consumers;
 pub mod crdt;
+mod damage;
 pub mod fault_schedule;
 pub mod faults;
 pub mod features;
