@@ -75,8 +75,10 @@ impl MetadataService {
     /// One step of the sync task: applies new changes, or waits briefly for some.
     pub(crate) async fn sync_step(&self) -> Result<(), MetadataError> {
         let result = match self.local_replica.load_full() {
-            Some(local) if local.is_current() => self.sync_from_local().await,
-            // The replica may have been removed from the group without learning of it.
+            Some(local) if local.is_current() && self.peers.health.causes().damaged.is_none() => {
+                self.sync_from_local().await
+            }
+            // The replica may have been removed from the group without learning of it, or its rows may be unreadable.
             Some(_) => self.sync_from_both().await,
             None => self.sync_from_peer().await,
         };

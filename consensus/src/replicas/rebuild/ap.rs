@@ -67,7 +67,10 @@ async fn restore_in(
     for reply in try_join_all(sources.iter().map(|source| request.send(context, config.shard, me, source))).await? {
         let RowsReply { record, end } = RowsReply::decode(reply)?;
         range = range.intersection(&PlacementRange { start: Bytes::new(), end });
-        copies.push(ApRecord::decode(record)?);
+        let mut copy = ApRecord::decode(record)?;
+        // A replica accepts no new write below the watermark that it adopts.
+        copy.marks.gc_fence = copy.marks.gc_watermark;
+        copies.push(copy);
     }
     Ok(blocking.run(move || shard.restore_rows(&range, copies)).await?)
 }
