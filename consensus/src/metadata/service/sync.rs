@@ -99,7 +99,12 @@ impl MetadataService {
                 Either::Left((Ok(()), _)) => {}
                 // The replica was removed, and the next step syncs from a peer alone.
                 Either::Left((Err(MetadataError::NoLocalReplica), _)) => return Ok(()),
-                Either::Left((Err(_), _)) => sleep(RETRY_DELAY).await,
+                // A local step that fails at once has not polled the request.
+                Either::Left((Err(_), remote)) => {
+                    if let Ok(synced) = timeout(RETRY_DELAY, remote).await {
+                        return synced;
+                    }
+                }
                 Either::Right((remote, own)) => return own.await.and(remote),
             }
         }
