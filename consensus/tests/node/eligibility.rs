@@ -220,6 +220,9 @@ async fn every_worker_is_listed() {
             "sizes",
             "splits",
             "consumers",
+            "salvage",
+            "rebuild",
+            "scrub",
         ]
     );
     assert!(workers.iter().all(|worker| worker.runs > 0), "{workers:?}");
