@@ -38,7 +38,8 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) const CHILD_START: LogPosition = LogPosition { term: 0, index: 1 };
 
 /// How long one attempt to seal waits for locks. Requests that queue behind it wait as long.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(150);
+pub(crate) const LOCK_WAIT_MIN: Duration = Duration::from_millis(150);
+pub(crate) const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How long `Seal` or `CancelSplit` may take to commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,8 +111,8 @@ pub(crate) fn refuse_write(shard: ShardId, sealed: &Sealed) -> WriteError {
     WriteError::StaleEpoch { shard, epoch: sealed.epoch(), why: refusal_reason(sealed) }
 }
 
-/// Makes one attempt to seal the shard. The outcome is `Locked` if transactions hold locks for too long.
-pub(crate) async fn seal(group: &Group, plan: SplitPlan) -> Result<TxnOutcome, WriteError> {
+/// Makes one attempt to seal the shard. The outcome is `Locked` if transactions hold locks after `lock_wait`.
+pub(crate) async fn seal(group: &Group, plan: SplitPlan, lock_wait: Duration) -> Result<TxnOutcome, WriteError> {
     let core = &group.core;
     // A lazy follower would open its children late.
     for voter in group.voter_sets().iter().flatten().filter(|voter| **voter != core.replica) {
@@ -127,7 +128,7 @@ pub(crate) async fn seal(group: &Group, plan: SplitPlan) -> Result<TxnOutcome, W
         }
         Ok(outcome)
     };
-    let sealed = with_whole_shard(group, Instant::now() + LOCK_WAIT_MAX, log_seal).await;
+    let sealed = with_whole_shard(group, Instant::now() + lock_wait, log_seal).await;
     sealed.unwrap_or(Ok(TxnOutcome::Locked))
 }
 

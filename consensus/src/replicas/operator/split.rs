@@ -14,13 +14,17 @@ use super::StepBlocker;
 use crate::{
     cp::{
         Group, MembershipView,
-        split::{self, child_plan},
+        split::{self, LOCK_WAIT_MAX, LOCK_WAIT_MIN, child_plan},
     },
     metadata::{ClusterMap, MetadataService, OperatorResult, OperatorRow, OperatorState, report_operator_result},
     replicas::{CpReplica, split::flush_until_short},
 };
 use kvorum_api::{Feature, OperatorId, ReplicaId, backoff};
-use kvorum_storage::{split::SplitPlan, txn::TxnOutcome};
+use kvorum_storage::{
+    CpShard,
+    split::SplitPlan,
+    txn::{PendingState, TxnId, TxnOutcome},
+};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
@@ -42,6 +46,34 @@ pub(super) struct SealAttempts {
     failures: u32,
     /// Why the last one failed, and when the next is due.
     blocked: Option<(String, Instant)>,
+    lock_wait: Duration,
+    /// The transactions whose locks outlasted the last wait.
+    holders: Vec<TxnId>,
+}
+
+impl SealAttempts {
+    fn new(operator: OperatorId) -> Self {
+        SealAttempts {
+            operator,
+            began: Instant::now(),
+            failures: 0,
+            blocked: None,
+            lock_wait: LOCK_WAIT_MIN,
+            holders: Vec::new(),
+        }
+    }
+
+    /// If all locks have changed hands since the last attempt, transactions are slow, and only a longer wait drains
+    /// them. A lock that has stayed may be in doubt, and then a longer wait would hold up other requests in vain.
+    fn adjust_lock_wait(&mut self, shard: &CpShard) {
+        let mut pending = shard.pending_transactions();
+        pending.retain(|it| !matches!(it.state, PendingState::Committed { .. }));
+        let holders: Vec<TxnId> = pending.iter().map(|it| it.id).collect();
+        if !self.holders.is_empty() && !self.holders.iter().any(|id| holders.contains(id)) {
+            self.lock_wait = LOCK_WAIT_MAX.min(self.lock_wait * 2);
+        }
+        self.holders = holders;
+    }
 }
 
 /// How an attempt to seal ended.
@@ -78,10 +110,10 @@ impl SplitDriver<'_> {
             Some(attempts) => attempts,
             None => {
                 metadata.nodes_behind(map.revision, PLAN_WAIT_MAX).await;
-                SealAttempts { operator: operator.id, began: Instant::now(), failures: 0, blocked: None }
+                SealAttempts::new(operator.id)
             }
         };
-        let why = match self.try_seal().await? {
+        let why = match self.try_seal(&mut attempts).await? {
             Attempt::Sealed => return Ok(()),
             Attempt::Retry(why) if attempts.began.elapsed() < SEAL_TIMEOUT => {
                 let delay = backoff::delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, attempts.failures);
@@ -96,7 +128,7 @@ impl SplitDriver<'_> {
         self.abandon(OperatorResult::Failed(why)).await
     }
 
-    async fn try_seal(&self) -> Result<Attempt, StepBlocker> {
+    async fn try_seal(&self, attempts: &mut SealAttempts) -> Result<Attempt, StepBlocker> {
         let SplitDriver { replica, group, operator, map, .. } = *self;
         let Some([first, second]) = map.pending_children(replica.shard_id()) else {
             return Ok(Attempt::GiveUp("the map has no children for it".to_owned()));
@@ -110,7 +142,7 @@ impl SplitDriver<'_> {
             key: second.range.start.clone(),
             children: [first, second].map(|row| child_plan(row.shard, row.epoch, &row.initial_members)),
         };
-        Ok(match split::seal(group, plan).await? {
+        Ok(match split::seal(group, plan, attempts.lock_wait).await? {
             TxnOutcome::Sealed(sealed) if sealed.plan.operator == operator.id => {
                 tracing::info!(shard = %replica.shard_id(), children = ?sealed.children(), "sealed the shard");
                 Attempt::Sealed
@@ -118,7 +150,10 @@ impl SplitDriver<'_> {
             TxnOutcome::Sealed(sealed) => Attempt::GiveUp(split::refusal_reason(&sealed)),
             TxnOutcome::SplitRefused(refusal) => Attempt::GiveUp(refusal.to_string()),
             TxnOutcome::Frozen => Attempt::Retry("its keyspace is being dropped".to_owned()),
-            _ => Attempt::Retry("transactions hold locks in it (kvctl txn list shows them)".to_owned()),
+            _ => {
+                attempts.adjust_lock_wait(&replica.shard);
+                Attempt::Retry("transactions hold locks in it (kvctl txn list shows them)".to_owned())
+            }
         })
     }
 

@@ -133,7 +133,7 @@ async fn seal_again(map: &ClusterMap, group: &Group) -> Result<(), WriteError> {
         key: second_range.start.clone(),
         children: split.children.map(|child| child_plan(child, row.epoch + 1, &[])),
     };
-    let outcome = split::seal(group, plan).await?;
+    let outcome = split::seal(group, plan, split::LOCK_WAIT_MIN).await?;
     tracing::info!(%shard, ?outcome, "tried to seal a recovered shard again");
     Ok(())
 }

@@ -217,6 +217,32 @@ async fn transfers_and_batches_in_both_directions_neither_fail_nor_repeat_while_
     bank.wait_until_resolved().await;
 }
 
+/// The queue for the locks is never empty, and takes longer to drain than a first attempt to seal waits.
+#[tokio::test(start_paused = true)]
+async fn shards_split_among_slow_transactions() {
+    for delay_ms in [30, 100] {
+        let bank = &Bank::new().await;
+        for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+            bank.cluster.network.delay(from, to, Duration::from_millis(delay_ms));
+        }
+        let is_done = &Cell::new(false);
+        let teller = |number: usize| async move {
+            let (from, to) = [("a", "z"), ("h", "p"), ("k", "w")][number / 3];
+            while !is_done.get() {
+                bank.transact(number as u64 % 3 + 1, None, transfer(from, to)).await.results.unwrap();
+            }
+        };
+        let splitter = async {
+            for key in ["e", "t"] {
+                bank.split_at(key).await;
+            }
+            is_done.set(true);
+        };
+        tokio::join!(join_all((0..9).map(teller)), splitter);
+        assert_eq!(bank.balances(["a", "z", "h", "p", "k", "w"]).await.iter().sum::<i64>(), 0);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn range_check_of_a_retired_shard_conflicts_unless_one_child_has_the_range() {
     let bank = Bank::new().await;
