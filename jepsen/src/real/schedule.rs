@@ -42,7 +42,8 @@ pub fn draw(seed: u64, faults: &[RecurringFault], length: Duration, may_overlap:
     for (index, fault) in faults.iter().enumerate() {
         // One random stream per fault, so that adding a fault does not change the others.
         let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(index as u64));
-        let mut begin = fault.every.mul_f64(exponential(&mut rng)).min(length / 3);
+        let latest_first = length.saturating_sub(*fault.hold.end()).min(length / 3);
+        let mut begin = fault.every.mul_f64(exponential(&mut rng)).min(latest_first);
         while begin < length {
             let hold = within(&mut rng, &fault.hold);
             events.push(Event { fault: index, begin, hold, seed: rng.random() });
@@ -123,6 +124,13 @@ mod tests {
             draw(seed, &faults(), length, true).windows(2).any(|pair| pair[0].begin + pair[0].hold > pair[1].begin)
         };
         assert!((0..50).any(overlaps));
+    }
+
+    #[test]
+    fn fault_that_fills_most_of_the_run_is_always_drawn() {
+        let hold = Duration::from_secs(55);
+        let long = [RecurringFault { hold: hold..=hold, ..faults().remove(0) }];
+        assert!((0..50).all(|seed| draw(seed, &long, Duration::from_secs(60), false).len() == 1));
     }
 
     #[test]
