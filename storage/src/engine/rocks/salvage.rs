@@ -295,6 +295,10 @@ impl Integrity for Databases {
         }
         self.health.check()?;
         copy.flush()?;
+        if copy.damage.first.get().is_some() {
+            state.abandon_copy();
+            return Ok(false);
+        }
         // After a failure it is unknown which of the two a restart opens, so neither may take further writes.
         layout::commit(&self.directory, copy.db().path()).map_err(|error| self.health.fail(error))?;
         state.salvage = None;
