@@ -329,18 +329,33 @@ impl Repairer {
         Ok(response)
     }
 
-    /// Hinted handoff: sends the current entry of every key that has a hint for the peer.
+    /// Hinted handoff: sends the current entry of every key that has a hint for the peer. An unreadable row keeps
+    /// its hint and fails the round, but only after the others are sent: this may be their only copy.
     async fn replay_hints(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
         let mut after: Option<Bytes> = None;
+        let mut damage = None;
         loop {
             let from = after.clone();
-            let hinted =
+            let mut hinted =
                 self.core.blocking(move |shard| shard.pending_hints(replica, from.as_deref(), REPLAY_KEYS_MAX)).await?;
-            let Some((last, _)) = hinted.last() else { return Ok(()) };
+            let Some((last, _)) = hinted.last() else { return damage.map_or(Ok(()), Err) };
             after = Some(last.clone());
             let keys = hinted.iter().map(|(key, _)| key.clone()).collect();
-            self.send_entries(peer, keys).await?;
+            match self.send_entries(peer, keys).await {
+                Ok(()) => {}
+                Err(error @ ApError::Storage(StorageError::Damaged(_))) => {
+                    damage = Some(error);
+                    let readable = self.core.background(move |shard| {
+                        hinted.retain(|(key, _)| shard.entry(key).is_ok());
+                        hinted
+                    });
+                    hinted = readable.await;
+                    let keys = hinted.iter().map(|(key, _)| key.clone()).collect();
+                    self.send_entries(peer, keys).await?;
+                }
+                Err(error) => return Err(error),
+            }
             self.core.blocking(move |shard| shard.ack_hints(replica, &hinted)).await?;
         }
     }
