@@ -36,7 +36,8 @@ impl ApShard {
     }
 
     /// Durably replaces the rows of `range` with the `copies` of all peers, each of which spans it. Nothing may have
-    /// been merged since they were requested. May block on disk I/O.
+    /// been merged since they were requested. The replica adopts their marks, so it must have merged every write below
+    /// their watermarks. May block on disk I/O.
     ///
     /// # Errors
     /// `Refused` if the peers lack a write; an engine error, or `Installing`.

@@ -52,7 +52,9 @@ impl Entry {
         }
     }
 
-    pub(crate) fn is_collectable(&self, marks: &DurableMarks) -> bool {
+    /// Whether a sweep under `marks` removes this entry.
+    #[must_use]
+    pub fn is_collectable(&self, marks: &DurableMarks) -> bool {
         let watermark = marks.watermark_of(self.rule);
         // The stamp first, which spares decoding a recent CRDT state.
         self.version.stamp <= watermark && self.gc_due() <= watermark

@@ -1,21 +1,44 @@
 //! Restores the unreadable ranges of an AP replica from all other members.
 //!
 //! A write that this replica has acknowledged may be on any one of them, so all must answer.
+//!
+//! They may have collected tombstones that this replica had, so it needs their GC watermark against late writes. But a
+//! replica ignores every write to an absent key below its watermark, also outside the hole.
+//!
+//! **Invariant.** A replica adopts the watermark only once it has merged all writes below it: a joining one with its
+//! full repair, and one that has yet to replay its log after that.
 
 use super::{
     RebuildError, other_members,
     wire::{FetchRequest, RowsReply},
 };
-use crate::{config::ShardConfig, context::NodeContext, replicas::ReplicaRegistry};
+use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kvorum_api::PlacementRange;
+use kvorum_api::{GroupId, PlacementRange};
 use kvorum_storage::{
-    ApShard, ColumnFamily,
-    ap_shard::{ApRecord, ApShardSpec},
-    engine::integrity::ColumnRange,
+    ApShard, ColumnFamily, Entry, Journal,
+    ap_shard::{ApRecord, ApShardSpec, ApWrite, DurableMarks},
+    engine::{KeyRange, integrity::ColumnRange},
+    journal::{Completion, LogRecord},
 };
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Bytes of the log read at once.
+const READ_BYTES: usize = 4 << 20;
+
+/// What the other members have in a range.
+#[derive(Clone)]
+struct PeerRows {
+    range: PlacementRange,
+    /// Without marks.
+    copies: Vec<ApRecord>,
+    /// The highest of their watermarks.
+    marks: DurableMarks,
+}
 
 /// Restores the first rows of a hole.
 pub(super) async fn restore(
@@ -26,7 +49,7 @@ pub(super) async fn restore(
     let context = &registry.context;
     if let Some(replica) = registry.ap_replica(config.shard) {
         let _paused = replica.pause_merges().await;
-        return restore_in(context, &replica.config(), replica.shard().clone(), hole).await;
+        return restore_in(context, &replica.config(), replica.shard().clone(), hole, None).await;
     }
     // The replay of its log has met the damage. The lock keeps it from being opened or erased meanwhile.
     let _revision = registry.revision.lock().await;
@@ -38,19 +61,50 @@ pub(super) async fn restore(
     let spec = ApShardSpec { shard: config.shard, keyspace: config.keyspace, range, node: context.me() };
     let engine = context.env.engine.clone();
     let shard = context.env.blocking.run(move || ApShard::open(engine, spec)).await.map_err(RebuildError::State)?;
-    restore_in(context, config, shard, hole).await
+    let last = context.env.journal.group(config.shard.into()).entries.map(|(_, last)| last);
+    let last_to_replay = last.filter(|last| *last > shard.merged());
+    restore_in(context, config, shard, hole, last_to_replay).await
 }
 
+/// `last_to_replay` is the end of the log, if the replica is not open and its rows are behind that.
 async fn restore_in(
     context: &NodeContext,
     config: &ShardConfig,
     shard: Arc<ApShard>,
     (column, hole): &ColumnRange,
+    last_to_replay: Option<u64>,
 ) -> Result<(), RebuildError> {
     let blocking = context.env.blocking.background();
     if *column != ColumnFamily::Data {
         return Ok(blocking.run(move || shard.reset_local_records()).await?);
     }
+    let mut rows = fetch(context, config, hole).await?;
+    let is_member = config.replicas.iter().any(|row| row.node == context.me() && row.is_member());
+    let watermarks = ApRecord { marks: rows.marks, ..ApRecord::default() };
+    if let Some(last) = last_to_replay {
+        let check = {
+            let journal = context.env.journal.clone();
+            let shard = shard.clone();
+            let rows = rows.clone();
+            move || check_replay(&*journal, &shard, &rows, last)
+        };
+        let logged = blocking.run(check).await?;
+        let is_behind =
+            logged.gc_watermark < rows.marks.gc_watermark || logged.crdt_watermark < rows.marks.crdt_watermark;
+        if is_member && is_behind {
+            let group = GroupId::from(config.shard);
+            let record = LogRecord { index: last + 1, term: 0, payload: watermarks.encode() };
+            context.env.journal.append(group, vec![record], Completion::None)?;
+            wait_durable(&*context.env.journal, group, last + 1).await?;
+        }
+    } else if is_member {
+        rows.copies.push(watermarks);
+    }
+    Ok(blocking.run(move || shard.restore_rows(&rows.range, rows.copies)).await?)
+}
+
+/// Fetches the first rows of a hole.
+async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> Result<PeerRows, RebuildError> {
     let sources = other_members(context, config)?;
     if let Some(lost) = sources.iter().find(|row| !context.liveness.is_alive(row.node)) {
         return Err(RebuildError::Down(lost.node));
@@ -64,13 +118,53 @@ async fn restore_in(
     };
     let request = FetchRequest::Rows { start: range.start.clone(), end: range.end.clone() };
     let mut copies = Vec::new();
+    let mut marks = DurableMarks::default();
     for reply in try_join_all(sources.iter().map(|source| request.send(context, config.shard, me, source))).await? {
         let RowsReply { record, end } = RowsReply::decode(reply)?;
         range = range.intersection(&PlacementRange { start: Bytes::new(), end });
         let mut copy = ApRecord::decode(record)?;
-        // A replica accepts no new write below the watermark that it adopts.
-        copy.marks.gc_fence = copy.marks.gc_watermark;
+        marks.join(std::mem::take(&mut copy.marks));
         copies.push(copy);
     }
-    Ok(blocking.run(move || shard.restore_rows(&range, copies)).await?)
+    // A replica accepts no new write below the watermark that it adopts.
+    marks.gc_fence = marks.gc_watermark;
+    Ok(PeerRows { range, copies, marks })
+}
+
+/// Checks that a replay of the log up to `last` brings back no key that the peers have collected: the tombstone that
+/// beat a late write may have been in the hole. Returns the marks after that replay. May block on disk I/O.
+fn check_replay(
+    journal: &dyn Journal,
+    shard: &ApShard,
+    rows: &PeerRows,
+    last: u64,
+) -> Result<DurableMarks, RebuildError> {
+    let restored: BTreeSet<&Bytes> = rows.copies.iter().flat_map(|copy| &copy.writes).map(|write| &write.key).collect();
+    let mut replayed: BTreeMap<Bytes, Entry> = BTreeMap::new();
+    let mut marks = shard.marks();
+    let mut next = shard.merged() + 1;
+    let end = last + 1;
+    while next < end {
+        let records = journal.entries(shard.spec().shard.into(), next..end, READ_BYTES)?;
+        next = records.last().map_or(end, |record| record.index + 1);
+        for record in records {
+            let record = ApRecord::decode(record.payload)?;
+            for ApWrite { key, entry } in record.writes {
+                let stamp = entry.version.stamp;
+                if stamp > rows.marks.gc_watermark || !rows.range.contains(&key) || restored.contains(&key) {
+                    continue;
+                }
+                if let Some(earlier) = replayed.remove(&key) {
+                    replayed.insert(key, earlier.merge(entry));
+                } else if stamp > marks.gc_watermark {
+                    replayed.insert(key, entry);
+                }
+            }
+            marks.join(record.marks);
+        }
+    }
+    if replayed.values().any(|entry| !entry.is_collectable(&rows.marks)) {
+        return Err(RebuildError::LostTombstone);
+    }
+    Ok(marks)
 }

@@ -45,6 +45,8 @@ pub(crate) enum RebuildError {
     Down(NodeId),
     #[error("its state is unreadable, so the node must be replaced: {0}")]
     State(StorageError),
+    #[error("its log would bring back a deleted key, so the node must be replaced")]
+    LostTombstone,
     #[error("node {0}: {1}")]
     Source(NodeId, Box<RebuildError>),
     #[error("the replica is behind the damaged one")]
