@@ -2,7 +2,9 @@
 //! force races.
 
 use crate::{
-    engine::{CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View},
+    engine::{
+        CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, StageManifest, View,
+    },
     error::StorageError,
 };
 use bytes::Bytes;
@@ -142,6 +144,10 @@ impl Engine for FaultyEngine {
 
     fn background_error(&self) -> Option<StorageError> {
         self.engine.background_error()
+    }
+
+    fn integrity(&self) -> Option<Arc<dyn Integrity>> {
+        self.engine.integrity()
     }
 
     fn stats(&self) -> EngineStats {

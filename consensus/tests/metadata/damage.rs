@@ -1,0 +1,255 @@
+//! Tests of the repair of unreadable rows among other faults: it loses no write, and brings back no deleted key.
+
+use super::{
+    ap_membership::carts,
+    commands::{hash, run_command},
+};
+use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
+use bytes::Bytes;
+use kvorum_api::{GroupId, KeyspaceId, NodeId, ReadLevel, ShardId, WriteAck};
+use kvorum_consensus::{
+    Replicator as _, RequestContext,
+    ap::ApReplica,
+    metadata::{KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin},
+    net::peers::MessageKind,
+};
+use kvorum_storage::{
+    ColumnFamily, Condition, Engine as _, Journal as _, Operation, StorageError, WriteCommand,
+    ap_shard::{ApRecord, ApWrite},
+    journal::{Completion, JournalOptions, LogRecord, MemJournal},
+    keys::data_key,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// Within this time, a damaged replica serves all keys again.
+const REPAIR_TIME: Duration = Duration::from_secs(15);
+
+const KEYS: [&str; 3] = ["a", "m", "z"];
+
+/// One shard on nodes 1 to 3, in which each of `KEYS` has the value `v`.
+struct Fixture {
+    cluster: TestCluster,
+    keyspace: KeyspaceId,
+    shard: ShardId,
+}
+
+fn both_modes() -> [KeyspaceSpec; 2] {
+    [hash(1), carts(3)]
+}
+
+impl Fixture {
+    async fn new(spec: KeyspaceSpec) -> Self {
+        let configure = |cluster: &mut TestCluster| cluster.timing.gc_grace = Duration::from_secs(5);
+        let cluster = TestCluster::bootstrapped_with(Setup::Metadata(3), configure).await;
+        let command = MetadataCommand::CreateKeyspace { name: "orders".to_owned(), spec };
+        let made = run_command(&cluster.nodes[&1], command).await.expect("a new name");
+        cluster.wait_for_revision(made.revision).await;
+        let keyspace = made.keyspace.expect("it was made");
+        let shard = cluster.nodes[&1].map().shards_of(keyspace)[0].shard;
+        let is_cp = || cluster.nodes.values().all(|node| node.replica(shard).is_some());
+        wait_until("the shard is held", || is_cp() || cluster.ap_holders(shard).len() == 3).await;
+        for key in KEYS {
+            if is_cp() {
+                cluster.put_anywhere(shard, key, "v").await;
+            } else {
+                cluster.put_with_retry(1, shard, key, WriteAck::All).await;
+            }
+        }
+        let fixture = Fixture { cluster, keyspace, shard };
+        for id in 1..=3 {
+            fixture.assert_repaired(id).await;
+        }
+        fixture
+    }
+
+    fn ap(&self, id: u64) -> Arc<ApReplica> {
+        self.cluster.nodes[&id].replicas().ap_replica(self.shard).expect("the replica is open")
+    }
+
+    /// Destroys the rows whose keys begin with `prefix`.
+    fn damage(&self, id: u64, prefix: &str) {
+        let start = data_key(self.keyspace, prefix.as_bytes());
+        let end = data_key(self.keyspace, format!("{prefix}~").as_bytes());
+        self.cluster.machines[&id].engine.damage(ColumnFamily::Data, &start, &end);
+    }
+
+    fn is_damaged(&self, id: u64) -> bool {
+        self.cluster.machines[&id].engine.is_damaged()
+    }
+
+    /// Whether a node's own replica has the key. `None` if it does not answer.
+    async fn has(&self, id: u64, key: &'static str) -> Option<bool> {
+        let node = &self.cluster.nodes[&id];
+        let found = if let Some(replica) = node.replica(self.shard) {
+            replica.get(key.into(), ReadLevel::Local, context(1_000)).await
+        } else {
+            let replica = node.replicas().ap_replica(self.shard)?;
+            replica.get(key.into(), ReadLevel::One, context(1_000)).await
+        };
+        Some(text_of(found.ok()?).is_some())
+    }
+
+    async fn assert_repaired(&self, id: u64) {
+        let deadline = Instant::now() + REPAIR_TIME;
+        for key in KEYS {
+            while self.is_damaged(id) || self.has(id, key).await != Some(true) {
+                let node = &self.cluster.nodes[&id];
+                assert!(Instant::now() < deadline, "node {id} does not serve {key}: {:?}", node.status().workers);
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+
+    async fn write_ap(&self, id: u64, command: WriteCommand, ack: WriteAck) {
+        self.ap(id).write(command, RequestContext { ack, ..context(5_000) }).await.expect("enough replicas answer");
+    }
+
+    /// Writes an AP key and deletes it again. Returns the first write.
+    async fn put_and_delete(&self, key: &'static str) -> ApWrite {
+        self.write_ap(1, put(key, "v", None), WriteAck::All).await;
+        let key = Bytes::from(key);
+        let entry = self.ap(1).shard().entry(&key).expect("in-memory read").expect("it was just written");
+        let delete = Operation::Delete { key: key.clone(), condition: Condition::Always, return_previous: false };
+        let command = WriteCommand { request: None, principal: None, operations: vec![delete] };
+        self.write_ap(1, command, WriteAck::All).await;
+        ApWrite { key, entry }
+    }
+
+    async fn wait_collected(&self, key: &str) {
+        let is_collected = |id| matches!(self.ap(id).shard().entry(key.as_bytes()), Ok(None));
+        wait_until("the tombstone is collected", || (1..=3).all(is_collected)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn power_loss_at_each_step_of_a_repair_loses_nothing() {
+    for operations in 0..10 {
+        for spec in both_modes() {
+            let mut fixture = Fixture::new(spec).await;
+            fixture.cluster.machines[&2].engine.fail_after_operations(operations);
+            fixture.damage(2, "m");
+            sleep(Duration::from_secs(2)).await;
+            fixture.cluster.crash(2).await;
+            fixture.cluster.start(2).await;
+            fixture.assert_repaired(2).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_nodes_with_different_holes_are_both_repaired() {
+    for spec in both_modes() {
+        let fixture = Fixture::new(spec).await;
+        fixture.damage(1, "a");
+        fixture.damage(2, "z");
+        fixture.assert_repaired(1).await;
+        fixture.assert_repaired(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn row_that_all_replicas_have_lost_is_never_reported_absent() {
+    for spec in both_modes() {
+        let fixture = Fixture::new(spec).await;
+        for id in 1..=3 {
+            fixture.damage(id, "m");
+        }
+        sleep(REPAIR_TIME).await;
+        for id in 1..=3 {
+            assert!(fixture.is_damaged(id));
+            assert_ne!(fixture.has(id, "m").await, Some(false));
+            let other = fixture.cluster.engines[&id].get(ColumnFamily::Data, &data_key(fixture.keyspace, b"z"));
+            assert!(other.unwrap().is_some());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_rows_do_not_undo_a_newer_ap_write() {
+    let fixture = Fixture::new(carts(3)).await;
+    let network = &fixture.cluster.network;
+    network.delay_replies(MessageKind::FetchRows, Duration::from_secs(2));
+    fixture.damage(2, "m");
+    wait_until("the peers are asked", || network.arrived(MessageKind::FetchRows) >= 2).await;
+    fixture.write_ap(1, put("m", "newer", None), WriteAck::All).await;
+    fixture.assert_repaired(2).await;
+    assert_eq!(fixture.ap(2).shard().entry(b"m").unwrap().unwrap().value.as_deref(), Some(&b"newer"[..]));
+}
+
+/// The peers' GC watermark is above the writes that node 2 has only in its log.
+#[tokio::test(start_paused = true)]
+async fn repair_before_log_replay_keeps_old_writes_outside_the_hole() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.put_and_delete("m-deleted").await;
+    fixture.wait_collected("m-deleted").await;
+    fixture.cluster.crash(2).await;
+    assert_eq!(fixture.cluster.rows_on_disk(2, fixture.keyspace), 0, "the test needs unflushed rows");
+    fixture.damage(2, "m");
+    fixture.cluster.start(2).await;
+    fixture.assert_repaired(2).await;
+    assert_eq!(fixture.has(2, "m-deleted").await, Some(false));
+}
+
+/// The tombstone is flushed and then destroyed, and the log has a late copy of the write that it deleted.
+#[tokio::test(start_paused = true)]
+async fn repair_before_log_replay_brings_back_no_deleted_key() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    let late = ApRecord { writes: vec![fixture.put_and_delete("m-deleted").await], ..ApRecord::default() };
+    fixture.cluster.engines[&2].flush().unwrap();
+    fixture.cluster.crash(2).await;
+    let journal = MemJournal::open(fixture.cluster.machines[&2].journal.clone(), JournalOptions::small()).unwrap();
+    let group = GroupId::from(fixture.shard);
+    let (_, last) = journal.group(group).entries.unwrap();
+    let record = LogRecord { index: last + 1, term: 0, payload: late.encode() };
+    let (done, synced) = tokio::sync::oneshot::channel();
+    let signal = Completion::Signal(Box::new(move |result| drop(done.send(result))));
+    journal.append(group, vec![record], signal).unwrap();
+    synced.await.unwrap().unwrap();
+    fixture.cluster.machines[&2].lose_power();
+    fixture.cluster.start(2).await;
+    fixture.wait_collected("m-deleted").await;
+
+    fixture.cluster.crash(2).await;
+    fixture.damage(2, "m");
+    fixture.cluster.start(2).await;
+    sleep(REPAIR_TIME).await;
+    assert_ne!(fixture.has(2, "m-deleted").await, Some(true));
+    assert_eq!(fixture.has(1, "m-deleted").await, Some(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ap_replica_that_is_repaired_while_it_joins_gets_all_old_rows() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.put_and_delete("deleted").await;
+    fixture.wait_collected("deleted").await;
+    fixture.cluster.add_node(7).await;
+    let cluster = &fixture.cluster;
+    cluster.network.lose_requests(MessageKind::Digest, u32::MAX);
+    let spec = OperatorSpec::Move { from: NodeId(2), to: NodeId(4) };
+    let operator = cluster.start_operator(fixture.shard, spec, Origin::User).await;
+    wait_until("the new replica is open", || cluster.ap_holders(fixture.shard).contains(&4)).await;
+    fixture.damage(4, "m");
+    wait_until("it is repaired", || !fixture.is_damaged(4)).await;
+    cluster.network.lose_requests(MessageKind::Digest, 0);
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    fixture.assert_repaired(4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_hinted_row_does_not_hold_back_other_unsent_writes() {
+    let fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.network.cut(&[2]);
+    for key in ["a-unsent", "m-unsent", "z-unsent"] {
+        fixture.write_ap(2, put(key, "v", None), WriteAck::One).await;
+    }
+    let has_hints = || fixture.ap(2).shard().state().hints.values().all(|peer| peer.keys == 3);
+    wait_until("the writes have hints", has_hints).await;
+    fixture.damage(2, "m");
+    fixture.cluster.network.heal();
+    for key in [b"a-unsent", b"z-unsent"] {
+        wait_until("the write arrives", || fixture.ap(1).shard().entry(key).unwrap().is_some()).await;
+    }
+    sleep(REPAIR_TIME).await;
+    assert!(matches!(fixture.ap(2).shard().entry(b"m-unsent"), Err(StorageError::Damaged(_))));
+}
