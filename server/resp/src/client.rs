@@ -90,9 +90,10 @@ enum Step {
 
 impl Client {
     pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+        let limit = server.frontend.memory.limit().cloned();
         Client {
             store: Store::new(server, link),
-            output: Output::default(),
+            output: Output { limit, ..Output::default() },
             db: 0,
             queue: None,
             watches: Watches::new(),
@@ -115,10 +116,12 @@ impl Client {
     pub fn reset(&mut self) {
         let buffer = std::mem::take(&mut self.output.buffer);
         let first_outage = self.output.first_outage;
+        let first_gap = self.output.first_gap;
         let library = std::mem::take(&mut self.library);
         *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
         self.output.buffer = buffer;
         self.output.first_outage = first_outage;
+        self.output.first_gap = first_gap;
     }
 
     /// The memory that it holds for the client.

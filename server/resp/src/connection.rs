@@ -223,7 +223,7 @@ impl Peer {
             Box::pin(self.client.continue_run()).await;
         }
         while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
-            if self.client.blocked.is_some() || self.client.is_paused() {
+            if self.client.blocked.is_some() || self.client.is_paused() || self.client.output.first_gap.is_some() {
                 break;
             }
             match self.parser.next(&mut self.input) {
@@ -262,6 +262,11 @@ impl Peer {
         if let Some(start) = self.client.output.first_outage.take()
             && self.share.server.frontend.is_draining()
         {
+            self.client.output.buffer.truncate(start);
+            self.client.is_closing = true;
+        }
+        if let Some(start) = self.client.output.first_gap {
+            metrics::counter!("kv_server_redis_closed_total", "reason" => "memory").increment(1);
             self.client.output.buffer.truncate(start);
             self.client.is_closing = true;
         }

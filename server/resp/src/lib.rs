@@ -136,7 +136,7 @@ pub async fn serve(
         feeds,
         inboxes: Default::default(),
         broker,
-        scripts: scripts::Scripts::new(&context.config),
+        scripts: scripts::Scripts::new(&context.config, context.frontend.memory.limit()),
         queues: group_commit::Queues::default(),
         contention: contention::Contention::default(),
         blocking,

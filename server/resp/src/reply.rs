@@ -7,8 +7,9 @@ use kvorum_api::{Effect, Refused, Retry};
 use kvorum_server_core::{
     access::Denial,
     error::{self, Reason},
+    memory::MemoryLimit,
 };
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 /// The largest reply.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
@@ -263,6 +264,10 @@ pub struct Output {
     pub skipped: u8,
     /// Where in `buffer` the first error starts that is about the node or the cluster, not about its command.
     pub first_outage: Option<usize>,
+    pub limit: Option<Arc<MemoryLimit>>,
+    /// Where in `buffer` a reply is missing for lack of memory. The connection must end there without an error, because
+    /// the command may have written.
+    pub first_gap: Option<usize>,
 }
 
 impl Output {
@@ -270,9 +275,22 @@ impl Output {
     pub fn reply(&mut self, reply: &Reply) {
         if self.skipped > 0 {
             self.skipped -= 1;
-        } else if !self.is_muted {
-            self.encode(reply);
+        } else if !self.is_muted && self.first_gap.is_none() {
+            self.encode_within_limit(reply);
         }
+    }
+
+    fn encode_within_limit(&mut self, reply: &Reply) {
+        let Some(limit) = self.limit.take() else { return self.encode(reply) };
+        let bytes = reply.bytes();
+        match limit.claim(bytes) {
+            Ok(_claim) => {
+                self.buffer.reserve(bytes);
+                self.encode(reply);
+            }
+            Err(_) => self.first_gap = Some(self.buffer.len()),
+        }
+        self.limit = Some(limit);
     }
 
     pub fn encode(&mut self, reply: &Reply) {

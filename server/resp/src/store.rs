@@ -207,6 +207,17 @@ impl Store {
         self.read_with_gets(db, keys, level).await
     }
 
+    /// Stops a read whose `bytes` so far are too many for a reply, or leave no memory to encode one.
+    fn check_read_size(&self, bytes: usize) -> Result<()> {
+        if bytes > REPLY_BYTES_MAX {
+            return Err(REPLY_TOO_LARGE);
+        }
+        if let Some(limit) = self.server.frontend.memory.limit() {
+            limit.claim(bytes)?;
+        }
+        Ok(())
+    }
+
     /// Reads many keys of a CP keyspace in few round trips. A transaction that only reads in one shard is not logged,
     /// and bounds its values by their size, not their number.
     async fn read_by_shard(&mut self, db: usize, keys: &[Bytes]) -> Result<Vec<Option<Entry>>> {
@@ -228,9 +239,7 @@ impl Store {
                 found => found?,
             };
             bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
-            if bytes > REPLY_BYTES_MAX {
-                return Err(REPLY_TOO_LARGE);
-            }
+            self.check_read_size(bytes)?;
             for (index, entry) in indexes.iter().zip(found) {
                 entries[*index] = entry;
             }
@@ -255,9 +264,7 @@ impl Store {
             let keys = &rest[..count];
             let found = self.session.get_many(&self.caller, &self.server.databases[db], keys, level).await?;
             bytes += found.iter().flatten().map(|entry| entry.value.len()).sum::<usize>();
-            if bytes > REPLY_BYTES_MAX {
-                return Err(REPLY_TOO_LARGE);
-            }
+            self.check_read_size(bytes)?;
             entries.extend(found);
         }
         if planted!("adapter-hides-due-rows") {

@@ -11,6 +11,7 @@
 //! **Invariant.** Nothing is served before the start count is durable; nothing is acknowledged after the journal
 //! stopped.
 
+mod allocator;
 mod listen;
 pub mod reload;
 mod server;

@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
-use super::listen::ListenerGroup;
+use super::{allocator, listen::ListenerGroup};
 use crate::run::startup::{Fatal, StartupInfo, node_config::node_config, random_number};
 use kvorum_api::{AdminError, Effect, Mode};
 use kvorum_consensus::{
@@ -27,6 +27,7 @@ use kvorum_server_core::{
     },
     frontend::{Frontend, FrontendParts, forward::Forwarder, router::Router},
     gossip::{self, Gossip, GossipConfig},
+    memory::MemoryLimit,
     peer::{
         join::{AddNodeFn, JoinHandler, JoinRequest},
         transport::TcpTransport,
@@ -139,6 +140,9 @@ impl Server {
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
         tasks.spawn(frontend.memory.clone().close_slow_connections());
+        if let Some(bytes_max) = config.limits.memory {
+            MemoryLimit::enforce(&frontend.memory, bytes_max, allocator::release_freed).map_err(Fatal::of)?;
+        }
         tasks.spawn(sinks.run(frontend.clone()));
         let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors());

@@ -16,7 +16,13 @@ use futures::{
     stream::{self, FuturesUnordered},
 };
 use kvorum_client::{Client, Cp, Keyspace, Options};
-use std::{convert::Infallible, fs, io::Write as _, net::TcpStream};
+use kvorum_server_core::os::open_files;
+use std::{
+    convert::Infallible,
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
 use tonic::{Status, body::Body, codegen::http::Request};
 use tower::ServiceExt as _;
 
@@ -174,4 +180,138 @@ async fn unfinished_requests_are_refused_and_then_closed() {
     assert_eq!(calls::value(&mut node.kv(), key(0)).await.unwrap().unwrap().len(), VALUE_BYTES);
     assert!(uploads.next().await.unwrap().is_err());
     assert_within_limit(node).await;
+}
+
+/// Sends `request` on a new connection, which the node may close at any time.
+fn offer(address: &str, request: &str) -> TcpStream {
+    let mut socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    drop(socket.write_all(request.as_bytes()));
+    socket
+}
+
+fn wait_for_reply_or_close(mut socket: &TcpStream) {
+    drop(socket.read_exact(&mut [0]));
+}
+
+async fn assert_recovers(node: &Kvd) {
+    wait_until("a put", || async { node.kv().put(calls::put("small", "v")).await.ok() }).await;
+    wait_until("a large get", || async { node.kv().get(calls::get(key(0))).await.ok() }).await;
+    assert_within_limit(node).await;
+}
+
+#[tokio::test]
+async fn many_connections_with_uncharged_buffers_stay_within_the_limit() {
+    open_files::raise_limit();
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let request = format!("PING\r\n*2\r\n$4\r\nECHO\r\n$121000\r\n{}", "v".repeat(120_000));
+    let mut sockets = Vec::new();
+    for number in 1..=open_files::OpenFiles::of_process().clients.min(5_000) {
+        let socket = offer(&node.redis_address(), &request);
+        // Keeps the listener's backlog from overflowing.
+        if number.is_multiple_of(50) {
+            wait_for_reply_or_close(&socket);
+        }
+        sockets.push(socket);
+    }
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn grpc_streams_that_keep_large_buffers_are_evicted() {
+    const URL: &str = "http://127.0.0.1/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    // The prefix, `list_services`, and an unknown field of 2 MiB.
+    let mut message = b"\0\0\x20\0\x07\x3a\0\x7a\x80\x80\x80\x01".to_vec();
+    message.resize(message.len() + (2 << 20), 1);
+    let message = Bytes::from(message);
+    let channels: Vec<_> = (0..20).map(|_| node.channel()).collect();
+    let mut streams = Vec::new();
+    for channel in channels.iter().cycle().take(300) {
+        let chunks = stream::iter([Ok::<_, Infallible>(message.clone())]).chain(stream::pending());
+        let request = Request::post(URL).header("content-type", "application/grpc");
+        let request = request.body(Body::new(axum::body::Body::from_stream(chunks))).unwrap();
+        if let Ok(response) = channel.clone().oneshot(request).await {
+            let mut replies = axum::body::Body::new(response.into_body()).into_data_stream();
+            drop(tokio::time::timeout(WAIT_TIMEOUT, replies.next()).await.unwrap());
+            streams.push(replies);
+        }
+    }
+    assert!(metric(node, "kv_server_clients_evicted_total") > 0);
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn large_redis_replies_stay_within_the_limit() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let command = format!("MGET{}", " k0".repeat(50));
+    assert!(Redis::connect(node, 0).call(&command).len() > 50 * VALUE_BYTES);
+    let stalled: Vec<_> = (0..20).map(|_| offer(&node.redis_address(), &format!("{command}\r\n"))).collect();
+    stalled.iter().for_each(wait_for_reply_or_close);
+    drop(stalled);
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn multi_queues_stay_within_the_limit() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${VALUE_BYTES}\r\n{}\r\n", "v".repeat(VALUE_BYTES));
+    let request = format!("MULTI\r\n{}", set.repeat(30));
+    let queues: Vec<_> = (0..20).map(|_| offer(&node.redis_address(), &request)).collect();
+    drop(queues);
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn large_scripts_take_turns_and_write_once() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let mut redis = Redis::connect(node, 0);
+    redis.expect("EVAL redis.call('incr','runs');return#string.rep('x',2e7) 0", ":20000000");
+    redis.expect("GET runs", "$1 1");
+    let script = "local t = {} for i = 1, 100 do t[i] = string.rep('x', 1e6 + i) end";
+    let request = format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len());
+    let callers: Vec<_> = (0..12).map(|_| offer(&node.redis_address(), &request)).collect();
+    callers.iter().for_each(wait_for_reply_or_close);
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn pubsub_backlog_follows_the_limit() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let subscribe = |number| offer(&node.redis_address(), &format!("SUBSCRIBE c{number}\r\n"));
+    let stalled: Vec<_> = (0..6).map(subscribe).collect();
+    stalled.iter().for_each(wait_for_reply_or_close);
+    let mut publisher = Redis::connect(node, 0);
+    let payload = "v".repeat(VALUE_BYTES);
+    // Each subscriber stays below its own limit.
+    for number in (0..6).cycle().take(180) {
+        publisher.send(format!("*3\r\n$7\r\nPUBLISH\r\n$2\r\nc{number}\r\n${VALUE_BYTES}\r\n{payload}\r\n"));
+        assert!(publisher.read().starts_with(':'));
+    }
+    let are_closed = || async { (metric(node, "kv_server_redis_closed_total{reason=\"slow\"}") > 0).then_some(()) };
+    wait_until("a subscriber to be closed", are_closed).await;
+    drop(stalled);
+    assert_recovers(node).await;
+}
+
+#[tokio::test]
+async fn lagging_live_watches_stay_within_the_limit() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    let request = "GET /v1/keyspaces/default/watch HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let stalled: Vec<_> = (0..60).map(|_| offer(&node.http_address(), request)).collect();
+    stalled.iter().for_each(wait_for_reply_or_close);
+    for number in 0..12 {
+        let put = || async { node.kv().put(calls::put(key(number), vec![b'w'; VALUE_BYTES])).await.ok() };
+        wait_until("a large put", put).await;
+    }
+    drop(stalled);
+    assert_recovers(node).await;
 }

@@ -10,13 +10,16 @@
 //! ```
 //!
 //! While anything is held back, the slowest connections are closed, as by Redis's `maxmemory-clients`.
+//! [`MemoryLimit`] covers the memory that is not charged.
 //!
 //! **Invariant.** What slow connections may keep and the largest reservation fit into the first half together. So a
 //! client that does not read blocks no other for longer than it takes to notice that.
 
 mod estimate;
+mod limit;
 
 pub use estimate::SizeEstimate;
+pub use limit::{Claim, MemoryLimit};
 
 use bytes::Bytes;
 use futures::task::AtomicWaker;
@@ -26,7 +29,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{
             AtomicBool, AtomicU64, AtomicUsize,
             Ordering::{Relaxed, SeqCst},
@@ -56,6 +59,9 @@ const DRAIN_INTERVALS_MAX: usize = 10;
 #[derive(Default)]
 pub struct ClientMemory {
     bytes_max: usize,
+    limit: OnceLock<Arc<MemoryLimit>>,
+    /// Whether the process is close to `limit`.
+    is_under_pressure: AtomicBool,
     used: AtomicUsize,
     queue: WaitQueue,
     /// When the head of `queue` began to wait for room.
@@ -95,6 +101,8 @@ pub struct Account {
     buffered_at_check: AtomicUsize,
     /// Bytes sent and received since the last check.
     transferred: AtomicUsize,
+    /// Those before the last check.
+    transferred_earlier: AtomicUsize,
     queue: WaitQueue,
     closed: CancellationToken,
     socket_waker: AtomicWaker,
@@ -142,6 +150,7 @@ impl ClientMemory {
             buffered: AtomicUsize::new(0),
             buffered_at_check: AtomicUsize::new(0),
             transferred: AtomicUsize::new(0),
+            transferred_earlier: AtomicUsize::new(0),
             queue: WaitQueue::default(),
             closed: CancellationToken::new(),
             socket_waker: AtomicWaker::new(),
@@ -172,6 +181,27 @@ impl ClientMemory {
         Refused::Overloaded { limit: "client_buffers", max: self.bytes_max as u64 }
     }
 
+    /// `None` without `limits.memory`.
+    pub fn limit(&self) -> Option<&Arc<MemoryLimit>> {
+        self.limit.get()
+    }
+
+    fn set_pressure(&self, is_under_pressure: bool) {
+        if self.is_under_pressure.swap(is_under_pressure, SeqCst) != is_under_pressure {
+            self.queue.released.notify_one();
+        }
+    }
+
+    /// A part remains under pressure, which may last if it does not come from clients.
+    fn budget_bytes(&self) -> usize {
+        if self.is_under_pressure.load(SeqCst) { self.bytes_max / 4 } else { self.bytes_max }
+    }
+
+    /// The oldest first.
+    fn accounts(&self) -> Vec<Arc<Account>> {
+        self.accounts.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
     fn enter_head(&self) -> HeadGuard<'_> {
         *self.head_since.lock() = Some(Instant::now());
         HeadGuard(self)
@@ -182,16 +212,16 @@ impl ClientMemory {
     }
 
     fn read_bytes_max(&self) -> usize {
-        self.bytes_max / 2
+        self.budget_bytes() / 2
     }
 
     fn burst_bytes_max(&self) -> usize {
-        self.bytes_max / 4 * 3
+        self.budget_bytes() / 4 * 3
     }
 
     /// What one connection may reserve, and what all slow ones may keep during a shortage.
     fn share_bytes(&self) -> usize {
-        self.bytes_max / 8
+        self.budget_bytes() / 8
     }
 
     /// Runs for as long as the node does.
@@ -204,14 +234,15 @@ impl ClientMemory {
 
     fn check_connections(&self) {
         let has_waiters = self.queue.turn.try_lock().is_err();
-        let is_short = self.was_short.swap(false, Relaxed) || has_waiters || self.used_bytes() > self.bytes_max;
-        let accounts: Vec<_> = self.accounts.lock().values().filter_map(Weak::upgrade).collect();
+        let is_short = self.was_short.swap(false, Relaxed) || has_waiters || self.used_bytes() > self.budget_bytes();
         let mut slow = Vec::new();
         let mut slow_bytes = 0;
-        for account in accounts {
+        for account in self.accounts() {
             let buffered = account.buffered.load(SeqCst);
             let held = account.buffered_at_check.swap(buffered, Relaxed).min(buffered);
-            let backlog = held.saturating_sub(account.transferred.swap(0, Relaxed) * DRAIN_INTERVALS_MAX);
+            let transferred = account.transferred.swap(0, Relaxed);
+            account.transferred_earlier.fetch_add(transferred, Relaxed);
+            let backlog = held.saturating_sub(transferred * DRAIN_INTERVALS_MAX);
             if is_short && backlog > 0 && !account.is_closed() {
                 slow_bytes += account.bytes();
                 slow.push((backlog, account));
@@ -224,8 +255,7 @@ impl ClientMemory {
             && let Some((_, slowest)) = slow.pop()
         {
             slow_bytes = slow_bytes.saturating_sub(slowest.bytes());
-            slowest.closed.cancel();
-            slowest.socket_waker.wake();
+            slowest.close();
             connections += 1;
         }
         if connections > 0 {
@@ -238,6 +268,11 @@ impl ClientMemory {
 impl Account {
     fn bytes(&self) -> usize {
         self.reserved.load(SeqCst) + self.buffered.load(SeqCst)
+    }
+
+    fn close(&self) {
+        self.closed.cancel();
+        self.socket_waker.wake();
     }
 
     fn counter(&self, purpose: Purpose) -> &AtomicUsize {
@@ -286,7 +321,7 @@ impl Account {
     /// The memory is used up, and this connection has buffers to empty first.
     pub fn check_room(&self) -> Result<(), Refused> {
         let memory = &self.memory;
-        if memory.used_bytes() > memory.bytes_max && self.buffered.load(SeqCst) > memory.share_bytes() / 16 {
+        if memory.used_bytes() > memory.budget_bytes() && self.buffered.load(SeqCst) > memory.share_bytes() / 16 {
             return Err(memory.refuse());
         }
         Ok(())
@@ -321,19 +356,19 @@ impl Account {
     pub async fn reserve_page(self: &Arc<Self>, bytes: usize, wait_max: Duration) -> Result<Charge, Refused> {
         let memory = &self.memory;
         // A larger read would never fit. It is charged in full once its size is known.
-        let needed = bytes.min(memory.share_bytes());
+        let needed = || bytes.min(memory.share_bytes());
         let waiting = async {
             let _own_turn = self.queue.turn.lock().await;
-            while self.reserved.load(SeqCst) + needed > memory.share_bytes() {
+            while self.reserved.load(SeqCst) + needed() > memory.share_bytes() {
                 self.queue.released.notified().await;
             }
             let _turn = memory.queue.turn.lock().await;
             let _head = memory.enter_head();
-            while memory.used_bytes() + needed > memory.read_bytes_max() {
+            while memory.used_bytes() + needed() > memory.read_bytes_max() {
                 memory.was_short.store(true, Relaxed);
                 memory.queue.released.notified().await;
             }
-            self.charge_for(Purpose::Read, needed)
+            self.charge_for(Purpose::Read, needed())
         };
         match timeout(wait_max, self.closed.run_until_cancelled(waiting)).await {
             Ok(Some(charge)) => Ok(charge),
@@ -412,7 +447,9 @@ impl Charge {
     #[inline]
     pub fn try_resize(&mut self, bytes: usize) -> Result<(), Refused> {
         let memory = &self.account.memory;
-        if !self.account.is_node && bytes > self.bytes && memory.used_bytes() + (bytes - self.bytes) > memory.bytes_max
+        if !self.account.is_node
+            && bytes > self.bytes
+            && memory.used_bytes() + (bytes - self.bytes) > memory.budget_bytes()
         {
             return Err(memory.refuse());
         }
@@ -518,6 +555,19 @@ mod tests {
         assert!(account.reserve(MIB, WAIT).await.is_err());
         account.set_sequential();
         assert!(account.reserve(MIB, WAIT).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pressure_shrinks_the_budget_but_reads_go_on() {
+        let memory = memory();
+        let account = memory.open_account(false);
+        memory.set_pressure(true);
+        assert!(account.reserve_page(40 * MIB, WAIT).await.is_ok());
+        let _unsent = account.charge(8 * MIB);
+        let mut waiter = account.reserve_page(MIB, WAIT).boxed();
+        assert!(poll!(&mut waiter).is_pending());
+        memory.set_pressure(false);
+        assert!(waiter.await.is_ok());
     }
 
     #[test]

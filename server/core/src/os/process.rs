@@ -35,7 +35,16 @@ pub fn cpu_time_per_core() -> impl Fn() -> Duration + Send + 'static {
 }
 
 pub fn resident_bytes() -> u64 {
+    status_bytes("VmRSS:")
+}
+
+/// The resident memory that no file backs.
+pub fn anonymous_bytes() -> u64 {
+    status_bytes("RssAnon:")
+}
+
+fn status_bytes(field: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+    let resident = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
     resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10
 }

@@ -68,7 +68,7 @@ impl Broker {
         let frontend = &context.frontend;
         let broker = Arc::new(Broker {
             frontend: frontend.clone(),
-            registry: Registry::new(databases),
+            registry: Registry::new(databases, frontend.memory.limit().map(|limit| limit.bytes_max())),
             inbound: Inbound::new(),
             outbound: Outbound::new(frontend, context.start),
             was_cut_off: AtomicBool::new(false),

@@ -24,13 +24,12 @@ use std::{
 
 /// What a subscription costs in memory besides its name, here and in its connection.
 const SUBSCRIPTION_BYTES: usize = 512;
-const SUBSCRIPTIONS_BYTES_MAX: usize = 256 << 20;
 /// Different patterns. Every message is matched against each.
 const PATTERNS_MAX: usize = 10_000;
 /// The sum of [`backtracking_bytes`] over the different patterns.
 const BACKTRACKING_BYTES_MAX: usize = 16 << 10;
-/// The messages in all mailboxes. Beyond it, the subscriber that is furthest behind is closed.
-const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// The budget of a node with ample memory.
+const BUDGET_BYTES_MAX: usize = 256 << 20;
 const LISTING_BYTES_MAX: usize = 16 << 20;
 /// Steps of pattern matching for one listing.
 const LISTING_STEPS_MAX: usize = 64 << 20;
@@ -65,6 +64,8 @@ pub struct Registry {
     /// Keyspace names, by database number.
     databases: Vec<String>,
     state: RwLock<State>,
+    /// What the subscriptions may take, and again the messages in all mailboxes.
+    budget_bytes: usize,
     backlog_bytes: Arc<AtomicUsize>,
     subscriptions: metrics::Gauge,
     deliveries: metrics::Counter,
@@ -86,10 +87,11 @@ pub fn visible_prefix(kind: Kind, name: &Bytes) -> Bytes {
 }
 
 impl Registry {
-    pub fn new(databases: Vec<String>) -> Self {
+    pub fn new(databases: Vec<String>, memory_bytes_max: Option<usize>) -> Self {
         Registry {
             databases,
             state: RwLock::default(),
+            budget_bytes: memory_bytes_max.map_or(BUDGET_BYTES_MAX, |bytes| BUDGET_BYTES_MAX.min(bytes / 8)),
             backlog_bytes: Arc::default(),
             subscriptions: metrics::gauge!("kv_server_redis_subscriptions"),
             deliveries: metrics::counter!("kv_server_redis_deliveries_total"),
@@ -111,8 +113,10 @@ impl Registry {
         let state = &mut *self.state.write();
         let table = &mut state.tables[kind as usize];
         let bytes: usize = names.iter().map(|name| SUBSCRIPTION_BYTES + name.len()).sum();
-        if state.bytes + bytes > SUBSCRIPTIONS_BYTES_MAX {
-            return Err(Error::fixed("the subscriptions of a node take at most 256 MiB: use fewer, or another node"));
+        if state.bytes + bytes > self.budget_bytes {
+            let mib = self.budget_bytes >> 20;
+            let message = format!("the subscriptions of a node take at most {mib} MiB: use fewer, or another node");
+            return Err(Error::new(message));
         }
         if kind == Kind::Pattern {
             let new: Vec<&Bytes> = names.iter().filter(|name| !table.contains_key(*name)).collect();
@@ -217,7 +221,7 @@ impl Registry {
     }
 
     fn trim_backlog(&self, state: &State) {
-        while self.backlog_bytes.load(Ordering::Relaxed) > BACKLOG_BYTES_MAX {
+        while self.backlog_bytes.load(Ordering::Relaxed) > self.budget_bytes {
             let mailboxes = state.subscribers.values().map(|(subscriber, _)| &subscriber.mailbox);
             match mailboxes.max_by_key(|mailbox| mailbox.bytes()) {
                 Some(fullest) if fullest.bytes() > 0 => fullest.close(End::Slow),

@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** A script that raises an error leaves no write in the view. It cannot catch a limit or an outage.
 
-use super::{ScriptCommand, Source, cache::Cache, count_failure, declared_keys};
+use super::{ScriptCommand, Source, cache::Cache, count_failure, declared_keys, large_runs::LargeRuns};
 use crate::{
     commands::{self, Access, Command, Flag, Handler, check_pattern, keyword},
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
@@ -55,6 +55,7 @@ pub struct Job {
     pub seed: u64,
     pub fetched: Fetched,
     pub cache: Arc<Cache>,
+    pub large_runs: Option<Arc<LargeRuns>>,
     pub has_started: Arc<AtomicBool>,
     pub stop: Arc<AtomicBool>,
     pub events: mpsc::Sender<Event>,
@@ -167,7 +168,15 @@ impl Interpreter {
         let db = view.db;
         view.begin();
         let mut host = ScriptHost { interpreter: self, view: &mut *view, is_read_only, failure: None };
-        let outcome = sandbox.run(&call, &mut host);
+        let mut outcome = sandbox.run(&call, &mut host);
+        if outcome == Err(Abort::Memory)
+            && host.failure.is_none()
+            && let Some(large_runs) = host.interpreter.job.large_runs.clone()
+        {
+            host.view.rewind();
+            host.view.begin();
+            outcome = large_runs.run(|sandbox| sandbox.run(&call, &mut host))?;
+        }
         if let Some(failure) = host.failure {
             return Err(failure);
         }

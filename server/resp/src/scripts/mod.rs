@@ -11,6 +11,7 @@
 
 mod cache;
 mod interpreter;
+mod large_runs;
 mod pool;
 mod reads;
 mod supervisor;
@@ -25,7 +26,8 @@ use super::{
 use bytes::Bytes;
 use cache::Cache;
 use kvorum_api::Permission;
-use kvorum_server_core::{access::Need, config::Config};
+use kvorum_server_core::{access::Need, config::Config, memory::MemoryLimit};
+use large_runs::LargeRuns;
 use pool::Pool;
 use std::{sync::Arc, time::Duration};
 use supervisor::SlowRuns;
@@ -36,18 +38,22 @@ pub struct Scripts {
     time_max: Duration,
     cache: Arc<Cache>,
     pool: Pool,
+    large_runs: Option<Arc<LargeRuns>>,
     slow_runs: SlowRuns,
     calls: metrics::Counter,
     runs: metrics::Counter,
 }
 
 impl Scripts {
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, limit: Option<&Arc<MemoryLimit>>) -> Self {
+        let bytes_max = config.redis_script_memory_max as usize;
+        let large_runs = limit.and_then(|limit| LargeRuns::new(limit, bytes_max));
         Scripts {
             is_enabled: config.redis_scripts,
             time_max: config.redis_script_time_max,
             cache: Arc::default(),
-            pool: Pool::new(config.redis_script_memory_max as usize),
+            pool: Pool::new(large_runs.as_ref().map_or(bytes_max, |runs| runs.small_bytes_max)),
+            large_runs,
             slow_runs: SlowRuns::default(),
             calls: metrics::counter!("kv_server_redis_scripts_total"),
             runs: metrics::counter!("kv_server_redis_script_runs_total"),

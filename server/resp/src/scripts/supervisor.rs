@@ -183,6 +183,7 @@ async fn run(
         seed: server.random(),
         fetched: Fetched { pages: pages.fetched.clone(), ..reads.fetched.clone() },
         cache: scripts.cache.clone(),
+        large_runs: scripts.large_runs.clone(),
         has_started: has_started.clone(),
         stop: stop.0.clone(),
         events: sender,

@@ -40,6 +40,9 @@ pub const NO_AGGREGATES: &str = "count()";
 /// Finds the names that `*` stands for, where a statement cannot be planned without them.
 const STAR_SAMPLE: &str = "SELECT * LIMIT 1000";
 
+/// How long a query whose replies are not read keeps a slot that another one needs.
+const SLOT_STALL_MAX: Duration = Duration::from_secs(10);
+
 /// The replies of a query. Dropping them cancels it.
 pub type Replies<T> = BoxStream<'static, Result<T, Error>>;
 
@@ -171,6 +174,7 @@ impl Queries {
             matches!(error.reason(), Reason::Overloaded | Reason::Draining) && !error.is_over_share()
         }) {
             metrics::query_refused(name);
+            self.slot_wanted.notify_waiters();
         }
         pass
     }
@@ -189,6 +193,18 @@ impl Queries {
         Ok(self.spawn(Some(Coordination { name: call.name, _pass: pass }), call.timeout, work))
     }
 
+    /// Completes once an unread query must give up its slot. It cannot pause as a scan does, because only the slots
+    /// bound the rows that queries hold.
+    async fn wait_for_preemption<T>(&self, sender: &Sender<T>) -> Refused {
+        loop {
+            self.slot_wanted.notified().await;
+            if tokio::time::timeout(SLOT_STALL_MAX, sender.reserve()).await.is_err() {
+                let max = self.runner.config.concurrent_max as u64;
+                return Refused::Overloaded { limit: "query.concurrent_max", max };
+            }
+        }
+    }
+
     fn spawn<T, F>(
         self: &Arc<Self>,
         coordination: Option<Coordination>,
@@ -204,6 +220,7 @@ impl Queries {
         let (sender, receiver) = mpsc::channel(2);
         let drain = self.frontend.wait_for_drain();
         let work = work(self.clone(), sender.clone());
+        let queries = self.clone();
         let task = self.frontend.tasks.spawn(async move {
             let result = tokio::select! {
                 biased;
@@ -211,6 +228,7 @@ impl Queries {
                 () = sleep_until(deadline.expires_at) => Some(Err(QueryFailure::Deadline(deadline.shard_timeout))),
                 result = work => Some(result),
                 () = drain => Some(Err(Refused::Draining.into())),
+                refused = queries.wait_for_preemption(&sender), if coordination.is_some() => Some(Err(refused.into())),
             };
             if let Some(coordination) = coordination {
                 metrics::query_ended(coordination.name, started.elapsed(), result.as_ref());

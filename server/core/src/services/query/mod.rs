@@ -48,6 +48,7 @@ use mirror::MirrorEnv;
 use mirrors::Mirrors;
 use shard::ShardRunner;
 use std::{sync::Arc, time::Duration};
+use tokio::sync::Notify;
 
 /// The query state of one node.
 pub struct Queries {
@@ -57,6 +58,8 @@ pub struct Queries {
     pub(crate) types: TypeCache,
     pub(crate) races: RaceCache,
     pub(crate) balancer: Balancer,
+    /// Notified when a query finds no free slot.
+    slot_wanted: Notify,
 }
 
 impl Queries {
@@ -79,6 +82,7 @@ impl Queries {
             types: TypeCache::default(),
             races: RaceCache::default(),
             balancer: Balancer::default(),
+            slot_wanted: Notify::new(),
             frontend,
         })
     }

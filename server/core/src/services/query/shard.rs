@@ -191,7 +191,7 @@ pub struct ShardOutput {
 
 /// Runs the shard tasks of one node. Owns the node's executor, and with it the GPU.
 pub struct ShardRunner {
-    config: QueryConfig,
+    pub(super) config: QueryConfig,
     pool: Pool,
     executor: Executor,
     memory: Arc<Budget>,
