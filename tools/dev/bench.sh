@@ -21,6 +21,21 @@ unpack_etcd() {
   "${apt[@]}" update && "${apt[@]}" download etcd-server && dpkg -x etcd-server_*.deb .
 }
 
+# [DIRECTORY of kvd and kvctl]
+disturbances() {
+  [[ $EUID -eq 0 ]] || die "disturbances needs root, for a network namespace and to trace the nodes"
+  [[ $# -eq 0 || (-x "$1/kvd" && -x "$1/kvctl") ]] || die "$1 is no directory with kvd and kvctl"
+  local tool
+  for tool in nft strace ip; do
+    have "$tool" || die "missing: $tool. Run:  apt-get install nftables strace iproute2"
+  done
+  prepare
+  install_peers
+  have etcd || die "etcd is missing: put etcd 3.5 on PATH"
+  if [[ $# -eq 0 ]]; then build_programs kvd kvctl; fi
+  unshare --net sh -c 'ip link set lo up && exec "$@"' sh python3 -B benches/disturbances.py "${1:-bin}"
+}
+
 # Measures clusters with kvload, or parts of a node with criterion.
 bench() {
   local suite=quick document=()
