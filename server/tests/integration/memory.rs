@@ -182,6 +182,26 @@ async fn unfinished_requests_are_refused_and_then_closed() {
     assert_within_limit(node).await;
 }
 
+#[tokio::test]
+async fn requests_of_too_many_elements_are_refused_before_decoding() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    // Each has 512 KiB of empty operations. The second nests them in a transaction.
+    let batch = [b"\0\0\x08\0\0".to_vec(), b"\x1a\0".repeat(1 << 18)].concat();
+    let nested = [b"\0\0\x08\0\x04\x0a\x80\x80\x20".to_vec(), b"\x0a\0".repeat(1 << 18)].concat();
+    for (path, message) in [("Kv/Batch", batch), ("SnapshotReads/TransactAt", nested)] {
+        let url = format!("http://127.0.0.1/kv.v1.{path}");
+        let request = Request::post(url).header("content-type", "application/grpc");
+        let request = request.body(Body::new(axum::body::Body::from(message))).unwrap();
+        let response = node.channel().oneshot(request).await.unwrap();
+        let error = ErrorDetails::of(&Status::from_header_map(response.headers()).unwrap());
+        assert_eq!(error.reason, "OVER_LIMIT", "{path}");
+        assert_eq!(error.metadata["limit"], "request_elements_max");
+        assert_eq!(error.effect(), "none");
+    }
+    assert_within_limit(node).await;
+}
+
 /// Sends `request` on a new connection, which the node may close at any time.
 fn offer(address: &str, request: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();

@@ -6,12 +6,13 @@
 use super::{
     Replies, Reply,
     call::{Call, NodeCall},
+    element_limit,
     methods::METHODS,
 };
 use crate::rpc::{self, AccessLayer, Judge, REQUEST_BYTES_MAX};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
-use kvorum_server_core::services::ServerContext;
+use kvorum_server_core::{error::Error, services::ServerContext};
 use prost::Message;
 use std::{convert::Infallible, sync::Arc};
 use tonic::{
@@ -71,7 +72,7 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
     for method in METHODS {
         let context = context.clone();
         let service = service_fn(move |request: axum::extract::Request| {
-            serve(context.clone(), &method.handler, request.map(Body::new)).map(Ok::<_, Infallible>)
+            serve(context.clone(), method, request.map(Body::new)).map(Ok::<_, Infallible>)
         });
         for path in method.paths() {
             router = router.route_service(&format!("/kv.v1.{path}"), service.clone());
@@ -82,11 +83,11 @@ pub fn routes(context: &Arc<ServerContext>) -> Routes {
 
 fn serve(
     context: Arc<ServerContext>,
-    handler: &Handler,
+    method: &Method,
     request: http::Request<Body>,
 ) -> BoxFuture<'static, http::Response<Body>> {
-    let mut grpc = Grpc::new(AnyCodec).max_decoding_message_size(REQUEST_BYTES_MAX);
-    match *handler {
+    let mut grpc = Grpc::new(AnyCodec { path: method.path }).max_decoding_message_size(REQUEST_BYTES_MAX);
+    match method.handler {
         Handler::Unary(handle) => {
             let service = service_fn(move |request| start(&context, handle, request));
             Box::pin(async move { grpc.unary(service, request).await })
@@ -142,7 +143,10 @@ impl Encode for EncodedMessage {
     }
 }
 
-struct AnyCodec;
+#[derive(Clone, Copy)]
+struct AnyCodec {
+    path: &'static str,
+}
 
 impl Codec for AnyCodec {
     type Encode = AnyMessage;
@@ -151,11 +155,11 @@ impl Codec for AnyCodec {
     type Decoder = AnyCodec;
 
     fn encoder(&mut self) -> AnyCodec {
-        AnyCodec
+        *self
     }
 
     fn decoder(&mut self) -> AnyCodec {
-        AnyCodec
+        *self
     }
 }
 
@@ -173,6 +177,8 @@ impl Decoder for AnyCodec {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+        let message = buffer.copy_to_bytes(buffer.remaining());
+        element_limit::check(self.path, &message).map_err(Error::from)?;
+        Ok(Some(message))
     }
 }

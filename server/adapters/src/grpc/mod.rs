@@ -10,6 +10,7 @@ mod call;
 mod collections;
 mod deprecated;
 mod dispatch;
+mod element_limit;
 #[cfg(test)]
 mod error_tests;
 mod kv;
