@@ -189,7 +189,11 @@ async fn requests_of_too_many_elements_are_refused_before_decoding() {
     // Each has 512 KiB of empty operations. The second nests them in a transaction.
     let batch = [b"\0\0\x08\0\0".to_vec(), b"\x1a\0".repeat(1 << 18)].concat();
     let nested = [b"\0\0\x08\0\x04\x0a\x80\x80\x20".to_vec(), b"\x0a\0".repeat(1 << 18)].concat();
-    for (path, message) in [("Kv/Batch", batch), ("SnapshotReads/TransactAt", nested)] {
+    let ids = kvorum_api::proto::ListOperatorsRequest { ids: vec![1; 2 << 20], ..Default::default() };
+    let ids = prost::Message::encode_to_vec(&ids);
+    let packed = [&[0][..], &(ids.len() as u32).to_be_bytes(), &ids].concat();
+    for (path, message) in [("Kv/Batch", batch), ("SnapshotReads/TransactAt", nested), ("Admin/ListOperators", packed)]
+    {
         let url = format!("http://127.0.0.1/kv.v1.{path}");
         let request = Request::post(url).header("content-type", "application/grpc");
         let request = request.body(Body::new(axum::body::Body::from(message))).unwrap();

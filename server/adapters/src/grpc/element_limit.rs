@@ -41,7 +41,7 @@ pub fn check(path: &str, message: &[u8]) -> Result<(), Refused> {
     }
 }
 
-/// Includes those of nested messages. A packed run of numbers counts as one.
+/// Includes those of nested messages. A packed run of numbers counts as one for each eight bytes.
 fn count_elements(descriptor: &MessageDescriptor, mut rest: &[u8], depth: usize) -> Result<usize, DecodeError> {
     let mut count = 0;
     while !rest.is_empty() {
@@ -49,7 +49,9 @@ fn count_elements(descriptor: &MessageDescriptor, mut rest: &[u8], depth: usize)
         let start = rest;
         skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
         let Some(field) = descriptor.get_field(number) else { continue };
-        if field.is_list() || field.is_map() {
+        if field.is_packed() {
+            count += (start.len() - rest.len()).div_ceil(8);
+        } else if field.is_list() || field.is_map() {
             count += 1;
         }
         if wire_type == WireType::LengthDelimited
