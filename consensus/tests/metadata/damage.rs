@@ -2,7 +2,7 @@
 
 use super::{
     ap_membership::carts,
-    commands::{hash, run_command},
+    commands::{drop_keyspace, hash, run_command},
 };
 use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use bytes::Bytes;
@@ -252,4 +252,36 @@ async fn unreadable_hinted_row_does_not_hold_back_other_unsent_writes() {
     }
     sleep(REPAIR_TIME).await;
     assert!(matches!(fixture.ap(2).shard().entry(b"m-unsent"), Err(StorageError::Damaged(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_hinted_row_that_peers_have_overwritten_does_not_block_the_repair() {
+    let fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.network.cut(&[2]);
+    for key in ["a-unsent", "a-unsent", "m"] {
+        fixture.write_ap(2, put(key, "v", None), WriteAck::One).await;
+    }
+    let has_hints = || fixture.ap(2).shard().state().hints.values().all(|peer| peer.keys == 2);
+    wait_until("the writes have hints", has_hints).await;
+    sleep(Duration::from_secs(1)).await;
+    fixture.write_ap(1, put("m", "newer", None), WriteAck::Quorum).await;
+    fixture.damage(2, "m");
+    fixture.cluster.network.heal();
+    fixture.assert_repaired(2).await;
+    assert_eq!(fixture.has(1, "a-unsent").await, Some(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_among_the_leftovers_of_a_dropped_keyspace_is_given_up() {
+    let mut fixture = Fixture::new(hash(1)).await;
+    let group = GroupId::from(fixture.shard);
+    run_command(&fixture.cluster.nodes[&1], drop_keyspace("orders")).await.unwrap();
+    wait_until("the replica is dropped", || fixture.cluster.nodes[&2].replica(fixture.shard).is_none()).await;
+    sleep(Duration::from_millis(100)).await;
+    assert!(fixture.cluster.journals[&2].groups().contains(&group));
+    fixture.cluster.crash(2).await;
+    fixture.damage(2, "");
+    fixture.cluster.start(2).await;
+    let is_clean = || !fixture.is_damaged(2) && !fixture.cluster.journals[&2].groups().contains(&group);
+    wait_until("the leftovers are erased", is_clean).await;
 }

@@ -15,9 +15,9 @@ use super::{
 use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kvorum_api::{GroupId, PlacementRange};
+use kvorum_api::{GroupId, PlacementRange, Version, VersionVector};
 use kvorum_storage::{
-    ApShard, ColumnFamily, Entry, Journal,
+    ApShard, ColumnFamily, Entry, Journal, StorageError,
     ap_shard::{ApRecord, ApShardSpec, ApWrite, DurableMarks},
     engine::{KeyRange, integrity::ColumnRange},
     journal::{Completion, LogRecord},
@@ -38,6 +38,14 @@ struct PeerRows {
     copies: Vec<ApRecord>,
     /// The highest of their watermarks.
     marks: DurableMarks,
+}
+
+impl PeerRows {
+    /// Whether restoring these rows leaves `key` as it is, or at `version` or later.
+    fn spares(&self, key: &Bytes, version: Version) -> bool {
+        let mut writes = self.copies.iter().flat_map(|copy| &copy.writes);
+        !self.range.contains(key) || writes.any(|write| write.key == key && write.entry.version >= version)
+    }
 }
 
 /// Restores the first rows of a hole.
@@ -78,7 +86,19 @@ async fn restore_in(
     if *column != ColumnFamily::Data {
         return Ok(blocking.run(move || shard.reset_local_records()).await?);
     }
+    // Before the fetch, whose rows then include every write that has no hint any more.
+    let stuck = {
+        let shard = shard.clone();
+        blocking.run(move || unreadable_hints(&shard)).await
+    };
     let mut rows = fetch(context, config, hole).await?;
+    if let Some(hints) = stuck.iter().find(|hints| hints.iter().all(|(key, version)| rows.spares(key, *version))) {
+        if !hints.is_empty() {
+            tracing::warn!(shard = %config.shard, rows = hints.len(), "unreadable rows may have unsent changes");
+        }
+        // Peers learn the dots of replaced writes only once all hints are sent, which these never are.
+        rows.copies.push(ApRecord { covered: VersionVector::clone(&shard.state().logged), ..ApRecord::default() });
+    }
     let is_member = config.replicas.iter().any(|row| row.node == context.me() && row.is_member());
     let watermarks = ApRecord { marks: rows.marks, ..ApRecord::default() };
     if let Some(last) = last_to_replay {
@@ -101,6 +121,25 @@ async fn restore_in(
         rows.copies.push(watermarks);
     }
     Ok(blocking.run(move || shard.restore_rows(&rows.range, rows.copies)).await?)
+}
+
+/// The hints of each peer that has got every write coordinated here, except those to rows that cannot be read. May
+/// block on disk I/O.
+fn unreadable_hints(shard: &ApShard) -> Vec<Vec<(Bytes, Version)>> {
+    let state = shard.state();
+    let mut found = Vec::new();
+    for (replica, peer) in &state.hints {
+        if peer.acked_index < state.merged || peer.needs_full_repair {
+            continue;
+        }
+        if let Ok(hints) = shard.pending_hints(*replica, None, usize::MAX)
+            && hints.len() as u64 == peer.keys
+            && hints.iter().all(|(key, _)| matches!(shard.entry(key), Err(StorageError::Damaged(_))))
+        {
+            found.push(hints);
+        }
+    }
+    found
 }
 
 /// Fetches the first rows of a hole.

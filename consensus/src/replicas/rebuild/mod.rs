@@ -11,7 +11,7 @@ pub(crate) use source::RowSource;
 
 use super::{CpReplica, ReplicaRegistry};
 use crate::{
-    config::{ReplicaRow, ShardConfig},
+    config::{METADATA_SHARD, ReplicaRow, ShardConfig},
     context::NodeContext,
     metadata::ClusterMap,
     net::peers::CallError,
@@ -166,6 +166,12 @@ pub(crate) fn ranges_in_use(registry: &ReplicaRegistry, map: &ClusterMap) -> Opt
             return None;
         }
         by_shard.insert(replica.shard_id(), own_ranges(&replica));
+    }
+    // The erase of a dropped keyspace searches the rows, so it may be waiting for the salvage.
+    for shard in registry.orphans(map).into_iter().map(ShardId::from) {
+        if shard != METADATA_SHARD && !map.shards.contains_key(&shard) && !map.was_split(shard) {
+            by_shard.entry(shard).or_default();
+        }
     }
     let is_known = |group: GroupId| {
         group == NODE_GROUP || by_shard.contains_key(&group.into()) || registry.erased.lock().contains_key(&group)
