@@ -35,6 +35,13 @@ pub fn unused_key(map: &ClusterMap, shard: ShardId) -> Option<Bytes> {
     None
 }
 
+/// A delete of the shard's unused key.
+pub fn delete(map: &ClusterMap, shard: ShardId) -> Option<WriteCommand> {
+    let key = unused_key(map, shard)?;
+    let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
+    Some(WriteCommand { request: None, principal: None, operations: vec![delete] })
+}
+
 /// The CP shards that serve, except those that a consumer's backlog may close to writes.
 pub fn writable_shards(map: &ClusterMap, scenario: &Scenario) -> Vec<ShardId> {
     let may_be_full = scenario.consumers.is_some_and(|consumers| consumers.refuses_writes());
@@ -71,9 +78,7 @@ async fn try_commit(ctx: &WorkloadContext, id: NodeId, shard: ShardId) -> Option
         return reply.ok().map(|_| 0);
     }
     let replica = node.replicator(shard)?;
-    let key = unused_key(&node.map(), shard)?;
-    let delete = Operation::Delete { key, condition: Condition::Always, return_previous: false };
-    let command = WriteCommand { request: None, principal: None, operations: vec![delete] };
+    let command = delete(&node.map(), shard)?;
     let context = RequestContext { timeout: WRITE_TIMEOUT, ack: WriteAck::Quorum, ..RequestContext::default() };
     match boot.run(replica.write(command, context)).await? {
         Ok(written) => Some(written.receipt.position.term),

@@ -22,6 +22,7 @@ use kvorum_consensus::{
     cp::Members,
     metadata::{ClusterMap, METADATA_SHARD},
 };
+use kvorum_storage::txn::{Footprint, Pending, PendingState};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -97,7 +98,8 @@ impl World {
             && machine.clock.is_within(CLOCK_OFFSET_MS_MAX / 2)
     }
 
-    /// Every set of working nodes that reach each other and are a majority of the cluster, as each of them knows it.
+    /// Every set of working nodes that reach each other and are a majority of the cluster, and of its nodes with
+    /// replicas, as each of them knows it.
     fn connected_majorities(&self) -> Vec<Vec<NodeId>> {
         let mut sets: Vec<Vec<NodeId>> = vec![Vec::new()];
         for id in self.machines.keys().copied().filter(|id| self.is_working(*id)) {
@@ -110,7 +112,11 @@ impl World {
         }
         sets.retain(|set| {
             let mut maps = self.running().filter(|(id, _)| set.contains(id)).map(|(_, node)| node.map());
-            maps.all(|map| set.iter().filter(|id| map.nodes.contains_key(id)).count() > map.nodes.len() / 2)
+            maps.all(|map| {
+                let holders = map.holders();
+                let is_majority = set.iter().filter(|id| map.nodes.contains_key(id)).count() > map.nodes.len() / 2;
+                is_majority && set.iter().filter(|id| holders.contains(id)).count() > holders.len() / 2
+            })
         });
         sets
     }
@@ -125,7 +131,9 @@ impl World {
             let suffices = |set: &Vec<NodeId>| {
                 self.has_voters(set, *shard, map) && (!needs_metadata || self.has_voters(set, METADATA_SHARD, map))
             };
-            !ctx.is_dropping(map.shards[shard].keyspace) && sets.iter().any(suffices)
+            !ctx.is_dropping(map.shards[shard].keyspace)
+                && sets.iter().any(suffices)
+                && !self.is_probe_in_doubt(*shard, map, &sets)
         });
         if sets.iter().any(|set| self.has_voters(set, METADATA_SHARD, map)) {
             shards.push(METADATA_SHARD);
@@ -139,6 +147,19 @@ impl World {
             shards.push(row.shard);
         }
         shards
+    }
+
+    /// Whether the probe's key is in a locked range, beside a transaction whose primary shard has no majority.
+    fn is_probe_in_doubt(&self, shard: ShardId, map: &ClusterMap, sets: &[Vec<NodeId>]) -> bool {
+        let is_in_doubt = |pending: &Pending| match pending.state {
+            PendingState::Prepared { primary } => !sets.iter().any(|set| self.has_voters(set, primary, map)),
+            _ => false,
+        };
+        self.running().filter_map(|(_, node)| node.replica(shard)).any(|replica| {
+            let is_locked = |write| !replica.shard().blockers(&Footprint::of_write(&write), None).is_empty();
+            replica.shard().pending_transactions().iter().any(is_in_doubt)
+                && probe::delete(map, shard).is_some_and(is_locked)
+        })
     }
 
     /// With interval durability, a replica that crashed counts only once all its peers have repaired it.

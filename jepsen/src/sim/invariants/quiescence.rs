@@ -24,15 +24,12 @@ const RECENT: Duration = Duration::from_secs(10);
 /// How long the cluster must stay unchanged.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
-/// How often the cluster may appear quiescent and then change again.
-const ATTEMPTS_MAX: usize = 20;
-
 impl World {
     /// Waits until the cluster is quiescent, or reports what blocks it.
     pub(crate) async fn wait_for_quiescence(&mut self) {
         self.recommission_drained().await;
         let deadline = Instant::now() + QUIESCE_TIMEOUT;
-        for _ in 0..ATTEMPTS_MAX {
+        loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if !self.wait_until(remaining, World::is_quiescent).await {
                 break;
