@@ -40,7 +40,10 @@ fn both_modes() -> [KeyspaceSpec; 2] {
 
 impl Fixture {
     async fn new(spec: KeyspaceSpec) -> Self {
-        let configure = |cluster: &mut TestCluster| cluster.timing.gc_grace = Duration::from_secs(5);
+        let configure = |cluster: &mut TestCluster| {
+            cluster.timing.gc_grace = Duration::from_secs(5);
+            cluster.limits.erased_wait_max = Duration::from_secs(5);
+        };
         let cluster = TestCluster::bootstrapped_with(Setup::Metadata(3), configure).await;
         let command = MetadataCommand::CreateKeyspace { name: "orders".to_owned(), spec };
         let made = run_command(&cluster.nodes[&1], command).await.expect("a new name");
@@ -268,7 +271,9 @@ async fn unreadable_hinted_row_that_peers_have_overwritten_does_not_block_the_re
     fixture.damage(2, "m");
     fixture.cluster.network.heal();
     fixture.assert_repaired(2).await;
-    assert_eq!(fixture.has(1, "a-unsent").await, Some(true));
+    for id in 1..=3 {
+        wait_until("the write arrives", || fixture.ap(id).shard().entry(b"a-unsent").unwrap().is_some()).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
