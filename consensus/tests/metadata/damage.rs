@@ -290,3 +290,48 @@ async fn damage_among_the_leftovers_of_a_dropped_keyspace_is_given_up() {
     let is_clean = || !fixture.is_damaged(2) && !fixture.cluster.journals[&2].groups().contains(&group);
     wait_until("the leftovers are erased", is_clean).await;
 }
+
+/// Node 4 has acknowledged all writes of node 2, but a repair asks only members for rows.
+#[tokio::test(start_paused = true)]
+async fn write_that_only_a_joining_replica_has_survives_the_repair() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.add_node(7).await;
+    let network = &fixture.cluster.network;
+    network.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    let spec = OperatorSpec::Move { from: NodeId(3), to: NodeId(4) };
+    fixture.cluster.start_operator(fixture.shard, spec, Origin::User).await;
+    let peers = || fixture.ap(2).shard().state().hints.into_values();
+    wait_until("node 4 has the old rows", || peers().filter(|peer| !peer.needs_full_repair).count() == 3).await;
+    network.cut_pair(2, 1);
+    network.cut_pair(2, 3);
+    fixture.write_ap(2, put("m-unsent", "v", None), WriteAck::One).await;
+    wait_until("node 4 has the write", || fixture.ap(4).shard().entry(b"m-unsent").unwrap().is_some()).await;
+    wait_until("the members have hints", || peers().filter(|peer| peer.keys == 1).count() == 2).await;
+    fixture.damage(2, "m");
+    network.heal();
+    sleep(REPAIR_TIME).await;
+    network.lose_requests(MessageKind::EnterJoint, 0);
+    for id in [1, 2] {
+        wait_until("the write arrives", || matches!(fixture.ap(id).shard().entry(b"m-unsent"), Ok(Some(_)))).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuild_on_a_full_disk_stays_within_the_reserve() {
+    let fixture = Fixture::new(hash(1)).await;
+    let value = "v".repeat(32 << 10);
+    for number in 0..40 {
+        fixture.cluster.put_anywhere(fixture.shard, &format!("large{number}"), &value).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    let node = &fixture.cluster.nodes[&2];
+    node.set_disk_reserve(1 << 20);
+    node.set_disk_full(Some("a test fills it".to_owned()));
+    fixture.damage(2, "m");
+    sleep(Duration::from_secs(5)).await;
+    let row = fixture.cluster.engines[&2].get(ColumnFamily::Data, &data_key(fixture.keyspace, b"m"));
+    assert!(matches!(row, Err(StorageError::Damaged(_))));
+    node.set_disk_full(None);
+    wait_until("the engine is salvaged", || !fixture.is_damaged(2)).await;
+    fixture.assert_repaired(2).await;
+}

@@ -106,6 +106,46 @@ fn salvage_keeps_concurrent_writes_and_waits_until_its_hole_is_replaced() {
 }
 
 #[test]
+fn forward_scan_passes_a_replaced_hole_without_a_copy() {
+    let root = tempfile::tempdir().unwrap();
+    let engine = damaged_engine(root.path(), 1_500_000);
+    let integrity = engine.integrity().unwrap();
+    while integrity.salvage_step(false).unwrap().is_some() {}
+    let (_, hole) = integrity.holes_in(&everything()).remove(0);
+    let mut batch = Batch::new();
+    batch.delete_range(ColumnFamily::Data, hole.start.clone(), hole.end.clone().unwrap());
+    engine.write(&batch).unwrap();
+    put(&engine, (0..ROWS).filter(|key| hole.contains(&key.to_be_bytes())), 1);
+    engine.flush().unwrap();
+    assert_eq!(rows(&engine).unwrap().len(), ROWS as usize);
+}
+
+#[tokio::test]
+async fn copy_that_the_disk_has_damaged_does_not_replace_good_rows() {
+    let root = tempfile::tempdir().unwrap();
+    let options = RocksOptions { memory_bytes: 8 << 20, is_compressed: false, ..RocksOptions::default() };
+    let engine = RocksEngine::open(root.path(), &options).unwrap();
+    put(&engine, 0..ROWS, 1);
+    engine.flush().unwrap();
+    let integrity = engine.integrity().unwrap();
+    for _ in 0..2 {
+        integrity.salvage_step(true).unwrap();
+    }
+    let flushed = || async {
+        put(&engine, 0..20, 1);
+        let mut paths = root.path().join("db.1").read_dir().unwrap().map(|entry| entry.unwrap().path());
+        paths.find(|path| path.extension().is_some_and(|it| it == "sst") && path.metadata().unwrap().len() > 600_000)
+    };
+    flip_bit(&wait_until("the copy to fill a write buffer", flushed).await, 500_000);
+    let switched = || async {
+        copy(&*integrity);
+        integrity.finish_salvage(&everything()).unwrap().then_some(())
+    };
+    wait_until("the switch to a copy", switched).await;
+    assert_eq!(rows(&engine).unwrap().len(), ROWS as usize);
+}
+
+#[test]
 fn scrub_finds_damage_that_the_block_cache_hides() {
     let root = tempfile::tempdir().unwrap();
     let engine = damaged_engine(root.path(), 10);
