@@ -12,7 +12,12 @@ use super::{
     RebuildError, other_members,
     wire::{FetchRequest, RowsReply},
 };
-use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
+use crate::{
+    config::{ReplicaRow, ShardConfig},
+    context::NodeContext,
+    durability::wait_durable,
+    replicas::ReplicaRegistry,
+};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kvorum_api::{GroupId, PlacementRange, Version, VersionVector};
@@ -89,7 +94,8 @@ async fn restore_in(
     // Before the fetch, whose rows then include every write that has no hint any more.
     let stuck = {
         let shard = shard.clone();
-        blocking.run(move || unreadable_hints(&shard)).await
+        let sources = other_members(context, config)?;
+        blocking.run(move || unreadable_hints(&shard, &sources)).await
     };
     let mut rows = fetch(context, config, hole).await?;
     if let Some(hints) = stuck.iter().find(|hints| hints.iter().all(|(key, version)| rows.spares(key, *version))) {
@@ -123,12 +129,13 @@ async fn restore_in(
     Ok(blocking.run(move || shard.restore_rows(&rows.range, rows.copies)).await?)
 }
 
-/// The hints of each peer that has got every write coordinated here, except those to rows that cannot be read. May
+/// The hints of each source that has got every write coordinated here, except those to rows that cannot be read. May
 /// block on disk I/O.
-fn unreadable_hints(shard: &ApShard) -> Vec<Vec<(Bytes, Version)>> {
+fn unreadable_hints(shard: &ApShard, sources: &[ReplicaRow]) -> Vec<Vec<(Bytes, Version)>> {
     let state = shard.state();
     let mut found = Vec::new();
-    for (replica, peer) in &state.hints {
+    for ReplicaRow { replica, .. } in sources {
+        let Some(peer) = state.hints.get(replica) else { continue };
         if peer.acked_index < state.merged || peer.needs_full_repair {
             continue;
         }
