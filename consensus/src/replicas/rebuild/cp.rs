@@ -17,7 +17,7 @@ use crate::{
     replicas::CpReplica,
 };
 use kvorum_api::LogPosition;
-use kvorum_storage::cp_shard::StagedSnapshot;
+use kvorum_storage::{StorageError, cp_shard::StagedSnapshot};
 use std::iter::repeat;
 
 /// Replaces the replica's rows if `has_holes`, finishes an interrupted install, and restarts its Raft instance.
@@ -61,6 +61,8 @@ async fn replace_rows(replica: &CpReplica, sources: &[ReplicaRow], token: &Fence
         let stage = store.next_stage();
         match fetch(replica, source, applied_min, stage).await {
             Ok((staged, term)) => return Ok(install_offline(&store, staged, term, token).await?),
+            // This node's disk, not the source's.
+            Err(error @ RebuildError::Storage(StorageError::DiskFull(_))) => result = Err(error),
             Err(error) => result = Err(RebuildError::Source(source.node, Box::new(error))),
         }
         let engine = env.engine.clone();
@@ -88,6 +90,11 @@ async fn fetch(
         let reply = ChunkReply::decode(request.send(context, replica.shard_id(), replica.id(), source).await?)?;
         term = term.max(reply.term);
         let Some(chunk) = reply.chunk else { break };
+        if let Some(why) = context.health.causes().disk_full
+            && !context.disk_reserve.take(chunk.len() as u64)
+        {
+            return Err(StorageError::DiskFull(why).into());
+        }
         receiver = blocking.run(move || receiver.put_chunk(&chunk).map(|()| receiver)).await?;
         number += 1;
     }
