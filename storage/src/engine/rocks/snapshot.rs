@@ -123,6 +123,7 @@ impl Cursor for RocksCursor {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let Some(iter) = &mut self.iter else { return Ok(None) };
         let direction = self.direction;
+        let mut has_failed = false;
         let step = iter.with_dependent_mut(|_, iterator| {
             let Some((key, value)) = iterator.item() else { return iterator.status().map(|()| None) };
             let row = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -130,6 +131,7 @@ impl Cursor for RocksCursor {
                 Direction::Forward => iterator.next(),
                 Direction::Reverse => iterator.prev(),
             }
+            has_failed = !iterator.valid() && iterator.status().is_err();
             Ok(Some(row))
         });
         let database = iter.borrow_owner().borrow_owner();
@@ -138,7 +140,10 @@ impl Cursor for RocksCursor {
             self.iter = None;
             return Ok(None);
         };
-        if self.cached_bytes < CACHED_BYTES_MAX {
+        if has_failed {
+            // A step reads a bad block even if a range delete hides it. A seek skips it then, or else fails again.
+            self.stop_filling_cache(&key);
+        } else if self.cached_bytes < CACHED_BYTES_MAX {
             self.cached_bytes += key.len() + value.len();
             if self.cached_bytes >= CACHED_BYTES_MAX {
                 self.stop_filling_cache(&key);
