@@ -5,6 +5,8 @@
 //! a step has been. A step that meets a bad block searches for the next key that can be read, and notes the keys in
 //! between as a hole. A range delete makes both databases equal in its range without a read, and so closes a hole.
 //!
+//! The last steps read the copy's files back: its disk has failed once, and some rows may have no other replica.
+//!
 //! Without space for a copy the steps only search for holes. Newer rows then hide the bad block from most reads.
 //!
 //! **Invariant.** The copy equals the database outside `pending` and `holes`. It replaces the database only if nothing
@@ -63,6 +65,8 @@ struct Salvage {
     /// The next step takes the first.
     pending: RangeSet,
     holes: RangeSet,
+    /// The copy's files that are still to be read back. They are listed once nothing is pending.
+    unverified: Option<Vec<TableFile>>,
 }
 
 impl Databases {
@@ -125,6 +129,30 @@ impl Databases {
         }
         Ok(())
     }
+
+    /// Reads back the copy's next file while writes go on, and returns its size. Damage is recorded in the copy.
+    fn verify_step(&self, copy: &Database, unverified: Option<Vec<TableFile>>) -> Result<Option<usize>, StorageError> {
+        let mut files = match unverified {
+            Some(files) => files,
+            None => copy.flush().and_then(|()| table_files(copy))?,
+        };
+        let next = files.pop();
+        if let Some(file) = &next {
+            let directory = copy.db().path();
+            let path = directory.join(file.name.trim_start_matches('/'));
+            match verify::verify_file(&path, &directory.join(verify::SCRATCH), &copy.damage) {
+                Ok(()) | Err(StorageError::Damaged(_)) => {}
+                Err(error @ StorageError::Io { operation: "link", .. }) => {
+                    tracing::warn!(%error, "without hard links, the copy of the damaged engine is not verified");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(salvage) = &mut self.state.lock().salvage {
+            salvage.unverified = Some(files);
+        }
+        Ok(next.map(|file| file.bytes as usize))
+    }
 }
 
 impl State {
@@ -139,15 +167,15 @@ impl State {
     }
 
     fn is_complete(&self, in_use: &[ColumnRange]) -> bool {
-        let Some(Salvage { pending, holes, .. }) = &self.salvage else { return false };
-        pending.0.is_empty() && in_use.iter().all(|range| holes.within(range).is_empty())
+        let Some(Salvage { pending, holes, unverified: Some(files), .. }) = &self.salvage else { return false };
+        pending.0.is_empty() && files.is_empty() && in_use.iter().all(|range| holes.within(range).is_empty())
     }
 }
 
 impl Salvage {
     fn new(copy: Option<Arc<Database>>) -> Self {
         let everything = ColumnFamily::ALL.map(|column| (column, KeyRange::all()));
-        Salvage { copy, pending: RangeSet(everything.into()), holes: RangeSet::default() }
+        Salvage { copy, pending: RangeSet(everything.into()), holes: RangeSet::default(), unverified: None }
     }
 
     /// Continues at `key`, so that a hole which a read has met is found at once.
@@ -195,6 +223,11 @@ impl Salvage {
     }
 }
 
+fn table_files(database: &Database) -> Result<Vec<TableFile>, StorageError> {
+    let files = database.db().live_files().map_err(|error| engine_error("list", &error))?;
+    Ok(files.into_iter().map(|file| TableFile { name: file.name, bytes: file.size as u64 }).collect())
+}
+
 fn seek<'a>(database: &'a Database, column: ColumnFamily, range: &KeyRange) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -229,8 +262,7 @@ impl Integrity for Databases {
     }
 
     fn table_files(&self) -> Result<Vec<TableFile>, StorageError> {
-        let files = self.current.load().db().live_files().map_err(|error| engine_error("list", &error))?;
-        Ok(files.into_iter().map(|file| TableFile { name: file.name, bytes: file.size as u64 }).collect())
+        table_files(&self.current.load())
     }
 
     fn verify_file(&self, file: &TableFile) -> Result<(), StorageError> {
@@ -248,13 +280,18 @@ impl Integrity for Databases {
         self.set_copying(may_copy)?;
         let mut state = self.state.lock();
         let salvage = state.salvage.get_or_insert_with(|| Salvage::new(None));
-        if let Some(copy) = &salvage.copy {
+        if let Some(copy) = salvage.copy.clone() {
             if copy.damage.first.get().is_some() {
                 state.abandon_copy();
                 return Ok(None);
             }
             if copy.is_stalled() {
                 return Ok(None);
+            }
+            if salvage.pending.0.is_empty() {
+                let unverified = salvage.unverified.clone();
+                drop(state);
+                return self.verify_step(&copy, unverified);
             }
         }
         if let Some((column, key)) = database.damage.failed_read.lock().take() {
