@@ -16,6 +16,7 @@ use kvorum_consensus::{
 use kvorum_storage::{
     ColumnFamily, Condition, Engine as _, Journal as _, Operation, StorageError, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
+    engine::Batch,
     journal::{Completion, JournalOptions, LogRecord, MemJournal},
     keys::data_key,
 };
@@ -334,4 +335,32 @@ async fn rebuild_on_a_full_disk_stays_within_the_reserve() {
     node.set_disk_full(None);
     wait_until("the engine is salvaged", || !fixture.is_damaged(2)).await;
     fixture.assert_repaired(2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn readable_row_that_peers_acknowledged_and_lost_is_not_given_up() {
+    let mut fixture = Fixture::new(KeyspaceSpec { interval_ms: Some(1_000), ..carts(3) }).await;
+    sleep(Duration::from_secs(2)).await;
+    fixture.cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
+    for id in [1, 3] {
+        fixture.cluster.machines[&id].journal.stall(true);
+    }
+    fixture.write_ap(2, put("m-last", "v", None), WriteAck::All).await;
+    for id in [1, 3] {
+        fixture.cluster.crash(id).await;
+    }
+    // The row is in a newer file than the bad block.
+    let engine = fixture.cluster.engines[&2].clone();
+    let key = data_key(fixture.keyspace, b"m-last");
+    wait_until("the write is merged", || engine.get(ColumnFamily::Data, &key).unwrap().is_some()).await;
+    let mut batch = Batch::new();
+    batch.put(ColumnFamily::Data, key.clone(), engine.get(ColumnFamily::Data, &key).unwrap().unwrap());
+    fixture.damage(2, "m");
+    engine.write(&batch).unwrap();
+    for id in [1, 3] {
+        fixture.cluster.start(id).await;
+    }
+    sleep(REPAIR_TIME).await;
+    assert!(fixture.cluster.network.arrived(MessageKind::FetchRows) >= 2);
+    assert!(engine.get(ColumnFamily::Data, &key).unwrap().is_some());
 }

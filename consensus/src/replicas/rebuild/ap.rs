@@ -12,15 +12,10 @@ use super::{
     RebuildError, other_members,
     wire::{FetchRequest, RowsReply},
 };
-use crate::{
-    config::{ReplicaRow, ShardConfig},
-    context::NodeContext,
-    durability::wait_durable,
-    replicas::ReplicaRegistry,
-};
+use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kvorum_api::{GroupId, PlacementRange, Version, VersionVector};
+use kvorum_api::{GroupId, PlacementRange, ReplicaId, Version, VersionVector};
 use kvorum_storage::{
     ApShard, ColumnFamily, Entry, Journal, StorageError,
     ap_shard::{ApRecord, ApShardSpec, ApWrite, DurableMarks},
@@ -43,6 +38,8 @@ struct PeerRows {
     copies: Vec<ApRecord>,
     /// The highest of their watermarks.
     marks: DurableMarks,
+    /// Those that still have every write that they acknowledged.
+    intact: Vec<ReplicaId>,
 }
 
 impl PeerRows {
@@ -94,11 +91,11 @@ async fn restore_in(
     // Before the fetch, whose rows then include every write that has no hint any more.
     let stuck = {
         let shard = shard.clone();
-        let sources = other_members(context, config)?;
-        blocking.run(move || unreadable_hints(&shard, &sources)).await
+        blocking.run(move || unreadable_hints(&shard)).await
     };
     let mut rows = fetch(context, config, hole).await?;
-    if let Some(hints) = stuck.iter().find(|hints| hints.iter().all(|(key, version)| rows.spares(key, *version))) {
+    let mut trusted = rows.intact.iter().filter_map(|replica| stuck.get(replica));
+    if let Some(hints) = trusted.find(|hints| hints.iter().all(|(key, version)| rows.spares(key, *version))) {
         if !hints.is_empty() {
             tracing::warn!(shard = %config.shard, rows = hints.len(), "unreadable rows may have unsent changes");
         }
@@ -129,13 +126,12 @@ async fn restore_in(
     Ok(blocking.run(move || shard.restore_rows(&rows.range, rows.copies)).await?)
 }
 
-/// The hints of each source that has got every write coordinated here, except those to rows that cannot be read. May
+/// The hints of each peer that has got every write coordinated here, except those to rows that cannot be read. May
 /// block on disk I/O.
-fn unreadable_hints(shard: &ApShard, sources: &[ReplicaRow]) -> Vec<Vec<(Bytes, Version)>> {
+fn unreadable_hints(shard: &ApShard) -> BTreeMap<ReplicaId, Vec<(Bytes, Version)>> {
     let state = shard.state();
-    let mut found = Vec::new();
-    for ReplicaRow { replica, .. } in sources {
-        let Some(peer) = state.hints.get(replica) else { continue };
+    let mut found = BTreeMap::new();
+    for (replica, peer) in &state.hints {
         if peer.acked_index < state.merged || peer.needs_full_repair {
             continue;
         }
@@ -143,7 +139,7 @@ fn unreadable_hints(shard: &ApShard, sources: &[ReplicaRow]) -> Vec<Vec<(Bytes, 
             && hints.len() as u64 == peer.keys
             && hints.iter().all(|(key, _)| matches!(shard.entry(key), Err(StorageError::Damaged(_))))
         {
-            found.push(hints);
+            found.insert(*replica, hints);
         }
     }
     found
@@ -165,8 +161,13 @@ async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> 
     let request = FetchRequest::Rows { start: range.start.clone(), end: range.end.clone() };
     let mut copies = Vec::new();
     let mut marks = DurableMarks::default();
-    for reply in try_join_all(sources.iter().map(|source| request.send(context, config.shard, me, source))).await? {
-        let RowsReply { record, end } = RowsReply::decode(reply)?;
+    let mut intact = Vec::new();
+    let replies = try_join_all(sources.iter().map(|source| request.send(context, config.shard, me, source))).await?;
+    for (source, reply) in sources.iter().zip(replies) {
+        let RowsReply { record, end, needs_repair } = RowsReply::decode(reply)?;
+        if !needs_repair {
+            intact.push(source.replica);
+        }
         range = range.intersection(&PlacementRange { start: Bytes::new(), end });
         let mut copy = ApRecord::decode(record)?;
         marks.join(std::mem::take(&mut copy.marks));
@@ -174,7 +175,7 @@ async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> 
     }
     // A replica accepts no new write below the watermark that it adopts.
     marks.gc_fence = marks.gc_watermark;
-    Ok(PeerRows { range, copies, marks })
+    Ok(PeerRows { range, copies, marks, intact })
 }
 
 /// Checks that a replay of the log up to `last` brings back no key that the peers have collected: the tombstone that

@@ -57,10 +57,13 @@ impl RowSource {
             FetchRequest::Rows { start, end } => {
                 let replica = replicas.ap_replica(envelope.group.into());
                 let replica = replica.filter(|it| it.id() == envelope.to_replica && it.has_member(sender));
-                let shard = replica.ok_or(RebuildError::UnknownReplica)?.shard().clone();
+                let replica = replica.ok_or(RebuildError::UnknownReplica)?;
+                // Before the rows are read, since the repair may end meanwhile.
+                let needs_repair = replica.needs_repair();
+                let shard = replica.shard().clone();
                 let copy = move || shard.copy_rows(&PlacementRange { start, end });
                 let (record, end) = replicas.context.env.blocking.background().run(copy).await?;
-                RowsReply { record: record.encode(), end }.encode()
+                RowsReply { record: record.encode(), end, needs_repair }.encode()
             }
         };
         replicas.context.rate_limiter.take(reply.len()).await;

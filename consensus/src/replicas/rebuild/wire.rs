@@ -40,11 +40,13 @@ pub(super) struct RowsReply {
     pub(super) record: Bytes,
     /// Where its rows end.
     pub(super) end: Option<Bytes>,
+    /// Whether a crash may have cost the sender writes that it has acknowledged.
+    pub(super) needs_repair: bool,
 }
 
 tagged!(FetchRequest { 0 => Chunk { session, number, applied_min as Plain }, 1 => Rows { start, end } });
 record!(ChunkReply { term, chunk });
-record!(RowsReply { record, end });
+record!(RowsReply { record, end, needs_repair });
 message!(FetchRequest, FORMAT, "request for rows");
 message!(ChunkReply, FORMAT, "fetched chunk");
 message!(RowsReply, FORMAT, "fetched rows");
@@ -88,6 +90,6 @@ mod tests {
             assert_eq!(FetchRequest::decode(golden(bytes)), Ok(request));
         }
         assert_eq!(ChunkReply { term: 2, chunk: Some(key()) }.encode(), golden("1 u64:2 1 u32:1 7"));
-        assert_eq!(RowsReply { record: key(), end: None }.encode(), golden("1 u32:1 7 0"));
+        assert_eq!(RowsReply { record: key(), end: None, needs_repair: true }.encode(), golden("1 u32:1 7 0 1"));
     }
 }
