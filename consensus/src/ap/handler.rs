@@ -215,7 +215,17 @@ async fn handle_scan_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes,
         {
             return Ok::<_, StorageError>(None);
         }
-        let page = shard.scan_page(&range_digest.range, reverse, LISTED_ROWS_MAX)?;
+        let page = match shard.scan_page(&range_digest.range, reverse, LISTED_ROWS_MAX) {
+            // Only a forward cursor passes a bad block whose rows are restored.
+            Err(error @ StorageError::Damaged(_)) if reverse => {
+                let page = shard.scan_page(&range_digest.range, false, LISTED_ROWS_MAX)?;
+                if page.range != range_digest.range {
+                    return Err(error);
+                }
+                page
+            }
+            page => page?,
+        };
         let versions = page.rows.into_iter().map(|(key, entry)| (key, entry.digest()));
         Ok(Some((page.range, versions.collect())))
     });

@@ -37,6 +37,7 @@ use crate::{
         hlc::{BOUND_AHEAD_MS, Hlc},
         jump_guard::GuardedClock,
     },
+    config::ReplicaRow,
     consumer::Consumers,
     context::NodeContext,
     cp::service::log_ahead_reason,
@@ -422,6 +423,20 @@ impl Node {
     /// The failure detector.
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.context.liveness
+    }
+
+    /// This node's damage, if a healthy node has another of `replicas` and so can read in its place.
+    pub fn avoidable_damage(&self, replicas: &[ReplicaRow]) -> Option<String> {
+        let damage = self.context.health.causes().damaged?;
+        for (node, handshake) in self.context.peers.handshakes() {
+            if replicas.iter().any(|row| row.node == node && row.is_member())
+                && self.context.liveness.is_alive(node)
+                && handshake.report.is_some_and(|report| report.is_fit && !report.is_degraded)
+            {
+                return Some(damage);
+            }
+        }
+        None
     }
 
     /// Snapshot bytes that this node has sent to joining and lagging replicas.

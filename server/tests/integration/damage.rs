@@ -3,12 +3,13 @@
 use crate::{
     backup::connect,
     cluster::{
-        Cluster, http,
+        Cluster, calls, http,
         program::{kvctl, kvctl_at},
         wait_until,
     },
     rocks_salvage::flip_bit,
 };
+use kvorum_api::proto;
 use std::{
     fs,
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -48,7 +49,10 @@ async fn assert_rows(cluster: &Cluster, shift: usize) {
 /// Fills the keyspace `t`, and restarts node 1 with a flipped bit in every file that has the value of `row`: among the
 /// rows, and in the changelog.
 async fn damaged_cluster(nodes: u64, flags: &[&str], row: usize) -> Cluster {
-    let mut cluster = Cluster::start(nodes).await;
+    damage(Cluster::start(nodes).await, flags, row).await
+}
+
+async fn damage(mut cluster: Cluster, flags: &[&str], row: usize) -> Cluster {
     kvctl(&cluster, &[&["keyspace", "create", "t"], flags].concat()).await.ok();
     write_rows(&cluster, 0).await;
     let sought = &value(row)[100..132];
@@ -145,4 +149,24 @@ async fn only_replica_keeps_its_other_rows_until_its_keyspace_is_purged() {
     kvctl(&cluster, &["keyspace", "drop", "t", "--now", "--yes"]).await.ok();
     diagnosis_with(&cluster, "node 1 has repaired").await;
     kvctl(&cluster, &["get", "other"]).await.ok();
+}
+
+#[tokio::test]
+async fn damaged_node_answers_scans_before_its_engine_is_replaced() {
+    let slow_copy = "[balance]\nmove_bytes_per_second = \"64KiB\"\n[raft]\nsnapshot_chunk = \"64KiB\"\n";
+    let cluster = Cluster::start_with(3, |id| if id == 1 { slow_copy.to_owned() } else { String::new() }).await;
+    let cluster = damage(cluster, &["--mode", "ap", "--shard-by", "range", "--read-level", "one"], 150).await;
+    kvctl(&cluster, &["scrub"]).await;
+    let node = &cluster.nodes[0];
+    let is_restored = || async { (node.log_count("rebuilt a damaged replica") > 0).then_some(()) };
+    wait_until("the rows to be restored", is_restored).await;
+    for reverse in [true, false] {
+        let request = proto::ScanRequest { header: calls::header_of("t"), reverse, ..calls::scan() };
+        let mut pages = node.kv().scan(request).await.unwrap().into_inner();
+        let mut rows = 0;
+        while let Some(page) = pages.message().await.unwrap() {
+            rows += page.entries.len();
+        }
+        assert_eq!(rows, ROWS);
+    }
 }

@@ -271,6 +271,13 @@ impl ScanProducer {
     async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
         let replicator =
             self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.request.header.epoch)?;
+        // A scan cannot change replicas after its first page, and a bad block can fail it even once its rows are
+        // restored. A linearizable scan moves with the leadership.
+        if self.level != ReadLevel::Linearizable
+            && let Some(why) = self.frontend.node.avoidable_damage(&part.route.row.replicas)
+        {
+            return Err(ReadError::Storage { shard: part.route.row.shard, why });
+        }
         let mut context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
         context.keys = self.spec.filtered_keys();
         let opening = replicator.scan(part.range.clone(), self.level, context);
