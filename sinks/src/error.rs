@@ -9,9 +9,12 @@ pub enum SinkError {
     /// The receiver is down or wrongly set up. No event is at fault, so the same batch is tried again.
     #[error("{0}")]
     Failed(String),
-    /// The receiver will never take some event of the batch.
+    /// The receiver will never take some event of the batch, and does not say which.
     #[error("{0}")]
     Rejected(String),
+    /// The receiver did not finish in time, so the next batch is smaller.
+    #[error("{0}")]
+    TimedOut(String),
 }
 
 /// What rustls says of a certificate that it cannot verify. Some libraries pass on only the text.

@@ -2,7 +2,7 @@
 //!
 //! A sink makes one attempt at one batch. Its caller orders the batches, sets the time limit, and tries again.
 //!
-//! **Invariant.** A sink reports success only after the receiver has confirmed every event of the batch.
+//! **Invariant.** A sink reports an event as done only after the receiver has confirmed it.
 
 mod amqp;
 mod config;
@@ -11,16 +11,19 @@ mod files;
 mod http;
 pub mod json;
 mod kafka;
+mod outcome;
 mod postgres;
 mod tls;
 mod webhook;
 
 pub use config::{AmqpTarget, KafkaTarget, PostgresTarget, S3Target, Sasl, Secret, SecretSource, SinkConfig, Target};
 pub use error::SinkError;
+pub use outcome::{Outcome, Report};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::consumer::Event;
+use std::time::Duration;
 
 /// The run of a consumer that events belong to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,20 +36,28 @@ pub struct Source {
     pub run: u64,
 }
 
-/// One attempt at consecutive events of one shard.
+/// One attempt at events of one shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery<'a> {
     pub source: &'a Source,
-    /// In order; never empty.
+    /// In order, possibly with gaps; never empty.
     pub events: &'a [Event],
     /// The time of this attempt, in Unix milliseconds.
     pub now_ms: u64,
+    /// A sink that has partial results returns them within this time. The caller drops the call a little later.
+    pub timeout: Duration,
 }
 
 /// A receiver of events. Calls for different shards run concurrently, and any call may be dropped before it ends.
 pub trait Sink: Send + Sync {
-    /// Returns once the receiver has all the events. After an error, it may have any of them.
-    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<(), SinkError>>;
+    /// Returns an outcome for each event. After an error, it may have any of them.
+    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<Report, SinkError>>;
+
+    /// Whether the receiver keeps only the latest state of a key. After a conflict, and in a replay, it then gets the
+    /// key's current row, or its deletion, in place of the old event.
+    fn wants_current_row(&self) -> bool {
+        false
+    }
 
     /// Whether the sink needs [`Sink::finish_scan`].
     fn needs_scan_end(&self) -> bool {
