@@ -5,6 +5,7 @@
 //! **Invariant.** A sink reports an event as done only after the receiver has confirmed it.
 
 mod amqp;
+mod broker;
 mod config;
 mod error;
 mod files;
@@ -79,8 +80,8 @@ pub fn open(config: &SinkConfig) -> Result<Box<dyn Sink>, SinkError> {
         Target::Webhook { url } => Box::new(webhook::WebhookSink::new(config, &url.0)?),
         Target::Directory { path } => Box::new(files::FileSink::in_directory(path)),
         Target::S3(target) => Box::new(files::FileSink::in_bucket(config, target)?),
-        Target::Kafka(target) => Box::new(kafka::KafkaSink::new(config, target)?),
-        Target::Amqp(target) => Box::new(amqp::AmqpSink::new(config, target)?),
+        Target::Kafka(target) => Box::new(broker::BrokerSink::new(kafka::KafkaProducer::new(config, target)?)),
+        Target::Amqp(target) => Box::new(broker::BrokerSink::new(amqp::AmqpProducer::new(config, target)?)),
         Target::Postgres(target) => Box::new(postgres::PostgresSink::new(config, target)?),
     })
 }
