@@ -4,6 +4,7 @@ use super::{
     check::{self, KnownFiles, Purpose},
     destination::{Damage, Destination},
     inventory::{Inventory, State, new_id},
+    lineage,
     manifest::{Manifest, unfinished_path},
     note,
     run::continued,
@@ -14,6 +15,7 @@ use crate::{
     output::Output,
 };
 use kvorum_api::proto::BackupCatalog;
+use std::fmt::Display;
 
 /// The first manifest of a run, and the files that it builds on.
 pub struct Base {
@@ -58,6 +60,10 @@ pub async fn choose(
         if !is_interrupted_full && (!request.may_build_on || is_due) {
             break;
         }
+        if let Some(keyspace) = keyspace_with_lost_shard(&manifest, catalog) {
+            warn_of_full_backup(&lineage::loss_text(keyspace));
+            break;
+        }
         let files = match check::chain(destination, output, inventory, &manifest, Purpose::BuildOn).await {
             Ok(files) => files,
             Err(error) => {
@@ -82,8 +88,18 @@ pub async fn choose(
     Ok(Base { manifest, files: KnownFiles::default() })
 }
 
-pub fn warn_of_full_backup(damage: &Damage) {
-    print_stderr(&format!("warning: making a full backup, because {damage}"));
+fn keyspace_with_lost_shard<'a>(manifest: &Manifest, catalog: &'a BackupCatalog) -> Option<&'a str> {
+    for now in &catalog.keyspaces {
+        let Some(kept) = manifest.keyspaces.iter().find(|kept| kept.id == now.id) else { continue };
+        if kept.shards.iter().any(|shard| lineage::is_lost(shard, &now.shards)) {
+            return Some(&now.name);
+        }
+    }
+    None
+}
+
+pub fn warn_of_full_backup(cause: &dyn Display) {
+    print_stderr(&format!("warning: making a full backup, because {cause}"));
 }
 
 /// The manifest of a finished backup, or the checkpoint of an interrupted one.

@@ -3,19 +3,35 @@
 //! A shard that was split is replaced by the shards that now have its keys. Each begins as a copy of it, with its
 //! cursor and its windows, and names it as an ancestor, so that a restore also reads its files.
 //!
+//! An unsafe recovery can undo a split. The backup then has shards that nothing continues, and its chain ends.
+//!
 //! **Invariant.** The ranges of a keyspace's shards never overlap, even if a catalog is older than the last one.
 
 use super::manifest::{KeyRange, KeyspaceBackup, ShardBackup};
 use kvorum_api::proto;
 
-/// The shards of a catalog that have taken over the keys of `shard`; none unless it was split.
+/// The shards of a catalog that have taken over the keys of `shard`; none unless it was split. Together they have
+/// exactly its range.
 pub fn successors<'a>(shard: &ShardBackup, routes: &'a [proto::Shard]) -> Vec<&'a proto::Shard> {
     let Some(range) = shard.range.as_ref().map(KeyRange::placements) else { return Vec::new() };
     let is_part = |route: &&proto::Shard| {
         let part = KeyRange::of(route).placements();
         route.id != shard.id && range.intersection(&part) == part
     };
-    routes.iter().filter(is_part).collect()
+    let parts: Vec<&proto::Shard> = routes.iter().filter(is_part).collect();
+    let has_start = parts.iter().any(|part| part.start == range.start);
+    let has_end = parts.iter().any(|part| part.end == range.end);
+    if parts.len() > 1 && has_start && has_end { parts } else { Vec::new() }
+}
+
+/// Whether a catalog has neither `shard` nor its successors.
+pub fn is_lost(shard: &ShardBackup, routes: &[proto::Shard]) -> bool {
+    shard.range.is_some() && routes.iter().all(|route| route.id != shard.id) && successors(shard, routes).is_empty()
+}
+
+/// Why no backup can build on one that has a lost shard of this keyspace.
+pub fn loss_text(keyspace: &str) -> String {
+    format!("an unsafe recovery has undone a split of keyspace {keyspace}")
 }
 
 /// Notes the ranges of the catalog's shards, and adds those whose keys no shard of the backup has.
@@ -102,6 +118,18 @@ mod tests {
         let paths: Vec<Vec<&str>> = shards.iter().map(|it| it.files.iter().map(|file| &*file.path).collect()).collect();
         assert_eq!(paths, [vec!["1-0"], vec!["3-0", "2-0"], vec!["2-0"], vec!["2-0"]]);
         assert!(shards[2].holds(&"s".into()) && !shards[2].holds(&"t".into()));
+    }
+
+    #[test]
+    fn shard_is_lost_unless_its_parts_have_exactly_its_range() {
+        let own = route(3, "m", None);
+        let shard = ShardBackup { id: 3, range: Some(KeyRange::of(&own)), ..ShardBackup::default() };
+        let low = route(2, "", Some("m"));
+        assert!(!is_lost(&shard, &[low.clone(), own]));
+        assert!(!is_lost(&shard, &[low, route(4, "m", Some("r")), route(5, "r", None)]));
+        assert!(is_lost(&shard, &[route(1, "", None)]));
+        assert!(is_lost(&shard, &[route(7, "", Some("m")), route(8, "m", None)]));
+        assert!(is_lost(&shard, &[route(7, "", Some("r")), route(8, "r", Some("t")), route(9, "t", None)]));
     }
 
     #[test]

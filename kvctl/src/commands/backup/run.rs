@@ -329,6 +329,11 @@ impl Run {
                 copy
             });
             *copy.route.lock() = route;
+            // While the shard can be read, the catalog is only older than it.
+            let is_unreadable = copy.outage.lock().is_some() || copy.exhausted_at.get().is_some();
+            if is_unreadable && lineage::is_lost(shard, routes) {
+                anyhow::bail!("{}: the next run makes a full backup", lineage::loss_text(&kept.name));
+            }
             let is_retired = own.is_none() && !lineage::successors(shard, routes).is_empty();
             copy.is_retired.store(is_retired, Ordering::Relaxed);
         }

@@ -240,3 +240,44 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     assert_eq!((kept.split, &kept.keep_together[..], kept.regions.len()), (SplitMode::Auto, &b"/"[..], 0));
     assert_eq!(entries(&client_of(&elsewhere), "tenants").await.len(), 1);
 }
+
+#[tokio::test]
+async fn backups_go_on_after_a_recovery_has_undone_a_split() {
+    let mut cluster = Cluster::start_with(3, |_| format!("{STEADY}recover_after = \"2s\"\n")).await;
+    let place = destination(&cluster);
+    let survivor = vec![cluster.nodes[2].address()];
+    run(&cluster, "keyspace create orders --split manual").await.ok();
+    client_of(&cluster).keyspace("orders").put("a", "kept").await.unwrap();
+    wait_until("the survivor to have the row", || async {
+        (kvctl_at(&survivor, &["-k", "orders", "get", "a", "--level", "local"]).await.code == 0).then_some(())
+    })
+    .await;
+    let parent = shards_of(&cluster, "orders").await[0].id;
+    cluster.node(3).stop().await;
+    client_of(&cluster).keyspace("orders").put("n", "lost").await.unwrap();
+    wait_until("the split", || async {
+        run(&cluster, &format!("shard split {parent} --at m")).await;
+        (shards_of(&cluster, "orders").await.len() == 2).then_some(())
+    })
+    .await;
+    let create = format!("backup create {place} -k orders --incremental");
+    run(&cluster, &create).await.ok();
+
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    cluster.node(3).start();
+    wait_until("a plan without blockers", || async {
+        let plan = kvctl_at(&survivor, &["recover", "plan", "--lost", "1,2", "-o", "json"]).await;
+        (plan.code == 0 && plan.json()["in_the_way"] == serde_json::json!([])).then_some(())
+    })
+    .await;
+    kvctl_at(&survivor, &["recover", "execute", "--lost", "1,2", "--i-accept-data-loss"]).await.ok();
+    let client = client_of(&cluster);
+    client.keyspace("orders").put("z", "new").await.unwrap();
+    let full = run(&cluster, &create).await.ok();
+    assert!(full.err.contains("has undone a split"), "{full:?}");
+    assert!(run(&cluster, &create).await.ok().out.starts_with("incremental"));
+    let copy = restored(&cluster, &place, "orders", "copy", "").await;
+    assert_eq!(copy.len(), 2);
+    assert!(copy == entries(&client, "orders").await);
+}
