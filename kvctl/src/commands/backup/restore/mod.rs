@@ -1,13 +1,14 @@
 //! `kvctl backup restore`: fills temporary keyspaces from a backup, and then gives them their names.
 //!
 //! ```text
-//!   choose, or follow the checkpoint ─▶ create ─▶ load ─▶ users and roles ─▶ names ─▶ remove the checkpoint
+//!   choose, or follow the checkpoint ─▶ create ─▶ load ─▶ users and roles ─▶ names ─▶ bounds ─▶ remove the checkpoint
 //! ```
 //!
 //! **Invariant.** A keyspace has its name only once every file of every keyspace has been checked and loaded. Every
 //! step can be repeated, so the same command finishes a restore that was stopped anywhere.
 
 mod access;
+mod bound;
 mod checkpoint;
 mod choice;
 mod consumers;
@@ -41,7 +42,7 @@ use kvorum_api::{
 };
 use kvorum_client::{
     ClientError, FailureKind,
-    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, WriteOrder},
+    admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
     snapshot::HistoryOptions,
 };
 use prost::Message as _;
@@ -70,6 +71,7 @@ struct Published {
     access: access::AccessReport,
     /// A line for each consumer that could not be created.
     consumer_failures: Vec<String>,
+    evicted_rows: u64,
 }
 
 pub async fn restore(
@@ -169,7 +171,7 @@ impl<'a> Restore<'a> {
         }
         let published = Box::pin(self.publish()).await.map_err(unfinished)?;
         // Without the checkpoint the same command is a conflict, so the result is printed first.
-        let reported = self.report(inventory, &published.access);
+        let reported = self.report(inventory, &published);
         if let Err(error) = self.checkpoint.remove().await {
             print_stderr(&format!("warning: the checkpoint stays until the same command is run again: {error:#}"));
         }
@@ -303,7 +305,6 @@ impl<'a> Restore<'a> {
             {
                 print_stderr(&format!("warning: keyspace {name} had --write-order clock, and has not now: {error}"));
             }
-            self.set_bound(backup, name).await;
             self.create_indexes(backup, name).await;
             consumer_failures.extend(consumers::restore(&admin, self.output, backup, name).await);
             // A copy under another name is meant to be dropped.
@@ -314,23 +315,11 @@ impl<'a> Restore<'a> {
                 print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
-        Ok(Published { access: restored, consumer_failures })
-    }
-
-    /// After the rows, so that none of them is evicted while its pages are loaded.
-    async fn set_bound(&self, backup: &KeyspaceBackup, name: &str) {
-        if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
-            return;
+        let mut evicted_rows = 0;
+        for (backup, name) in &self.choice.keyspaces {
+            evicted_rows += Box::pin(bound::restore(&admin, backup, name)).await;
         }
-        let default_ttl = Duration::from_millis(backup.default_ttl_ms);
-        let options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
-        if let Err(error) = self.cluster.client.admin().configure_bound(name, options).await {
-            print_stderr(&format!(
-                "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms, and may not now: set them with \
-                 `kvctl keyspace update` ({error})",
-                backup.max_bytes, backup.default_ttl_ms
-            ));
-        }
+        Ok(Published { access: restored, consumer_failures, evicted_rows })
     }
 
     /// Does not wait for their builds: until then queries scan.
@@ -350,7 +339,8 @@ impl<'a> Restore<'a> {
         }
     }
 
-    fn report(&self, inventory: &Inventory, access: &access::AccessReport) -> anyhow::Result<ExitCode> {
+    fn report(&self, inventory: &Inventory, published: &Published) -> anyhow::Result<ExitCode> {
+        let access = &published.access;
         let names: Vec<&str> = self.choice.keyspaces.iter().map(|(_, name)| *name).collect();
         let id = &self.choice.chain[0].id;
         let time = time_text(self.choice.time_ms);
@@ -362,11 +352,14 @@ impl<'a> Restore<'a> {
             self.output.json(&json!({
                 "backup": id, "time": time, "keyspaces": names, "rows": rows, "newer_in_backup": newer,
                 "users": access.users, "roles": access.roles, "tokens": access.tokens,
-                "tokens_left_out": left_out.collect::<Vec<_>>(),
+                "tokens_left_out": left_out.collect::<Vec<_>>(), "evicted_rows": published.evicted_rows,
             }))?;
             return Ok(ExitCode::SUCCESS);
         }
         let mut counts = vec![counted(rows, "row")];
+        if published.evicted_rows > 0 {
+            counts.push(format!("{} of them evicted", HumanCount(published.evicted_rows)));
+        }
         for (count, noun) in [(access.users, "user"), (access.roles, "role"), (access.tokens, "token")] {
             if count > 0 {
                 counts.push(counted(count.into(), noun));
