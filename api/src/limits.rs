@@ -92,6 +92,9 @@ pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
 /// Shards of all keyspaces together.
 pub const CLUSTER_SHARDS_MAX: usize = 20_000;
 
+/// Bytes of the delimiter of `--keep-together`.
+pub const DELIMITER_BYTES_MAX: usize = 16;
+
 /// Bytes of a keyspace's split points. They are written in one batch, each twice (as an end and a start).
 pub const SPLIT_BYTES_MAX: usize = 1 << 20;
 

@@ -138,6 +138,19 @@ impl PlacementRange {
     }
 }
 
+/// `key` up to and including its first `delimiter`, or else all of it. `--keep-together` keeps the keys with one such
+/// prefix in one shard.
+#[must_use]
+pub fn kept_prefix<'a>(key: &'a [u8], delimiter: &[u8]) -> &'a [u8] {
+    if delimiter.is_empty() {
+        return key;
+    }
+    match key.windows(delimiter.len()).position(|window| window == delimiter) {
+        Some(at) => &key[..at + delimiter.len()],
+        None => key,
+    }
+}
+
 /// The smallest key above every key that begins with `prefix`: the exclusive end of a prefix scan. `None` if there is
 /// no such key, because the prefix is empty or all `0xff`.
 ///

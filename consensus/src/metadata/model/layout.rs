@@ -4,7 +4,11 @@
 
 use super::{ClusterMap, ShardRow, leaders::LeaderMode};
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, NodeId, PlacementRange, ShardId, placement::HASH_BYTES, prefix_end};
+use kvorum_api::{
+    KeyspaceId, NodeId, PlacementRange, ShardId,
+    placement::{HASH_BYTES, kept_prefix},
+    prefix_end,
+};
 use kvorum_storage::{record, tagged};
 use std::{collections::BTreeSet, fmt, ops::Range};
 
@@ -151,14 +155,7 @@ impl LayoutOptions {
     /// The key, cut after its first delimiter: the nearest boundary that separates no keys which are kept together.
     #[must_use]
     pub fn boundary_at_or_before(&self, key: &Bytes) -> Bytes {
-        let delimiter: &[u8] = &self.keep_together;
-        if delimiter.is_empty() {
-            return key.clone();
-        }
-        match key.windows(delimiter.len()).position(|window| window == delimiter) {
-            Some(at) => key.slice(..at + delimiter.len()),
-            None => key.clone(),
-        }
+        key.slice(..kept_prefix(key, &self.keep_together).len())
     }
 
     /// The region that holds all of `range`.

@@ -11,13 +11,14 @@ use crate::metadata::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Feature, Mode, NodeId, PlacementRange, Sharding, limits::KEY_BYTES_MAX};
+use kvorum_api::{
+    AdminError, Feature, Mode, NodeId, PlacementRange, Sharding,
+    limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The smallest size at which shards may split automatically.
 const SPLIT_BYTES_MIN: u64 = 64 << 10;
-
-const DELIMITER_BYTES_MAX: usize = 16;
 
 /// Regions of one keyspace, at most.
 const REGIONS_MAX: usize = 64;

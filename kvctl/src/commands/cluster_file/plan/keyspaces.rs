@@ -109,8 +109,11 @@ impl FileKeyspace<'_> {
             }
         }
         let Some(wanted) = self.parse(&mut given, plan) else { return };
-        // The file gives the shards that the keyspace begins with.
-        if keyspace.has_grown && current.has_grown_from(&wanted) {
+        // The file gives the shards that the keyspace begins with. A restored one has its splits as first shards, and
+        // only its `split` setting, which the file may have turned off since, shows that it can have had any.
+        let has_split_setting = current.placement.split.is_some() || given.iter().any(|it| it.name == "split");
+        let may_have_grown = keyspace.has_grown || has_split_setting && current.spec.mode == Mode::Cp.as_str();
+        if may_have_grown && current.has_grown_from(&wanted) {
             given.retain(|setting| !SHARDING.contains(&setting.name));
         }
         let mut after: BTreeMap<&'static str, Value> = current.values().into_iter().collect();
@@ -200,8 +203,9 @@ impl FileKeyspace<'_> {
 
     /// Checks the settings that would be `sent`, which `wanted` holds, in a keyspace that would then be `after`.
     fn check_rules(&self, wanted: &Settings, sent: &[Setting], after: BTreeMap<&'static str, Value>, plan: &mut Plan) {
+        let current = self.state.keyspaces.get(self.name).map_or(wanted, |keyspace| &keyspace.settings);
         let keyspace =
-            rules::Keyspace { wanted, after, active_nodes: self.state.active_nodes, zones: &self.state.zones };
+            rules::Keyspace { wanted, current, after, active_nodes: self.state.active_nodes, zones: &self.state.zones };
         for Setting { name, line, .. } in sent {
             if let Some(problem) = keyspace.problem(name) {
                 self.refuse(*line, &format!("{name}: {problem}"), plan);

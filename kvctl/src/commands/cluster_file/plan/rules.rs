@@ -10,8 +10,9 @@ use crate::commands::{
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
     Feature,
-    limits::{SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
-    placement::SHARDS_MAX,
+    limits::{DELIMITER_BYTES_MAX, SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
+    placement::{SHARDS_MAX, kept_prefix},
+    prefix_end,
 };
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -22,6 +23,8 @@ const SPLIT_SIZE_MIN: u64 = 64 << 10;
 pub struct Keyspace<'a> {
     /// What the file gives.
     pub wanted: &'a Settings,
+    /// Before the change; `wanted` for a new keyspace.
+    pub current: &'a Settings,
     /// Every setting after the change.
     pub after: BTreeMap<&'static str, Value>,
     pub active_nodes: usize,
@@ -137,7 +140,8 @@ impl Keyspace<'_> {
             "keep-together" | "region" if !self.is("shard-by", &["range"]) => {
                 "a hash scatters the keys of a prefix: write shard-by: range"
             }
-            "region" => return self.region_problem(),
+            "keep-together" => return self.delimiter_problem(),
+            "region" => return self.region_problem().or_else(|| self.delimiter_problem()),
             "leader-zone" if !self.zones.iter().any(|zone| self.after["leader-zone"] == *zone) => {
                 "no active node is in that zone: see `kvctl node list`"
             }
@@ -146,13 +150,42 @@ impl Keyspace<'_> {
         Some(problem.to_owned())
     }
 
+    /// Checks `keep-together` against the boundaries of the shards and of the regions.
+    fn delimiter_problem(&self) -> Option<String> {
+        if self.is("keep-together", &[placement::OFF]) {
+            return None;
+        }
+        let wanted = &self.wanted.placement;
+        let current = &self.current.placement;
+        let delimiter = wanted.keep_together.as_ref().or(current.keep_together.as_ref())?;
+        if delimiter.len() > DELIMITER_BYTES_MAX {
+            return Some(format!("a delimiter has at most {DELIMITER_BYTES_MAX} bytes: write one such as /"));
+        }
+        let mut boundaries: Vec<Vec<u8>> = self.current.spec.split_at.iter().map(|key| key.to_vec()).collect();
+        if self.after["region"].as_array().is_some_and(|regions| !regions.is_empty()) {
+            for region in wanted.regions.as_ref().or(current.regions.as_ref()).into_iter().flatten() {
+                boundaries.push(region.prefix.to_vec());
+                boundaries.extend(prefix_end(&region.prefix));
+            }
+        }
+        let inside = boundaries.iter().find(|key| kept_prefix(key, delimiter).len() < key.len())?;
+        Some(format!(
+            "the boundary at \"{}\" separates keys that would be kept together: write another delimiter, or none",
+            inside.escape_ascii()
+        ))
+    }
+
     fn region_problem(&self) -> Option<String> {
         let replicas = match self.after["replicas"].as_u64().unwrap_or(0) as usize {
             0 if self.active_nodes >= 3 => 3,
             0 => 1,
             replicas => replicas,
         };
-        for region in self.wanted.placement.regions.iter().flatten() {
+        let regions = self.wanted.placement.regions.as_deref().unwrap_or_default();
+        for region in regions {
+            if regions.iter().filter(|other| other.prefix.starts_with(&region.prefix)).count() > 1 {
+                return Some("two regions overlap: no prefix may begin with another".to_owned());
+            }
             let nodes = self.zones.iter().filter(|zone| region.zones.contains(zone)).count();
             if nodes < replicas {
                 let zones = region.zones.join(", ");

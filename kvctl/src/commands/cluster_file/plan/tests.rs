@@ -124,6 +124,9 @@ fn splits_are_no_drift() {
     assert!(plan(&hashes, "shard-by: 'hash:4'").is_err() && plan(&hashes, "shard-by: range").is_err());
     hashes.keyspaces.get_mut("orders").unwrap().has_grown = false;
     assert!(plan(&hashes, "shard-by: 'hash:2'").is_err());
+    assert_eq!(plan(&hashes, "shard-by: 'hash:2', split: off"), Ok(Vec::new()), "it may have been restored");
+    assert!(plan(&grown("split-at", &["a/5"]), "keep-together: /").unwrap_err()[0].contains("kept together"));
+    assert!(plan(&ranges, "keep-together: /").is_ok());
 }
 
 #[test]
@@ -136,6 +139,10 @@ fn placement_is_checked_before_any_change() {
         ("mode: ap, split: auto", "do not split"),
         ("split-size: 1MiB", "split: auto"),
         ("shard-by: 'hash:2', keep-together: /", "shard-by: range"),
+        ("split-at: [a/5], keep-together: /", "kept together"),
+        ("region: ['eu/de/=a,b'], keep-together: /", "kept together"),
+        ("keep-together: a-delimiter-that-is-too-long", "at most 16 bytes"),
+        ("region: ['eu/=a,b', 'eu/de/=a,b']", "overlap"),
         ("region: [eu/=a]", "a has 2"),
         ("leader-zone: c", "no active node"),
         ("mode: ap, leaders: together", "no leaders"),
