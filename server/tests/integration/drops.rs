@@ -1,6 +1,7 @@
 //! Dropping, undropping, purging and protecting keyspaces, against real nodes.
 
 use crate::{
+    backup::{connect, fill},
     cluster::{
         Cluster, FAST_ELECTIONS, WAIT_TIMEOUT,
         program::{kvctl, kvctl_at, kvctl_json},
@@ -11,7 +12,7 @@ use crate::{
 use futures::StreamExt as _;
 use kvorum_client::{Client, Options};
 use serde_json::{Value, json};
-use std::fs;
+use std::{fs, time::Duration};
 use tokio::time::timeout;
 
 async fn run(cluster: &Cluster, line: &str) -> crate::cluster::program::Run {
@@ -124,7 +125,7 @@ async fn dropped_keyspace_is_purged_when_its_time_is_up() {
 }
 
 #[tokio::test]
-async fn dropped_keyspace_is_purged_when_a_disk_is_full() {
+async fn dropped_keyspace_is_purged_when_that_frees_a_full_disk() {
     let root = tempfile::tempdir().unwrap();
     let set_free = |id: u64, bytes: u64| {
         fs::write(root.path().join("next"), bytes.to_string()).unwrap();
@@ -134,10 +135,16 @@ async fn dropped_keyspace_is_purged_when_a_disk_is_full() {
     let free_from = |id: u64| format!("{FAST_ELECTIONS}[fault]\ndisk_free_from = \"{}/{id}\"\n", root.path().display());
     let cluster = Cluster::start_with(3, free_from).await;
     run(&cluster, "keyspace create orders").await.ok();
-    run(&cluster, "keyspace drop orders --yes").await.ok();
-    assert_eq!(dropped(&cluster).await.len(), 1);
-    set_free(2, 1);
-    until_purged(&cluster).await;
+    fill(&connect(&cluster), "orders", 0..1_000, 4_000).await;
+    for line in ["keyspace create tiny", "keyspace drop tiny --yes", "keyspace drop orders --yes"] {
+        run(&cluster, line).await.ok();
+    }
+    assert_eq!(dropped(&cluster).await.len(), 2);
+    (2..=3).for_each(|id| set_free(id, 1));
+    wait_until("the purge", || async { (replicas(&cluster).await.len() == 1).then_some(()) }).await;
+    assert!(timeout(Duration::from_secs(5), until_purged(&cluster)).await.is_err(), "purging tiny frees nothing");
+    (2..=3).for_each(|id| set_free(id, 1 << 40));
+    run(&cluster, "keyspace undrop tiny --timeout 30s").await.ok();
 }
 
 #[tokio::test]

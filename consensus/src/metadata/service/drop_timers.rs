@@ -8,7 +8,7 @@
 use super::MetadataService;
 use crate::{
     health::HealthState,
-    metadata::{ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, NodeState},
+    metadata::{ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, NodeState, ShardRow},
     worker::StepResult,
 };
 use kvorum_api::NodeId;
@@ -23,6 +23,12 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How long a disk must stay full before each purge: a compaction needs space briefly, and a purge frees it slowly.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(3);
+
+/// The same while every shard has a majority with room. Writes go on, and the disk may be full only briefly.
+const FULL_MINORITY_PAUSE: Duration = Duration::from_secs(60);
+
+/// Dropped keyspaces that together have less on the full disks stay, since purging them would not help.
+const FREED_BYTES_MIN: u64 = 1 << 20;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -116,15 +122,22 @@ impl MetadataService {
             }
         };
         let sizes = self.shard_sizes.lock();
-        let mut bytes = BTreeMap::new();
+        let mut bytes: BTreeMap<_, u64> = BTreeMap::new();
         for row in map.shards.values().filter(|row| map.drop_of(row.shard).is_some()) {
             if row.replicas.iter().any(|replica| is_full(replica.node)) {
                 *bytes.entry(row.keyspace).or_insert(0) += sizes.bytes_of(row.shard);
             }
         }
         let full_since = timers.full_since.take().unwrap_or_else(Instant::now);
+        let freed: u64 = bytes.values().sum();
         let (largest, _) = bytes.into_iter().rev().max_by_key(|(_, bytes)| *bytes)?;
-        if full_since.elapsed() < FULL_DISK_PAUSE {
+        let refuses_writes = |row: &ShardRow| {
+            let with_room = row.replicas.iter().filter(|it| !is_full(it.node) && !health.lost_peers.contains(&it.node));
+            2 * with_room.count() <= row.replicas.len() && row.replicas.iter().any(|it| is_full(it.node))
+        };
+        let is_urgent = map.serving_shards().filter(|row| map.drop_of(row.shard).is_none()).any(refuses_writes);
+        let pause = if is_urgent { FULL_DISK_PAUSE } else { FULL_MINORITY_PAUSE };
+        if freed < FREED_BYTES_MIN || full_since.elapsed() < pause {
             timers.full_since = Some(full_since);
             return None;
         }
