@@ -105,6 +105,31 @@ pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
     found.0
 }
 
+/// The warnings about shards that `--keep-together` keeps from splitting. `split_sizes` has the split size in bytes of
+/// each keyspace with that rule and `--split auto`.
+#[must_use]
+pub fn check_splits(split_sizes: &Result<BTreeMap<String, u64>, String>, sample: &ClusterSample) -> Vec<Finding> {
+    let mut found = Findings::default();
+    let Some(split_sizes) = found.known("oversized_shard", split_sizes) else { return found.0 };
+    for KeyspaceSample { name, shards, .. } in keyspaces_in_use(sample) {
+        let Some(limit) = split_sizes.get(name) else { continue };
+        // A size is an estimate, which includes overwritten rows.
+        let ids: Vec<u64> = shards.iter().filter(|shard| shard.bytes / 2 > *limit).map(|shard| shard.id).collect();
+        if ids.is_empty() {
+            continue;
+        }
+        let message = format!(
+            "keyspace {name} has over twice its split size of {} in {}: --keep-together allows no split within a \
+             prefix, and all keys that begin with the delimiter have the same prefix",
+            text::size(*limit),
+            named("shard", &ids)
+        );
+        let fix = format!("if it lasts, `kvctl keyspace alter {name} --keep-together off`, or raise --split-size");
+        found.warn("oversized_shard", message, fix);
+    }
+    found.0
+}
+
 /// The warnings about hot shards. They name no key, since support bundles hold them.
 #[must_use]
 pub fn check_load(shards: &Result<Vec<HotShard>, String>) -> Vec<Finding> {

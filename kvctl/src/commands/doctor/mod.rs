@@ -13,7 +13,10 @@ use clap::Args;
 use kvorum_api::{proto::Finding, text::plural};
 use kvorum_client::{
     Client,
-    admin::hot::{HotShard, ListHotRequest},
+    admin::{
+        SplitMode,
+        hot::{HotShard, ListHotRequest},
+    },
 };
 use kvorum_doctor::{self as checks, ERROR, Facts, Thresholds, WARNING};
 use serde_json::{Value, json};
@@ -57,6 +60,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
         findings.extend(checks::check_load(shards));
     }
     findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string()), &facts.sample));
+    findings.extend(checks::check_splits(&Box::pin(split_sizes(&client)).await, &facts.sample));
     for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
@@ -115,6 +119,13 @@ async fn hot_shards(client: &Client) -> Option<Result<Vec<HotShard>, String>> {
         Err(error) if error.failure().is_some_and(|failure| failure.reason == "UNIMPLEMENTED") => None,
         Err(error) => Some(Err(error.to_string())),
     }
+}
+
+/// Of the keyspaces that split automatically and keep keys together.
+async fn split_sizes(client: &Client) -> Result<BTreeMap<String, u64>, String> {
+    let mut placements = client.admin().placements().await.map_err(|error| error.to_string())?;
+    placements.retain(|_, placement| placement.split == SplitMode::Auto && !placement.keep_together.is_empty());
+    Ok(placements.into_iter().map(|(name, placement)| (name, placement.split_bytes)).collect())
 }
 
 fn finding_json(finding: &Finding) -> Value {

@@ -63,6 +63,18 @@ async fn shards_split_by_their_live_bytes_and_by_lasting_load() {
     assert_eq!(shards_of(&cluster, "overwritten").await.len(), 1, "32 KiB of its 1 MiB are live");
 }
 
+#[tokio::test]
+async fn doctor_reports_a_prefix_that_cannot_split() {
+    let cluster = start(1, "1s").await;
+    run(&cluster, "keyspace create paths --split auto --split-size 64KiB --keep-together /").await.ok();
+    assert!(!run(&cluster, "doctor").await.out.contains("oversized_shard"));
+    crate::backup::fill(&client_of(&cluster), "paths", 0..500, 2_000).await;
+    wait_until("the finding", || async {
+        run(&cluster, "doctor").await.out.contains("alter paths --keep-together off").then_some(())
+    })
+    .await;
+}
+
 /// The gets that each node has served, by its own counter.
 async fn gets_served(client: &Client) -> Vec<u64> {
     let mut counts = Vec::new();

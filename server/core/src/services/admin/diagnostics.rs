@@ -9,6 +9,7 @@ use crate::{
     services::{describe, events},
 };
 use kvorum_api::{AdminError, proto};
+use kvorum_consensus::metadata::SplitMode;
 use kvorum_doctor::{self as doctor, Facts, Thresholds};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,6 +38,14 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     let mut findings = doctor::check(&input, Thresholds::DEFAULT);
     findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));
     findings.extend(doctor::check_consumers(&consumers.map_err(|error| error.to_string()), &input.sample));
+    let mut split_sizes = BTreeMap::new();
+    for keyspace in table.keyspaces() {
+        let layout = &keyspace.row.options.layout;
+        if layout.split == SplitMode::Auto && !layout.keep_together.is_empty() {
+            split_sizes.insert(keyspace.row.name.clone(), layout.split_bytes_limit());
+        }
+    }
+    findings.extend(doctor::check_splits(&Ok(split_sizes), &input.sample));
     findings.sort_by_key(|finding| finding.severity != doctor::ERROR);
     Ok(proto::CheckReply { findings })
 }
