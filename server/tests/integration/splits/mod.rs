@@ -4,6 +4,7 @@ mod admin;
 mod admin_regions;
 mod auto;
 mod backups;
+mod equivalence;
 mod growth;
 mod hot;
 mod leaders;
