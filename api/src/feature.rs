@@ -82,6 +82,7 @@ features! {
 
     /// An older build takes every shard that a recovery lists for a Raft group, and drops lost AP replicas unasked.
     ApRecovery = 6, "recovery of ap shards that begin empty";
+    CursorShards = 6, "backup cursors that name their shard";
     DeclinedTransfers = 6, "append replies that decline leader transfers";
     HealthReports = 6, "a node's sync time and reach in handshakes";
     HighestStamp = 6, "AP version rounds that name no keys";

@@ -98,7 +98,7 @@ fn keyspace_with_lost_shard<'a>(manifest: &Manifest, catalog: &'a BackupCatalog)
     None
 }
 
-pub fn warn_of_full_backup(cause: &dyn Display) {
+pub fn warn_of_full_backup(cause: &impl Display) {
     print_stderr(&format!("warning: making a full backup, because {cause}"));
 }
 

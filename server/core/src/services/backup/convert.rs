@@ -3,7 +3,7 @@
 use crate::frontend::router::{Keyspace, ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{
-    MergeRule, Mode, Refused, Sharding, Stamp, Version, VersionVector,
+    MergeRule, Mode, Refused, ShardId, Sharding, Stamp, Version, VersionVector,
     collection::Descriptor,
     limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING},
     proto::{self, BackupPageFlag, BackupRecord, backup_page, backup_record::Kind},
@@ -41,11 +41,16 @@ struct Cursor {
     scan_generation: Option<u64>,
     #[prost(fixed64, optional, tag = 8)]
     scan_page: Option<u64>,
+    /// The child of a split that a recovery has undone may have the incarnation of its recovered parent.
+    #[prost(fixed64, optional, tag = 9)]
+    shard: Option<u64>,
 }
 
 /// What a cursor belongs to.
 #[derive(Clone, Copy)]
 pub struct Origin {
+    /// `None` until the cluster has feature version 6: no cursor names its shard before.
+    pub shard: Option<ShardId>,
     pub sharding: Sharding,
     pub incarnation: u32,
     /// The incarnation of the oldest ancestor that the shard continues without an unsafe recovery; else its own.
@@ -62,7 +67,7 @@ struct CursorCoverage {
     vector: Vec<u8>,
 }
 
-fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Origin) -> Bytes {
+fn encode_cursor(position: &Position, Origin { shard, incarnation, created_ms, .. }: Origin) -> Bytes {
     let covered = |coverage: &Coverage| {
         let mut vector = Vec::new();
         coverage.vector.encode_into(&mut vector);
@@ -73,6 +78,7 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
         covered: covered(&position.covered),
         next_seq: position.next_seq,
         created_ms,
+        shard: shard.map(|shard| shard.0),
         ..Cursor::default()
     };
     if let Some(scan) = &position.scan {
@@ -83,14 +89,15 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
     cursor.encode_to_vec().into()
 }
 
-/// The position of a cursor; the start if it is empty or of another history.
-pub fn position(cursor: Bytes, origin: Origin) -> Result<Position, Refused> {
+/// The position of a cursor; the start if it is empty or of another history. `lineage` is the shard and its ancestors.
+pub fn position(cursor: Bytes, origin: Origin, lineage: &[ShardId]) -> Result<Position, Refused> {
     let coverage = |CursorCoverage { stamp, vector }| {
         Some(Coverage { stamp: Stamp(stamp), vector: VersionVector::decode_from(&mut &vector[..])? })
     };
     let decode = || {
         let cursor = Cursor::decode(cursor.clone()).ok().filter(|it| it.created_ms == origin.created_ms)?;
-        if !(origin.oldest_incarnation..=origin.incarnation).contains(&cursor.incarnation) {
+        let is_foreign = cursor.shard.is_some_and(|shard| !lineage.contains(&ShardId(shard)));
+        if is_foreign || !(origin.oldest_incarnation..=origin.incarnation).contains(&cursor.incarnation) {
             return Some(Position::default());
         }
         let page = cursor.scan_generation.zip(cursor.scan_page);
@@ -250,4 +257,19 @@ fn descriptor_of(record: &BackupRecord) -> Result<Descriptor, Refused> {
 
 fn malformed(problem: &str) -> Refused {
     Refused::Malformed { field: "rows", problem: format!("has a row {problem}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_of_a_forgotten_shard_starts_a_scan() {
+        let shard = Some(ShardId(3));
+        let origin = Origin { shard, sharding: Sharding::Range, incarnation: 1, oldest_incarnation: 1, created_ms: 5 };
+        let saved = Position { next_seq: Some(7), ..Position::default() };
+        let read = |lineage: [u64; 2]| position(encode_cursor(&saved, origin), origin, &lineage.map(ShardId)).unwrap();
+        assert_eq!(read([9, 3]), saved);
+        assert_eq!(read([9, 2]), Position::default());
+    }
 }

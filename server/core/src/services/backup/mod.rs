@@ -142,13 +142,17 @@ pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result
     let (keyspace, route) = find(call, shard).await?;
     let row = &keyspace.row;
     call.caller.authorizer()?.record_change(format!("back up shard {shard} of {}", row.name), false).await;
+    let table = frontend.router.table();
+    let mut lineage = table.map.ancestors_of(shard);
+    lineage.push(shard);
     let origin = convert::Origin {
+        shard: if table.map.has(Feature::CursorShards) { Some(shard) } else { None },
         sharding: row.sharding,
         incarnation: route.row.incarnation,
-        oldest_incarnation: oldest_incarnation(&frontend.router.table().map, &route.row),
+        oldest_incarnation: oldest_incarnation(&table.map, &route.row),
         created_ms: row.created_ms,
     };
-    let position = convert::position(request.cursor, origin)?;
+    let position = convert::position(request.cursor, origin, &lineage)?;
     let reader = ShardReader::open(frontend.node.clone(), shard, row.mode, position).await;
     let reader = Box::new(reader.map_err(|failure| read_error(shard, failure))?);
     let backup = ShardBackup { frontend, shard, origin, reader, readers: Arc::clone(&READERS), _pass: pass };
