@@ -3,13 +3,14 @@
 //! **Invariant.** A row counts only if none of its values is missing. A coefficient is between -1 and 1, and is
 //! undefined if either column is constant.
 
+use super::mean::Mean;
 use crate::value::Value;
 
 /// Running means and co-moments of the rows added so far.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Correlation {
     pub(super) count: u64,
-    pub(super) means: Vec<f64>,
+    pub(super) means: Vec<Mean>,
     /// Lower triangle (column ≤ row) of the co-moment matrix, in row-major order.
     pub(super) moments: Vec<f64>,
 }
@@ -24,22 +25,26 @@ impl Correlation {
     /// Creates an empty state for `columns` columns.
     #[must_use]
     pub fn new(columns: usize) -> Correlation {
-        Correlation { count: 0, means: vec![0.0; columns], moments: vec![0.0; columns * (columns + 1) / 2] }
+        Correlation { count: 0, means: vec![Mean::default(); columns], moments: vec![0.0; columns * (columns + 1) / 2] }
     }
 
     /// Builds a state from a row count, the column means, and the co-moment of each pair about those means.
     #[must_use]
     pub fn of_parts(count: u64, means: Vec<f64>, moments: Vec<f64>) -> Correlation {
         assert_eq!(moments.len(), means.len() * (means.len() + 1) / 2, "expected one co-moment per pair of columns");
-        Correlation { count, means, moments }
+        Correlation { count, means: means.into_iter().map(Mean::at).collect(), moments }
     }
 
     /// Adds one row.
     pub fn add(&mut self, row: &[f64]) {
+        if self.count == 0 {
+            self.means.iter_mut().zip(row).for_each(|(mean, number)| *mean = Mean::at(*number));
+        }
         self.count += 1;
         let count = self.count as f64;
-        let distances: Vec<f64> = row.iter().zip(&self.means).map(|(number, mean)| number - mean).collect();
-        self.means.iter_mut().zip(&distances).for_each(|(mean, distance)| *mean += distance / count);
+        let distances: Vec<f64> =
+            row.iter().zip(&self.means).map(|(number, mean)| mean.distance_to(Mean::at(*number))).collect();
+        self.means.iter_mut().zip(&distances).for_each(|(mean, distance)| mean.offset += distance / count);
         let scale = (count - 1.0) / count;
         for large in 0..row.len() {
             for small in 0..=large {
@@ -60,14 +65,15 @@ impl Correlation {
         let mine = self.count as f64;
         let theirs = later.count as f64;
         let all = mine + theirs;
-        let distances: Vec<f64> = later.means.iter().zip(&self.means).map(|(one, other)| one - other).collect();
+        let distances: Vec<f64> =
+            later.means.iter().zip(&self.means).map(|(later, mean)| mean.distance_to(*later)).collect();
         for large in 0..self.means.len() {
             for small in 0..=large {
                 let between = distances[large] * distances[small] * (mine * theirs / all);
                 self.moments[triangle_index(large, small)] += later.moments[triangle_index(large, small)] + between;
             }
         }
-        self.means.iter_mut().zip(&distances).for_each(|(mean, distance)| *mean += distance * (theirs / all));
+        self.means.iter_mut().zip(&distances).for_each(|(mean, distance)| mean.offset += distance * (theirs / all));
         self.count += later.count;
     }
 

@@ -77,7 +77,7 @@ impl State {
                 tree_bytes(counts.len(), size_of::<Value>() + 8) + texts
             }
             State::Histogram(histogram) => histogram.counts.len() * 8,
-            State::Correlation(correlation) => (correlation.means.len() + correlation.moments.len()) * 8,
+            State::Correlation(correlation) => (correlation.means.len() * 2 + correlation.moments.len()) * 8,
         };
         size_of::<State>() + heap
     }

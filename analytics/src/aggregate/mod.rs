@@ -13,6 +13,7 @@
 mod correlation;
 mod distinct;
 mod histogram;
+mod mean;
 mod merger;
 mod moments;
 mod partial;
@@ -28,6 +29,7 @@ pub use moments::Moments;
 pub use partial::{Group, Partial, check_groups, states};
 pub use quantile::{Quantile, cell_of as quantile_cell};
 pub use sum::FloatSum;
+pub(crate) use sum::two_sum;
 pub use wire::WireError;
 
 use crate::{

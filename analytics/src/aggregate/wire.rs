@@ -96,9 +96,12 @@ fn put_state(out: &mut Vec<u8>, state: &State) {
             put(out, [*count]);
             out.extend(sum.to_be_bytes());
         }
-        State::Float(sum) => put(out, [sum.count, sum.high.to_bits(), sum.low.to_bits()]),
+        State::Float(sum) => {
+            let (high, low) = sum.pair();
+            put(out, [sum.count, high.to_bits(), low.to_bits()]);
+        }
         State::Extreme { best, .. } => put_value(out, best),
-        State::Moments(moments) => put(out, [moments.count, moments.mean.to_bits(), moments.squares.to_bits()]),
+        State::Moments(moments) => put(out, [moments.count, moments.mean.value().to_bits(), moments.squares.to_bits()]),
         State::Quantile(quantile) => {
             put(out, [quantile.cells.len() as u64]);
             for (cell, count) in &quantile.cells {
@@ -116,7 +119,8 @@ fn put_state(out: &mut Vec<u8>, state: &State) {
         State::Histogram(histogram) => put(out, histogram.counts.iter().copied()),
         State::Correlation(correlation) => {
             put(out, [correlation.count]);
-            put(out, correlation.means.iter().chain(&correlation.moments).map(|number| number.to_bits()));
+            put(out, correlation.means.iter().map(|mean| mean.value().to_bits()));
+            put(out, correlation.moments.iter().map(|number| number.to_bits()));
         }
     }
 }
@@ -191,7 +195,9 @@ impl<'a> Reader<'a> {
             }
             State::Float(sum) => (sum.count, sum.high, sum.low) = (self.count()?, self.float()?, self.float()?),
             State::Extreme { best, .. } => *best = self.value()?,
-            State::Moments(it) => (it.count, it.mean, it.squares) = (self.count()?, self.float()?, self.float()?),
+            State::Moments(it) => {
+                (it.count, it.mean.origin, it.squares) = (self.count()?, self.float()?, self.float()?)
+            }
             State::Quantile(quantile) => {
                 for _ in 0..self.count()? {
                     let cell = i32::from_be_bytes(self.array()?);
@@ -212,7 +218,8 @@ impl<'a> Reader<'a> {
             }
             State::Correlation(correlation) => {
                 correlation.count = self.count()?;
-                for number in correlation.means.iter_mut().chain(&mut correlation.moments) {
+                for number in correlation.means.iter_mut().map(|mean| &mut mean.origin).chain(&mut correlation.moments)
+                {
                     *number = self.float()?;
                 }
             }

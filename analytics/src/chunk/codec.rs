@@ -254,7 +254,7 @@ impl<'a> Reader<'a> {
             (_, None) if present_count == u64::from(nans) => (Value::Missing, Value::Missing),
             (_, None) => return Err(DecodeError::Malformed("missing zone map")),
         };
-        Ok(Column { kind, rows, encoding, present, zone: ZoneMap { min, max, missing, nans } })
+        Ok(Column::new(kind, rows, encoding, present, ZoneMap { min, max, missing, nans }))
     }
 
     fn encoding(&mut self, kind: ValueType, rows: usize, present: Option<&Selection>) -> Result<Encoding, DecodeError> {

@@ -74,9 +74,35 @@ pub struct Column {
     pub(super) encoding: Encoding,
     pub(super) present: Option<Selection>,
     pub(super) zone: ZoneMap,
+    /// The bits of [`Column::magnitude_min`].
+    magnitude_min: u64,
 }
 
 impl Column {
+    pub(super) fn new(
+        kind: ValueType,
+        rows: usize,
+        encoding: Encoding,
+        present: Option<Selection>,
+        zone: ZoneMap,
+    ) -> Column {
+        let magnitude_min = match &encoding {
+            _ if kind != ValueType::F64 => 1.0_f64.to_bits(),
+            Encoding::Words(values) | Encoding::Distinct { values, .. } | Encoding::Runs { values, .. } => {
+                // Without the sign, bits are ordered as magnitudes.
+                let magnitudes = values.iter().map(|bits| bits & (u64::MAX >> 1));
+                magnitudes.filter(|bits| *bits != 0).fold(f64::INFINITY.to_bits(), u64::min)
+            }
+            Encoding::Packed { .. } | Encoding::Text { .. } => 0,
+        };
+        Column { kind, rows, encoding, present, zone, magnitude_min }
+    }
+
+    /// A lower bound on the magnitude of the numbers other than zero.
+    pub(crate) fn magnitude_min(&self) -> f64 {
+        f64::from_bits(self.magnitude_min)
+    }
+
     /// The data type.
     #[must_use]
     pub fn kind(&self) -> ValueType {

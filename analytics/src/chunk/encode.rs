@@ -34,7 +34,7 @@ impl Column {
         fill_gaps(&mut patterns, &present);
         let zone = zone_of(kind, &patterns, &present);
         let encoding = if kind == ValueType::F64 { encode_numbers(patterns) } else { encode_integers(patterns) };
-        Column { kind, rows, encoding, present: some_if_gaps(present), zone }
+        Column::new(kind, rows, encoding, some_if_gaps(present), zone)
     }
 
     /// Encodes a text column. `codes` has one index per row into `texts`, which are distinct and in any order.
@@ -62,7 +62,7 @@ impl Column {
             ZoneMap { min: end(dictionary.iter().next()), max: end(dictionary.iter().next_back()), missing, nans: 0 };
         let rows = present.rows();
         let encoding = Encoding::Text { dictionary, codes };
-        Column { kind: ValueType::Text, rows, encoding, present: some_if_gaps(present), zone }
+        Column::new(ValueType::Text, rows, encoding, some_if_gaps(present), zone)
     }
 }
 

@@ -235,16 +235,17 @@ pub fn matrix_by_loop(series: &Series, first: usize, rows: usize) -> Matrix {
 /// Pearson's coefficient of the rows where both have a value, in two passes.
 fn pair(left: &[f64], right: &[f64]) -> Option<f64> {
     let both = || left.iter().zip(right).filter(|(left, right)| !left.is_nan() && !right.is_nan());
+    let (origin_left, origin_right) = both().next()?;
     let mut count = 0.0;
     let mut sum_left = 0.0;
     let mut sum_right = 0.0;
     for (left, right) in both() {
         count += 1.0;
-        sum_left += left;
-        sum_right += right;
+        sum_left += left - origin_left;
+        sum_right += right - origin_right;
     }
-    let mean_left = sum_left / count;
-    let mean_right = sum_right / count;
+    let mean_left = origin_left + sum_left / count;
+    let mean_right = origin_right + sum_right / count;
     let mut squares_left = 0.0;
     let mut squares_right = 0.0;
     let mut products = 0.0;
@@ -316,6 +317,15 @@ mod tests {
         let series = Series::new(vec![vec![1.0; 10], (0..10).map(f64::from).collect()]).unwrap();
         assert_eq!(series.matrix(0, 10, 1).get(0, 1), None);
         assert_eq!(series.matrix(0, 10, 1).get(1, 1), Some(1.0));
+    }
+
+    #[test]
+    fn rounding_gives_a_constant_series_no_coefficient() {
+        for constant in [0.1, 9.97e36] {
+            let series = Series::new(vec![vec![constant; 1_000], (0..1_000).map(f64::from).collect()]).unwrap();
+            assert_eq!(series.matrix(0, 1_000, 1).get(0, 1), None);
+            assert_eq!(matrix_by_loop(&series, 0, 1_000).get(0, 1), None);
+        }
     }
 
     #[test]

@@ -16,9 +16,11 @@ const BAND: usize = STRIP * BAND_STRIPS;
 /// Products that are worth a thread of their own.
 const THREAD_PRODUCTS_MIN: usize = 1 << 22;
 
-/// The mean of a column; not finite if a value is missing or infinite.
+/// The mean of a column; not finite if a value is missing or infinite. It is summed relative to the first value, so
+/// that a constant column has exactly that mean.
 pub fn mean(level: Level, column: &[f64]) -> f64 {
-    run(level, Total(column)) / column.len() as f64
+    let origin = column.first().copied().unwrap_or(0.0);
+    origin + run(level, Total { column, origin }) / column.len() as f64
 }
 
 /// The dot product of every pair of columns less their means, as a row-major matrix.
@@ -68,7 +70,10 @@ fn multiply(level: Level, columns: &[&[f64]], means: &[f64], mut bands: Vec<(usi
     }
 }
 
-struct Total<'a>(&'a [f64]);
+struct Total<'a> {
+    column: &'a [f64],
+    origin: f64,
+}
 
 impl Work for Total<'_> {
     type Output = f64;
@@ -76,13 +81,13 @@ impl Work for Total<'_> {
     #[inline(always)]
     fn work(self) -> f64 {
         let mut lanes = [0.0_f64; 16];
-        let (blocks, rest) = self.0.as_chunks::<16>();
+        let (blocks, rest) = self.column.as_chunks::<16>();
         for block in blocks {
             for lane in 0..16 {
-                lanes[lane] += block[lane];
+                lanes[lane] += block[lane] - self.origin;
             }
         }
-        lanes.iter().chain(rest).sum()
+        lanes.into_iter().chain(rest.iter().map(|number| number - self.origin)).sum()
     }
 }
 

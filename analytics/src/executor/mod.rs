@@ -7,8 +7,8 @@
 //! when a query requests it or it is expected to pay off. [`Executor::stats`] returns the metrics that a server
 //! exports. The caller supplies the clock.
 //!
-//! **Invariant.** A fallback never changes a result. Requesting an unavailable kernel by name is an error; a kernel
-//! that fails during a scan is replaced.
+//! **Invariant.** The choice of a kernel changes at most the rounding of an f64 result. Requesting an unavailable
+//! kernel by name is an error; a kernel that fails during a scan is replaced.
 
 mod cost;
 mod device;

@@ -5,12 +5,15 @@
 //! - `cuda`: on a GPU, with a kernel generated for the query.
 //!
 //! **Invariant.** The result does not depend on the kernel: counts, integer sums, extremes and sketches are equal, and
-//! f64 sums are within the bound of [`crate::aggregate::FloatSum`]. Each kernel is bit-reproducible on any number of
-//! threads. [`suite`] checks this.
+//! f64 results differ only by rounding: a kernel that cannot sum accurately leaves the scan to another. Each kernel is
+//! bit-reproducible on any number of threads. [`suite`] checks this.
 
 pub mod cpu;
 #[cfg(feature = "gpu")]
 pub mod cuda;
+#[cfg(test)]
+mod hostile_tests;
+mod magnitudes;
 pub mod offload;
 #[cfg(any(test, feature = "gpu", feature = "suite"))]
 mod sample;

@@ -6,10 +6,10 @@
 //! Missing values are counted instead of present ones, because most columns have none.
 //!
 //! **Invariant.** Rows go to the copies round-robin and the copies are summed in order, so results are bit-identical.
-//! f64 values are summed without compensation for as long as the bound of [`FloatSum`] allows, then carried over.
+//! An f64 sum that needs no compensation is plain for as long as the bound of [`FloatSum`] allows, then carried over.
 
 use super::{
-    decode,
+    compensated, decode,
     eval::Batch,
     groups::{GroupKeys, GroupNumbering},
     loops,
@@ -44,6 +44,8 @@ enum Accumulator {
     Integer(Vec<u64>, Vec<i128>),
     /// f64 sum: the missing count, the uncompensated sum and the carried compensated sum.
     Float(Vec<u64>, Vec<f64>, Vec<FloatSum>),
+    /// f64 sum that is compensated at every addition: the missing count and the sum.
+    Compensated(Vec<u64>, Vec<FloatSum>),
     /// Minimum or maximum, as order-preserving integers.
     Extreme { is_max: bool, missing: Vec<u64>, best: Vec<i64> },
     /// Any other aggregate: one state per slot.
@@ -67,9 +69,21 @@ pub struct GroupAccumulators<'a> {
 
 impl<'a> GroupAccumulators<'a> {
     /// Creates empty accumulators. `dense` is the number of possible groups, if known.
-    pub fn new(query: &'a Query, limits: &'a Limits, dense: Option<usize>) -> GroupAccumulators<'a> {
+    pub fn new(
+        query: &'a Query,
+        limits: &'a Limits,
+        dense: Option<usize>,
+        is_compensated: &[bool],
+    ) -> GroupAccumulators<'a> {
         let is_few = dense.is_some_and(|groups| groups < COPIED_SLOTS_MAX);
-        let sums = query.aggregates.iter().map(Accumulator::new).collect();
+        let mut sums = Vec::new();
+        for (aggregate, is_compensated) in query.aggregates.iter().zip(is_compensated) {
+            sums.push(if *is_compensated {
+                Accumulator::Compensated(Vec::new(), Vec::new())
+            } else {
+                Accumulator::new(aggregate)
+            });
+        }
         let copies = if is_few { 4 } else { 1 };
         let mut totals = GroupAccumulators {
             query,
@@ -243,6 +257,10 @@ impl Accumulator {
                 plain.resize(indices, 0.0);
                 carried.resize(slots, FloatSum::default());
             }
+            Accumulator::Compensated(missing, sums) => {
+                missing.resize(indices, 0);
+                sums.resize(indices, FloatSum::default());
+            }
             Accumulator::Extreme { is_max, missing, best } => {
                 missing.resize(indices, 0);
                 best.resize(indices, if *is_max { i64::MIN } else { i64::MAX });
@@ -272,6 +290,7 @@ impl Accumulator {
             }
             Accumulator::Integer(missing, _)
             | Accumulator::Float(missing, ..)
+            | Accumulator::Compensated(missing, _)
             | Accumulator::Extreme { missing, .. } => missing,
         };
         let argument = &aggregate.arguments[0];
@@ -284,6 +303,9 @@ impl Accumulator {
                 pairs.for_each(|(index, bits)| sums[index] = sums[index].wrapping_add(i128::from(bits.cast_signed())));
             }
             Accumulator::Float(_, plain, _) => pairs.for_each(|(index, bits)| plain[index] += f64::from_bits(*bits)),
+            Accumulator::Compensated(_, sums) => {
+                pairs.for_each(|(index, bits)| sums[index].add_sum(f64::from_bits(*bits), 0));
+            }
             Accumulator::Extreme { is_max, best, .. } => {
                 let is_float = argument.kind() == ValueType::F64;
                 for (index, bits) in pairs {
@@ -329,6 +351,12 @@ impl Accumulator {
                 missing[index] += rows - known;
                 carried[1].add_sum(loops::sum_floats(batch.level, &numbers.bits, &mask), 0);
             }
+            Accumulator::Compensated(missing, sums) => {
+                let numbers = batch.numbers(&aggregate.arguments[0], mask)?;
+                let (mask, known) = masked_rows(batch, mask, rows, numbers.known.as_deref());
+                missing[index] += rows - known;
+                compensated::add(batch.level, &numbers.bits, &mask, &mut sums[index]);
+            }
             Accumulator::Extreme { is_max, missing, best } => {
                 let argument = &aggregate.arguments[0];
                 let numbers = batch.numbers(argument, mask)?;
@@ -349,7 +377,8 @@ impl Accumulator {
                 add_all(counts, &more);
                 sums.iter_mut().zip(other).for_each(|(mine, theirs)| *mine += theirs);
             }
-            (Accumulator::Float(counts, _, carried), Accumulator::Float(more, _, other)) => {
+            (Accumulator::Float(counts, _, carried), Accumulator::Float(more, _, other))
+            | (Accumulator::Compensated(counts, carried), Accumulator::Compensated(more, other)) => {
                 add_all(counts, &more);
                 carried.iter_mut().zip(&other).for_each(|(mine, theirs)| mine.merge(theirs));
             }
@@ -382,6 +411,12 @@ impl Accumulator {
             Accumulator::Float(missing, _, carried) => {
                 let mut sum = carried[slot];
                 sum.add_sum(0.0, present_count(missing));
+                State::Float(sum)
+            }
+            Accumulator::Compensated(missing, sums) => {
+                let mut sum = FloatSum::default();
+                sum.add_sum(0.0, present_count(missing));
+                sums[indices].iter().for_each(|copy| sum.merge(copy));
                 State::Float(sum)
             }
             Accumulator::Extreme { is_max, missing, best } => {
@@ -491,7 +526,7 @@ fn add_states(
     if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, slots, &columns[..]) {
         let is_in = |row: &usize| numbers.known.as_ref().is_none_or(|known| known[*row] != 0);
         let values: Vec<f64> = selected().filter(is_in).map(|row| f64::from_bits(numbers.bits[row])).collect();
-        return states[1].merge(&State::Moments(two_passes(&values)), limits);
+        return states[1].merge(&State::Moments(Moments::of_values(&values)), limits);
     }
     let mut values = Vec::with_capacity(columns.len());
     for row in selected() {
@@ -503,14 +538,4 @@ fn add_states(
         states[slot(row)].add(&values, limits)?;
     }
     Ok(())
-}
-
-/// Two-pass variance, which avoids a division per row.
-fn two_passes(values: &[f64]) -> Moments {
-    if values.is_empty() {
-        return Moments::default();
-    }
-    let mean = values.iter().sum::<f64>() / values.len() as f64;
-    let squares = values.iter().map(|value| (value - mean) * (value - mean)).sum();
-    Moments::of_parts(values.len() as u64, mean, squares)
 }

@@ -8,6 +8,7 @@
 //! bit-identical on any number of threads.
 
 mod accumulate;
+mod compensated;
 mod decode;
 pub mod dispatch;
 mod eval;
@@ -111,9 +112,12 @@ impl Kernel for Cpu {
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
         let (read, cost) = pruned(query, chunks);
-        let keys = GroupKeys::new(query, read.iter().map(|(chunk, _)| *chunk)).dense_up_to(limits.groups_max);
+        let chunks: Vec<&Arc<Chunk>> = read.iter().map(|(chunk, _)| *chunk).collect();
+        let is_compensated: Vec<bool> =
+            query.aggregates.iter().map(|aggregate| compensated::is_needed(aggregate, &chunks)).collect();
+        let keys = GroupKeys::new(query, chunks.iter().copied()).dense_up_to(limits.groups_max);
         let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
-        let scan = Scan { query, limits, keys: &keys, level: self.level };
+        let scan = Scan { query, limits, keys: &keys, is_compensated: &is_compensated, level: self.level };
         let parts = self.on_threads(&spans, |span| scan.span(span));
         let partial = scan.merge(parts)?;
         Ok((partial, cost))
@@ -155,13 +159,15 @@ struct Scan<'a> {
     query: &'a Query,
     limits: &'a Limits,
     keys: &'a GroupKeys,
+    /// For each aggregate.
+    is_compensated: &'a [bool],
     level: Level,
 }
 
 impl<'a> Scan<'a> {
     fn span(&self, chunks: &[ChunkToScan<'_>]) -> Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError> {
         let mut numbering = GroupNumbering::new(self.keys);
-        let mut totals = GroupAccumulators::new(self.query, self.limits, self.keys.dense());
+        let mut totals = GroupAccumulators::new(self.query, self.limits, self.keys.dense(), self.is_compensated);
         let mut numbers = Vec::new();
         let mut mask = Vec::new();
         for (chunk, all_rows_pass) in chunks {
@@ -189,6 +195,9 @@ impl<'a> Scan<'a> {
 
     /// Runs a fused loop over the chunk if one applies, and returns whether it did.
     fn fused(&self, totals: &mut GroupAccumulators<'_>, chunk: &Chunk) -> bool {
+        if self.is_compensated.contains(&true) {
+            return false;
+        }
         if self.keys.is_ungrouped() {
             let found = fused::filtered_sum(self.level, self.query, chunk);
             return found.map(|(rows, sum)| totals.add_fused(rows, sum)).is_some();

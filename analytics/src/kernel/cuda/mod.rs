@@ -421,7 +421,12 @@ impl Kernel for Cuda {
         }
         let plan = Arc::new(self.plan(query, &chunks).map_err(|why| ScanError::Unable(why.to_string()))?);
         let output = self.submit(|reply| Request::Scan { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
-        Ok((plan.finish(query, &output, limits)?, cost))
+        let partial = plan.finish(query, &output, limits)?;
+        if let Some(index) = partial.groups().iter().find_map(|group| plan.shape.inaccurate_sum(&group.states)) {
+            let name = &query.aggregates[index].name;
+            return Err(ScanError::Unable(format!("{name} is too small beside the largest value of its column")));
+        }
+        Ok((partial, cost))
     }
 
     fn offload(&self) -> Option<&dyn Offload> {

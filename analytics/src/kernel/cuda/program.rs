@@ -244,7 +244,7 @@ impl<'a> Program<'a> {
             AggregateLayout::Rows => {}
             AggregateLayout::Count => self.pop(Step::Count, at, 0, 0),
             AggregateLayout::Integer => self.pop(Step::SumWhole, at, 0, 0),
-            AggregateLayout::Float { scale } => self.pop(Step::SumFloat, at, 0, scale.to_bits()),
+            AggregateLayout::Float { scale, .. } => self.pop(Step::SumFloat, at, 0, scale.to_bits()),
             AggregateLayout::Extreme { .. } => self.pop(Step::End, at, u64::from(is_float), 0),
             AggregateLayout::Bins { low, high, bins } => {
                 self.pop(Step::Bins, at, bins as u64, low.to_bits());

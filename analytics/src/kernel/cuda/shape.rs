@@ -7,14 +7,14 @@
 //! All state is integer, so the order in which threads update it does not affect the result. An f64 sum is kept in
 //! fixed point: two 31-bit limbs scaled to the column's largest magnitude, taken from its zone maps.
 //!
-//! **Invariant.** The error of an f64 sum is at most 2^-62 of the column's largest magnitude per value. Aggregates
-//! without such a layout (sketches, variances, sums of f64 expressions, f64 with NaN or infinities) are rejected by
-//! name and left to another kernel.
+//! **Invariant.** An f64 sum is used only if its error bound is within 2^-40 of that group's own sum. Aggregates
+//! without such a layout (sketches, variances, sums of f64 expressions, f64 with outliers, NaN or infinities) are
+//! rejected by name and left to another kernel.
 
 use crate::{
     aggregate::{FloatSum, Histogram, State},
     chunk::Chunk,
-    kernel::offload::Unsupported,
+    kernel::{magnitudes::Magnitudes, offload::Unsupported},
     query::{Aggregate, Expr, Function, Query},
     value::{Value, ValueType},
 };
@@ -22,6 +22,9 @@ use std::sync::Arc;
 
 /// The most rows per launch, so that sums of 31-bit limbs fit in 64 bits.
 pub const ROWS_MAX: u64 = 1 << 31;
+
+/// The largest error bound of an f64 sum, relative to the sum.
+const ERROR_MAX: f64 = 1.0 / (1_u64 << 40) as f64;
 
 /// How a value is combined into a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +44,7 @@ pub enum AggregateLayout {
     /// Count, and the sums of the lower and upper halves.
     Integer,
     /// Count and two limbs. `scale`, a power of two, applies to the first limb.
-    Float { scale: f64 },
+    Float { scale: f64, magnitudes: Magnitudes },
     /// Count, and the extreme as an order-preserving integer.
     Extreme { is_max: bool },
     /// Counts for underflow, each bin, and overflow.
@@ -63,6 +66,9 @@ impl GroupLayout {
         let mut shape = GroupLayout { parts: Vec::new(), ops: vec![Op::Add] };
         for aggregate in &query.aggregates {
             let part = part(aggregate, chunks).ok_or_else(|| Unsupported::Feature(aggregate.name.to_string()))?;
+            if matches!(part, AggregateLayout::Float { magnitudes, .. } if !magnitudes.is_narrow()) {
+                return Err(Unsupported::Feature(format!("{} of values that differ so much in size", aggregate.name)));
+            }
             shape.parts.push((part, shape.ops.len()));
             match part {
                 AggregateLayout::Rows => {}
@@ -92,6 +98,25 @@ impl GroupLayout {
         self.ops.iter().map(word).collect()
     }
 
+    /// The index of an f64 sum among a group's states that fixed point may have rounded too much.
+    ///
+    /// Each value is rounded by at most half a unit of the second limb, and none to zero, because the column has no
+    /// outliers. So a sum of zero is exact for values of one sign. With both signs it is accepted if the rounding is
+    /// negligible even for the smallest value.
+    pub fn inaccurate_sum(&self, states: &[State]) -> Option<usize> {
+        self.parts.iter().zip(states).position(|((part, _), state)| {
+            let (AggregateLayout::Float { scale, magnitudes }, State::Float(sum)) = (*part, state) else {
+                return false;
+            };
+            let rounding = 2.0_f64.powi(-32) / scale;
+            if sum.total() == 0.0 {
+                sum.count() > 1 && magnitudes.can_cancel() && rounding > ERROR_MAX * magnitudes.min
+            } else {
+                sum.count() as f64 * rounding > ERROR_MAX * sum.total().abs()
+            }
+        })
+    }
+
     /// Decodes a group's words into aggregate states.
     pub fn states(&self, query: &Query, words: &[u64]) -> Vec<State> {
         query
@@ -109,7 +134,7 @@ fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayout
         Function::Count if aggregate.arguments.is_empty() => AggregateLayout::Rows,
         Function::Count => AggregateLayout::Count,
         Function::Sum | Function::Average if kind == Some(ValueType::I64) => AggregateLayout::Integer,
-        Function::Sum | Function::Average => AggregateLayout::Float { scale: scale(&aggregate.arguments[0], chunks)? },
+        Function::Sum | Function::Average => float_layout(&aggregate.arguments[0], chunks)?,
         Function::Min | Function::Max if kind != Some(ValueType::Text) => {
             AggregateLayout::Extreme { is_max: aggregate.function == Function::Max }
         }
@@ -120,9 +145,8 @@ fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayout
     })
 }
 
-/// The power of two that scales an f64 column's largest magnitude to 31 bits; `None` unless the column is known to be
-/// finite.
-fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
+/// The layout that scales an f64 column's largest magnitude to 31 bits; `None` unless the column is known to be finite.
+fn float_layout(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayout> {
     let Expr::Column { index, .. } = argument else { return None };
     let mut bounds = Vec::new();
     for chunk in chunks {
@@ -146,8 +170,10 @@ fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
         return None;
     }
     let exponent = if largest == 0.0 { 0 } else { largest.log2().floor() as i32 + 1 };
+    let mut magnitudes = Magnitudes::of(argument, chunks);
+    magnitudes.max = largest;
     // Both scales and their inverses must be representable as f64.
-    (-900..=900).contains(&exponent).then(|| 2.0_f64.powi(31 - exponent))
+    (-900..=900).contains(&exponent).then(|| AggregateLayout::Float { scale: 2.0_f64.powi(31 - exponent), magnitudes })
 }
 
 /// The largest magnitude among the live rows of an f64 column; `None` if no row is deleted.
@@ -168,7 +194,7 @@ fn state(aggregate: &Aggregate, part: AggregateLayout, at: usize, words: &[u64])
             let sum = (i128::from(words[at + 2].cast_signed()) << 32) + i128::from(words[at + 1]);
             State::Whole { count: words[at], sum }
         }
-        AggregateLayout::Float { scale } => {
+        AggregateLayout::Float { scale, .. } => {
             let mut sum = FloatSum::default();
             // Each 32-bit half of a limb converts to f64 exactly.
             for (limb, scale) in [(words[at + 1], scale), (words[at + 2], scale * 2.0_f64.powi(31))] {

@@ -308,7 +308,7 @@ impl<'a> KernelGenerator<'a> {
                     self.line(&into((at + 1).to_string(), low, Op::Add));
                     self.line(&into((at + 2).to_string(), format!("w{id} ? (u64)({value} >> 32) : 0ull"), Op::Add));
                 }
-                AggregateLayout::Float { scale } => {
+                AggregateLayout::Float { scale, .. } => {
                     self.line(&count);
                     let inverse = 1.0 / scale;
                     let scale = self.constant(scale.to_bits());
