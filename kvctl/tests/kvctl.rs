@@ -467,10 +467,12 @@ fn export_and_import_round_trip() {
     let exported = kvctl(&from, &["export"]);
     assert_eq!((exported.code, exported.out.lines().count()), (0, 4), "{}", exported.err);
     let folder = TempDir::new().unwrap();
-    for name in ["plain.jsonl", "packed.jsonl.gz"] {
+    for name in ["plain.jsonl", "packed.jsonl.gz", "rows.csv", "rows.TSV.gz", "rows.parquet"] {
         let path = folder.path().join(name);
         let path = path.to_str().unwrap();
-        assert_eq!(kvctl(&from, &["export", path, "-o", "json"]).json()["rows"], json!(4));
+        let written = kvctl(&from, &["export", path, "-o", "json"]);
+        assert_eq!(written.json()["rows"], json!(4));
+        assert_eq!(written.err.contains("will hold JSON Lines"), name.starts_with("rows"), "{}", written.err);
         let taken = kvctl(&to, &["import", path]);
         assert_eq!(taken.code, 0, "{}", taken.err);
         assert_eq!(kvctl(&to, &["export", "--prefix", "b"]).out, kvctl(&from, &["export", "--prefix", "b"]).out);

@@ -261,7 +261,9 @@ pub fn extension(path: &Path) -> String {
 
 /// For text, also sets up its decoding and skips the leading lines.
 fn detect_format(buffer: &mut Buffer, options: &ReadOptions) -> Result<Format, ReadError> {
-    let extension = extension(&buffer.name);
+    // `kvctl export` writes JSON Lines under any name.
+    let is_export = buffer.data().starts_with(b"{\"key\":\"") || buffer.data().starts_with(b"{\"key_base64\":\"");
+    let extension = if is_export { "jsonl".to_owned() } else { extension(&buffer.name) };
     let binary = match (buffer.data(), extension.as_str()) {
         ([b'P', b'A', b'R', b'1', ..0x20, ..], _) | (_, "parquet") => Some(Format::Parquet),
         ([b'K', b'V', b'C', b'H', b'U', b'N', b'K', b'S', ..], _) | (_, "chunks") => Some(Format::Chunks),

@@ -14,7 +14,7 @@ mod sink;
 mod source;
 pub mod spool;
 
-use super::{keyspace::target, snapshot};
+use super::{analytics::warn, keyspace::target, snapshot};
 use crate::{
     TIMEOUT_LONG,
     args::{Export, Globals, OutputFormat, parse},
@@ -36,7 +36,7 @@ use serde_json::json;
 use sidecar::Sidecar;
 use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
 use source::{Source, Start};
-use std::{ffi::OsString, fs, process::ExitCode, time::Duration};
+use std::{ffi::OsString, fs, path::Path, process::ExitCode, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// Format version of the checkpoint.
@@ -50,6 +50,10 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rows between progress bar updates.
 const PROGRESS_EVERY: u64 = 1_024;
+
+/// Extensions of formats and compressions that an export does not have.
+const OTHER_EXTENSIONS: [&str; 14] =
+    ["csv", "tsv", "parquet", "chunks", "arrow", "avro", "xlsx", "xml", "sql", "zip", "zst", "zstd", "xz", "bz2"];
 
 pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::Result<ExitCode> {
     let is_stdout = export.file.as_os_str() == "-";
@@ -90,6 +94,7 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
             Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?))
         }
     };
+    warn_of_extension(&export.file);
     let rows = match copy(&mut source, &mut sink, output, is_stdout).await {
         Ok(CopyOutcome::Complete(rows)) => rows,
         Ok(CopyOutcome::Interrupted) => {
@@ -118,6 +123,19 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         print_stderr(&format!("{} {noun} in {seconds:.1} s", HumanCount(rows)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn_of_extension(path: &Path) {
+    let name = path.to_string_lossy().to_lowercase();
+    if let Some((_, extension)) = name.trim_end_matches(".gz").rsplit_once('.')
+        && OTHER_EXTENSIONS.contains(&extension)
+    {
+        warn(&format!(
+            "{} will hold JSON Lines, not {extension}: name an export .jsonl or .jsonl.gz, or use kvctl query --as for \
+             another format",
+            path.display()
+        ));
+    }
 }
 
 fn start_of(checkpoint: &ExportCheckpoint) -> anyhow::Result<Start> {

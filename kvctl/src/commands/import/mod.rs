@@ -16,6 +16,7 @@ mod clock;
 mod collection;
 mod crdt;
 mod duplicates;
+mod evictions;
 mod from_redis;
 mod report;
 mod rows;
@@ -38,6 +39,7 @@ use crate::{
 use anyhow::Context as _;
 use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
 use clock::Clock;
+use evictions::EvictionCounter;
 use indicatif::HumanCount;
 use kvorum_api::{MergeRule, proto::KeyspaceDescription};
 use kvorum_client::{Client, Pacer};
@@ -83,20 +85,22 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let name = name_of(&import.file);
     let reader = tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name));
-    load(&context, &import, output, parsed, async { reader.await? }).await
+    load(&target, &context, &import, output, parsed, async { reader.await? }).await
 }
 
 /// The keyspace that is written.
 struct Target {
     client: Client,
     described: Option<KeyspaceDescription>,
+    evictions: EvictionCounter,
 }
 
 impl Target {
     async fn find(globals: &Globals) -> anyhow::Result<Target> {
         let client = client(globals, TIMEOUT_LONG)?;
-        let described = describe(&client, &globals.keyspace).await;
-        Ok(Target { client, described })
+        let name = &globals.keyspace;
+        let (described, evictions) = tokio::join!(describe(&client, name), EvictionCounter::start(&client, name));
+        Ok(Target { client, described, evictions })
     }
 
     fn context(
@@ -124,6 +128,7 @@ impl Target {
 /// Stores the chunks, prints the summary and chooses the exit code. `reader` is the outcome of the task that sends the
 /// chunks, which ends once their receiver is dropped.
 async fn load(
+    target: &Target,
     context: &Arc<ImportContext>,
     import: &Import,
     output: &Output,
@@ -147,7 +152,11 @@ async fn load(
         }
     };
     let read = reader.await;
-    let summary = context.report.finish()?;
+    let mut summary = context.report.finish()?;
+    // Neither Ctrl-C nor a failed cluster waits for another request.
+    if !is_interrupted && sent.is_ok() {
+        summary.evicted = target.evictions.finish().await;
+    }
     summary.print(output)?;
     if is_interrupted || sent.is_err() || read.is_err() {
         checkpointer.save();

@@ -69,6 +69,8 @@ pub struct Summary {
     pub expired: u64,
     /// Rows that `--if-absent` left out.
     pub existed: u64,
+    /// Rows that the keyspace evicted meanwhile; `None` if they were not counted.
+    pub evicted: Option<u64>,
     /// Bytes of keys and values stored.
     pub bytes: u64,
     pub elapsed: Duration,
@@ -186,6 +188,7 @@ impl Report {
         let replaced = replaced.inspect_err(|error| warn(&format!("repeated keys were not counted: TMPDIR: {error}")));
         Ok(Summary {
             replaced: replaced.ok(),
+            evicted: None,
             rows: self.rows.load(Ordering::Relaxed),
             imported: self.imported.load(Ordering::Relaxed),
             rejected: rejections.count,
@@ -212,6 +215,7 @@ impl Summary {
                 "replaced": self.replaced,
                 "expired": self.expired,
                 "existed": self.existed,
+                "evicted": self.evicted,
                 "bytes": self.bytes,
                 "seconds": self.elapsed.as_secs_f64(),
                 "rows_per_second": self.rows_per_second(),

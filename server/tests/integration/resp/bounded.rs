@@ -168,6 +168,25 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
 }
 
 #[tokio::test]
+async fn import_reports_the_rows_that_it_evicted() {
+    let cluster = start(1).await;
+    run(&cluster, "keyspace create cache --max-bytes 64KiB").await.ok();
+    let client = connect(&cluster);
+    let folder = tempfile::TempDir::new().unwrap();
+    let path = folder.path().join("rows.csv");
+    let rows: Vec<String> = (0..2_000).map(|id| id.to_string()).collect();
+    fs::write(&path, format!("id\n{}\n", rows.join("\n"))).unwrap();
+    let import = format!("-k cache import {} --key {{id}} --batch 32 -o json", path.display());
+    let first = run(&cluster, &import).await.ok();
+    assert!(first.err.contains("imported rows may be missing"), "{first:?}");
+    assert_eq!(first.json()["evicted"], 2_000 - count_keys(&client, "cache").await);
+
+    run(&cluster, "keyspace alter cache --max-bytes 1MiB").await.ok();
+    let second = run(&cluster, &import).await.ok();
+    assert_eq!(second.json()["evicted"], 0, "{second:?}");
+}
+
+#[tokio::test]
 async fn write_is_refused_in_every_protocol_when_nothing_can_be_evicted() {
     let cluster = start(1).await;
     let node = &cluster.nodes[0];

@@ -94,7 +94,7 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
         }
     });
     let outcome = async { reader.join_next().await.expect("the reader was spawned")? };
-    load(&context, import, output, parsed, outcome).await
+    load(&target, &context, import, output, parsed, outcome).await
 }
 
 fn check_flags(import: &Import) -> Result<(), Usage> {
