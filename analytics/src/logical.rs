@@ -173,7 +173,7 @@ impl LogicalType {
                     return None;
                 }
                 if self.is_wide() {
-                    *scratch = format!("{:032x}", (number ^ i128::MIN).cast_unsigned());
+                    *scratch = wide_text(number);
                     return Some(Cell::Text(scratch));
                 }
                 i64::try_from(number).ok()?
@@ -253,6 +253,11 @@ pub struct Readings {
     pub is_bool: bool,
     /// Whether some values of a text column are arrays or objects.
     pub has_documents: bool,
+}
+
+/// The stored form of a wide decimal.
+pub(crate) fn wide_text(number: i128) -> String {
+    format!("{:032x}", (number ^ i128::MIN).cast_unsigned())
 }
 
 /// The scaled integer of a decimal, in any of the forms in which columns and results hold it.

@@ -92,6 +92,7 @@ features! {
     Salvage = 6, "the repair of damaged table files";
     Relays = 6, "connections between nodes through a third";
     WakePayloads = 6, "wake requests with a payload";
+    WideDecimals = 6, "decimal arithmetic of 38 digits";
     WriteOrder = 6, "a choice of write order";
 }
 

@@ -65,7 +65,7 @@ impl FileColumn {
         self.fields.iter().zip(chunks).map(|(field, rows)| field.column(target, *rows).0).collect()
     }
 
-    /// Makes a wide decimal an integer if its values allow that, because arithmetic on those is exact. Spark and DuckDB
+    /// Makes a wide decimal an integer if its values allow that, because arithmetic on those is fast. Spark and DuckDB
     /// declare 38 digits for any sum.
     pub fn narrow(&mut self, chunks: &[usize]) {
         let Declaration::Fixed(wide @ LogicalType::Decimal { scale, .. }) = self.declaration else { return };

@@ -4,7 +4,7 @@
 //! also the state of `top_k`.
 
 use super::{
-    Expr, Function, QueryError,
+    Expr, Function, QueryError, SourceLocation,
     computed::{Operation, carried_by},
     decimal,
     functions::choice,
@@ -17,7 +17,7 @@ use super::{
 use crate::{
     aggregate::{FloatSum, State},
     limits::Limits,
-    logical::{LogicalType, PRECISION_MAX},
+    logical::{LogicalType, PRECISION_MAX, unscaled},
     value::{Value, ValueType},
 };
 use sqlparser::ast::{
@@ -80,6 +80,11 @@ pub enum Finish {
     Joined(Join),
     /// A sum or an average of scaled integers, as a double.
     Unscaled(u8),
+    /// A sum or an average of wide decimals, multiplied by `factor`. Two arguments are their [`decimal::halves`].
+    WideSum {
+        scale: u8,
+        factor: i64,
+    },
     /// The pairs of `top_k`, whose values have this type.
     Ranked(LogicalType),
 }
@@ -131,6 +136,15 @@ pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact
         let first = choice(it, vec![it.condition(filter)?], vec![first.into()], syntax)?;
         translated.arguments.splice(..translated.arguments.len().min(1), [first.expr]);
     }
+    if !is_distinct && let Finish::WideSum { factor, .. } = &mut translated.finish {
+        translated.arguments = match it.scope.multiple(&translated.arguments[0]) {
+            Some(multiple) => {
+                *factor = multiple.factor;
+                vec![multiple.narrow]
+            }
+            None => decimal::halves(it, &translated.arguments[0], syntax)?,
+        };
+    }
     Ok(translated)
 }
 
@@ -156,6 +170,11 @@ fn same_type(function: Function, argument: Typed) -> Call {
 impl Reader<'_> {
     fn refuse(&self, message: &str) -> QueryError {
         self.it.mismatch(message.to_owned(), self.syntax)
+    }
+
+    /// Whether an aggregate of this decimal is a double, as in feature version 5.
+    fn yields(&self, argument: &Typed) -> bool {
+        argument.is_loose && !self.it.has_wide_decimals()
     }
 
     fn read(&self) -> Result<Call, QueryError> {
@@ -223,11 +242,14 @@ impl Reader<'_> {
             "sum" | "avg" | "mean" => {
                 let is_average = self.name != "sum";
                 let mut summand = self.summand()?;
-                if summand.is_decimal() && (is_average || summand.is_loose) {
+                if summand.is_decimal() && (is_average || self.yields(&summand)) {
                     summand = self.number(summand, 0)?;
                 }
                 let call = self.sum(if is_average { Function::Average } else { Function::Sum }, summand)?;
-                Call { function: VALUE_COUNTS, finish: Finish::DistinctSum { is_average }, ..call }
+                match call.finish {
+                    Finish::WideSum { .. } => Call { function: VALUE_COUNTS, ..call },
+                    _ => Call { function: VALUE_COUNTS, finish: Finish::DistinctSum { is_average }, ..call },
+                }
             }
             "min" | "max" => self.read()?,
             _ => return Err(self.refuse("only count, sum, avg, min, max, string_agg and list take `distinct`")),
@@ -243,11 +265,20 @@ impl Reader<'_> {
                 let result = if summand.is_instant() { LogicalType::Timestamp } else { logical };
                 plain(function, vec![temporal::micros(summand)], result)
             }
-            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) && (is_average || summand.is_loose) => {
+            LogicalType::Decimal { scale, .. }
+                if !decimal::is_wide(&summand) && (is_average || self.yields(&summand)) =>
+            {
                 Call { finish: Finish::Unscaled(scale), ..plain(function, vec![summand.expr], LogicalType::F64) }
             }
-            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) => {
-                same_type(function, Typed::new(summand.expr, LogicalType::Decimal { precision: PRECISION_MAX, scale }))
+            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) || self.it.has_wide_decimals() => {
+                let finish =
+                    if decimal::is_wide(&summand) { Finish::WideSum { scale, factor: 1 } } else { Finish::Plain };
+                let logical = LogicalType::Decimal { precision: PRECISION_MAX, scale };
+                if is_average {
+                    Call { finish, ..plain(function, vec![summand.expr], LogicalType::F64) }
+                } else {
+                    Call { finish, ..same_type(function, Typed { logical, source: None, ..summand }) }
+                }
             }
             _ => {
                 let Typed { expr, logical, .. } = self.number(summand, 0)?;
@@ -268,7 +299,7 @@ impl Reader<'_> {
         let rank = if wanted == 1 { 0.5 } else { self.rank()? };
         let mut argument = self.it.as_quantity(self.any(0, wanted)?, self.syntax)?;
         let is_discrete = matches!(finish(rank), Finish::Discrete(_));
-        let is_exact_decimal = argument.is_decimal() && !argument.is_loose && is_discrete && self.is_exact;
+        let is_exact_decimal = argument.is_decimal() && !self.yields(&argument) && is_discrete && self.is_exact;
         if argument.is_instant() || is_exact_decimal || (argument.is_null() && self.it.is_current()) {
             if argument.is_instant() && !is_discrete {
                 argument.logical = LogicalType::Timestamp;
@@ -279,6 +310,7 @@ impl Reader<'_> {
                 ..same_type(VALUE_COUNTS, argument)
             });
         }
+        decimal::warn_of_inexact(self.it, &argument, &format!("`{}`", self.name));
         let Typed { expr, logical, .. } = if argument.is_temporal() { argument } else { self.number(argument, 0)? };
         let keeps_type = !logical.is_physical() || (self.is_exact && self.name.ends_with("_disc"));
         let (function, finish) =
@@ -365,7 +397,10 @@ impl Reader<'_> {
 
     fn constant(&self, place: usize, wanted: usize) -> Result<f64, QueryError> {
         let syntax = self.syntax_of(place, wanted)?;
-        let number = self.it.settled(self.it.expr(syntax)?, syntax)?;
+        let mut number = self.it.expr(syntax)?;
+        if number.is_decimal() {
+            number = self.it.float(number, syntax)?.into();
+        }
         let number = number.expr.constant().filter(|_| number.logical.is_physical()).and_then(float_of);
         number.ok_or_else(|| self.it.mismatch(format!("`{syntax}` is not a constant number"), syntax))
     }
@@ -395,11 +430,43 @@ impl Call {
         Call { function, arguments, finish: Finish::Plain, result, has_sketch: false }
     }
 
-    /// Its value for one group.
-    pub fn value(&self, state: &State) -> Result<Value, QueryError> {
+    /// Whether each of its arguments has a kernel aggregate of its own.
+    pub fn is_split(&self) -> bool {
+        matches!(self.finish, Finish::WideSum { .. })
+    }
+
+    /// `None` beyond 38 digits.
+    fn wide_sum(&self, states: &[State], scale: u8, factor: i64) -> Option<Value> {
+        let (count, sum) = match &states[..self.arguments.len()] {
+            [State::Whole { count, sum }] => (*count, sum.checked_mul(factor.into())?),
+            [State::Whole { count, sum: low }, State::Whole { sum: high, .. }] => {
+                (*count, high.checked_mul(1 << 64)?.checked_add(*low)?)
+            }
+            [State::Top(counts)] => {
+                (counts.len() as u64, counts.keys().filter_map(unscaled).try_fold(0, i128::checked_add)?)
+            }
+            _ => return None,
+        };
+        if count == 0 {
+            Some(Value::Missing)
+        } else if self.function == Function::Average {
+            Some(Value::F64(sum as f64 / (count as f64 * 10_f64.powi(scale.into()))))
+        } else {
+            decimal::stored(sum, ValueType::Text)
+        }
+    }
+
+    /// Its value for one group. `states` begins with its own.
+    pub fn value(&self, states: &[State]) -> Result<Value, QueryError> {
+        let state = &states[0];
         let kind = self.result.expr.kind();
         let value = match (&self.finish, state) {
             (Finish::Joined(join), State::Top(entries)) => return join.of(entries),
+            (&Finish::WideSum { scale, factor }, _) => {
+                let place = SourceLocation { part: "aggregates", line: 1, column: 1 };
+                let overflow = || QueryError::Mismatch { message: decimal::OVERFLOW.to_owned(), place };
+                return self.wide_sum(states, scale, factor).ok_or_else(overflow);
+            }
             (Finish::Entry, State::Extreme { best: Value::Text(entry), .. }) => ordered::value_of(entry, kind),
             (&Finish::Unscaled(scale), State::Whole { count: count @ 1.., sum }) => {
                 let divisor = if self.function == Function::Average { *count as f64 } else { 1.0 };

@@ -60,11 +60,17 @@ pub fn cast(it: &Translator<'_>, expr: &Syntax, data_type: &DataType, kind: &Cas
     };
     let exact = u8::try_from(precision).ok().zip(u8::try_from(scale).ok());
     let exact = exact.and_then(|(precision, scale)| LogicalType::decimal(precision, scale));
-    // Many digits add nothing to a double, and would keep it from the kernels.
+    if it.has_wide_decimals() {
+        let invalid = || it.mismatch(format!("{data_type} needs 1 to 38 digits, and no more after the point"), syntax);
+        return cast.convert(operand, exact.ok_or_else(invalid)?)?.ok_or_else(refuse);
+    }
     let is_useful = |exact: &LogicalType| it.is_current() && !(exact.is_wide() && matches!(source, I64 | F64));
     match exact.filter(is_useful) {
         Some(exact) => cast.convert(operand, exact)?.ok_or_else(refuse),
         None => {
+            if it.is_current() {
+                decimal::warn_of_doubles(it);
+            }
             let float = cast.convert(operand, F64)?.ok_or_else(refuse)?;
             builtin(it, "round", vec![float, Value::I64(scale).into()], syntax)
         }
@@ -85,7 +91,7 @@ impl Cast<'_> {
         let converted = match (operand.logical, target) {
             _ if operand.is_null() && (it.is_current() || target != Date) => {
                 let null = it.computed(Operation::Coalesce, vec![operand], target.physical(), syntax)?;
-                Typed::new(null, target).loose(matches!(target, Decimal { .. }))
+                Typed::new(null, target).loose(matches!(target, Decimal { .. }) && !it.has_wide_decimals())
             }
             (Json, Decimal { .. } | I64 | F64 | Bool | Date | Timestamp | Time | Interval) => {
                 return through(it.unquoted(operand, syntax));

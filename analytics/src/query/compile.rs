@@ -89,7 +89,10 @@ impl Statement {
     /// It names a column, or an expression is invalid or fails.
     pub fn evaluate(&self) -> Result<ResultSet, QueryError> {
         let schema = Schema::of([("", ValueType::I64)]).expect("one column is a schema");
-        let program = self.compile(&schema, CompileOptions::default())?;
+        // No other node takes part.
+        let mut statement = self.clone();
+        statement.is_version_5 = false;
+        let program = statement.compile(&schema, CompileOptions::default())?;
         let mut row = Builder::new([ValueType::I64]);
         row.push(0, Cell::Missing);
         row.end_row();
@@ -126,7 +129,7 @@ impl<'a> Compiler<'a> {
                 self.output(&item.term, !statement.selects_rows, |it, syntax| it.settled(it.expr(syntax)?, syntax))?;
             let logical = (statement.rules() == Rules::V5 && !output.is_null()).then_some(output.logical);
             let is_element = output.logical == LogicalType::Json && output.is_loose;
-            outputs.push(Output { expr: output.expr, logical, is_element });
+            outputs.push(Output { expr: output.expr, logical, is_element, is_loose: output.is_loose });
         }
         let having = statement
             .having
@@ -311,6 +314,15 @@ fn share_states(calls: Vec<(Syntax, Call)>) -> (Vec<Aggregate>, Vec<(String, Cal
     let mut shared = Vec::new();
     for (syntax, call) in calls {
         let name = syntax.to_string();
+        if call.is_split() {
+            let first = aggregates.len();
+            for argument in &call.arguments {
+                let function = call.function.clone();
+                aggregates.push(Aggregate { function, arguments: vec![argument.clone()], name: name.clone() });
+            }
+            shared.push((name, call, first));
+            continue;
+        }
         let same = aggregates.iter().position(|it| it.function == call.function && it.arguments == call.arguments);
         let index = same.unwrap_or(aggregates.len());
         if same.is_none() {

@@ -2,8 +2,10 @@
 //!
 //! A decimal is a scaled i64, which the kernels compute with, or else *wide*: text that sorts as the number does.
 //!
-//! **Invariant.** A result is exact, fails with an overflow, or is a double. If a decimal column becomes a double for
-//! lack of digits, there is a warning.
+//! Wide decimals are computed row by row, in 128 bits.
+//!
+//! **Invariant.** A result is exact, or fails with an overflow. Only a plan of feature version 5, which must equal
+//! that of an older node, falls back to doubles for lack of digits, and it warns.
 
 use super::{
     Arithmetic, Comparison, Expr, QueryError,
@@ -11,7 +13,10 @@ use super::{
     typed::{Translated, Typed, text_in},
 };
 use crate::{
-    logical::{LogicalType, NARROW_PRECISION_MAX, PRECISION_MAX, format_decimal, parse_decimal, unscaled},
+    logical::{
+        FLOAT_DIGITS, LogicalType, NARROW_PRECISION_MAX, PRECISION_MAX, format_decimal, parse_decimal, unscaled,
+        wide_text,
+    },
     text::quoted,
     value::{Value, ValueType},
 };
@@ -25,6 +30,8 @@ const ROOMY_SCALE_MAX: u8 = 8;
 /// The digits of an i64.
 const INTEGER_DIGITS: u8 = 19;
 
+pub const OVERFLOW: &str = "a decimal has too many digits: round its operands, or cast one to double";
+
 /// How digits are dropped.
 #[derive(Clone, Copy)]
 pub enum Rounding {
@@ -32,6 +39,13 @@ pub enum Rounding {
     Down,
     Up,
     TowardsZero,
+}
+
+/// A wide column as the product of an i64 and a constant. Its sum and its double need only the kernels.
+#[derive(Clone)]
+pub struct Multiple {
+    pub narrow: Expr,
+    pub factor: i64,
 }
 
 /// The digits of an exact number before and after the point.
@@ -80,15 +94,15 @@ pub fn is_wide(number: &Typed) -> bool {
     number.is_decimal() && number.expr.kind() == ValueType::Text
 }
 
-/// Whether it comes from a decimal column.
-fn is_strict(number: &Typed) -> bool {
+/// Whether a column or a cast made it a decimal.
+pub fn is_strict(number: &Typed) -> bool {
     number.is_decimal() && !number.is_loose
 }
 
 /// A scaled number as a value of `kind`, if that holds it.
-fn stored(number: i128, kind: ValueType) -> Option<Value> {
+pub fn stored(number: i128, kind: ValueType) -> Option<Value> {
     match kind {
-        ValueType::Text => LogicalType::decimal(PRECISION_MAX, 0)?.parse(&number.to_string()),
+        ValueType::Text => (count(number) <= PRECISION_MAX).then(|| Value::Text(wide_text(number).into())),
         _ => i64::try_from(number).ok().map(Value::I64),
     }
 }
@@ -109,16 +123,34 @@ fn nearest_float(value: &Value, scale: u8) -> Value {
     number.map_or(Value::Missing, |number| Value::F64(Value::canonical(number)))
 }
 
+/// Turns a column of a result into doubles if they keep every digit, and returns its type.
+pub fn settle(rows: &mut [Vec<Value>], column: usize, logical: LogicalType) -> LogicalType {
+    let LogicalType::Decimal { scale, .. } = logical else { return logical };
+    if rows.iter().any(|row| logical.json(&row[column]).is_string()) {
+        return logical;
+    }
+    for row in rows {
+        row[column] = nearest_float(&row[column], scale);
+    }
+    LogicalType::F64
+}
+
 pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<Expr, QueryError> {
     let scale = scale_of(&number);
     if let Some(value) = number.expr.constant() {
         return Ok(Expr::Constant(nearest_float(value, scale)));
     }
+    let unit = Expr::Constant(Value::F64(10_f64.powi(scale.into())));
+    if let Some(Multiple { narrow, factor }) = it.scope.multiple(&number.expr) {
+        let factor = Expr::Constant(Value::F64(factor as f64));
+        let scaled = it.operate(Arithmetic::Multiply, Expr::ToFloat(Box::new(narrow)), factor, syntax);
+        return Ok(it.operate(Arithmetic::Divide, scaled, unit, syntax));
+    }
     if !is_wide(&number) {
-        let unit = Expr::Constant(Value::F64(10_f64.powi(scale.into())));
         return Ok(it.operate(Arithmetic::Divide, Expr::ToFloat(Box::new(number.expr)), unit, syntax));
     }
     match number.source {
+        _ if it.has_wide_decimals() => {}
         Some(_) => it.record(&number, LogicalType::F64),
         None if is_strict(&number) => warn_of_doubles(it),
         None => {}
@@ -126,8 +158,18 @@ pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<E
     it.apply(vec![number], ValueType::F64, syntax, move |values| Ok(nearest_float(&values[0], scale)))
 }
 
-fn warn_of_doubles(it: &Translator<'_>) {
-    it.warn("decimals of more than 18 digits are computed as doubles, which keep 15: cast them to decimal(18, …)");
+pub fn warn_of_doubles(it: &Translator<'_>) {
+    it.warn(
+        "decimals that may exceed 18 digits are computed as doubles, which keep 15, until the cluster is finalized to \
+         feature version 6",
+    );
+}
+
+/// Warns that `operation`, which has no exact form, makes a double of a decimal.
+pub fn warn_of_inexact(it: &Translator<'_>, operand: &Typed, operation: &str) {
+    if is_strict(operand) {
+        it.warn(&format!("{operation} reads a decimal as a double, which keeps 15 digits: cast it to accept that"));
+    }
 }
 
 /// A narrow number with more digits after the point.
@@ -173,7 +215,12 @@ pub fn compare(
         let [left, right] = [left, right].map(|side| Box::new(scaled_up(it, side.clone(), digits.scale, syntax)));
         return Ok(Some(Expr::Compare { operator, left, right }));
     }
-    if left.logical == LogicalType::I64 && is_constant && right.is_loose {
+    // No integer lies between a short constant and its double.
+    let is_short = usize::from(other.whole + other.scale) <= FLOAT_DIGITS;
+    if left.logical == LogicalType::I64 && is_constant && right.is_loose && (is_short || !it.has_wide_decimals()) {
+        if !is_short {
+            warn_of_doubles(it);
+        }
         return Ok(None);
     }
     let exact = it.apply(vec![left.clone(), right.clone()], ValueType::Bool, syntax, move |values| {
@@ -197,41 +244,68 @@ pub fn arithmetic(
     left: &Typed,
     right: &Typed,
     syntax: &Syntax,
-) -> Option<Typed> {
-    let one = Digits::of(left)?;
-    let other = Digits::of(right)?;
+) -> Result<Option<Typed>, QueryError> {
+    let (Some(one), Some(other)) = (Digits::of(left), Digits::of(right)) else { return Ok(None) };
     let digits = match operator {
         Arithmetic::Multiply => Digits { whole: one.whole + other.whole, scale: one.scale + other.scale },
         Arithmetic::Add | Arithmetic::Subtract => {
             Digits { whole: one.whole.max(other.whole) + 1, ..one.covering(other) }
         }
         Arithmetic::Remainder => one.covering(other),
-        Arithmetic::Divide | Arithmetic::DivideWhole => return None,
+        Arithmetic::Divide | Arithmetic::DivideWhole => return Ok(None),
     };
     let scales = if operator == Arithmetic::Multiply { [one.scale, other.scale] } else { [digits.scale; 2] };
     let is_strict = is_strict(left) || is_strict(right);
-    if let (Some(first), Some(second)) = (left.expr.constant(), right.expr.constant()) {
+    let compute = move |first: &Value, second: &Value| {
         let first = rescaled(unscaled(first)?, one.scale, scales[0], Rounding::HalfAway)?;
         let second = rescaled(unscaled(second)?, other.scale, scales[1], Rounding::HalfAway)?;
-        let folded = match operator {
+        match operator {
             Arithmetic::Add => first.checked_add(second),
             Arithmetic::Subtract => first.checked_sub(second),
             Arithmetic::Multiply => first.checked_mul(second),
             _ => first.checked_rem(second),
-        };
-        return Some(constant(folded?, digits.scale)?.loose(!is_strict));
+        }
+    };
+    if let (Some(first), Some(second)) = (left.expr.constant(), right.expr.constant()) {
+        if let Some(folded) = compute(first, second).and_then(|number| constant(number, digits.scale)) {
+            return Ok(Some(folded.loose(!is_strict)));
+        }
+        if !it.has_wide_decimals() {
+            warn_of_doubles(it);
+            return Ok(None);
+        }
     }
     let has_room = !is_wide(left) && !is_wide(right) && digits.scale <= ROOMY_SCALE_MAX;
+    // The risk of an overflow pays only where the kernels would do all of the work.
+    let prefers_kernels = !it.has_wide_decimals() || (it.is_of_schema(&left.expr) && it.is_of_schema(&right.expr));
     let [first, second] = [(left, scales[0]), (right, scales[1])];
-    if digits.is_narrow() || (is_strict && has_room) {
+    if digits.is_narrow() || (is_strict && has_room && prefers_kernels) {
         let [first, second] = [first, second].map(|(side, scale)| scaled_up(it, side.clone(), scale, syntax));
-        return Some(Typed::new(it.operate(operator, first, second, syntax), digits.logical()).loose(!is_strict));
+        return Ok(Some(Typed::new(it.operate(operator, first, second, syntax), digits.logical()).loose(!is_strict)));
     }
-    if is_strict && !is_wide(left) && !is_wide(right) {
-        warn_of_doubles(it);
+    if it.has_wide_decimals() {
+        if digits.scale > PRECISION_MAX {
+            return Err(it.mismatch(OVERFLOW.to_owned(), syntax));
+        }
+        let wide = it.apply(vec![left.clone(), right.clone()], ValueType::Text, syntax, move |values| {
+            if operator == Arithmetic::Remainder && unscaled(&values[1]) == Some(0) {
+                return Ok(Value::Missing);
+            }
+            let number = compute(&values[0], &values[1]);
+            number.and_then(|number| stored(number, ValueType::Text)).ok_or_else(|| OVERFLOW.to_owned())
+        })?;
+        for (side, beside) in [(left, right), (right, left)] {
+            if let (Arithmetic::Multiply, Some(&Value::I64(factor))) = (operator, beside.expr.constant())
+                && !is_wide(side)
+            {
+                it.scope.note_multiple(&wide, Multiple { narrow: side.expr.clone(), factor });
+            }
+        }
+        return Ok(Some(Typed::new(wide, digits.logical()).loose(!is_strict)));
     }
+    warn_of_doubles(it);
     if !has_room {
-        return None;
+        return Ok(None);
     }
     // Doubles hold the scaled integers exactly up to 2^53 and never overflow, so `3 * 0.1` is the double of 0.3.
     let unit = |digits: u8| Expr::Constant(Value::F64(10_f64.powi(digits.into())));
@@ -246,7 +320,7 @@ pub fn arithmetic(
         }
     });
     let scaled = it.operate(operator, first, second, syntax);
-    Some(it.operate(Arithmetic::Divide, scaled, unit(digits.scale), syntax).into())
+    Ok(Some(it.operate(Arithmetic::Divide, scaled, unit(digits.scale), syntax).into()))
 }
 
 /// Alternatives as one decimal type; `None` if they are doubles.
@@ -257,10 +331,17 @@ pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result
         digits = digits.covering(more);
     }
     let is_strict = operands.iter().any(is_strict);
-    if !is_strict && !digits.is_narrow() {
+    if !it.has_wide_decimals() && !is_strict && !digits.is_narrow() {
+        warn_of_doubles(it);
         return Ok(None);
     }
-    let has_room = !operands.iter().any(is_wide) && (digits.is_narrow() || digits.scale <= ROOMY_SCALE_MAX);
+    let fits = |own: Digits| own.scale == digits.scale || Digits { scale: digits.scale, ..own }.is_narrow();
+    let all_fit = if it.has_wide_decimals() {
+        operands.iter().filter(|operand| !operand.is_null()).filter_map(Digits::of).all(fits)
+    } else {
+        digits.is_narrow() || digits.scale <= ROOMY_SCALE_MAX
+    };
+    let has_room = all_fit && !operands.iter().any(is_wide);
     let convert = |operand: &Typed| {
         let expr = match operand.clone() {
             null if null.is_null() => return Ok(null),
@@ -283,9 +364,7 @@ fn rescale(
     let from = scale_of(&number);
     it.apply(vec![number], kind, syntax, move |values| {
         let number = unscaled(&values[0]).and_then(|number| rescaled(number, from, scale, rounding));
-        number
-            .and_then(|number| stored(number, kind))
-            .ok_or_else(|| "a decimal has too many digits: cast it to double".into())
+        number.and_then(|number| stored(number, kind)).ok_or_else(|| OVERFLOW.to_owned())
     })
 }
 
@@ -296,9 +375,49 @@ pub fn round(it: &Translator<'_>, number: Typed, scale: u8, rounding: Rounding, 
         return Ok(number);
     }
     let is_loose = number.is_loose;
-    let kind = number.expr.kind();
+    // A sum of narrow decimals may exceed 64 bits.
+    let kind = if it.has_wide_decimals() && precision == PRECISION_MAX { ValueType::Text } else { number.expr.kind() };
     let rounded = rescale(it, number, scale, rounding, kind, syntax)?;
     Ok(Typed::new(rounded, LogicalType::Decimal { precision, scale }).loose(is_loose))
+}
+
+/// A decimal as a whole number that ends in `zeros` zeros.
+pub fn round_whole(it: &Translator<'_>, number: Typed, zeros: u64, rounding: Rounding, syntax: &Syntax) -> Translated {
+    let Some(Digits { whole, scale }) = Digits::of(&number) else { return Ok(number) };
+    let logical = Digits { whole: whole + 1, scale: 0 }.logical();
+    let is_loose = number.is_loose;
+    let rounded = it.map(vec![number], logical, syntax, move |values| {
+        let number = match u8::try_from(zeros) {
+            Ok(zeros) if zeros <= whole => unscaled(&values[0])
+                .and_then(|number| rescaled(number, scale + zeros, 0, rounding))
+                .and_then(|number| rescaled(number, 0, zeros, rounding)),
+            _ => Some(0),
+        };
+        number.and_then(|number| stored(number, logical.physical())).ok_or_else(|| OVERFLOW.to_owned())
+    });
+    Ok(rounded?.loose(is_loose))
+}
+
+/// A wide decimal as the integers `low` and `high` of `low + high × 2^64`, which the kernels can sum.
+pub fn halves(it: &Translator<'_>, wide: &Expr, syntax: &Syntax) -> Result<Vec<Expr>, QueryError> {
+    let half = |is_high: bool| {
+        it.apply(vec![wide.clone().into()], ValueType::I64, syntax, move |values| {
+            let number = unscaled(&values[0]).unwrap_or_default();
+            let low = number as i64;
+            Ok(Value::I64(if is_high { ((number - i128::from(low)) >> 64) as i64 } else { low }))
+        })
+    };
+    Ok(vec![half(false)?, half(true)?])
+}
+
+/// Digits with a fraction of any length beyond `scale`, rounded to that.
+fn parse_rounded(text: &str, scale: u8) -> Option<i128> {
+    let (kept, dropped) = text.split_at_checked(text.find('.')? + 1 + usize::from(scale))?;
+    if kept.contains(['e', 'E']) || !dropped.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let away = if text.starts_with('-') { -1 } else { 1 };
+    parse_decimal(kept, scale)?.checked_add(if dropped >= "5" { away } else { 0 })
 }
 
 /// The absolute value of a wide decimal.
@@ -318,13 +437,16 @@ pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bo
     };
     let source = operand.logical;
     let from = scale_of(&operand);
-    let is_strict = is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
+    let is_exact = it.has_wide_decimals();
+    // `powi` rounds more than once.
+    let unit = if is_exact { 10_i128.pow(scale.into()) as f64 } else { 10_f64.powi(scale.into()) };
+    let is_strict = is_exact || is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
     // More digits before the point do not make an i64 wide.
     let stays_narrow =
         operand.is_decimal() && !is_wide(&operand) && scale <= ROOMY_SCALE_MAX && operand.source.is_some();
     let kind = if stays_narrow && scale <= from { ValueType::I64 } else { target.physical() };
     let converted = it.apply(vec![operand], kind, syntax, move |values| {
-        let of_float = |number: f64| number.is_finite().then(|| (number * 10_f64.powi(scale.into())).round() as i128);
+        let of_float = |number: f64| number.is_finite().then(|| (number * unit).round() as i128);
         let number = match (source, &values[0]) {
             (_, Value::F64(number)) => of_float(*number),
             (LogicalType::Text, value) => {
@@ -332,6 +454,9 @@ pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bo
                 let exact = (scale..=PRECISION_MAX).find_map(|from| Some((parse_decimal(text, from)?, from)));
                 match exact {
                     Some((number, from)) => rescaled(number, from, scale, Rounding::HalfAway),
+                    None if is_exact => parse_rounded(text, scale).or_else(|| {
+                        text.parse().ok().and_then(of_float).filter(|number| usize::from(count(*number)) < FLOAT_DIGITS)
+                    }),
                     None => text.parse().ok().and_then(of_float),
                 }
             }

@@ -163,6 +163,9 @@ pub fn beside(document: &Typed, other: Typed) -> Typed {
 
 /// A value to compare elements with.
 fn comparand(it: &Translator<'_>, value: Typed, syntax: &Syntax) -> Translated {
+    if super::decimal::is_wide(&value) {
+        super::decimal::warn_of_inexact(it, &value, "a comparison with an element of a document");
+    }
     if value.is_decimal() { it.float(value, syntax).map(Typed::from) } else { Ok(value) }
 }
 

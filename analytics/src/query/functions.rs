@@ -187,8 +187,21 @@ fn rounded(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax)
     let (number, rest) = operands.split_first().filter(|(number, _)| number.is_decimal())?;
     let (scale, rounding) = match (name, rest) {
         ("round", []) => (0, Rounding::HalfAway),
+        ("round" | "trunc", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }])
+            if it.has_wide_decimals() =>
+        {
+            let rounding = if name == "round" { Rounding::HalfAway } else { Rounding::TowardsZero };
+            if *scale < 0 {
+                return Some(decimal::round_whole(it, number.clone(), scale.unsigned_abs(), rounding, syntax));
+            }
+            (u8::try_from(*scale).unwrap_or(u8::MAX), rounding)
+        }
         ("round", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }]) => {
             (u8::try_from(*scale).ok()?, Rounding::HalfAway)
+        }
+        ("round", [_]) => {
+            decimal::warn_of_inexact(it, number, "`round` to a varying number of digits");
+            return None;
         }
         ("floor", []) => (0, Rounding::Down),
         ("ceil" | "ceiling", []) => (0, Rounding::Up),

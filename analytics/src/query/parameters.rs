@@ -52,6 +52,9 @@ pub struct Bindings {
     pub positional: Vec<Parameter>,
     /// The values of `$name`, by the name without its `$`.
     pub named: BTreeMap<String, Parameter>,
+    /// Plan as a node of feature version 5 does, so that partial results merge with its own. Decimals of more than 18
+    /// digits are then computed as doubles.
+    pub is_version_5: bool,
 }
 
 impl Bindings {

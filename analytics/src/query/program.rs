@@ -11,7 +11,7 @@ use super::{
     Expr, Query, QueryError, SourceLocation,
     aggregates::{Call, Finish},
     computed::{ComputedColumns, ROW_NUMBER},
-    json,
+    decimal, json,
 };
 use crate::{
     aggregate::Partial,
@@ -39,6 +39,8 @@ pub(super) struct Output {
     pub logical: Option<LogicalType>,
     /// Whether it holds elements of documents, which are shown as the type that they have in common.
     pub is_element: bool,
+    /// Whether decimals are shown as doubles if those keep every digit.
+    pub is_loose: bool,
 }
 
 #[derive(Debug)]
@@ -210,7 +212,7 @@ impl Program {
         for group in partial.groups() {
             let mut inputs = group.key.clone();
             for (_, call, state) in &self.calls {
-                let value = call.value(&group.states[*state])?;
+                let value = call.value(&group.states[*state..])?;
                 if let (Finish::Joined(_), Value::Text(text)) = (&call.finish, &value) {
                     joined_bytes += text.len();
                 }
@@ -241,6 +243,7 @@ impl Program {
             types.push(match output.logical {
                 _ if output.is_element => json::narrow(&mut rows, column),
                 Some(logical) if logical.is_physical() && rows.iter().any(is_untyped) => None,
+                Some(logical) if output.is_loose => Some(decimal::settle(&mut rows, column, logical)),
                 logical => logical,
             });
         }

@@ -107,6 +107,8 @@ pub(crate) struct SortTerm {
 pub struct Statement {
     table: Option<Table>,
     pub(crate) rules: Rules,
+    /// As [`Bindings::is_version_5`].
+    pub(crate) is_version_5: bool,
     /// The instant of `now()`.
     pub(crate) now: Option<i64>,
     has_parameters: bool,
@@ -497,6 +499,7 @@ impl Statement {
         }
         if let Some((bindings, binder)) = reader.current {
             self.now = Some(bindings.now);
+            self.is_version_5 = bindings.is_version_5;
             self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
             self.bytes += binder.finish()?;
             self.check_aliases()?;

@@ -165,7 +165,7 @@ fn decimal_constants_are_exact() {
         ("select count(*) from ks where rate between 0.06 - 0.01 and 0.06 + 0.01", "2"),
         ("select 0.1 + 0.2, 0.1 + 0.2 = 0.3, round(2.675, 2), 2.5::int", "0.3|true|2.68|3"),
         ("n * 0.1", "0.3; 1.0; -0.7"),
-        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.2|0.9"),
+        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.20|0.9"),
         ("max((n + 9223372036854775000) * 1.5) > 1e19", "true"),
     ]);
 }
@@ -187,10 +187,49 @@ fn decimal_columns_are_exact() {
         ("select id from ks order by wide desc", "2; 1; 3"),
     ]);
     check_contains(&[
-        ("sum(wide)", "3.0 ! `wide`: decimal(38,18) is computed with as f64"),
         ("price * 9223372036854775807", "a result exceeds 64 bits"),
         ("price::decimal(4, 2)", "`100.10` cannot be cast to decimal(4,2)"),
     ]);
+}
+
+#[test]
+fn decimals_are_exact_to_38_digits() {
+    check(&[
+        ("max(round((rate * 0 + 1.15)::decimal(18, 2) * 0.5, 2)), max(rate::numeric * 0.5)", "0.58|0.0400"),
+        ("sum(wide), sum(-wide), avg(wide)", "3.000000000000000003|-3.000000000000000003|1.0"),
+        ("sum(wide * wide)", "3.000000000000000006000000000000000005"),
+        ("sum(wide) filter (where n > 3), sum(wide) filter (where n > 10)", "1.000000000000000002|null"),
+        ("sum(distinct wide % 0.000000000000000002), max(wide % 0)", "0.000000000000000001|null"),
+        ("sum(n * 1.5), avg(n * 1.5), max(n * 1.5 / 2)", "9.0|3.0|7.5"),
+        ("sum((n + 9000000000000000000) * 1.5)", "40500000000000000009.0"),
+        ("max(coalesce(n + 9000000000000000000, 0.5))", "9000000000000000010.0"),
+        ("count_if(id + 9007199254740992 > 9007199254740992.5)", "3"),
+        ("sum(price) * 1000000000000000000", "700750000000000000000.00"),
+        ("max(round(price + 50, -2)), max(trunc(price, 1)), max(round(price, -99))", "500|400.4|0"),
+        ("select n::decimal(38, 1) * 2 as d, count(*) from ks group by d order by d", "-14.0|1; 6.0|1; 20.0|1"),
+        ("select 0.1234567890123456789 + 1", "1.1234567890123456789"),
+        ("select '-0.1234567890123456789550000000000000000000001'::decimal(38, 20)", "-0.12345678901234567896"),
+    ]);
+    check_contains(&[
+        ("wide * wide * wide", "too many digits"),
+        ("n * 99999999999999999999999999999999999999", "too many digits"),
+        ("sum(id + 40000000000000000000000000000000000000)", "too many digits"),
+        ("n::decimal(39, 2)", "needs 1 to 38 digits"),
+        ("median(wide)", "! `median` reads a decimal as a double"),
+    ]);
+}
+
+#[test]
+fn decimals_of_version_5_are_doubles_with_a_warning() {
+    let bindings = Bindings { is_version_5: true, ..Bindings::at(NOW) };
+    for (item, expected) in [
+        ("sum(wide)", "3.0 ! `wide`: decimal(38,18) is computed with as f64"),
+        ("max(rate::decimal(18, 2) * 0.5)", "0.04 ! decimals that may exceed 18 digits"),
+        ("max(n::decimal(38, 2))", "10.0 ! decimals that may exceed 18 digits"),
+    ] {
+        let answer = ask_with(&format!("select {item} from ks"), &bindings, &ROWS);
+        assert!(answer.starts_with(expected), "{item}: {answer}");
+    }
 }
 
 #[test]

@@ -11,7 +11,8 @@ use super::{
     Arithmetic, Comparison, Expr, QueryError, Rules, SourceLocation, Statement, casts,
     compare::{self, compare, unknown_truth},
     computed::{Computed, ComputedColumns, Operation},
-    decimal, documents, functions,
+    decimal::{self, Multiple},
+    documents, functions,
     parse::source_location,
     patterns,
     references::unknown_column,
@@ -33,7 +34,7 @@ use sqlparser::{
 };
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     panic::RefUnwindSafe,
 };
 
@@ -75,6 +76,8 @@ impl<'a> Context<'a> {
 /// The computed columns over rows, or those over groups.
 pub struct Scope {
     columns: RefCell<ComputedColumns>,
+    /// By the index of their column.
+    multiples: RefCell<BTreeMap<usize, Multiple>>,
     steps: Cell<usize>,
     constant_bytes: Cell<usize>,
 }
@@ -83,7 +86,18 @@ impl Scope {
     /// Computed columns are numbered from `first`.
     pub fn new(first: usize) -> Scope {
         let columns = RefCell::new(ComputedColumns { first, list: Vec::new() });
-        Scope { columns, steps: Cell::new(0), constant_bytes: Cell::new(0) }
+        Scope { columns, multiples: RefCell::default(), steps: Cell::new(0), constant_bytes: Cell::new(0) }
+    }
+
+    pub fn note_multiple(&self, column: &Expr, multiple: Multiple) {
+        if let Expr::Column { index, .. } = column {
+            self.multiples.borrow_mut().insert(*index, multiple);
+        }
+    }
+
+    pub fn multiple(&self, column: &Expr) -> Option<Multiple> {
+        let Expr::Column { index, .. } = column else { return None };
+        self.multiples.borrow().get(index).cloned()
     }
 
     pub fn has_columns(&self) -> bool {
@@ -144,6 +158,19 @@ impl Translator<'_> {
 
     pub fn is_current(&self) -> bool {
         self.context.statement.rules() == Rules::V5
+    }
+
+    /// Whether decimals are computed with up to 38 digits.
+    pub fn has_wide_decimals(&self) -> bool {
+        self.is_current() && !self.context.statement.is_version_5
+    }
+
+    /// Whether it reads no computed column, group or aggregate.
+    pub fn is_of_schema(&self, expr: &Expr) -> bool {
+        let mut columns = Vec::new();
+        expr.collect_columns(&mut columns);
+        let first = self.scope.columns.borrow().first;
+        first == self.schema.len() && columns.iter().all(|column| *column < first)
     }
 
     pub fn warn(&self, warning: &str) {
@@ -540,6 +567,13 @@ impl Translator<'_> {
         if self.is_current() && (one.is_null() || other.is_null()) {
             return Ok(Typed::null());
         }
+        for (operand, beside) in [(&one, &other), (&other, &one)] {
+            if operator == Arithmetic::DivideWhole {
+                decimal::warn_of_inexact(self, operand, "`//`");
+            } else if beside.is_dynamic() && operator != Arithmetic::Divide {
+                decimal::warn_of_inexact(self, operand, "arithmetic with an element of a document");
+            }
+        }
         // Text that is subtracted from an instant, or an instant from it, is one too.
         let quantity = |operand: Typed, beside: &Typed, side| {
             let is_open = operand.is_dynamic() || operand.constant_text().is_some();
@@ -567,7 +601,7 @@ impl Translator<'_> {
             }
         }
         let has_decimal = one.is_decimal() || other.is_decimal();
-        if has_decimal && let Some(exact) = decimal::arithmetic(self, operator, &one, &other, syntax) {
+        if has_decimal && let Some(exact) = decimal::arithmetic(self, operator, &one, &other, syntax)? {
             return Ok(exact);
         }
         if has_decimal || operator == Arithmetic::Divide || one.logical != other.logical {

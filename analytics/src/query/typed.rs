@@ -22,8 +22,9 @@ pub type Translated = Result<Typed, QueryError>;
 pub struct Typed {
     pub expr: Expr,
     pub logical: LogicalType,
-    /// Whether the type yields to its use. A loose decimal is a constant or a cast: exact up to 18 digits, and else a
-    /// double. Loose JSON is an element of a document, and loose text the result of `->>`; either may be a number.
+    /// Whether the type yields to its use. A loose decimal comes from constants and integers, and is a double in a
+    /// result that loses no digit by that. In feature version 5 a cast is loose too, and the result always a double.
+    /// Loose JSON is an element of a document, and loose text the result of `->>`; either may be a number.
     pub is_loose: bool,
     /// The column of the schema whose values it has.
     pub source: Option<usize>,
@@ -297,9 +298,9 @@ impl Translator<'_> {
         })
     }
 
-    /// As a column of the result, where a loose decimal is a double.
+    /// As a column of the result, where a loose decimal of feature version 5 is a double.
     pub fn settled(&self, operand: Typed, syntax: &Syntax) -> Translated {
-        if operand.is_decimal() && operand.is_loose {
+        if operand.is_decimal() && operand.is_loose && !self.has_wide_decimals() {
             return self.float(operand, syntax).map(Typed::from);
         }
         Ok(operand)

@@ -21,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Mode, ReadLevel,
+    Mode, ReadLevel, live,
     proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient, sql_client::SqlClient},
 };
 use rand::Rng as _;
@@ -261,7 +261,7 @@ fn set_epoch(query: &mut Option<proto::ShardQueryRequest>, sending: &Attempt) {
     }
 }
 
-impl QueryRequest for proto::ShardTaskRequest {
+impl QueryRequest for live::ShardTaskRequest {
     type Reply = proto::ShardTaskReply;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
@@ -269,7 +269,9 @@ impl QueryRequest for proto::ShardTaskRequest {
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        sender.messages_at(sender.sql().run_shard_task(sender.request(self)).await)
+        let channel = sender.sending.node.bulk_channel();
+        let mut sql = live::sql_client::SqlClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+        sender.messages_at(sql.run_shard_task(sender.request(self)).await)
     }
 }
 
@@ -298,7 +300,7 @@ impl Client {
         &self,
         keyspace: &str,
         placement: Bytes,
-        request: proto::ShardTaskRequest,
+        request: live::ShardTaskRequest,
         preferred: Option<&str>,
         timeout: Duration,
     ) -> Result<Vec<proto::ShardTaskReply>, Failure> {

@@ -5,7 +5,7 @@
 use super::proto::FlightDescriptor;
 use bytes::Bytes;
 use kvorum_api::{
-    ReadAt, Refused, prefix_end,
+    ReadAt, Refused, live, prefix_end,
     proto::{self, read_level::Kind, shard_query_request::Job},
     snapshot::time_text,
     units,
@@ -97,21 +97,28 @@ pub struct TicketBindings {
     now_micros: i64,
     /// The id, field and type of each.
     indexes: Vec<(u64, String, String)>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_version_6: bool,
 }
 
 impl TicketBindings {
-    pub fn of(bindings: &proto::QueryBindings) -> TicketBindings {
+    pub fn of(bindings: &live::QueryBindings) -> TicketBindings {
         let indexes = bindings.indexes.iter().map(|it| (it.index, it.field.clone(), it.r#type.clone())).collect();
-        TicketBindings { now_micros: bindings.now_micros, indexes }
+        TicketBindings { now_micros: bindings.now_micros, indexes, is_version_6: bindings.is_version_6 }
     }
 }
 
 impl Ticket {
     /// `None` selects the released rules.
-    pub fn query_bindings(&self) -> Option<proto::QueryBindings> {
-        let TicketBindings { now_micros, indexes } = self.bindings.clone()?;
+    pub fn query_bindings(&self) -> Option<live::QueryBindings> {
+        let TicketBindings { now_micros, indexes, is_version_6 } = self.bindings.clone()?;
         let indexes = indexes.into_iter().map(|(index, field, r#type)| proto::IndexedField { index, field, r#type });
-        Some(proto::QueryBindings { parameters: self.read.parameters(), now_micros, indexes: indexes.collect() })
+        Some(live::QueryBindings {
+            parameters: self.read.parameters(),
+            now_micros,
+            indexes: indexes.collect(),
+            is_version_6,
+        })
     }
 }
 

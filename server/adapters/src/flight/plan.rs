@@ -18,7 +18,8 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     ReadAt, ReadLevel, Refused, Retry, SnapshotId,
-    proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
+    live::QueryBindings,
+    proto::{QueryDistribution, ShardQueryRequest},
 };
 use kvorum_consensus::snapshot::{KeepAlive, OpenRequest};
 use kvorum_server_core::{

@@ -23,7 +23,7 @@ use futures::{
 };
 use kvorum_analytics::{keyspace::star_needs_names, query::Statement};
 use kvorum_api::{
-    ReadAt, ReadLevel, Refused,
+    ReadAt, ReadLevel, Refused, live,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use kvorum_consensus::snapshot::Race;
@@ -140,7 +140,7 @@ impl Queries {
     /// One shard's part of a query that another node has admitted.
     pub fn run_shard(
         self: &Arc<Self>,
-        request: proto::ShardTaskRequest,
+        request: live::ShardTaskRequest,
         timeout: Option<Duration>,
     ) -> Replies<proto::ShardTaskReply> {
         self.spawn(None, timeout, |queries, sender| run_shard(queries, request, sender))
@@ -400,7 +400,7 @@ async fn filter(
 
 async fn run_shard(
     queries: Arc<Queries>,
-    request: proto::ShardTaskRequest,
+    request: live::ShardTaskRequest,
     sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
     let mut prepared =

@@ -28,7 +28,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{
-    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId,
+    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId, live,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -46,7 +46,7 @@ pub struct PreparedQuery {
     scan: ScanRequest,
     pub task: Task,
     /// What every shard plans the text with; `None` = by the released rules.
-    pub bindings: Option<proto::QueryBindings>,
+    pub bindings: Option<live::QueryBindings>,
     /// The result, if the statement reads no rows.
     pub(super) constant: Option<ResultSet>,
 }
@@ -55,7 +55,7 @@ pub struct PreparedQuery {
 enum BindingSource {
     /// This node fixes them, for these parameters.
     Coordinator(Vec<proto::QueryParameter>),
-    Given(Option<proto::QueryBindings>),
+    Given(Option<live::QueryBindings>),
 }
 
 impl PreparedQuery {
@@ -77,7 +77,7 @@ impl PreparedQuery {
     pub async fn with_bindings(
         queries: Arc<Queries>,
         request: proto::ShardQueryRequest,
-        bindings: Option<proto::QueryBindings>,
+        bindings: Option<live::QueryBindings>,
     ) -> Result<PreparedQuery, QueryFailure> {
         PreparedQuery::prepare(queries, request, BindingSource::Given(bindings)).await
     }
@@ -122,7 +122,9 @@ impl PreparedQuery {
             }
             BindingSource::Coordinator(parameters) => {
                 let support = resolved.table.map.require(Feature::QueryRules);
-                let bindings = wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes);
+                let is_version_6 = resolved.table.map.has(Feature::WideDecimals);
+                let bindings =
+                    wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes, is_version_6);
                 let job = move || (parse::for_coordinator(&text, &name, &bindings, support), bindings);
                 let (parsed, bindings) = pool.run(job).await;
                 (parsed?, if support.is_ok() { Some(bindings) } else { None })
@@ -336,7 +338,7 @@ impl PreparedQuery {
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
-        let request = proto::ShardTaskRequest { query: Some(request), snapshot, bindings: self.bindings.clone() };
+        let request = live::ShardTaskRequest { query: Some(request), snapshot, bindings: self.bindings.clone() };
         let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,

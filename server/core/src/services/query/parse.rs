@@ -13,7 +13,7 @@ use kvorum_analytics::{
     result::ResultSet,
     schema::Schema,
 };
-use kvorum_api::{Feature, feature::NotFinalized, proto};
+use kvorum_api::{Feature, feature::NotFinalized, live, proto};
 use kvorum_storage::index::IndexSpec;
 
 /// What a coordinator makes of a request.
@@ -27,7 +27,7 @@ pub(super) struct Parsed {
 pub fn plan(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: Option<&proto::QueryBindings>,
+    bindings: Option<&live::QueryBindings>,
 ) -> Result<Plan, QueryFailure> {
     plan_of(statement(request, keyspace, bindings)?, request, bindings)
 }
@@ -37,7 +37,7 @@ pub fn plan(
 pub(super) fn for_coordinator(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: &proto::QueryBindings,
+    bindings: &live::QueryBindings,
     support: Result<(), NotFinalized>,
 ) -> Result<Parsed, QueryFailure> {
     let current = statement(request, keyspace, Some(bindings));
@@ -82,7 +82,7 @@ fn schema(request: &proto::ShardQueryRequest) -> Result<Option<Schema>, QueryFai
 fn plan_of(
     statement: Statement,
     request: &proto::ShardQueryRequest,
-    bindings: Option<&proto::QueryBindings>,
+    bindings: Option<&live::QueryBindings>,
 ) -> Result<Plan, QueryFailure> {
     let select = request.rows.as_ref().map_or(&[][..], |rows| &rows.select);
     let indexes = index_types(&wire::indexes(bindings));
@@ -93,7 +93,7 @@ fn plan_of(
 fn statement(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: Option<&proto::QueryBindings>,
+    bindings: Option<&live::QueryBindings>,
 ) -> Result<Statement, QueryFailure> {
     let mut clauses = Clauses::default();
     clauses.aggregates = &request.aggregates;
@@ -122,8 +122,9 @@ fn statement(
     Ok(statement)
 }
 
-fn read_bindings(message: &proto::QueryBindings) -> Result<Bindings, QueryFailure> {
+fn read_bindings(message: &live::QueryBindings) -> Result<Bindings, QueryFailure> {
     let mut bindings = Bindings::at(message.now_micros);
+    bindings.is_version_5 = !message.is_version_6;
     for (index, parameter) in message.parameters.iter().enumerate() {
         let invalid = |problem: String| QueryFailure::Invalid(format!("parameter {}: {problem}", index + 1));
         let json = serde_json::from_str(&parameter.json).map_err(|error| invalid(format!("not JSON: {error}")))?;

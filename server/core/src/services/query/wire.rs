@@ -19,6 +19,7 @@ use kvorum_analytics::{
 use kvorum_api::{
     KeyspaceId, Receipt, Refused, ShardId, Stamp,
     frame::WireReceipt,
+    live,
     proto::{self, query_value},
 };
 use kvorum_consensus::replicator::CommitAge;
@@ -70,21 +71,27 @@ pub fn word(kind: ColumnType, rules: Rules) -> String {
 }
 
 /// What a coordinator fixes for a query that starts at `now`.
-pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> proto::QueryBindings {
+pub fn bindings(
+    parameters: Vec<proto::QueryParameter>,
+    now: Stamp,
+    indexes: &[IndexSpec],
+    is_version_6: bool,
+) -> live::QueryBindings {
     let field = |index: &IndexSpec| proto::IndexedField {
         index: index.id,
         field: index.field.clone(),
         r#type: index.kind.clone(),
     };
-    proto::QueryBindings {
+    live::QueryBindings {
         parameters,
         now_micros: now.ms() as i64 * 1_000,
         indexes: indexes.iter().map(field).collect(),
+        is_version_6,
     }
 }
 
 /// The indexes that a query was planned with.
-pub fn indexes(bindings: Option<&proto::QueryBindings>) -> Vec<IndexSpec> {
+pub fn indexes(bindings: Option<&live::QueryBindings>) -> Vec<IndexSpec> {
     let spec = |it: &proto::IndexedField| IndexSpec { id: it.index, field: it.field.clone(), kind: it.r#type.clone() };
     bindings.iter().flat_map(|bindings| &bindings.indexes).map(spec).collect()
 }
