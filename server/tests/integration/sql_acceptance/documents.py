@@ -1,4 +1,4 @@
-"""Generates JSON documents with missing, mixed and nested fields, and states how DuckDB reads each field."""
+"""Generates JSON documents with missing, mixed, dotted and nested fields, and states how DuckDB reads each field."""
 
 import random
 from collections.abc import Callable
@@ -34,6 +34,9 @@ CLEAN: dict[str, tuple[str, Generator]] = {
     "qty": ("BIGINT", lambda rng: rng.randint(-5, 20)),
     "price": ("DOUBLE", lambda rng: rng.choice([rng.randint(-40, 400) / 4, rng.randint(0, 50)])),
     "rate": ("DOUBLE", lambda rng: rng.randint(0, 10) / 100),
+    "cost": ("DOUBLE", lambda rng: rng.randint(-2_000, 20_000) / 100),
+    "balance": ("VARCHAR", lambda rng: f"{rng.choice([0, -(10**20), 10**20, 2**63])}.{rng.randrange(10**6):06}"),
+    "http.status": ("BIGINT", lambda rng: rng.choice([2, 3, 4, 5])),
     "paid": ("BOOLEAN", lambda rng: rng.random() < 0.5),
     "city": ("VARCHAR", lambda rng: rng.choice(CITIES)),
     "zip": ("VARCHAR", lambda rng: rng.choice(["01067", "00501", "010", "0010", "09", "007"])),
@@ -63,6 +66,10 @@ MIXED: dict[str, tuple[Generator, list[Any]]] = {
 """Fields with a generator of their usual values, and odd values. DuckDB reads them as JSON."""
 
 DUCKDB_TYPES = {"id": "BIGINT"} | {name: kind for name, (kind, _) in CLEAN.items()} | dict.fromkeys(MIXED, "JSON")
+
+ABSENT = "ghost"
+"""A field that no document has."""
+DUCKDB_TYPES[ABSENT] = "BIGINT"
 
 
 def key_of(document: Document) -> str:

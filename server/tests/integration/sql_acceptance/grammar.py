@@ -8,7 +8,7 @@ import random
 import re
 from dataclasses import dataclass
 
-from documents import CITIES, MIXED, TAGS
+from documents import CITIES, CLEAN, MIXED, TAGS
 
 
 def quoted(text: str) -> str:
@@ -28,6 +28,16 @@ USES = {
 LEAVES = {
     "int": ["<qty>", "<qty>", "<id>", "<buyer.age>", "<account>", "len(<tags>)", "<scores>[1]", "<scores>[-1]"],
     "float": ["<price>"],
+    "decimal": [
+        "CAST(<cost> AS $digits)",
+        "CAST(<cost> AS $digits)",
+        "CAST($whole AS $digits)",
+        "CAST(<balance> AS DECIMAL(27, 6))",
+        "CAST(<balance> AS DECIMAL(24, 2))",
+        "(CAST(<balance> AS DECIMAL(24, 2)) * CAST(<rate> AS DECIMAL(3, 2)))",
+        "($whole * $fraction)",
+        "($whole + 9007199254740992.5)",
+    ],
     "text": ["<city>", "<city>", "<zip>", "<buyer.name>", "<buyer.home.town>", "<tags>[1]", "<tags>[2]", "<email>"],
     "date": ["<ordered>", "<shipped>"],
     "time": ["<seen>"],
@@ -36,6 +46,24 @@ LEAVES = {
 
 RULES = {
     "small": ["0", "1", "2", "3", "7", "10", "19"],
+    "whole": ["<qty>", "<id>", "<buyer.age>", "<http.status>"],
+    "fraction": ["0.5", "1.15", "0.075", "2.50"],
+    "digits": ["DECIMAL(9, 1)", "DECIMAL(10, 2)", "DECIMAL(18, 2)", "NUMERIC", "DECIMAL(24, 4)"],
+    "decimal": [
+        "($decimal + $decimal)",
+        "($decimal - $decimal)",
+        "($decimal * $fraction)",
+        "($decimal % $fraction)",
+        "(-$decimal)",
+        "abs($decimal)",
+        "round($decimal * 0.5, 2)",
+        "round($decimal, -1)",
+        "trunc($decimal, 1)",
+        "floor($decimal)",
+        "coalesce($decimal, $fraction)",
+        "greatest($decimal, $whole)",
+        "CASE WHEN $bool THEN $decimal ELSE $decimal END",
+    ],
     "divisor": ["2", "3", "7"],
     "word": [quoted(word) for word in [*CITIES, "vip", "Bo", "010", "m"]],
     "tag": [quoted(tag) for tag in TAGS],
@@ -43,6 +71,7 @@ RULES = {
     "compare": ["=", "<>", "<", "<=", ">", ">="],
     "unit": ["'day'", "'week'", "'month'", "'year'"],
     "int": [
+        "<http.status>",
         "($int + $int)",
         "($int - $small)",
         "($int * $small)",
@@ -93,6 +122,8 @@ RULES = {
         "($bool OR $bool)",
         "(NOT ($bool))",
         "$int $compare $int",
+        "$decimal $compare $decimal",
+        "$decimal $compare $fraction",
         "$float $compare $int",
         "$float $compare 12.25",
         "$text $compare $text",
@@ -119,7 +150,7 @@ RULES = {
         "list_contains(<tags>, $tag)",
         "list_contains(<scores>, $small)",
     ],
-    "value": ["$int", "$int", "$float", "$text", "$text", "$date", "$time", "($bool)"],
+    "value": ["$int", "$int", "$float", "$decimal", "$decimal", "$text", "$text", "$date", "$time", "($bool)"],
     "item": ["$value"] * 8 + ["<tags>", "<scores>", "<buyer>"],
     "number": ["$int", "$float"],
     "aggregate": [
@@ -129,6 +160,9 @@ RULES = {
         "count(DISTINCT $value)",
         "count(*) FILTER (WHERE $bool)",
         "sum($number)",
+        "sum($decimal)",
+        "sum(DISTINCT $decimal)",
+        "round(sum($decimal) FILTER (WHERE $bool), 1)",
         "sum($int) FILTER (WHERE $bool)",
         "avg($number)",
         "min($value)",
@@ -187,6 +221,19 @@ STATEMENTS = [
     "SELECT $value AS g, $value AS h, $aggregate FROM {table}{where} GROUP BY g, h HAVING count(*) > 1",
     "SELECT $value AS g, count(*) AS n FROM {table}{where} GROUP BY ALL ORDER BY n DESC, g$direction$limit",
 ]
+# Aliases that hide columns, and a field that no row has.
+NAME_STATEMENTS = [
+    "SELECT <id>, $value AS qty FROM {table} o{where} ORDER BY o.<qty>$direction, o.<id>$limit",
+    "SELECT <id>, $value AS qty FROM {table} o{where} ORDER BY qty$direction, 1$limit",
+    "SELECT <id>, -<qty> AS qty, o.<qty> + 1 FROM {table} o{where} ORDER BY o.<qty> + 1$direction, 1$limit",
+    "SELECT <qty> AS id, <id> AS qty FROM {table} o{where} ORDER BY id$direction, o.<id>$limit",
+    "SELECT <id>, $value AS age FROM {table} o{where} ORDER BY <buyer.age>$direction, 1$limit",
+    "SELECT -<qty> AS qty, count(*) FROM {table} o{where} GROUP BY o.<qty> ORDER BY o.<qty>$direction$limit",
+    "SELECT <qty> // 3 AS qty, count(*) FROM {table} o{where} GROUP BY <qty>",
+    "SELECT <city>, sum(<qty>) AS qty FROM {table} o{where} GROUP BY o.<city> HAVING max(o.<qty>) > $small",
+    "SELECT <id>, coalesce(<ghost>, $whole) FROM {table}{where}",
+    "SELECT count(o.<ghost>), $aggregate FROM {table} o{where}",
+]
 MIXED_STATEMENTS = [
     "SELECT <id>, $mixed_value FROM {table}{where}",
     "SELECT <id> FROM {table}{where} ORDER BY <quoted:number>$direction, <id>$limit",
@@ -203,6 +250,11 @@ MIXED_STATEMENTS = [
 _COLUMN = re.compile(r"<([a-z.]+)(?::([a-z]+))?>")
 
 
+def _identifier(name: str) -> str:
+    """Quotes a field with a dot in its own name."""
+    return f'"{name}"' if "." in name and name in CLEAN else name
+
+
 @dataclass
 class Query:
     """A statement and its filter, with the columns still marked."""
@@ -216,13 +268,13 @@ class Query:
         return self.statement.format(table=table, where=where)
 
     def for_kvorum(self, table: str, selection: str = "") -> str:
-        return _COLUMN.sub(r"\1", self._text(table, selection))
+        return _COLUMN.sub(lambda column: _identifier(column[1]), self._text(table, selection))
 
     def for_duckdb(self, table: str) -> str:
         def read(column: re.Match[str]) -> str:
             name, use = column.groups()
             if use is None:
-                return name
+                return _identifier(name)
             if name == "zip":
                 return "CAST(zip AS DOUBLE)"
             return USES[use].format("(extra -> 'n')" if name == "extra.n" else name)
@@ -253,12 +305,22 @@ def _expand(rng: random.Random, text: str, depth: int) -> str:
     return re.sub(r"\$([a-z_]+)", expand_rule, text)
 
 
+def _qualify(rng: random.Random, text: str) -> str:
+    """Names the table `o`, and puts that before half of the clean columns."""
+    text = text.replace("{table}{where}", "{table} o{where}")
+    return re.sub(r"(?<!\.)<[a-z.]+>", lambda column: rng.choice(["", "o."]) + column[0], text)
+
+
 def generate(rng: random.Random, *, is_mixed: bool) -> Query:
     """A query over clean columns only, or one that uses a mixed column too."""
     if not is_mixed:
-        statement, condition = rng.choice(STATEMENTS), rng.choice(["", "$bool"])
+        statement = rng.choice(NAME_STATEMENTS if rng.random() < 0.25 else STATEMENTS)
+        condition = rng.choice(["", "$bool"])
     elif rng.random() < 0.3:
         statement, condition = rng.choice(STATEMENTS), "$mixed_bool"
     else:
         statement, condition = rng.choice(MIXED_STATEMENTS), rng.choice(["", "", "$bool", "$mixed_bool"])
-    return Query(_expand(rng, statement, 2), _expand(rng, condition, 2))
+    query = Query(_expand(rng, statement, 2), _expand(rng, condition, 2))
+    if rng.random() < 0.25:
+        return Query(_qualify(rng, query.statement), _qualify(rng, query.condition))
+    return query

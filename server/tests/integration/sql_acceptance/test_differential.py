@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 
 import documents
@@ -19,6 +20,7 @@ import grammar
 import pytest
 from answers import (
     Answer,
+    Row,
     are_same_rows,
     ask_duckdb,
     ask_kvctl,
@@ -75,6 +77,8 @@ def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
 
 
 def has_field(row: object, column: str) -> bool:
+    if isinstance(row, dict) and column in row:
+        return True
     for name in column.split("."):
         if not isinstance(row, dict) or name not in row:
             return False
@@ -118,13 +122,23 @@ class Mismatch(Exception):
     """An answer that breaks the safety bound."""
 
 
+def with_decimals(rows: list[Row], expected: list[Row]) -> list[Row]:
+    """Turns doubles into decimals where those are expected, so that they are compared without a tolerance."""
+    exact = {index for row in expected for index, value in enumerate(row) if isinstance(value, Decimal)}
+    return [
+        tuple(Decimal(repr(it)) if index in exact and isinstance(it, float) else it for index, it in enumerate(row))
+        for row in rows
+    ]
+
+
 def judge(query: Query, table: Table, answer: Answer) -> str:
     """Whether the answer is "equal", "warned" or "refused"."""
     doubtful = query.mixed_columns | table.absent_columns(query)
     if answer.refusal is not None:
         # If no selected row has an array, the refusal names the value and its place in the query instead.
         has_no_array = "items" in query.mixed_columns and "is not an array" in answer.refusal
-        if not has_no_array and not any(column in answer.refusal for column in query.mixed_columns):
+        refusable = query.mixed_columns | (query.columns & {documents.ABSENT})
+        if not has_no_array and not any(column in answer.refusal for column in refusable):
             raise Mismatch(f"refused without naming a mixed column: {answer.refusal}")
         return "refused"
     # DuckDB knows the type of an array's elements, so it writes 8 where Kvorum writes 8.0 and says so.
@@ -134,14 +148,15 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     for warning in answer.warnings:
         if may_write_element and "its text has a fraction" in warning:
             writes_element = True
-        elif not any(f"`{column}`" in warning for column in doubtful):
+        elif not any(f"`{column}`" in warning or f"`o.{column}`" in warning for column in doubtful):
             raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
     if writes_element or (answer.warnings and query.mixed_columns):
         return "warned"
     expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
 
     def equals(other: Answer) -> bool:
-        return other.refusal is None and are_same_rows(answer.rows, other.rows, is_ordered=query.is_ordered)
+        rows = with_decimals(answer.rows, other.rows)
+        return other.refusal is None and are_same_rows(rows, other.rows, is_ordered=query.is_ordered)
 
     # A few selected rows may hold only odd values, which then give the column their type.
     if equals(expected) or (query.mixed_columns and equals(table.native_answer(query))):
