@@ -6,7 +6,7 @@ use super::{
     computed::{Operation, ROW_NUMBER},
     program::{Output, SortKey},
     statement::{Item, Term},
-    syntax::{bare, column_name, normalized, operands},
+    syntax::{bare, column_name, find, normalized, operands},
     translate::{Context, Scope, Translator},
     typed::{Translated, Typed},
 };
@@ -17,6 +17,7 @@ use crate::{
     logical::{LogicalType, Readings},
     result::ResultSet,
     schema::Schema,
+    text::quoted,
     value::{Value, ValueType},
 };
 use sqlparser::ast::{Expr as Syntax, Ident};
@@ -112,6 +113,13 @@ impl<'a> Compiler<'a> {
 
     fn compile(mut self) -> Result<Program, QueryError> {
         let statement = self.statement;
+        if let Some(name) = statement.hidden_column.as_ref().filter(|_| statement.rules() == Rules::V5) {
+            self.context.warnings.borrow_mut().insert(format!(
+                "{}: before feature version 6 this name means the alias, although it is qualified; rename the alias, \
+                 or run `kvctl cluster upgrade finalize`",
+                quoted(name)
+            ));
+        }
         let filter =
             statement.filter.as_ref().map(|term| self.over_rows(term.part).filter(&term.syntax)).transpose()?;
         if statement.selects_rows {
@@ -238,7 +246,14 @@ impl<'a> Compiler<'a> {
             let translator = Translator { resolve: Some(&resolve), ..self.over_rows(term.part) };
             return self.key(translate(&translator, &term.syntax)?, term);
         }
-        let resolve = |it: &Translator<'_>, syntax: &Syntax| self.resolve(it, syntax, sees_aliases);
+        let is_having = self.statement.having.as_ref().is_some_and(|having| std::ptr::eq(having, term));
+        let resolve = |it: &Translator<'_>, syntax: &Syntax| {
+            if is_having && self.statement.is_v6 {
+                self.resolve_in_having(it, syntax)
+            } else {
+                self.resolve(it, syntax, sees_aliases)
+            }
+        };
         let translator = Translator { scope: &self.outputs, resolve: Some(&resolve), ..self.over_rows(term.part) };
         translate(&translator, &term.syntax)
     }
@@ -260,6 +275,29 @@ impl<'a> Compiler<'a> {
         self.over_rows(it.part).expr(syntax)?;
         let message = format!("`{syntax}` is no aggregate and no group: group by it, or write one like max({syntax})");
         Err(it.mismatch(message, syntax))
+    }
+
+    /// In `HAVING`, an alias also goes before a column that is no group.
+    fn resolve_in_having(&self, it: &Translator<'_>, syntax: &Syntax) -> Result<Option<Typed>, QueryError> {
+        let Some(key) = self.group_of(it, syntax)? else {
+            return match column_name(syntax).and(self.statement.item_named(syntax)) {
+                Some(item) => self.output(&item.term, false, |it, syntax| it.expr(syntax)).map(Some),
+                None if is_aggregate(syntax) => self.aggregate(it, syntax).map(Some),
+                None if column_name(syntax).is_some() => self.resolve(it, syntax, true),
+                None => Ok(None),
+            };
+        };
+        // Standard SQL reads a repeated group expression as that group, but DuckDB applies it to the alias again.
+        let ambiguous = |node: &Syntax| {
+            let name = column_name(node)?;
+            self.statement.item_named(node)?;
+            it.existing(&name.value)?;
+            matches!(self.group_of(it, node), Ok(None)).then_some(name.value)
+        };
+        if let Some(name) = find(syntax, &ambiguous) {
+            it.warn(&format!("{}: HAVING reads the column here, not the alias; rename the alias", quoted(&name)));
+        }
+        Ok(Some(key))
     }
 
     fn group_of(&self, it: &Translator<'_>, syntax: &Syntax) -> Result<Option<Typed>, QueryError> {

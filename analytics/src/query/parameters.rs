@@ -53,7 +53,7 @@ pub struct Bindings {
     /// The values of `$name`, by the name without its `$`.
     pub named: BTreeMap<String, Parameter>,
     /// Plan as a node of feature version 5 does, so that partial results merge with its own. Decimals of more than 18
-    /// digits are then computed as doubles.
+    /// digits are then computed as doubles, and a qualified name may mean an alias.
     pub is_version_5: bool,
 }
 

@@ -15,19 +15,28 @@ use sqlparser::{
     },
     keywords::Keyword,
     parser::{Parser, ParserError},
-    tokenizer::{Token, TokenWithSpan},
+    tokenizer::{Location, Token, TokenWithSpan},
 };
+use std::collections::BTreeSet;
 
 /// Reads the parts of one statement.
 pub struct Reader<'a> {
     /// `None` under the released rules.
     pub current: Option<(&'a Bindings, Binder<'a>)>,
+    /// Where the parts of the dotted names of a `SELECT` start.
+    pub qualified: BTreeSet<Location>,
     terms_max: usize,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(bindings: Option<&'a Bindings>, terms_max: usize) -> Reader<'a> {
-        Reader { current: bindings.map(|bindings| (bindings, Binder::new(bindings))), terms_max }
+        let current = bindings.map(|bindings| (bindings, Binder::new(bindings)));
+        Reader { current, qualified: BTreeSet::new(), terms_max }
+    }
+
+    /// Whether names are resolved as from feature version 6.
+    pub fn is_v6(&self) -> bool {
+        self.current.as_ref().is_some_and(|(bindings, _)| !bindings.is_version_5)
     }
 
     pub fn rules(&self) -> Rules {
@@ -101,6 +110,7 @@ impl<'a> Reader<'a> {
     /// The query, its `SELECT`, and its table. The parameters are not yet bound.
     pub fn select(&mut self, text: &str) -> Result<(ast::Query, ast::Select, Option<Table>), QueryError> {
         let tokens = self.tokens(QUERY, text)?;
+        self.qualified = beside_periods(&tokens);
         let rules = self.rules();
         let read = |tokens| {
             parsed_tokens(QUERY, text, tokens, &Limits::default(), rules, |parser| {
@@ -124,7 +134,13 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// With one table, `f.carrier` is `carrier`.
+fn beside_periods(tokens: &[TokenWithSpan]) -> BTreeSet<Location> {
+    let tokens: Vec<_> = tokens.iter().filter(|token| !matches!(token.token, Token::Whitespace(_))).collect();
+    let dotted = tokens.windows(3).filter(|three| three[1].token == Token::Period);
+    dotted.flat_map(|three| [three[0].span.start, three[2].span.start]).collect()
+}
+
+/// With one table, `f.carrier` is the column `carrier`. [`Reader::qualified`] keeps it apart from an alias.
 fn without_qualifier(tokens: Vec<TokenWithSpan>, alias: &str) -> Vec<TokenWithSpan> {
     let is_alias = |token: &Token| matches!(token, Token::Word(word) if word.value.eq_ignore_ascii_case(alias));
     let mut kept: Vec<TokenWithSpan> = Vec::new();

@@ -1,7 +1,8 @@
 //! Statement: a parsed `SELECT`, before any column has a type.
 //!
 //! It comes from SQL text or from separate clauses. Positions and aliases in `GROUP BY` and `ORDER BY` are resolved
-//! here, without a schema, so that they mean the same for a file and for a keyspace.
+//! here, without a schema, so that they mean the same for a file and for a keyspace. Every clause finds an alias
+//! through `Statement::items_named`.
 
 use super::{
     Bindings, QueryError, Rules, SourceLocation, aggregates,
@@ -18,7 +19,9 @@ use sqlparser::{
         WildcardAdditionalOptions,
     },
     parser::Parser,
+    tokenizer::Location,
 };
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The part of [`SourceLocation`] for errors in SQL text.
 pub(super) const QUERY: &str = "query";
@@ -112,6 +115,12 @@ pub struct Statement {
     /// The instant of `now()`.
     pub(crate) now: Option<i64>,
     has_parameters: bool,
+    /// Whether names are resolved as from feature version 6.
+    pub(crate) is_v6: bool,
+    /// Where the names start that were written with a qualifier or a path.
+    qualified: BTreeSet<Location>,
+    /// Such a name in `GROUP BY` or `ORDER BY` that an earlier feature version takes for an alias.
+    pub(crate) hidden_column: Option<String>,
     pub(crate) items: Vec<Item>,
     pub(crate) filter: Option<Term>,
     pub(crate) groups: Vec<Term>,
@@ -158,6 +167,7 @@ impl Statement {
         let bytes = [aggregates, filter, group_by, having, order_by].iter().map(|text| text.len()).sum();
         let items = reader.items("aggregates", aggregates)?;
         let mut statement = Statement { items, limit, bytes, rules: reader.rules(), ..Statement::default() };
+        statement.is_v6 = reader.is_v6();
         if statement.items.is_empty() {
             let message = "expected an aggregate such as count(), found the end".to_owned();
             return Err(QueryError::Syntax {
@@ -241,6 +251,8 @@ impl Statement {
         let (query, select, table) = reader.select(text)?;
         let term = |syntax| Term { syntax, part: QUERY };
         let mut statement = Statement { table, rules: reader.rules(), bytes: text.len(), ..Statement::default() };
+        statement.is_v6 = reader.is_v6();
+        statement.qualified = std::mem::take(&mut reader.qualified);
         statement.filter = select.selection.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
         statement.having = select.having.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
         for item in select.projection {
@@ -260,8 +272,8 @@ impl Statement {
         statement.groups = match select.group_by {
             GroupByExpr::All(_) => statement.plain_terms(),
             GroupByExpr::Expressions(list, _) => {
-                let groups = list.into_iter().map(|syntax| statement.group_term(reader.key(syntax, QUERY)?));
-                groups.collect::<Result<_, _>>()?
+                let written = list.into_iter().map(|syntax| reader.key(syntax, QUERY));
+                statement.group_terms(written.collect::<Result<_, _>>()?)?
             }
         };
         match query.order_by.map(|order| order.kind) {
@@ -381,10 +393,23 @@ impl Statement {
     pub(crate) fn earlier_item(&self, part: &'static str, name: &Ident) -> Option<&Term> {
         let is_meant = |item: &&Item| {
             let Some(alias) = &item.alias else { return false };
-            let is_before = if part == item.term.part { alias.span.start < name.span.start } else { part == "where" };
-            is_before && alias.value.eq_ignore_ascii_case(&name.value)
+            if part == item.term.part { alias.span.start < name.span.start } else { part == "where" }
         };
-        self.items.iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::V5)
+        self.items_named(name).into_iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::V5)
+    }
+
+    /// The items that `name` may be the alias of, in order of preference. A qualified name is never an alias, and of
+    /// two equal aliases the later counts.
+    fn items_named(&self, name: &Ident) -> Vec<&Item> {
+        if self.is_v6 && self.qualified.contains(&name.span.start) {
+            return Vec::new();
+        }
+        let has_name = |item: &&Item| item.alias.as_ref().is_some_and(|it| it.value.eq_ignore_ascii_case(&name.value));
+        let mut items: Vec<&Item> = self.items.iter().filter(has_name).collect();
+        if self.is_v6 {
+            items.reverse();
+        }
+        items
     }
 
     /// Bounds the work and the depth of whatever follows aliases.
@@ -480,7 +505,11 @@ impl Statement {
         let mut aggregated: Vec<&str> = Vec::new();
         for Item { term, alias } in &self.items {
             let is_aggregated = |node| {
-                column_name(node).filter(|name| aggregated.iter().any(|alias| alias.eq_ignore_ascii_case(&name.value)))
+                let name = column_name(node)?;
+                aggregated.iter().find(|alias| alias.eq_ignore_ascii_case(&name.value))?;
+                // In `sum(n) AS n, n % 2` the column evidently exists, and goes first.
+                let item = self.item_named(node)?;
+                (!self.is_v6 || !item.term.mentions(&name)).then_some(())
             };
             if !term.has_aggregate() && find(&term.syntax, &is_aggregated).is_none() {
                 plain.push(term.clone());
@@ -508,11 +537,9 @@ impl Statement {
     }
 
     /// The item that an identifier names by its alias.
-    fn item_named(&self, syntax: &Syntax) -> Option<&Item> {
+    pub(crate) fn item_named(&self, syntax: &Syntax) -> Option<&Item> {
         let name = column_name(bare(syntax))?;
-        self.items
-            .iter()
-            .find(|item| item.alias.as_ref().is_some_and(|alias| alias.value.eq_ignore_ascii_case(&name.value)))
+        self.items_named(&name).first().copied()
     }
 
     /// The same within an expression, where a column goes before an alias. Without a schema, the column is known to
@@ -524,8 +551,7 @@ impl Statement {
         }
         let term = &self.item_named(syntax)?.term;
         let name = column_name(bare(syntax))?;
-        let is_itself = |node| column_name(node).filter(|other| other.value.eq_ignore_ascii_case(&name.value));
-        (term.has_aggregate() || find(&term.syntax, &is_itself).is_none()).then_some(term)
+        (term.has_aggregate() || !term.mentions(&name)).then_some(term)
     }
 
     /// The item at the position that `term` is, if it is a number.
@@ -536,6 +562,40 @@ impl Statement {
         let problem =
             || term.refuse(&format!("there is no column at position {digits}: the positions are 1 to {count}"));
         item.map(|item| Some(&item.term)).ok_or_else(problem)
+    }
+
+    /// Resolves `GROUP BY`, where a column goes before an alias, although it is not yet known which columns exist.
+    ///
+    /// A name can mean a column only if the other groups determine the item of that alias: else the item would be
+    /// neither a group nor an aggregate. Just then the name stays, and [`Statement::fallback`] decides by the rows.
+    fn group_terms(&mut self, written: Vec<Term>) -> Result<Vec<Term>, QueryError> {
+        let mut groups = Vec::new();
+        let mut counts = BTreeMap::<String, usize>::new();
+        for term in &written {
+            let group = self.group_term(term.clone())?;
+            self.note_hidden_column(term, &group);
+            *counts.entry(normalized(&group.syntax)).or_default() += 1;
+            groups.push(group);
+        }
+        for (group, term) in groups.iter_mut().zip(written) {
+            if self.is_v6 && self.aliased(&term.syntax).is_some() {
+                *counts.entry(normalized(&group.syntax)).or_default() -= 1;
+                if is_determined(&group.syntax, &counts) {
+                    *group = term;
+                }
+                *counts.entry(normalized(&group.syntax)).or_default() += 1;
+            }
+        }
+        Ok(groups)
+    }
+
+    fn note_hidden_column(&mut self, written: &Term, resolved: &Term) {
+        if let Some(name) = column_name(bare(&written.syntax))
+            && self.qualified.contains(&name.span.start)
+            && normalized(&written.syntax) != normalized(&resolved.syntax)
+        {
+            self.hidden_column = Some(name.value);
+        }
     }
 
     fn group_term(&mut self, term: Term) -> Result<Term, QueryError> {
@@ -558,6 +618,9 @@ impl Statement {
             return Err(term.refuse("an order is ASC or DESC"));
         }
         let item = self.item_at(&term)?.or_else(|| Some(&self.item_named(&term.syntax)?.term)).cloned();
+        if let Some(item) = &item {
+            self.note_hidden_column(&term, item);
+        }
         let is_item = item.is_some();
         let term = item.map_or(Ok(term), |item| self.copied(item))?;
         let is_descending = options.sort == Some(OrderBySort::Desc);
@@ -585,7 +648,20 @@ fn needs_rows(syntax: &Syntax, aliases: &[&Ident]) -> bool {
     find(syntax, &|node| reads(node).then_some(())).is_some()
 }
 
+/// Whether an expression has one value in each group. `groups` counts the normalized texts of the group expressions.
+fn is_determined(syntax: &Syntax, groups: &BTreeMap<String, usize>) -> bool {
+    if groups.get(&normalized(syntax)).is_some_and(|count| *count > 0) {
+        return true;
+    }
+    column_name(syntax).is_none() && operands(syntax).into_iter().all(|operand| is_determined(operand, groups))
+}
+
 impl Term {
+    fn mentions(&self, name: &Ident) -> bool {
+        let is_same = |node| column_name(node).filter(|other| other.value.eq_ignore_ascii_case(&name.value));
+        find(&self.syntax, &is_same).is_some()
+    }
+
     pub fn has_aggregate(&self) -> bool {
         find(&self.syntax, &|node| aggregates::is_aggregate(node).then_some(())).is_some()
     }

@@ -335,6 +335,40 @@ fn a_column_goes_before_an_alias_or_the_name_of_the_table() {
 }
 
 #[test]
+fn aliases_hide_columns_only_where_they_do_in_duckdb() {
+    check(&[
+        ("select -n as n from ks o order by n", "-10; -3; 7"),
+        ("select -n as n from ks o order by o.n", "7; -3; -10"),
+        ("select -n as n from ks order by ks.n", "7; -3; -10"),
+        ("select -n as n from ks order by n + 0", "7; -3; -10"),
+        ("select -id as _key from ks order by ks._key", "-1; -2; -3"),
+        ("select id as x, n as x from ks order by x", "3|-7; 1|3; 2|10"),
+        ("select id as x, n as x from ks where x > 5", "2|10"),
+        ("select sum(id) as n from ks o group by o.n order by o.n", "3; 1; 2"),
+        ("select day(ordered) as id, count(*) from ks group by ordered, id", "1|1; 1|1; 5|1"),
+        ("select day(ordered) as d, count(*) from ks group by ordered, d having d < 9", "1|2; 5|1"),
+        ("select sum(id) as id, id % 2 from ks group by all", "2|0; 4|1"),
+        ("select -n as n from ks group by 1 having n > 0", "7"),
+        ("select -n as n from ks group by n having n > 0", "-3; -10"),
+    ]);
+    check_contains(&[
+        ("select n as x from ks o order by o.x", "there is no column `x`"),
+        ("select n as x from ks where ks.x > 0", "there is no column `x`"),
+        ("select sum(n) as n from ks o group by id having o.n > 0", "no aggregate and no group"),
+        ("select -n as n from ks group by 1 having -n > 0", "7 ! `n`: HAVING reads the column"),
+    ]);
+}
+
+#[test]
+fn names_keep_their_meaning_until_the_upgrade_is_finalized() {
+    let bindings = Bindings { is_version_5: true, ..Bindings::default() };
+    let answer = ask_with("select -n as n from ks o order by o.n", &bindings, &ROWS);
+    assert!(answer.starts_with("-10; -3; 7 ! `n`: before feature version 6"), "{answer}");
+    let grouped = Statement::parse_with("select day(ordered) as d from ks group by ordered, d", &[], &bindings);
+    assert_eq!(grouped.unwrap().columns().unwrap(), ["ordered"]);
+}
+
+#[test]
 fn a_column_of_nulls_fits_any_use() {
     check(&[
         (

@@ -255,8 +255,8 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 }
 
-fn set_epoch(query: &mut Option<proto::ShardQueryRequest>, sending: &Attempt) {
-    if let Some(header) = query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()) {
+fn set_epoch(header: Option<&mut proto::RequestHeader>, sending: &Attempt) {
+    if let Some(header) = header {
         header.epoch = sending.epoch();
     }
 }
@@ -265,7 +265,7 @@ impl QueryRequest for live::ShardTaskRequest {
     type Reply = proto::ShardTaskReply;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        set_epoch(&mut self.query, sending);
+        set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
@@ -279,7 +279,7 @@ impl QueryRequest for proto::ShardQueryAtRequest {
     type Reply = proto::ShardQueryAtReply;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        set_epoch(&mut self.query, sending);
+        set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);
     }
 
     async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
@@ -307,7 +307,8 @@ impl Client {
         if request.bindings.is_some() {
             return Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await;
         }
-        let request = proto::ShardQueryAtRequest { query: request.query, snapshot: request.snapshot };
+        let query = request.query.as_ref().map(live::convert);
+        let request = proto::ShardQueryAtRequest { query, snapshot: request.snapshot };
         let replies = Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await?;
         Ok(replies.into_iter().map(proto::ShardTaskReply::wrap).collect())
     }

@@ -64,7 +64,7 @@ pub async fn run_shard(node: &NodeCall, request: live::ShardTaskRequest) -> Repl
     if let Some(filter) = request.query.as_ref().and_then(|query| query.rows.as_ref()) {
         refuse_nested_at(filter)?;
     }
-    with_keepalives(node.context.queries.run_shard(live::convert(&request), node.call.timeout()?))
+    with_keepalives(node.context.queries.run_shard(request, node.call.timeout()?))
 }
 
 pub async fn mirrors(node: &NodeCall, request: proto::MirrorsRequest) -> Result<proto::MirrorsReply, Error> {

@@ -403,8 +403,8 @@ async fn run_shard(
     request: live::ShardTaskRequest,
     sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
-    let mut prepared =
-        PreparedQuery::with_bindings(queries.clone(), request.query.unwrap_or_default(), request.bindings).await?;
+    let query: proto::ShardQueryRequest = live::convert(&request.query.unwrap_or_default());
+    let mut prepared = PreparedQuery::with_bindings(queries.clone(), query, request.bindings).await?;
     if !request.snapshot.is_empty() {
         let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);

@@ -338,7 +338,8 @@ impl PreparedQuery {
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
-        let request = live::ShardTaskRequest { query: Some(request), snapshot, bindings: self.bindings.clone() };
+        let query = Some(live::convert(&request));
+        let request = live::ShardTaskRequest { query, snapshot, bindings: self.bindings.clone() };
         let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,
