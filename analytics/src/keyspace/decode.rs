@@ -11,6 +11,7 @@ use crate::{
     intern::{TextInterner, Texts},
     load::{cells, key_value},
     logical::{FLOAT_DIGITS, LogicalType, compact, parse_decimal, significant_digits},
+    number::Number,
     schema::{ColumnSource, Field},
     value::{Value, ValueType},
 };
@@ -92,6 +93,10 @@ pub enum Datum<'a> {
     Document(&'a str),
     /// A value that does not convert to the declared type.
     Misfit(&'a str),
+    /// Besides the value: the row has its dotted name twice, as in `{"a.b":1,"a":{"b":2}}`.
+    Ambiguous,
+    /// Besides the value: its declared type gives it another meaning.
+    Retyped,
 }
 
 /// What to do with a field name.
@@ -129,6 +134,8 @@ pub struct Decoder {
     /// Where each column's JSON text lies in the current row; empty if it is absent.
     spans: Vec<Range<usize>>,
     found: Vec<usize>,
+    /// The columns with a dotted name that the current row has twice.
+    ambiguous: Vec<usize>,
 }
 
 impl Decoder {
@@ -200,9 +207,17 @@ impl Decoder {
             let raw = &text.unwrap_or_default()[self.spans[column].clone()];
             match &self.columns[column] {
                 ColumnSpec::Inferred(_) => infer(raw, self.document_bytes_max[column], |datum| emit(column, datum)),
-                ColumnSpec::Declared(_, logical) => convert(raw, *logical, |datum| emit(column, datum)),
+                ColumnSpec::Declared(_, logical) => convert(raw, *logical, |datum| {
+                    if !matches!(datum, Datum::Misfit(_)) && is_retyped(raw, *logical) {
+                        emit(column, Datum::Retyped);
+                    }
+                    emit(column, datum);
+                }),
                 ColumnSpec::Row => convert(raw, LogicalType::Json, |datum| emit(column, datum)),
             }
+        }
+        for &column in &self.ambiguous {
+            emit(column, Datum::Ambiguous);
         }
         for &column in &self.positional {
             positional(&self.columns[column], key, value, |datum| emit(column, datum));
@@ -263,14 +278,18 @@ impl Decoder {
     }
 
     fn clear(&mut self) {
+        self.ambiguous.clear();
         for column in self.found.drain(..) {
             self.spans[column] = 0..0;
         }
     }
 
     fn set(&mut self, column: usize, span: Range<usize>) {
-        if std::mem::replace(&mut self.spans[column], span).is_empty() {
+        let earlier = std::mem::replace(&mut self.spans[column], span);
+        if earlier.is_empty() {
             self.found.push(column);
+        } else if earlier != self.spans[column] && self.columns[column].name().contains('.') {
+            self.ambiguous.push(column);
         }
     }
 
@@ -373,6 +392,23 @@ pub fn convert(raw: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
             None => emit(Datum::Misfit(raw)),
         }),
         _ => read(raw, logical, emit),
+    }
+}
+
+/// Whether a valid JSON value compares differently as `logical`: a number or a boolean as text, a code like `"007"` as
+/// a number, or a long integer as f64.
+#[inline]
+fn is_retyped(raw: &str, logical: LogicalType) -> bool {
+    let number = || Number::parse(raw.trim_matches('"'));
+    match logical {
+        LogicalType::Text => !raw.starts_with(['"', 'n', '[', '{']),
+        LogicalType::F64 if raw.len() > FLOAT_DIGITS && !raw.contains(['.', 'e', 'E']) => {
+            number().is_some_and(|number| number.is_code || number.is_large())
+        }
+        LogicalType::I64 | LogicalType::F64 | LogicalType::Decimal { .. } => {
+            raw.starts_with("\"0") && number().is_some_and(|number| number.is_code)
+        }
+        _ => false,
     }
 }
 

@@ -77,6 +77,7 @@ impl Extractor {
             Datum::Whole(number) => term.extend_from_slice(&number.to_be_bytes()),
             Datum::Null | Datum::Value(_, Cell::Missing) => outcome = Extracted::Absent,
             Datum::Misfit(_) | Datum::Document(_) => outcome = Extracted::LeftOut,
+            Datum::Ambiguous | Datum::Retyped => {}
         });
         outcome
     }

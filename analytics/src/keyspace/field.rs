@@ -19,6 +19,9 @@ use std::sync::OnceLock;
 /// What stands for an array or an object whose text is not kept. Neither is valid JSON.
 const PLACEHOLDERS: [&str; 2] = ["[", "{"];
 
+/// The shapes that a field keeps only a bitmap of rows for.
+const MARKS: [Shape; 3] = [Shape::Null, Shape::Ambiguous, Shape::Retyped];
+
 /// A growable bitmap.
 #[derive(Debug, Default)]
 pub struct Bitmap(Vec<u64>);
@@ -155,7 +158,8 @@ pub struct FieldBuilder {
     columns: Vec<ColumnBuilder>,
     /// Indexed by [`Aside`].
     asides: [Option<Box<ColumnBuilder>>; 4],
-    nulls: Bitmap,
+    /// In the order of [`MARKS`].
+    marks: [Bitmap; 3],
 }
 
 impl FieldBuilder {
@@ -164,7 +168,9 @@ impl FieldBuilder {
     pub fn set(&mut self, row: usize, datum: Datum<'_>) {
         match datum {
             Datum::Value(kind, cell) => self.column(kind).set(row, cell),
-            Datum::Null => self.nulls.insert(row),
+            Datum::Null => self.marks[0].insert(row),
+            Datum::Ambiguous => self.marks[1].insert(row),
+            Datum::Retyped => self.marks[2].insert(row),
             Datum::Document(text) => self.aside(Aside::Documents as usize).set(row, Cell::Text(text)),
             Datum::Misfit(text) => self.aside(Aside::Misfits as usize).set(row, Cell::Text(beginning(text))),
             Datum::Whole(number) => self.aside(Aside::Wholes as usize).set(row, Cell::Text(&number.to_string())),
@@ -199,7 +205,9 @@ impl FieldBuilder {
                 self.aside(index).extend(first, column, rows);
             }
         }
-        self.nulls.extend(first, from.nulls.as_ref(), rows);
+        for (marked, from) in self.marks.iter_mut().zip(&from.marks) {
+            marked.extend(first, from.as_ref(), rows);
+        }
     }
 
     pub fn memory(&self) -> usize {
@@ -214,7 +222,7 @@ impl FieldBuilder {
             lacks_documents,
             columns: self.columns.into_iter().map(|column| column.finish(rows)).collect(),
             asides: self.asides.map(|aside| aside.map(|column| Box::new(column.finish(rows)))),
-            nulls: self.nulls.finish(rows),
+            marks: self.marks.map(|marked| marked.finish(rows)),
             classes: OnceLock::new(),
         }
     }
@@ -233,7 +241,8 @@ pub struct StoredField {
     columns: Vec<Column>,
     /// Indexed by [`Aside`].
     asides: [Option<Box<Column>>; 4],
-    nulls: Option<Selection>,
+    /// In the order of [`MARKS`].
+    marks: [Option<Selection>; 3],
     /// Computed on first use.
     classes: OnceLock<Vec<Class>>,
     lacks_documents: bool,
@@ -255,7 +264,9 @@ impl StoredField {
         for class in self.classes.get_or_init(|| self.classify()) {
             class.tally(deleted, shapes);
         }
-        shapes.add_count(Shape::Null, self.nulls.as_ref().map_or(0, |nulls| count_live(nulls, deleted)));
+        for (shape, marked) in MARKS.into_iter().zip(&self.marks) {
+            shapes.add_count(shape, marked.as_ref().map_or(0, |rows| count_live(rows, deleted)));
+        }
     }
 
     /// How many of `rows` are not deleted, and have a string.
@@ -312,7 +323,8 @@ impl StoredField {
     pub fn memory(&self) -> usize {
         let columns = self.columns.iter().chain(self.asides.iter().filter_map(Option::as_deref));
         let columns: usize = columns.map(|column| column.bytes() + size_of::<Column>()).sum();
-        size_of::<StoredField>() + columns + bitmap_bytes(self.nulls.as_ref())
+        let marks: usize = self.marks.iter().map(|marked| bitmap_bytes(marked.as_ref())).sum();
+        size_of::<StoredField>() + columns + marks
     }
 }
 

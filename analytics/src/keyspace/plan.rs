@@ -79,7 +79,9 @@ pub struct Plan {
     options: CompileOptions,
     columns: Vec<PlanColumn>,
     selected: Vec<usize>,
-    declarations: Vec<ColumnSpec>,
+    pub(super) declarations: Vec<ColumnSpec>,
+    /// How many of the first declarations come from the schema.
+    schema_columns: usize,
     selector: Arc<Selector>,
     /// The last result of [`Plan::bind`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
@@ -165,7 +167,22 @@ impl Plan {
         let specs: Vec<&ColumnSpec> = columns.iter().map(|column| &column.spec).collect();
         let selector =
             Arc::new(if is_released { Selector::default() } else { Selector::new(&statement, &specs, indexes) });
-        Ok(Plan { statement, options, columns, selected, declarations, selector, bound: Mutex::default() })
+        let schema_columns = declared.map_or(0, Schema::len);
+        Ok(Plan {
+            statement,
+            options,
+            columns,
+            selected,
+            declarations,
+            schema_columns,
+            selector,
+            bound: Mutex::default(),
+        })
+    }
+
+    /// Whether an index declares the type of the column, and no schema does.
+    pub(super) fn is_typed_by_index(&self, name: &str) -> bool {
+        self.declarations[self.schema_columns..].iter().any(|spec| spec.name() == name)
     }
 
     /// The same query, in which the columns of `select` get types and warnings as if the query listed them.
@@ -337,7 +354,8 @@ impl Plan {
     /// As [`Plan::types`], given the profile of all rows.
     ///
     /// # Errors
-    /// The query reads every row, there are some, and an undeclared column occurs in none of them.
+    /// The query reads every row, there are some, and an undeclared column occurs in none of them, unless the query
+    /// tests it for null.
     pub fn resolve_types(&self, profile: &Profile) -> Result<Vec<ColumnType>, QueryError> {
         match self.unknown_column(profile) {
             Some(error) if !self.selects_rows() => Err(error),
@@ -359,7 +377,8 @@ impl Plan {
 
     fn unknown_column(&self, profile: &Profile) -> Option<QueryError> {
         let unknown = self.absent_columns(profile);
-        Some(self.unknown_column_error(unknown.first()?, profile))
+        let first = unknown.into_iter().find(|it| !it.expects_null || self.rules() == Rules::V4)?;
+        Some(self.unknown_column_error(first, profile))
     }
 
     fn unknown_column_error(&self, first: &Reference, profile: &Profile) -> QueryError {
@@ -378,6 +397,9 @@ impl Plan {
         if let (QueryError::UnknownColumn { hint, .. }, Some(warning)) = (&mut error, summary_warning(profile)) {
             hint.push_str(&format!(" ({warning})"));
         }
+        if let (QueryError::UnknownColumn { hint, .. }, Rules::V5) = (&mut error, self.rules()) {
+            hint.push_str(" (if the field is optional, declare it in a schema)");
+        }
         error
     }
 
@@ -395,6 +417,10 @@ impl Plan {
             if column.is_operand && column.reference.is_needed(is_absent) {
                 let targets: Vec<LogicalType> = conversions.iter().filter(|it| it.0 == index).map(|it| it.1).collect();
                 warnings.extend(column.evidence(profile, index).warnings(*column_type, &targets));
+                if self.is_typed_by_index(column.spec.name()) {
+                    let is_ordered = column.reference.is_sort_key || column.reference.usage >= Usage::Order;
+                    warnings.extend(column.evidence(profile, index).index_warning(is_ordered));
+                }
             }
         }
         for message in bound.iter().flat_map(|bound| bound.program.warnings()).cloned() {
@@ -412,9 +438,8 @@ impl Plan {
         // A profile may be that of a few rows, which need not have a column that other rows gave a type.
         let is_typed =
             |name: &str| self.columns.iter().any(|it| it.is_operand && it.spec.name() == name) && !is_absent(name);
-        for reference in
-            self.absent_columns(profile).into_iter().filter(|it| self.selects_rows() && !is_typed(&it.name))
-        {
+        let absent = self.absent_columns(profile).into_iter().filter(|it| self.selects_rows() || it.expects_null);
+        for reference in absent.filter(|it| !is_typed(&it.name)) {
             let column = reference.name.clone();
             let message = format!(
                 "{}: no row that the query read has this column, so it is null; check the name, or declare it in a \
@@ -434,7 +459,7 @@ impl Plan {
         if self.specs().all(|spec| *spec != ColumnSpec::Row) {
             return Ok((result, Vec::new()));
         }
-        star::expand(&result, &self.declarations)
+        star::expand(&result, self)
     }
 
     /// For each column that the query computes with: its name, its type, and how many values count as null because
@@ -473,7 +498,8 @@ impl Plan {
         let schema = Schema::of_logical(columns.iter().map(|(name, column)| (*name, column.logical)));
         let schema = schema.expect("names are distinct and bounded in number");
         let readings: Vec<_> = columns.iter().map(|(_, column)| column.readings).collect();
-        let program = self.statement.compile_with(&schema, &readings, self.options)?;
+        let program = self.statement.compile_with(&schema, &readings, self.options);
+        let program = program.map_err(|error| self.with_index_hint(error))?;
         if program.query().aggregates.len() > AGGREGATES_MAX {
             return Err(limit("the aggregates of a query", "aggregates_max", AGGREGATES_MAX));
         }
@@ -481,6 +507,18 @@ impl Plan {
         let bound = Arc::new(BoundQuery { kinds, schema, program, types: types.to_vec() });
         *self.last_bound() = Some(bound.clone());
         Ok(bound)
+    }
+
+    /// Names the index that makes text of a column which the refused query computes with.
+    fn with_index_hint(&self, mut error: QueryError) -> QueryError {
+        let QueryError::Mismatch { message, .. } = &mut error else { return error };
+        for PlanColumn { spec, .. } in &self.columns {
+            let name = quoted(spec.name());
+            if self.is_typed_by_index(spec.name()) && message.contains(&format!("{name} is text")) {
+                message.push_str(&format!("; the index on {name} declares that: cast it, or index it as another type"));
+            }
+        }
+        error
     }
 
     /// Builds the output of a filtered scan; `None` if no columns are selected.

@@ -55,6 +55,10 @@ pub enum Shape {
     Rounded,
     /// A string that is a field of a hash, where numbers are strings too. It has one of the other shapes too.
     Cell,
+    /// A value that hides another of the same dotted name. It has one of the other shapes too.
+    Ambiguous,
+    /// A value that its declared type gives another meaning. It has one of the other shapes too.
+    Retyped,
 }
 
 impl Shape {
@@ -157,6 +161,10 @@ impl Shapes {
         for (shape, tally) in &other.0 {
             self.add_tally(*shape, tally.clone());
         }
+    }
+
+    pub fn restrict_to_v5(&mut self) {
+        self.0.retain(|shape, _| *shape <= Shape::Cell);
     }
 
     pub fn count(&self, shapes: &[Shape]) -> u64 {

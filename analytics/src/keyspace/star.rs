@@ -5,7 +5,7 @@
 use super::{
     KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, View, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
-    plan::{COLUMNS_MAX, limit},
+    plan::{COLUMNS_MAX, Plan, limit},
     segment::{RowKind, SegmentBuilder, Source},
     typing::{Declaration, Evidence},
 };
@@ -72,7 +72,7 @@ struct Expanded {
 }
 
 /// Replaces each pair of [`star_columns`] by the fields of the result's rows.
-pub fn expand(result: &ResultSet, declarations: &[ColumnSpec]) -> Result<(ResultSet, Vec<Warning>), QueryError> {
+pub fn expand(result: &ResultSet, plan: &Plan) -> Result<(ResultSet, Vec<Warning>), QueryError> {
     let names = result.names();
     let is_star = |index: usize| names[index] == KEY_COLUMN && names.get(index + 1).is_some_and(|it| it == STAR_COLUMN);
     let copied = |index: usize| Expanded {
@@ -99,9 +99,9 @@ pub fn expand(result: &ResultSet, declarations: &[ColumnSpec]) -> Result<(Result
             let is_shown = |value: &str| fields.is_empty() || !value.starts_with('{');
             let plain: Vec<&str> = values.iter().map(|value| if is_shown(value) { *value } else { "null" }).collect();
             columns.push(copied(index));
-            columns.extend(decode(&[VALUE_COLUMN.to_owned()], &plain, declarations, &mut warnings));
+            columns.extend(decode(&[VALUE_COLUMN.to_owned()], &plain, plan, &mut warnings));
         }
-        let mut decoded = decode(&fields, &values, declarations, &mut warnings);
+        let mut decoded = decode(&fields, &values, plan, &mut warnings);
         // A field may have the name of the key column, which hides it.
         if let Some(key) = decoded.iter_mut().find(|column| column.name == KEY_COLUMN) {
             *key = copied(index);
@@ -150,14 +150,9 @@ fn field_names(values: &[&str]) -> Result<Vec<String>, QueryError> {
 }
 
 /// The columns `names` of JSON values, typed as in any other query.
-fn decode(
-    names: &[String],
-    values: &[&str],
-    declarations: &[ColumnSpec],
-    warnings: &mut Vec<Warning>,
-) -> Vec<Expanded> {
+fn decode(names: &[String], values: &[&str], plan: &Plan, warnings: &mut Vec<Warning>) -> Vec<Expanded> {
     let spec = |name: &String| {
-        let declared = declarations.iter().find(|spec| spec.name() == name && spec.reads_json());
+        let declared = plan.declarations.iter().find(|spec| spec.name() == name && spec.reads_json());
         (declared.cloned().unwrap_or_else(|| ColumnSpec::Inferred(name.clone())), true)
     };
     let mut decoder = Decoder::new(names.iter().map(spec));
@@ -179,6 +174,9 @@ fn decode(
         let evidence = Evidence { name: spec.name(), declaration, shapes: profile.shapes(index) };
         let column_type = evidence.column_type(false);
         warnings.extend(evidence.warnings(column_type, &[]));
+        if plan.is_typed_by_index(spec.name()) {
+            warnings.extend(evidence.index_warning(false));
+        }
         let mut values = Vec::new();
         for chunk in view.columns([index]).typed_chunks(&[column_type]) {
             values.extend((0..chunk.rows()).map(|row| chunk.columns()[0].get(row)));

@@ -157,6 +157,11 @@ impl Profile {
         self.names.extend(new);
     }
 
+    /// Drops the counts that a node of feature version 5 cannot decode. They decide only warnings.
+    pub fn restrict_to_v5(&mut self) {
+        self.shapes.iter_mut().for_each(Shapes::restrict_to_v5);
+    }
+
     /// The wire form, as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -239,6 +239,42 @@ impl Evidence<'_> {
 
     /// What a query changes or drops that gives the column the type `column`, and whose uses read it as `conversions`.
     pub fn warnings(&self, column: ColumnType, conversions: &[LogicalType]) -> Vec<Warning> {
+        let mut warnings = self.type_warnings(column, conversions);
+        let what = "hidden by a later field of the same path, as `\"a.b\"` is by `b` within `a`; rename one of them";
+        warnings.extend(self.counted(self.shapes.count(&[Shape::Ambiguous]), what));
+        warnings
+    }
+
+    /// What the query would see differently without the index that alone declares the type of the column.
+    pub fn index_warning(&self, is_ordered: bool) -> Option<Warning> {
+        let Declaration::Fixed(logical) = self.declaration else { return None };
+        let mut count = self.shapes.count(&[Shape::Retyped]);
+        if count == 0 && is_ordered && logical == LogicalType::Text {
+            // Strings can have an order of their own: timestamps, durations and numbers in quotes.
+            let own = Evidence { declaration: Declaration::Values, ..*self }.readings();
+            if own.has_numeric_extremes || (own.sorts_as_time && own.time != Some(LogicalType::Date)) {
+                count = self.shapes.count_if(Shape::is_scalar);
+            }
+        }
+        let fix = self.declare(&logical.word(), "confirms this one");
+        let what = format!(
+            "read as {logical} because of the index, which changes comparisons and order; create the index with \
+             another type, or {fix}"
+        );
+        self.counted(count, &what)
+    }
+
+    /// A warning without an example; `None` if `count` is 0.
+    fn counted(&self, count: u64, what: &str) -> Option<Warning> {
+        if count == 0 {
+            return None;
+        }
+        let values = if count == 1 { "value" } else { "values" };
+        let message = format!("{}: {count} {values} {what}", quoted(self.name));
+        Some(Warning { column: self.name.to_owned(), count, example: String::new(), message, dropped_as: None })
+    }
+
+    fn type_warnings(&self, column: ColumnType, conversions: &[LogicalType]) -> Vec<Warning> {
         let mut warnings = Warnings { evidence: self, list: Vec::new() };
         warnings.dropped(column.logical, |shape| shape == Shape::Misfit);
         if let Declaration::Fixed(logical) = self.declaration {

@@ -139,6 +139,53 @@ fn each_rule_gives_its_answer_and_its_warning() {
 }
 
 #[test]
+fn field_that_the_query_tests_for_null_may_be_absent() {
+    for filter in ["gone IS NULL OR gone > now()", "ks.gone IS NULL", "coalesce(gone, 0) = 0", "gone IS NOT TRUE"] {
+        let sql = format!("SELECT x FROM ks WHERE {filter}");
+        let (_, rows, warnings) = over_collections(&sql, &[(RowKind::Plain, r#"{"x":1}"#)], &[]);
+        assert_eq!(rows, "1", "{sql}");
+        assert!(matches!(&warnings[..], [only] if only.starts_with("`gone`: no row")), "{sql}: {warnings:?}");
+    }
+}
+
+#[test]
+fn dotted_name_that_hides_a_field_warns() {
+    // The decoder meets the first member of the last row twice.
+    let values = [r#"{"a.b":1,"a":{"b":2}}"#, r#"{"a":{"b":3}}"#, r#"{"a.b":4,  "c":0}"#];
+    let rows = values.map(|value| (RowKind::Plain, value));
+    let found = over_collections("SELECT a.b FROM ks", &rows, &[]);
+    assert!(matches!(&found.2[..], [only] if only.starts_with("`a.b`: 1 value hidden")), "{found:?}");
+    assert_eq!(over_collections("SELECT * FROM ks", &rows, &[]).2, found.2);
+    assert_eq!(over_file("SELECT a.b FROM ks", &values.map(str::to_owned)).unwrap(), found);
+    let mut profile = scan(&plan("SELECT a.b FROM ks", "", &[]), &values, 1)[0].profile();
+    profile.restrict_to_v5();
+    assert!(!String::from_utf8(profile.encode()).unwrap().contains("Ambiguous"));
+}
+
+#[test]
+fn index_that_changes_values_warns_unless_a_schema_confirms_it() {
+    for (items, value, logical, warns) in [
+        ("max(x)", "95", LogicalType::Text, true),
+        ("*", "true", LogicalType::Text, true),
+        ("max(x)", r#""2024-01-01T10:00:00+02:00""#, LogicalType::Text, true),
+        ("x", r#""007""#, LogicalType::I64, true),
+        ("x", "9007199254740993", LogicalType::F64, true),
+        ("x", r#""95""#, LogicalType::Text, false),
+        ("max(x)", "95", LogicalType::I64, false),
+    ] {
+        let sql = format!("SELECT {items} FROM ks");
+        let values = objects(value);
+        let indexes = [("x".to_owned(), logical)];
+        let warnings = over_collections(&sql, &[(RowKind::Plain, values[0].as_str())], &indexes).2;
+        assert_eq!(warnings.concat().contains("because of the index"), warns, "{value} as {logical}: {warnings:?}");
+        let confirmed = plan(&sql, &format!("x:{logical}"), &indexes);
+        assert!(answer(&confirmed, &scan(&confirmed, &values, 1)).unwrap().2.is_empty());
+    }
+    let sum = plan("SELECT sum(x) FROM ks", "", &[("x".to_owned(), LogicalType::Text)]);
+    assert!(answer(&sum, &scan(&sum, &objects("95"), 1)).unwrap_err().contains("the index on `x`"));
+}
+
+#[test]
 fn declared_types_convert_and_warn() {
     let plan = plan("SELECT p, t, i, j, d FROM ks", "p:decimal(5,2),t:time,i:interval,j:json,d:date", &[]);
     let values = [r#"{"p":1.5,"t":"09:30:00","i":"PT300S","j":"a","d":"2024-01-01T00:00:00Z"}"#, r#"{"p":0.001}"#];

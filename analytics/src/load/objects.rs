@@ -101,8 +101,11 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
         for_each_field(text, |name, json| {
             let Some(index) = self.index_of(name).filter(|index| self.columns[*index].is_wanted) else { return };
             let start = json.as_ptr().addr() - text.as_ptr().addr();
-            if std::mem::replace(&mut self.columns[index].span, start..start + json.len()).is_empty() {
+            let earlier = std::mem::replace(&mut self.columns[index].span, start..start + json.len());
+            if earlier.is_empty() {
                 self.found.push(index);
+            } else if earlier.start != start && name.contains('.') {
+                self.columns[index].builder.set(self.rows, Datum::Ambiguous);
             }
         })?;
         while let Some(index) = self.found.pop() {

@@ -6,7 +6,7 @@ use super::{
     builtins,
     parse::source_location,
     statement::Term,
-    syntax::{call_of, column_name, digits_of, operands, string_of},
+    syntax::{bare, call_of, column_name, digits_of, operands, string_of},
     translate::nearest,
 };
 use crate::{keyspace::Usage, text::escaped, value::ValueType};
@@ -26,6 +26,8 @@ pub struct Reference {
     pub is_sort_key: bool,
     /// Whether the name has another meaning if no row has the column: an alias, or `table.column`.
     pub is_optional: bool,
+    /// Whether some use provides for null, so that the query makes sense if no row has the column.
+    pub expects_null: bool,
     /// Whether every use plainly needs a number.
     pub is_only_computed: bool,
     /// `table.name`, if the query reads the column only in place of that.
@@ -42,6 +44,7 @@ impl Reference {
             usage: Usage::Label,
             is_sort_key: false,
             is_optional: false,
+            expects_null: false,
             is_only_computed: false,
             in_place_of: None,
         }
@@ -113,6 +116,9 @@ impl Collector<'_> {
             for (index, operand) in operands.iter().enumerate() {
                 self.walk(operand, contexts.next().unwrap_or(ANY), index < computed, sees_aliases)?;
             }
+            if provides_for_null(syntax) {
+                self.expect_nulls(&operands);
+            }
             return Ok(());
         };
         if sees_aliases && self.statement.aliased(syntax).is_some() {
@@ -129,6 +135,16 @@ impl Collector<'_> {
         match fallback.filter(|_| !is_alias).and_then(|term| column_name(&term.syntax)) {
             Some(column) => self.add(Reference { name: column.value, in_place_of: Some(name.value), ..reference }),
             None => Ok(()),
+        }
+    }
+
+    fn expect_nulls(&mut self, operands: &[&Syntax]) {
+        for name in operands.iter().filter_map(|operand| column_name(bare(operand))) {
+            let other = self.statement.fallback(self.part, &name).and_then(|term| column_name(&term.syntax));
+            for known in &mut self.references {
+                known.expects_null |=
+                    known.name == name.value || other.as_ref().is_some_and(|it| it.value == known.name);
+            }
         }
     }
 
@@ -152,6 +168,15 @@ impl Collector<'_> {
             return Err(QueryError::Limit { what: "the columns of a query", limit, limit_value });
         }
         Ok(())
+    }
+}
+
+/// Whether the purpose of `syntax` is to tell null from other values of its operands.
+fn provides_for_null(syntax: &Syntax) -> bool {
+    match syntax {
+        Syntax::IsNull(_) | Syntax::IsNotNull(_) | Syntax::IsDistinctFrom(..) | Syntax::IsNotDistinctFrom(..) => true,
+        Syntax::IsTrue(_) | Syntax::IsNotTrue(_) | Syntax::IsFalse(_) | Syntax::IsNotFalse(_) => true,
+        _ => call_of(syntax).is_some_and(|(name, _)| matches!(name.as_str(), "coalesce" | "ifnull" | "count")),
     }
 }
 

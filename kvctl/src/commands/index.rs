@@ -11,7 +11,10 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
 use kvorum_analytics::{LogicalType, keyspace::Extractor, query::QueryError};
-use kvorum_client::admin::{Admin, IndexInfo};
+use kvorum_client::{
+    Client,
+    admin::{Admin, IndexInfo},
+};
 use serde_json::{Value, json};
 use std::{
     fmt,
@@ -23,6 +26,8 @@ use tokio::time::Instant;
 
 /// How often a line of progress is printed where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const TYPES: &str = "text, i64, f64, bool, timestamp, date, time, interval or decimal(P,S)";
 
@@ -88,7 +93,8 @@ impl fmt::Display for Definition {
 }
 
 pub async fn run(globals: &Globals, output: &Output, command: IndexCommand) -> anyhow::Result<ExitCode> {
-    let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
+    let client = client(globals, TIMEOUT_DEFAULT)?;
+    let admin = client.admin();
     match command {
         IndexCommand::Create { name, definition, no_wait } => {
             let mut index = admin.create_index(&name, &definition.field, &definition.kind).await?;
@@ -96,6 +102,7 @@ pub async fn run(globals: &Globals, output: &Output, command: IndexCommand) -> a
                 index = wait(&admin, &index, output).await?;
             }
             print_created(&index, output)?;
+            Box::pin(warn_of_retyped_values(&client, &index)).await;
         }
         IndexCommand::List { name } => {
             let indexes = admin.indexes(name.as_deref()).await?;
@@ -136,6 +143,16 @@ async fn wait(admin: &Admin, created: &IndexInfo, output: &Output) -> anyhow::Re
     let built = admin.wait_for_index(&created.keyspace, &created.field, show).await;
     bar.finish_and_clear();
     built.with_context(|| format!("the index was created: `kvctl index list {}` shows its progress", created.keyspace))
+}
+
+/// Shows the warning that queries will give about the type, from the first rows of each shard.
+async fn warn_of_retyped_values(client: &Client, index: &IndexInfo) {
+    let statement = format!("SELECT \"{}\" LIMIT 1", index.field.replace('"', "\"\""));
+    // The index exists, whether or not the caller can read its rows now.
+    let Ok(answer) = client.keyspace(&index.keyspace).query(statement).timeout(SAMPLE_TIMEOUT).await else { return };
+    for warning in answer.warnings.iter().filter(|warning| warning.message.contains("because of the index")) {
+        print_stderr(&format!("warning: in the first rows, {}", escaped(warning.message.as_bytes())));
+    }
 }
 
 fn print_created(index: &IndexInfo, output: &Output) -> anyhow::Result<()> {

@@ -365,6 +365,23 @@ async fn limits_are_named_and_the_node_survives_oversized_queries() {
 }
 
 #[tokio::test]
+async fn names_and_their_warnings_hold_across_nodes() {
+    let fixture = Fixture::start(3, "").await;
+    fixture.create("orders", "--shard-by hash:3").await;
+    for total in [95, 1200, 300] {
+        fixture.run(&format!(r#"-k|orders|put|{total}|{{"total":{total},"a.b":1,"a":{{"b":2}}}}"#)).await.ok();
+    }
+    let ask = async |sql: &str| fixture.run(&format!("query|{sql}|--as|csv|--distribution|round-robin")).await.ok();
+    let sorted = ask("SELECT -total AS total FROM orders o WHERE gone IS NULL AND a.b > 0 ORDER BY o.total").await;
+    assert_eq!(sorted.out, "total\n-95\n-300\n-1200\n");
+    assert!(sorted.err.contains("`gone`: no row") && sorted.err.contains("`a.b`: 3 values hidden"), "{sorted:?}");
+    let created = fixture.run("index|create|orders|total:text").await.ok();
+    for run in [created, ask("SELECT max(total) FROM orders").await] {
+        assert!(run.err.contains("3 values read as text because of the index"), "{run:?}");
+    }
+}
+
+#[tokio::test]
 async fn correlate_over_a_keyspace_equals_that_over_the_file() {
     let fixture = Fixture::start(1, "").await;
     fixture.create("prices", "--shard-by hash:3").await;

@@ -23,7 +23,7 @@ use futures::{
 };
 use kvorum_analytics::{keyspace::star_needs_names, query::Statement};
 use kvorum_api::{
-    ReadAt, ReadLevel, Refused, live,
+    Feature, ReadAt, ReadLevel, Refused, live,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use kvorum_consensus::snapshot::Race;
@@ -410,6 +410,9 @@ async fn run_shard(
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
     }
     let mut output = prepared.run_named_shard().await?;
+    if prepared.resolved.table.map.require(Feature::QueryNames).is_err() {
+        output.profile.restrict_to_v5();
+    }
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();
     let rules = prepared.task.plan.rules();
