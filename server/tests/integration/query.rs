@@ -394,6 +394,12 @@ async fn correlate_over_a_keyspace_equals_that_over_the_file() {
         assert_eq!(fixture.run(&format!("-k|prices|correlate|{flags}")).await.ok().out, expected);
     }
     fixture.run("-k|prices|correlate|--columns|A,day").await.refused(&["`day` is not a column of numbers"]);
+    fixture.create("shuffled", "--shard-by hash:1").await;
+    fixture.run(&format!("-k|shuffled|import|{}|--key|{{C}}/{{day}}", file.display())).await.ok();
+    for line in ["-k|shuffled|correlate", "-k|shuffled|correlate|--columns|A,B"] {
+        let run = fixture.run(line).await.ok();
+        assert!(run.err.contains("`day` neither ascends nor descends"), "{run:?}");
+    }
 }
 
 #[tokio::test]

@@ -23,6 +23,8 @@ pub struct Input {
     pub series: Series,
     /// What each row is called; may be empty.
     pub labels: Vec<Value>,
+    /// The name and values of the first column of dates or timestamps.
+    pub time: Option<(String, Vec<Value>)>,
 }
 
 fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
@@ -34,26 +36,35 @@ fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
     for warning in dataset.warnings(|name| !is_left_out(name) || is_first(name)) {
         warn(&warning);
     }
-    let mut series = Series::of_chunks(&dataset.store().chunks(), &named).map_err(usage)?;
-    let (time, mut labels) = labels(dataset.store()).unwrap_or_default();
-    let times = || labels.iter().filter(|label| !label.is_missing());
+    let series = Series::of_chunks(&dataset.store().chunks(), &named).map_err(usage)?;
+    let time = labels(dataset.store());
+    let labels = time.as_ref().map(|(_, times)| times.clone()).unwrap_or_default();
+    Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels, time })
+}
+
+/// Reverses rows whose times descend, and warns if they have no order.
+fn follow_time(mut input: Input, correlate: &Correlate) -> anyhow::Result<Input> {
+    let Some((name, values)) = input.time.take() else { return Ok(input) };
+    let times = || values.iter().filter(|time| !time.is_missing());
     // Levels over all rows are the same in any order.
-    if !times().is_sorted() && (correlate.of == Measure::Returns || correlate.window.is_some()) {
-        if times().rev().is_sorted() {
-            warn(&format!("`{time}` descends, so the rows are taken from the last to the first"));
-            let reversed = |index| series.column(index).iter().rev().copied().collect();
-            series = Series::new((0..series.len()).map(reversed).collect()).map_err(usage)?;
-            labels.reverse();
-        } else {
-            warn(&format!("`{time}` neither ascends nor descends; changes and windows follow the order of the file"));
-        }
+    if times().is_sorted() || (correlate.of != Measure::Returns && correlate.window.is_none()) {
+        return Ok(input);
     }
-    Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels })
+    if times().rev().is_sorted() {
+        warn(&format!("`{name}` descends, so the rows are taken from the last to the first"));
+        let reversed = |index| input.series.column(index).iter().rev().copied().collect();
+        input.series = Series::new((0..input.series.len()).map(reversed).collect()).map_err(usage)?;
+        input.labels.reverse();
+    } else {
+        let source = if correlate.from.is_some() { "the file" } else { "the keys: begin each key with its time" };
+        warn(&format!("`{name}` neither ascends nor descends; changes and windows follow the order of {source}"));
+    }
+    Ok(input)
 }
 
 pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<ExitCode> {
     let computer = computer(correlate)?;
-    let Input { names: named, series, labels } = match (&correlate.from, &correlate.reading.schema) {
+    let input = match (&correlate.from, &correlate.reading.schema) {
         (Some(path), _) => read_file(path, correlate)?,
         (None, Some(_)) => return Err(usage("`kvctl correlate` takes --schema only with --from: use --columns")),
         (None, None) => {
@@ -61,6 +72,7 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
             super::keyspace::series(globals, output, correlate).await?
         }
     };
+    let Input { names: named, series, labels, .. } = follow_time(input, correlate)?;
     let measure = if correlate.of == Measure::Returns { Of::Returns } else { Of::Levels };
     let series = series.measured(measure);
     let window = correlate.window.unwrap_or(series.rows());

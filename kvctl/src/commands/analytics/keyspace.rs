@@ -20,6 +20,7 @@ use kvorum_analytics::{
     logical::parse_decimal,
     reader::for_each_field,
     result::ResultSet,
+    timestamp,
     value::Value,
 };
 use kvorum_api::Mode;
@@ -33,6 +34,9 @@ use tokio::time::Instant;
 
 /// Numbers that `correlate` holds in memory: 1 GiB.
 const CELLS_MAX: usize = 1 << 27;
+
+/// Rows in which `correlate` looks for a field of times.
+const TIME_SAMPLE_ROWS: u64 = 16;
 
 /// Rows whose fields `*` stands for, and how many fields at most.
 const STAR_ROWS: u64 = 1_000;
@@ -343,6 +347,18 @@ pub async fn series(globals: &Globals, output: &Output, correlate: &Correlate) -
     Ok(input)
 }
 
+/// The first field of a value that holds a date or a timestamp, among those named `wanted` if that is given.
+fn first_time(value: &[u8], wanted: Option<&str>) -> Option<(String, i64)> {
+    let mut found = None;
+    // A value that is no object has no fields.
+    let _ = for_each_field(std::str::from_utf8(value).ok()?.trim(), |name, json| {
+        if found.is_none() && wanted.is_none_or(|wanted| wanted == name) {
+            found = timestamp::parse(json.trim_matches('"')).map(|micros| (name.to_owned(), micros));
+        }
+    });
+    found
+}
+
 /// A return depends on the previous row, which may be in another shard, so the rows are fetched; only the wanted
 /// columns travel.
 async fn read_series(
@@ -352,14 +368,27 @@ async fn read_series(
     wanted: &[&str],
     at: Option<ReadAt>,
 ) -> anyhow::Result<Input> {
-    let mut scan = access.scan();
-    if let Some(level) = globals.level {
-        scan = scan.level(level);
+    let scan = || {
+        let mut scan = access.scan();
+        if let Some(level) = globals.level {
+            scan = scan.level(level);
+        }
+        if let Some(at) = at.clone() {
+            scan = scan.at(at);
+        }
+        scan
+    };
+    let mut time_field: Option<String> = None;
+    let mut sample = scan().limit(TIME_SAMPLE_ROWS).await?;
+    while let Some(entry) = sample.next().await? {
+        time_field = time_field.or_else(|| Some(first_time(&entry.value, None)?.0));
     }
-    if let Some(at) = at {
-        scan = scan.at(at);
+    let mut selected = wanted.to_vec();
+    if !wanted.is_empty() {
+        selected.extend(time_field.as_deref());
     }
-    let mut stream = scan.select(wanted.iter().copied()).await?;
+    let mut stream = scan().select(selected).await?;
+    let mut times = Vec::new();
     let mut keys = Vec::new();
     let mut fields = BTreeMap::new();
     let mut not_json = 0_u64;
@@ -369,6 +398,7 @@ async fn read_series(
             Ok(_) => {}
             Err(_) => not_json += 1,
         }
+        times.push(time_field.as_deref().and_then(|name| Some(first_time(&entry.value, Some(name))?.1)));
         keys.push(bytes::Bytes::copy_from_slice(&entry.key));
         if fields.len() > SERIES_MAX || keys.len() * fields.len().max(8) > CELLS_MAX {
             let limits = format!("{SERIES_MAX} fields or {CELLS_MAX} values");
@@ -406,5 +436,7 @@ async fn read_series(
     };
     let series = Series::new(names.iter().map(column).collect::<anyhow::Result<_>>()?).map_err(usage)?;
     let labels = order.iter().map(|row| Value::Text(String::from_utf8_lossy(&keys[*row]).into())).collect();
-    Ok(Input { names, series, labels })
+    let times = order.iter().map(|row| times[*row].map_or(Value::Missing, Value::Timestamp));
+    let time = time_field.map(|name| (escaped(name.as_bytes()), times.collect()));
+    Ok(Input { names, series, labels, time })
 }
