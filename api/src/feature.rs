@@ -89,7 +89,6 @@ features! {
     LeasePromises = 6, "followers' stated promises for leader leases";
     MetadataBatches = 6, "several changes of the cluster map in one";
     OverflowReports = 6, "AP read replies that report a hint overflow";
-    QueryNames = 6, "qualified names beside aliases, and warnings of hidden or retyped values";
     Salvage = 6, "the repair of damaged table files";
     Relays = 6, "connections between nodes through a third";
     WakePayloads = 6, "wake requests with a payload";

@@ -92,7 +92,7 @@ impl Statement {
         let schema = Schema::of([("", ValueType::I64)]).expect("one column is a schema");
         // No other node takes part.
         let mut statement = self.clone();
-        statement.is_version_5 = false;
+        statement.is_v6 = self.rules() == Rules::V5;
         let program = statement.compile(&schema, CompileOptions::default())?;
         let mut row = Builder::new([ValueType::I64]);
         row.push(0, Cell::Missing);

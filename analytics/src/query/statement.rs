@@ -110,12 +110,10 @@ pub(crate) struct SortTerm {
 pub struct Statement {
     table: Option<Table>,
     pub(crate) rules: Rules,
-    /// As [`Bindings::is_version_5`].
-    pub(crate) is_version_5: bool,
     /// The instant of `now()`.
     pub(crate) now: Option<i64>,
     has_parameters: bool,
-    /// Whether names are resolved as from feature version 6.
+    /// Whether names and decimals follow feature version 6.
     pub(crate) is_v6: bool,
     /// Where the names start that were written with a qualifier or a path.
     qualified: BTreeSet<Location>,
@@ -528,7 +526,6 @@ impl Statement {
         }
         if let Some((bindings, binder)) = reader.current {
             self.now = Some(bindings.now);
-            self.is_version_5 = bindings.is_version_5;
             self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
             self.bytes += binder.finish()?;
             self.check_aliases()?;

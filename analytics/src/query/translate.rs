@@ -162,7 +162,7 @@ impl Translator<'_> {
 
     /// Whether decimals are computed with up to 38 digits.
     pub fn has_wide_decimals(&self) -> bool {
-        self.is_current() && !self.context.statement.is_version_5
+        self.context.statement.is_v6
     }
 
     /// Whether it reads no computed column, group or aggregate.

@@ -23,7 +23,7 @@ use futures::{
 };
 use kvorum_analytics::{keyspace::star_needs_names, query::Statement};
 use kvorum_api::{
-    Feature, ReadAt, ReadLevel, Refused, live,
+    ReadAt, ReadLevel, Refused, live,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use kvorum_consensus::snapshot::Race;
@@ -410,7 +410,7 @@ async fn run_shard(
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
     }
     let mut output = prepared.run_named_shard().await?;
-    if prepared.resolved.table.map.require(Feature::QueryNames).is_err() {
+    if !prepared.bindings.as_ref().is_some_and(|bindings| bindings.is_version_6) {
         output.profile.restrict_to_v5();
     }
     let keyspace = prepared.resolved.keyspace_id();
