@@ -304,3 +304,25 @@ fn deleted_outlier_costs_a_float_sum_no_precision() {
     let (partial, _) = gpu.cuda.scan(&query, &store.chunks(), &Limits::default()).unwrap();
     assert_eq!(partial.groups()[0].states[0].finish(&query.aggregates[0].function), Value::F64(3.75));
 }
+
+#[test]
+fn forecast_declines_a_sum_that_was_inaccurate_for_a_while() {
+    let Some(gpu) = Fixture::new(u64::MAX) else { return };
+    let [mut store, other] = [-1e9, 1e9].map(|last: f64| {
+        let mut store = Store::new(Schema::parse("x:f64").unwrap());
+        for x in [1e9, 0.1, last] {
+            store.append([Cell::Pattern(x.to_bits())]);
+        }
+        store.seal();
+        store
+    });
+    let query = parse(&store, "sum(x)", None);
+    assert!(gpu.cuda.forecast(&query, &store.chunks()).is_ok());
+    assert_eq!(gpu.run(&store, &query, KernelChoice::Cuda).executor, "cpu");
+    assert!(gpu.cuda.forecast(&query, &other.chunks()).is_ok());
+    assert!(gpu.cuda.forecast(&parse(&store, "max(x)", None), &store.chunks()).is_ok());
+    store.append([Cell::Pattern(1e9_f64.to_bits())]);
+    let chunks = store.chunks();
+    assert!((0..backoff::SKIPS).all(|_| gpu.cuda.forecast(&query, &chunks).is_err()));
+    assert!(gpu.cuda.forecast(&query, &chunks).is_ok());
+}

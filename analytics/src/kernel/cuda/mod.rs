@@ -14,6 +14,7 @@
 //!
 //! Sketches, variances, sums of f64 expressions and f64 group keys are left to the CPU.
 
+mod backoff;
 mod check;
 mod device;
 #[cfg(any(test, feature = "suite"))]
@@ -46,6 +47,7 @@ use super::{
     pruned,
 };
 use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
+use backoff::Backoff;
 use engine::Engine;
 use kernel_cache::KernelCache;
 use plan::{Output, Plan, Target};
@@ -140,6 +142,7 @@ struct Shared {
 struct State {
     residency: Residency,
     kernels: KernelCache,
+    backoff: Backoff,
     is_compiling: bool,
     stats: DeviceStats,
 }
@@ -296,7 +299,13 @@ fn start(
     let (requests, received) = sync_channel(settings.waiting_max);
     let (report, opened) = sync_channel(1);
     let kernels = KernelCache::new(settings.kernels_max);
-    let state = State { residency: Residency::default(), kernels, is_compiling: false, stats: DeviceStats::default() };
+    let state = State {
+        residency: Residency::default(),
+        kernels,
+        backoff: Backoff::default(),
+        is_compiling: false,
+        stats: DeviceStats::default(),
+    };
     let shared = Arc::new(Shared { state: Mutex::new(state), pending: AtomicU32::new(0), progress: AtomicU64::new(0) });
     let for_engine = shared.clone();
     let (closing, closed) = sync_channel(0);
@@ -414,15 +423,16 @@ impl Kernel for Cuda {
     }
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
-        let (chunks, cost) = chunks_to_read(query, chunks);
-        if chunks.is_empty() {
+        let (read, cost) = chunks_to_read(query, chunks);
+        if read.is_empty() {
             self.shared.check().map_err(ScanError::Unable)?;
             return Ok((Partial::new(query), cost));
         }
-        let plan = Arc::new(self.plan(query, &chunks).map_err(|why| ScanError::Unable(why.to_string()))?);
+        let plan = Arc::new(self.plan(query, &read).map_err(|why| ScanError::Unable(why.to_string()))?);
         let output = self.submit(|reply| Request::Scan { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
         let partial = plan.finish(query, &output, limits)?;
         if let Some(index) = partial.groups().iter().find_map(|group| plan.shape.inaccurate_sum(&group.states)) {
+            self.shared.lock().backoff.start(query, chunks);
             let name = &query.aggregates[index].name;
             return Err(ScanError::Unable(format!("{name} is too small beside the largest value of its column")));
         }
@@ -436,6 +446,9 @@ impl Kernel for Cuda {
 
 impl Offload for Cuda {
     fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
+        if self.shared.lock().backoff.skip(query, chunks) {
+            return Err(Unsupported::Device("it rounded a sum too much in a recent scan".to_owned()));
+        }
         let (chunks, _) = chunks_to_read(query, chunks);
         let plan = self.plan(query, &chunks)?;
         let bitmaps = chunks.iter().filter_map(|chunk| chunk.deleted());

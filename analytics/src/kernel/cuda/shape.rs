@@ -7,9 +7,9 @@
 //! All state is integer, so the order in which threads update it does not affect the result. An f64 sum is kept in
 //! fixed point: two 31-bit limbs scaled to the column's largest magnitude, taken from its zone maps.
 //!
-//! **Invariant.** An f64 sum is used only if its error bound is within 2^-40 of that group's own sum. Aggregates
-//! without such a layout (sketches, variances, sums of f64 expressions, f64 with outliers, NaN or infinities) are
-//! rejected by name and left to another kernel.
+//! **Invariant.** An f64 sum is used only if its error bound is within 2^-40 of that group's own sum, or, for a sum
+//! of zero, of its values' magnitudes. Aggregates without such a layout (sketches, variances, sums of f64 expressions,
+//! f64 with outliers, NaN or infinities) are rejected by name and left to another kernel.
 
 use crate::{
     aggregate::{FloatSum, Histogram, State},
