@@ -8,11 +8,14 @@
 use super::MetadataService;
 use crate::{
     health::HealthState,
-    metadata::{ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, NodeState, ShardRow},
+    metadata::{ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, NodeState},
     worker::StepResult,
 };
-use kvorum_api::NodeId;
-use std::{collections::BTreeMap, time::Duration};
+use kvorum_api::{KeyspaceId, NodeId, ShardId};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// How long a keyspace may be frozen before its drop counts as abandoned.
@@ -24,10 +27,10 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a disk must stay full before each purge: a compaction needs space briefly, and a purge frees it slowly.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(3);
 
-/// The same while every shard has a majority with room. Writes go on, and the disk may be full only briefly.
+/// The same while each of its shards has a majority with room. Writes go on, and the disk may be full only briefly.
 const FULL_MINORITY_PAUSE: Duration = Duration::from_secs(60);
 
-/// Dropped keyspaces that together have less on the full disks stay, since purging them would not help.
+/// Dropped keyspaces that together have less on a full disk stay, since purging them would not help.
 const FREED_BYTES_MIN: u64 = 1 << 20;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,8 +40,29 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct DropTimers {
     /// When to cancel or to purge, by drop and by whether it has finished.
     due: BTreeMap<(DropId, bool), Instant>,
-    /// Since when a disk with a dropped keyspace has been full without a purge.
-    full_since: Option<Instant>,
+    /// Since when a purge would have helped a full disk, by node and by the pause that applies.
+    full_since: BTreeMap<(NodeId, Duration), Instant>,
+}
+
+/// The nodes that cannot store new data.
+struct Disks {
+    full: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+}
+
+impl Disks {
+    /// The nodes of the shards in use that have no majority with room.
+    fn nodes_refusing_writes(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
+        let mut refusing = BTreeSet::new();
+        for row in map.serving_shards().filter(|row| map.drop_of(row.shard).is_none()) {
+            let nodes = row.replicas.iter().map(|replica| replica.node);
+            let with_room = nodes.clone().filter(|node| !self.full.contains(node) && !self.lost.contains(node));
+            if 2 * with_room.count() <= row.replicas.len() {
+                refusing.extend(nodes);
+            }
+        }
+        refusing
+    }
 }
 
 impl DropTimers {
@@ -75,6 +99,45 @@ impl DropTimers {
         }
         commands
     }
+
+    /// The largest dropped keyspace on a disk that has been full for long enough, so that as few as possible are lost.
+    fn purge_for_space(
+        &mut self,
+        map: &ClusterMap,
+        disks: &Disks,
+        bytes_of: impl Fn(ShardId) -> u64,
+        now: Instant,
+    ) -> Option<KeyspaceId> {
+        let earlier = std::mem::take(&mut self.full_since);
+        if disks.full.is_empty() {
+            return None;
+        }
+        let refusing = disks.nodes_refusing_writes(map);
+        for node in &disks.full {
+            let mut bytes: BTreeMap<KeyspaceId, u64> = BTreeMap::new();
+            for row in map.serving_shards().filter(|row| map.drop_of(row.shard).is_some()) {
+                if row.replicas.iter().any(|replica| replica.node == *node) {
+                    *bytes.entry(row.keyspace).or_insert(0) += bytes_of(row.shard);
+                }
+            }
+            if bytes.values().sum::<u64>() < FREED_BYTES_MIN {
+                continue;
+            }
+            let mut pauses = vec![FULL_MINORITY_PAUSE];
+            if refusing.contains(node) {
+                pauses.push(FULL_DISK_PAUSE);
+            }
+            for pause in pauses {
+                let since = earlier.get(&(*node, pause)).copied().unwrap_or(now);
+                if now >= since + pause {
+                    self.full_since.clear();
+                    return bytes.into_iter().rev().max_by_key(|(_, bytes)| *bytes).map(|(largest, _)| largest);
+                }
+                self.full_since.insert((*node, pause), since);
+            }
+        }
+        None
+    }
 }
 
 impl MetadataService {
@@ -88,7 +151,7 @@ impl MetadataService {
         let map = self.map();
         let mut commands = self.drop_timers.lock().advance(&map, Instant::now());
         if !self.is_leader() || map.dropped_keyspaces().next().is_none() && commands.is_empty() {
-            self.drop_timers.lock().full_since = None;
+            self.drop_timers.lock().full_since.clear();
             return Ok(());
         }
         if let Some(row) = self.dropped_without_replicas(&map).or_else(|| self.dropped_on_full_disk(&map, health)) {
@@ -110,37 +173,16 @@ impl MetadataService {
         map.keyspaces.get(&shard.keyspace)
     }
 
-    /// The dropped keyspace that takes the most space on full disks, so that as few as possible are lost.
     fn dropped_on_full_disk<'a>(&self, map: &'a ClusterMap, health: &HealthState) -> Option<&'a KeyspaceRow> {
-        let mut timers = self.drop_timers.lock();
+        let mut disks = Disks { full: health.full_peers.clone(), lost: health.lost_peers.clone() };
         // The last word of a node that is down may be old, and it could not free anything now.
-        let is_full = |node: NodeId| {
-            if node == self.me {
-                health.disk_full.is_some()
-            } else {
-                health.full_peers.contains(&node) && !self.is_lost(node)
-            }
-        };
+        disks.full.retain(|node| *node != self.me && !self.is_lost(*node));
+        if health.disk_full.is_some() {
+            disks.full.insert(self.me);
+        }
+        let mut timers = self.drop_timers.lock();
         let sizes = self.shard_sizes.lock();
-        let mut bytes: BTreeMap<_, u64> = BTreeMap::new();
-        for row in map.shards.values().filter(|row| map.drop_of(row.shard).is_some()) {
-            if row.replicas.iter().any(|replica| is_full(replica.node)) {
-                *bytes.entry(row.keyspace).or_insert(0) += sizes.bytes_of(row.shard);
-            }
-        }
-        let full_since = timers.full_since.take().unwrap_or_else(Instant::now);
-        let freed: u64 = bytes.values().sum();
-        let (largest, _) = bytes.into_iter().rev().max_by_key(|(_, bytes)| *bytes)?;
-        let refuses_writes = |row: &ShardRow| {
-            let with_room = row.replicas.iter().filter(|it| !is_full(it.node) && !health.lost_peers.contains(&it.node));
-            2 * with_room.count() <= row.replicas.len() && row.replicas.iter().any(|it| is_full(it.node))
-        };
-        let is_urgent = map.serving_shards().filter(|row| map.drop_of(row.shard).is_none()).any(refuses_writes);
-        let pause = if is_urgent { FULL_DISK_PAUSE } else { FULL_MINORITY_PAUSE };
-        if freed < FREED_BYTES_MIN || full_since.elapsed() < pause {
-            timers.full_since = Some(full_since);
-            return None;
-        }
+        let largest = timers.purge_for_space(map, &disks, |shard| sizes.bytes_of(shard), Instant::now())?;
         map.keyspaces.get(&largest)
     }
 }
@@ -153,8 +195,10 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3_600);
 
     fn frozen(dropped: Option<UndoableDrop>) -> (ClusterMap, DropId) {
-        let node = NodeRow::of_this_build(NodeId(1), "a:1".to_owned(), "a:2".to_owned(), String::new(), 0);
-        let config = BootstrapConfig { nodes: vec![node], keyspaces: vec![("k".to_owned(), KeyspaceSpec::default())] };
+        let node = |id| NodeRow::of_this_build(NodeId(id), format!("n{id}:1"), format!("n{id}:2"), String::new(), 0);
+        let spec = KeyspaceSpec { replicas: Some(3), ..KeyspaceSpec::default() };
+        let keyspaces = vec![("k".to_owned(), spec.clone()), ("used".to_owned(), spec)];
+        let config = BootstrapConfig { nodes: (1..=3).map(node).collect(), keyspaces };
         let mut map = ClusterMap::default();
         plan_bootstrap(&config, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
         let row = map.keyspaces.values_mut().next().unwrap();
@@ -174,6 +218,36 @@ mod tests {
         assert_eq!(timers.advance(&map, start + RECORD_INTERVAL / 2), []);
         assert_eq!(timers.advance(&map, start + HOUR), [DropCommand::CountDown(vec![(id, 3_600_000)])]);
         assert_eq!(timers.advance(&map, start + 2 * HOUR), [DropCommand::CountDown(vec![(id, 0)])]);
+    }
+
+    /// The seconds at which a dropped keyspace of this size is purged. A step has its second and the full nodes.
+    fn purges(bytes: u64, lost: &[u64], steps: &[(u64, &[u64])]) -> Vec<u64> {
+        let (map, _) = frozen(Some(UndoableDrop { at_ms: 1, left_ms: 1, is_forced: false, is_name_reused: false }));
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let mut timers = DropTimers::default();
+        let start = Instant::now();
+        let mut purged_at = Vec::new();
+        for (second, full) in steps {
+            let disks = Disks { full: nodes(full), lost: nodes(lost) };
+            if timers.purge_for_space(&map, &disks, |_| bytes, start + Duration::from_secs(*second)).is_some() {
+                purged_at.push(*second);
+            }
+        }
+        purged_at
+    }
+
+    #[test]
+    fn one_full_disk_purges_after_an_unbroken_minute() {
+        assert_eq!(purges(1 << 30, &[], &[(0, &[1]), (59, &[1]), (60, &[1]), (61, &[1])]), [60]);
+        assert_eq!(purges(1 << 30, &[], &[(0, &[1]), (30, &[]), (31, &[1]), (60, &[1]), (91, &[1])]), [91]);
+        assert_eq!(purges(1 << 30, &[], &[(0, &[1]), (30, &[2]), (60, &[2]), (90, &[2])]), [90]);
+    }
+
+    #[test]
+    fn refused_writes_purge_after_their_own_pause_if_that_frees_space() {
+        assert_eq!(purges(1 << 30, &[], &[(0, &[1]), (20, &[1, 2]), (21, &[1]), (30, &[1, 2]), (33, &[1, 2])]), [33]);
+        assert_eq!(purges(1 << 30, &[2], &[(0, &[1]), (2, &[1]), (3, &[1])]), [3]);
+        assert!(purges(1_000, &[], &[(0, &[1, 2, 3]), (600, &[1, 2, 3])]).is_empty());
     }
 
     #[test]
