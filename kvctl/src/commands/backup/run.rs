@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use kvorum_client::{
     ClientError, FailureKind,
-    admin::{Admin, Placement, SplitMode, WriteOrder},
+    admin::{Admin, BoundSettings, Placement, SplitMode, WriteOrder},
 };
 use prost::Message as _;
 use std::{
@@ -358,6 +358,16 @@ impl Run {
         let options = admin.keyspace_options().await?;
         let mut names = Vec::new();
         for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+            let had_bound = keyspace.max_bytes > 0 || keyspace.default_ttl_ms > 0;
+            let bound = match bounds.get(&keyspace.name) {
+                Some(bound) => *bound,
+                None if !had_bound && placements.contains_key(&keyspace.name) => BoundSettings::default(),
+                // The lists may come from a lagging map. A keyspace that was just dropped keeps its last settings.
+                None => match Box::pin(admin.bound_settings(&keyspace.name)).await {
+                    Err(error) if error.failure().is_some_and(|it| it.kind == FailureKind::Request) => continue,
+                    found => found?,
+                },
+            };
             let placement = match placements.remove(&keyspace.name) {
                 Some(placement) => Some(placement),
                 None => unlisted_placement(&admin, &keyspace.name).await?,
@@ -369,7 +379,6 @@ impl Run {
             keyspace.indexes = own.map(|it| IndexBackup { field: it.field.clone(), kind: it.kind.clone() }).collect();
             let own = consumers.iter().filter(|consumer| consumer.spec.keyspace == keyspace.name);
             keyspace.consumers = own.map(ConsumerBackup::of).collect();
-            let bound = bounds.get(&keyspace.name).copied().unwrap_or_default();
             keyspace.max_bytes = bound.max_bytes;
             keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
             if let Some(options) = options.get(&keyspace.name) {

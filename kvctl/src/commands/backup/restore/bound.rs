@@ -1,9 +1,14 @@
-//! Gives a restored keyspace its bound, and finds out how many of its rows that evicts.
+//! Gives restored keyspaces their bounds, and finds out how many rows that evicts.
 //!
 //! **Invariant.** There is a warning unless every shard has counted its rows, and all of them fit.
 
+use super::placement::is_refusal;
 use crate::{commands::backup::manifest::KeyspaceBackup, exit::print_stderr};
-use kvorum_client::admin::{Admin, BoundDescription, BoundOptions};
+use anyhow::Context as _;
+use kvorum_client::{
+    FailureKind,
+    admin::{Admin, BoundDescription, BoundOptions},
+};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -12,27 +17,43 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the number of evicted rows. Called after the load, so that no row is evicted while its pages are loaded.
-pub async fn restore(admin: &Admin, backup: &KeyspaceBackup, name: &str) -> u64 {
-    if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
-        return 0;
-    }
-    let default_ttl = Duration::from_millis(backup.default_ttl_ms);
-    let options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
-    if let Err(error) = admin.configure_bound(name, options).await {
-        print_stderr(&format!(
-            "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms, and may not now: set them with \
-             `kvctl keyspace alter` ({error})",
-            backup.max_bytes, backup.default_ttl_ms
-        ));
-        return 0;
+/// Fails if a bound may be missing and another run could set it.
+pub async fn restore(admin: &Admin, keyspaces: &[(&KeyspaceBackup, &str)]) -> anyhow::Result<u64> {
+    let mut bounded = Vec::new();
+    for &(backup, name) in keyspaces {
+        if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
+            continue;
+        }
+        let default_ttl = Duration::from_millis(backup.default_ttl_ms);
+        let options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
+        match admin.configure_bound(name, options).await {
+            Ok(_) if backup.max_bytes == 0 => {}
+            Ok(_) => bounded.push(name),
+            Err(error) if is_refusal(&error) || error.failure().is_some_and(|it| it.kind == FailureKind::Denied) => {
+                print_stderr(&format!(
+                    "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms, and has not now: set them \
+                     with `kvctl keyspace alter` ({error})",
+                    backup.max_bytes, backup.default_ttl_ms
+                ));
+            }
+            Err(error) => return Err(error).context(format!("cannot set the bound of keyspace {name}")),
+        }
     }
     let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let mut evicted = 0;
+    for name in bounded {
+        evicted += count_evictions(admin, name, deadline).await;
+    }
+    Ok(evicted)
+}
+
+async fn count_evictions(admin: &Admin, name: &str, deadline: Instant) -> u64 {
     let advice = format!("`kvctl keyspace describe {name}` shows its size and evictions");
     let mut evicted = 0;
     loop {
         if let Ok(bound) = admin.describe_bound(name).await {
             evicted = bound.evictions.max(evicted);
-            if bound.settings.max_bytes == backup.max_bytes && is_settled(&bound) {
+            if is_settled(&bound) {
                 break;
             }
         }
@@ -48,9 +69,10 @@ pub async fn restore(admin: &Admin, backup: &KeyspaceBackup, name: &str) -> u64 
     evicted
 }
 
-/// Whether no shard has a reason to evict.
+/// Whether no shard has a reason to evict. A node whose map lags reports no bound.
 fn is_settled(bound: &BoundDescription) -> bool {
-    bound.unreachable_shards.is_empty()
+    bound.settings.max_bytes > 0
+        && bound.unreachable_shards.is_empty()
         && bound.used_bytes <= bound.settings.max_bytes
         && bound.shards.iter().all(|shard| !shard.is_counting && shard.used_bytes <= shard.max_bytes)
 }

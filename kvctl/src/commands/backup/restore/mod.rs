@@ -315,10 +315,7 @@ impl<'a> Restore<'a> {
                 print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
-        let mut evicted_rows = 0;
-        for (backup, name) in &self.choice.keyspaces {
-            evicted_rows += Box::pin(bound::restore(&admin, backup, name)).await;
-        }
+        let evicted_rows = Box::pin(bound::restore(&admin, &self.choice.keyspaces)).await?;
         Ok(Published { access: restored, consumer_failures, evicted_rows })
     }
 

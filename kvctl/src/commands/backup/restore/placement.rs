@@ -112,7 +112,7 @@ pub fn fit_split_keys(spec: &mut proto::KeyspaceSpec) {
     }
 }
 
-fn is_refusal(error: &ClientError) -> bool {
+pub fn is_refusal(error: &ClientError) -> bool {
     error.failure().is_some_and(|failure| failure.kind == FailureKind::Request || failure.reason == "UNIMPLEMENTED")
 }
 
