@@ -8,6 +8,7 @@ use crate::{
     cluster::Cluster,
 };
 use bytes::Bytes;
+use kvorum_api::Sharding;
 use kvorum_client::Client;
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, fs};
@@ -16,6 +17,9 @@ const SETTINGS: &str = "split: manual, max-bytes: 1MiB, value-bytes-max: 8KiB, h
 const ROUNDS: usize = 3;
 const WRITES_PER_ROUND: usize = 120;
 const KEYS: u32 = 120;
+
+/// The first byte of the hash of each round's split key. A hash shard needs a sixteenth of this bound.
+const SPLIT_HASHES: [u8; ROUNDS] = [0x20, 0xe0, 0x38];
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
@@ -32,6 +36,11 @@ struct Case {
 fn key(number: u32) -> String {
     let prefix = if number.is_multiple_of(10) { char::from(b'b' + (number / 10) as u8) } else { 'a' };
     format!("{prefix}/{number:03}")
+}
+
+fn split_key_after(key: &str, round: usize) -> Bytes {
+    let mut keys = (0..u32::MAX).map(|suffix| Bytes::from(format!("{key}/{suffix}")));
+    keys.find(|key| Sharding::Hash.placement_key(key)[0] == SPLIT_HASHES[round]).unwrap()
 }
 
 async fn rows_of(client: &Client, name: &str) -> Rows {
@@ -81,7 +90,7 @@ async fn run_case(cluster: &Cluster, case: Case) -> Histories {
     Box::pin(apply(cluster, &name, case)).await;
     for round in 0..ROUNDS {
         let split_step = rng.random_range(0..WRITES_PER_ROUND);
-        let split_key = format!("{}/{round}", key(10 * rng.random_range(0..KEYS / 10)));
+        let split_key = split_key_after(&key(rng.random_range(0..KEYS)), round);
         for step in 0..WRITES_PER_ROUND {
             if case.has_splits && step == split_step {
                 Box::pin(split_at(cluster, &name, &split_key)).await;
