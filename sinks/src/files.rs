@@ -4,7 +4,7 @@
 //! Instance metadata is asked only at the address in `metadata_endpoint`.
 
 use crate::{
-    Delivery, S3Target, Sink, SinkConfig, SinkError,
+    Delivery, Report, S3Target, Sink, SinkConfig, SinkError,
     http::{self, BoundedClient},
     json,
 };
@@ -87,8 +87,11 @@ impl FileSink {
 }
 
 impl Sink for FileSink {
-    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<(), SinkError>> {
-        Box::pin(self.write(delivery))
+    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<Report, SinkError>> {
+        Box::pin(async move {
+            self.write(delivery).await?;
+            Ok(Report::done(delivery.events.len()))
+        })
     }
 }
 
@@ -133,7 +136,7 @@ fn plain_url(name: &str, text: &str) -> Result<String, SinkError> {
 fn file_name(delivery: Delivery<'_>, lines: &[u8]) -> String {
     let first = &delivery.events[0];
     let last = &delivery.events[delivery.events.len() - 1];
-    let directory = format!("{}/{}/{}", delivery.source.consumer, delivery.source.run, first.shard);
+    let directory = format!("{}/{}/{}", delivery.source.consumer, first.run, first.shard);
     match (first.seq, last.seq) {
         (Some(first), Some(last)) => format!("{directory}/{first:020}-{last:020}.jsonl"),
         _ => format!("{directory}/initial-{:.32x}.jsonl", Sha256::digest(lines)),

@@ -1,7 +1,8 @@
 //! The webhook sink: one POST for each batch, signed as the Standard Webhooks specification describes.
 
-use crate::{Delivery, Sink, SinkConfig, SinkError, http, json};
+use crate::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, http, json};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use chrono::DateTime;
 use futures::future::BoxFuture;
 use hmac::{Hmac, Mac as _};
 use reqwest::{Client, Response, StatusCode, Url};
@@ -22,6 +23,9 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_millis(100);
 const REJECTIONS: [StatusCode; 3] =
     [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
 
+/// The statuses of a server or proxy whose own time limit has passed.
+const TIMEOUTS: [StatusCode; 2] = [StatusCode::REQUEST_TIMEOUT, StatusCode::GATEWAY_TIMEOUT];
+
 pub struct WebhookSink {
     client: Client,
     url: Url,
@@ -36,7 +40,7 @@ impl WebhookSink {
         Ok(WebhookSink { url: http::url("url", url)?, key: signing_key(&secret)?, client: http::client(config)? })
     }
 
-    async fn post(&self, delivery: Delivery<'_>) -> Result<(), SinkError> {
+    async fn post(&self, delivery: Delivery<'_>) -> Result<Report, SinkError> {
         let body = body(delivery);
         let id = format!("msg_{:.32x}", Sha256::digest(&body));
         let timestamp = delivery.now_ms / 1000;
@@ -53,24 +57,42 @@ impl WebhookSink {
             Err(error) => return Err(SinkError::caused("the webhook cannot be reached", &error.without_url())),
         };
         let status = response.status();
+        let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
+        let wait = header.and_then(|text| retry_after(text, delivery.now_ms));
         skip_short_body(response).await;
+        let count = delivery.events.len();
         if status.is_success() {
-            Ok(())
-        } else if REJECTIONS.contains(&status) {
-            Err(SinkError::Rejected(format!("the webhook answered {status}")))
+            return Ok(Report::done(count));
+        }
+        let answered = format!("the webhook answered {status}");
+        if REJECTIONS.contains(&status) {
+            Err(SinkError::Rejected(answered))
         } else if status.is_redirection() {
-            let fix = "redirects are not followed, so set url to the final address";
-            Err(SinkError::Failed(format!("the webhook answered {status}: {fix}")))
+            Err(SinkError::Failed(format!("{answered}: redirects are not followed, so set url to the final address")))
+        } else if let Some(wait) = wait {
+            let problem = Some(format!("{answered} with Retry-After"));
+            Ok(Report { outcomes: vec![Outcome::Retry; count], wait, problem })
+        } else if TIMEOUTS.contains(&status) {
+            Err(SinkError::TimedOut(answered))
         } else {
-            Err(SinkError::Failed(format!("the webhook answered {status}")))
+            Err(SinkError::Failed(answered))
         }
     }
 }
 
 impl Sink for WebhookSink {
-    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<(), SinkError>> {
+    fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<Report, SinkError>> {
         Box::pin(self.post(delivery))
     }
+}
+
+/// The pause that a `Retry-After` header asks for, in seconds or until a date.
+fn retry_after(text: &str, now_ms: u64) -> Option<Duration> {
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let until_ms = u64::try_from(DateTime::parse_from_rfc2822(text).ok()?.timestamp_millis()).ok()?;
+    Some(Duration::from_millis(until_ms.checked_sub(now_ms)?))
 }
 
 fn signing_key(secret: &str) -> Result<Vec<u8>, SinkError> {
@@ -82,7 +104,7 @@ fn signing_key(secret: &str) -> Result<Vec<u8>, SinkError> {
         },
     };
     if key.len() < SECRET_BYTES_MIN {
-        let fix = "make one with `openssl rand -hex 32`";
+        let fix = "make one with `echo whsec_$(openssl rand -base64 32)`";
         return Err(SinkError::Failed(format!("the secret has fewer than {SECRET_BYTES_MIN} bytes: {fix}")));
     }
     Ok(key)
@@ -127,6 +149,16 @@ mod tests {
         let key = signing_key("whsec_MDEyMzQ1Njc4OWFiY2RlZg==").unwrap();
         assert_eq!(key, signing_key("0123456789abcdef").unwrap());
         assert_eq!(signature(&key, "msg_1", 1_700_000_000, b"{}"), "v1,3uojc/2kvL+KpJkw4ZNrA/5YjEs9cdfKdc3lXIvRjkk=");
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let wait = |text| retry_after(text, 1_700_000_000_000);
+        assert_eq!(wait("30"), Some(Duration::from_secs(30)));
+        assert_eq!(wait("Tue, 14 Nov 2023 22:14:20 GMT"), Some(Duration::from_secs(60)));
+        for text in ["Tue, 14 Nov 2023 22:00:00 GMT", "-1", "soon", ""] {
+            assert_eq!(wait(text), None);
+        }
     }
 
     #[test]
