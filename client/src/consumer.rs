@@ -28,10 +28,7 @@ use crate::{
     routing::refresh::refresh_briefly,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::{
-    Retry,
-    proto::{self, consumers_client::ConsumersClient},
-};
+use kvorum_api::{Retry, live::consumers_client::ConsumersClient, proto};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -40,6 +37,18 @@ pub use kvorum_api::consumer::{
     BacklogPolicy, Batch, BatchToken, CollectionSummary, ConsumerId, ConsumerSpec, ConsumerState, ConsumerStatus,
     Event, EventKind, FetchOptions, Image, ShardStatus, SinkKind, Start,
 };
+
+/// The result of [`Admin::replay_consumer`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplaySummary {
+    /// Dead letters that the receiver took, and that are deleted.
+    pub delivered: u64,
+    /// Dead letters that it rejected again, and that are kept.
+    pub rejected: u64,
+    /// Why dead letters are left, if any are: the failure that ended the replay, or else the last rejection.
+    pub problem: Option<String>,
+}
 
 /// The longest wait at one node. One that hangs, or is cut off from the shards, looks like one without events.
 const POLL_TIME_MAX: Duration = Duration::from_secs(5);

@@ -314,7 +314,24 @@ tests:
       - {series: 'kv_consumer_lag_seconds{job="kvorum",instance="n2",consumer="quiet"}', values: 1x60}
       - {series: 'kv_consumer_shards{job="kvorum",instance="n1",consumer="mailer",state="lost"}', values: 1x60}
       - {series: 'kv_consumer_shards{job="kvorum",instance="n2",consumer="quiet",state="active"}', values: 4x60}
+      - {series: 'kv_consumer_shards{job="kvorum",instance="n1",consumer="hook",state="retrying"}', values: 1x60}
+      - {series: 'kv_consumer_dead_letters{job="kvorum",instance="n1",consumer="hook"}', values: 3x60}
+      - {series: 'kv_consumer_dead_letters{job="kvorum",instance="n2",consumer="quiet"}', values: 0x60}
     alert_rule_test:
+      - alertname: KvorumConsumerRetrying
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, consumer: hook}
+            exp_annotations:
+              summary: Consumer hook cannot deliver to its sink.
+              runbook: 'Run `kvctl doctor` for the cause, and check the receiver.'
+      - alertname: KvorumConsumerDeadLetters
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, consumer: hook}
+            exp_annotations:
+              summary: Consumer hook has dead letters.
+              runbook: 'Correct the receiver, and run `kvctl consumer replay`.'
       - alertname: KvorumConsumerLagging
         eval_time: 45m
         exp_alerts:

@@ -120,6 +120,20 @@ groups:
         annotations:
           summary: 'Consumer {{ $labels.consumer }} is more than 5 minutes behind.'
           runbook: 'Run `kvctl consumer describe`, and check its workers or the receiver of its sink.'
+      - alert: KvorumConsumerRetrying
+        expr: sum by (job, consumer) (kv_consumer_shards{state="retrying"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} cannot deliver to its sink.'
+          runbook: 'Run `kvctl doctor` for the cause, and check the receiver.'
+      - alert: KvorumConsumerDeadLetters
+        expr: max by (job, consumer) (kv_consumer_dead_letters) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} has dead letters.'
+          runbook: 'Correct the receiver, and run `kvctl consumer replay`.'
       - alert: KvorumConsumerFailed
         expr: sum by (job, consumer, state) (kv_consumer_shards{state=~"stopped|full|lost"}) > 0
         for: 1m

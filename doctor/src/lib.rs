@@ -356,6 +356,7 @@ impl Findings {
             Some(sink) => format!("check the receiver of sink {sink}, and [sinks.{sink}] on every node"),
             None => format!("start its workers or add some, or {drop}"),
         };
+        self.dead_letters(consumer, &subject);
         match consumer.state() {
             ConsumerState::Lost => {
                 let message = format!("{subject} is lost: changes are gone that it had not acknowledged");
@@ -380,6 +381,22 @@ impl Findings {
             let changes = plural(consumer.lag_changes() as usize, "change");
             let message = format!("{subject} is {changes} and {} behind", text::duration(consumer.lag_ms()));
             self.warn("consumer_lag", message, catch_up);
+        }
+    }
+
+    fn dead_letters(&mut self, consumer: &ConsumerStatus, subject: &str) {
+        let name = &consumer.spec.name;
+        let Some(keyspace) = &consumer.spec.dead_letter else { return };
+        if consumer.are_dead_letters_unknown {
+            let fix = format!("check that keyspace {keyspace} is available, and holds little besides dead letters");
+            self.warn("dead_letters", format!("the dead letters of {subject} could not be counted"), fix);
+        } else if consumer.dead_letters > 0 {
+            let letters = plural(consumer.dead_letters as usize, "dead letter");
+            let fix = format!(
+                "the rows under {name}/ in keyspace {keyspace} say why: correct the receiver and run \
+                 `kvctl consumer replay {name}`, or delete them"
+            );
+            self.warn("dead_letters", format!("{subject} has {letters}, which its receiver lacks"), fix);
         }
     }
 

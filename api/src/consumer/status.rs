@@ -82,6 +82,10 @@ pub struct ConsumerStatus {
     pub is_keyspace_dropped: bool,
     /// Every shard that serves keys, or that was split and still has events to deliver.
     pub shards: Vec<ShardStatus>,
+    /// Its events that are now in the dead-letter keyspace, counted up to 10,000.
+    pub dead_letters: u64,
+    /// Whether that keyspace could not be read in time.
+    pub are_dead_letters_unknown: bool,
 }
 
 impl ConsumerStatus {

@@ -4,7 +4,7 @@ use super::{
     Batch, CollectionSummary, ConsumerId, ConsumerSpec, ConsumerState, ConsumerStatus, Event, FetchOptions, Image,
     ShardStatus, SinkKind, Start, UnknownName,
 };
-use crate::{Actor, NodeId, Refused, ShardId, Stamp, StartCount, Version, collection, proto};
+use crate::{Actor, NodeId, Refused, ShardId, Stamp, StartCount, Version, collection, live, proto};
 use std::{str::FromStr, sync::Arc, time::Duration};
 
 fn parse<T: FromStr<Err = UnknownName>>(field: &'static str, name: &str) -> Result<T, Refused> {
@@ -120,6 +120,30 @@ impl TryFrom<proto::ConsumerStatus> for ConsumerStatus {
             is_paused: status.paused,
             is_keyspace_dropped: status.state == ConsumerState::KeyspaceDropped.as_str(),
             shards: status.shards.into_iter().map(Into::into).collect(),
+            ..ConsumerStatus::default()
+        })
+    }
+}
+
+impl From<ConsumerStatus> for live::ConsumerStatus {
+    fn from(status: ConsumerStatus) -> Self {
+        live::ConsumerStatus {
+            dead_letters: status.dead_letters,
+            dead_letters_unknown: status.are_dead_letters_unknown,
+            ..live::convert(&proto::ConsumerStatus::from(status))
+        }
+    }
+}
+
+impl TryFrom<live::ConsumerStatus> for ConsumerStatus {
+    type Error = Refused;
+
+    fn try_from(status: live::ConsumerStatus) -> Result<Self, Refused> {
+        let released: proto::ConsumerStatus = live::convert(&status);
+        Ok(ConsumerStatus {
+            dead_letters: status.dead_letters,
+            are_dead_letters_unknown: status.dead_letters_unknown,
+            ..ConsumerStatus::try_from(released)?
         })
     }
 }

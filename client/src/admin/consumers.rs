@@ -3,12 +3,12 @@
 use super::keyspace_options::needs_upgrade;
 use crate::{
     admin::Admin,
-    consumer::{ConsumerSpec, ConsumerStatus, Start, stub},
+    consumer::{ConsumerSpec, ConsumerStatus, ReplaySummary, Start, stub},
     error::ClientError,
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::proto;
+use kvorum_api::{live, proto};
 
 impl Admin {
     /// Creates a [consumer](crate::consumer) of a CP keyspace that keeps the values of its changes. Every write that
@@ -79,6 +79,49 @@ impl Admin {
         let send = async |channel, budget| stub(channel).alter(with_timeout(request.clone(), budget)).await;
         let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
         Ok(ConsumerStatus::try_from(status)?)
+    }
+
+    /// Sends a consumer's dead letters to its sink again, oldest first, and deletes those that the receiver takes. It
+    /// makes as many calls as that needs, each with the timeout. Safe to repeat.
+    ///
+    /// # Errors
+    /// As [`Admin::pause_consumer`], also if the consumer is paused or has no dead-letter keyspace. A receiver that
+    /// fails or rejects is no error: see [`ReplaySummary::problem`].
+    pub async fn replay_consumer(&self, name: &str) -> Result<ReplaySummary, ClientError> {
+        let mut summary = ReplaySummary::default();
+        let mut after = String::new();
+        let mut has_conflicts = false;
+        let mut delivered_before_pass = 0;
+        loop {
+            let reply = self.replay_after(name, after).await?;
+            after = reply.after;
+            summary.delivered += reply.delivered;
+            summary.rejected += reply.rejected;
+            has_conflicts |= reply.conflicts > 0;
+            if reply.rejected > 0 {
+                summary.problem = Some(reply.rejection);
+            } else if reply.delivered == 0 && !reply.failure.is_empty() {
+                summary.problem = Some(reply.failure);
+                return Ok(summary);
+            }
+            if !reply.finished {
+                continue;
+            }
+            if !has_conflicts || summary.delivered == delivered_before_pass {
+                return Ok(summary);
+            }
+            // What this pass delivered may have resolved its conflicts.
+            after.clear();
+            has_conflicts = false;
+            delivered_before_pass = summary.delivered;
+            summary = ReplaySummary { delivered: summary.delivered, ..ReplaySummary::default() };
+        }
+    }
+
+    async fn replay_after(&self, name: &str, after: String) -> Result<live::ReplayConsumerReply, ClientError> {
+        let request = live::ReplayConsumerRequest { name: name.to_owned(), after };
+        let send = async |channel, budget| stub(channel).replay(with_timeout(request.clone(), budget)).await;
+        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
     }
 
     /// Stops the delivery. The changes are kept, so the backlog grows. Safe to repeat.

@@ -27,6 +27,8 @@ pub enum Consumer {
         #[arg(long, value_name = "KEYSPACE", value_parser = NonEmptyStringValueParser::new())]
         dead_letter: String,
     },
+    /// Send a consumer's dead letters to its sink again, and delete those that are delivered
+    Replay { name: String },
     /// Stop the delivery; the changes are kept
     Pause { name: String },
     /// Continue the delivery

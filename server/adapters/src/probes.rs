@@ -31,7 +31,7 @@ pub fn routes(context: Arc<ServerContext>) -> Router {
 
 async fn render_metrics(State(context): State<Arc<ServerContext>>) -> String {
     let sizes = timeout(SIZES_TIMEOUT, context.frontend.node.metadata().local_shard_sizes()).await;
-    let consumers = timeout(SIZES_TIMEOUT, consumers::metrics::render(&context.frontend.node)).await;
+    let consumers = timeout(SIZES_TIMEOUT, consumers::metrics::render(&context)).await;
     [scrape::page(&context, &sizes.unwrap_or_default()), consumers.unwrap_or_default()].join("\n")
 }
 

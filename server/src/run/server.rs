@@ -143,7 +143,9 @@ impl Server {
         if let Some(bytes_max) = config.limits.memory {
             MemoryLimit::enforce(&frontend.memory, bytes_max, allocator::release_freed).map_err(Fatal::of)?;
         }
-        tasks.spawn(sinks.run(frontend.clone()));
+        let sinks = Arc::new(sinks);
+        tasks.spawn(sinks.clone().run(frontend.clone()));
+        tasks.spawn(sinks.clone().count_dead_letters(frontend.clone()));
         let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors());
         let join_handler = JoinHandler::new(cluster_keys.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
@@ -151,6 +153,7 @@ impl Server {
         tasks.spawn(readiness.clone().follow_catch_up());
         let context = Arc::new(ServerContext {
             readiness,
+            sinks,
             queries,
             config,
             recorder,

@@ -8,9 +8,9 @@ use crate::{
     args::{Consumer, CreateConsumer, Globals, OutputFormat, parse},
     client,
     commands::keyspace::drops::confirm,
-    output::Output,
+    output::{Output, escaped},
 };
-use kvorum_client::consumer::{ConsumerSpec, ConsumerStatus, Start};
+use kvorum_client::consumer::{ConsumerSpec, ConsumerStatus, ReplaySummary, Start};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -20,8 +20,8 @@ pub async fn run(
     command: Consumer,
     is_keyspace_given: bool,
 ) -> anyhow::Result<ExitCode> {
-    // These wait for every shard.
-    let is_slow = matches!(command, Consumer::Create(_) | Consumer::Reset { .. });
+    // These wait for every shard, or for a receiver.
+    let is_slow = matches!(command, Consumer::Create(_) | Consumer::Reset { .. } | Consumer::Replay { .. });
     let client = client(globals, if is_slow { TIMEOUT_LONG } else { TIMEOUT_DEFAULT })?;
     let admin = client.admin();
     match command {
@@ -48,6 +48,7 @@ pub async fn run(
             let status = admin.set_consumer_dead_letter(&name, &dead_letter).await?;
             report(output, &status, &format!("altered consumer {name}: rejected events go to {dead_letter}"))?;
         }
+        Consumer::Replay { name } => report_replay(output, &name, admin.replay_consumer(&name).await?)?,
         Consumer::Pause { name } => {
             let status = admin.pause_consumer(&name).await?;
             report(output, &status, &format!("paused consumer {name}: its changes are kept"))?;
@@ -95,6 +96,22 @@ fn spec_of(create: CreateConsumer, keyspace: &str) -> ConsumerSpec {
     spec.on_full = create.on_full;
     spec.start_paused = create.paused;
     spec
+}
+
+fn report_replay(output: &Output, name: &str, summary: ReplaySummary) -> anyhow::Result<()> {
+    let ReplaySummary { delivered, rejected, problem, .. } = summary;
+    if output.format == OutputFormat::Json {
+        output.json(&json!({ "name": name, "delivered": delivered, "rejected": rejected, "problem": problem }))?;
+    } else {
+        output.line(&format!("replayed consumer {name}: {delivered} delivered, {rejected} rejected again"))?;
+    }
+    if let Some(problem) = problem {
+        anyhow::bail!(
+            "dead letters are left ({}): correct the receiver, and replay again",
+            escaped(problem.as_bytes())
+        );
+    }
+    Ok(())
 }
 
 fn report(output: &Output, status: &ConsumerStatus, text: &str) -> anyhow::Result<()> {

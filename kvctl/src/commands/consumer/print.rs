@@ -81,7 +81,22 @@ fn problem(status: &ConsumerStatus) -> Option<String> {
     if status.is_keyspace_dropped {
         return Some("its keyspace was dropped: undrop the keyspace, or drop the consumer".to_owned());
     }
-    non_empty(status.message()).map(|message| escaped(message.as_bytes()))
+    message(status).map(|message| escaped(message.as_bytes()))
+}
+
+/// The cause of the state, and the dead letters.
+fn message(status: &ConsumerStatus) -> Option<String> {
+    let mut parts = Vec::new();
+    if !status.message().is_empty() {
+        parts.push(status.message().to_owned());
+    }
+    if status.are_dead_letters_unknown {
+        parts.push("its dead letters could not be counted".to_owned());
+    } else if status.dead_letters > 0 {
+        let letters = text::plural(status.dead_letters as usize, "dead letter");
+        parts.push(format!("{letters} to send again with `kvctl consumer replay {}`", status.spec.name));
+    }
+    if parts.is_empty() { None } else { Some(parts.join("; ")) }
 }
 
 fn sink_text(status: &ConsumerStatus) -> String {
@@ -98,6 +113,7 @@ fn age_text(changes: u64, age_ms: u64) -> String {
 pub fn status_json(status: &ConsumerStatus) -> Value {
     let spec = &status.spec;
     let shards: Vec<Value> = status.shards.iter().map(shard_json).collect();
+    let dead_letters = if status.are_dead_letters_unknown { None } else { Some(status.dead_letters) };
     json!({
         "name": spec.name,
         "id": status.id.0,
@@ -112,7 +128,8 @@ pub fn status_json(status: &ConsumerStatus) -> Value {
         "recovered": status.is_recovered,
         "paused": status.is_paused,
         "state": status.state().as_str(),
-        "message": non_empty(status.message()),
+        "message": message(status),
+        "dead_letters": dead_letters,
         "lag_changes": status.lag_changes(),
         "lag_ms": status.lag_ms(),
         "shards": shards,

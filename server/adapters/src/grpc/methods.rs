@@ -107,6 +107,7 @@ pub static METHODS: &[Method] = &[
     method("Consumers/Create", HANDLER, unary!(ConsumerSpec, manage::create)),
     method("Consumers/Reset", HANDLER, unary!(ResetConsumerRequest, manage::reset)),
     method("Consumers/Alter", HANDLER, unary!(AlterConsumerRequest, manage::alter)),
+    method("Consumers/Replay", HANDLER, unary!(ReplayConsumerRequest, manage::replay)),
     method("Consumers/Pause", HANDLER, unary!(ConsumerName, manage::pause)),
     method("Consumers/Resume", HANDLER, unary!(ConsumerName, manage::resume)),
     method("Consumers/Delete", HANDLER, unary!(ConsumerName, manage::delete)),

@@ -1,6 +1,6 @@
 //! The components of a running node, as the adapters and the admin services receive them.
 
-use super::{events::EventLog, query::Queries, readiness::Readiness, watch::Watches};
+use super::{events::EventLog, query::Queries, readiness::Readiness, sinks::Sinks, watch::Watches};
 use crate::{config::Config, frontend::Frontend};
 use kvorum_api::StartCount;
 use kvorum_consensus::node::NodeStatus;
@@ -21,6 +21,7 @@ pub struct ServerContext {
     /// Queries and columnar mirrors.
     pub queries: Arc<Queries>,
     pub readiness: Arc<Readiness>,
+    pub sinks: Arc<Sinks>,
     pub recorder: PrometheusHandle,
     /// The start count of this boot.
     pub start: StartCount,

@@ -21,6 +21,10 @@ async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
     let denial = refusal(secured.call::<()>(&owner, "Consumers/Alter", alter.clone()).await);
     assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
     secured.call::<()>(&secured.root(), "Consumers/Alter", alter).await.unwrap();
+    let replay = proto::ConsumerName { name: "copy".to_owned() };
+    let denial = refusal(secured.call::<()>(&owner, "Consumers/Replay", replay.clone()).await);
+    assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
+    secured.call::<()>(&secured.root(), "Consumers/Replay", replay).await.unwrap();
 
     let grants = vec![grant(Action::Read, SHOP, "app/")];
     let worker = Who::token(&secured.user("worker", grants.clone()).await);

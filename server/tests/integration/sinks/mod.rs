@@ -1,6 +1,9 @@
 //! The webhook and file sinks against real nodes, with receivers that are down, misbehave or reject.
 
+pub mod conformance;
+mod http_conformance;
 mod receiver;
+mod replay;
 
 use crate::{
     backup::destination,
@@ -65,6 +68,14 @@ impl Shop {
         .await
     }
 
+    async fn dead_letters(&self, name: &str) -> u64 {
+        wait_until(&format!("the dead letters of {name} to be counted"), || async {
+            let status = self.client.admin().describe_consumer(name).await.ok()?;
+            (!status.are_dead_letters_unknown).then_some(status.dead_letters)
+        })
+        .await
+    }
+
     async fn until_drained(&self, name: &str) {
         wait_until(&format!("{name} to drain"), || async {
             let status = self.client.admin().describe_consumer(name).await.ok()?;
@@ -113,6 +124,20 @@ async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
     node.start();
     node.ready().await;
     shop.until_state("mail", ConsumerState::Stopped, "has no [sinks.hook]").await;
+}
+
+#[tokio::test]
+async fn retry_after_holds_back_every_worker_of_the_sink() {
+    let mut receiver = Receiver::new();
+    receiver.behave(Behaviour::ThrottleOnce(600));
+    receiver.start();
+    let shop = Shop::start(1, 1, &webhook(&receiver).replace("500ms", "30s")).await;
+    shop.create("first", "hook", |_| {}).await;
+    shop.put("a", "1").await;
+    shop.until_state("first", ConsumerState::Retrying, "Retry-After").await;
+    shop.create("second", "hook", |spec| spec.start = Start::Begin).await;
+    shop.until_state("second", ConsumerState::Retrying, "asked for a pause").await;
+    assert_eq!(receiver.requests().len(), 1);
 }
 
 #[tokio::test]

@@ -26,6 +26,12 @@ pub enum Behaviour {
     Hang,
     /// Answers with this status, and a body that never ends.
     Endless(u16),
+    /// Takes a request with more events than this, but does not answer it.
+    SlowAbove(usize),
+    /// Answers a request with more events than this with 503.
+    FullAbove(usize),
+    /// Asks for a pause of so many seconds, and then accepts all.
+    ThrottleOnce(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -34,6 +40,13 @@ pub struct Request {
     pub headers: BTreeMap<String, String>,
     pub body: String,
     pub is_accepted: bool,
+    pub status: u16,
+}
+
+impl Request {
+    pub fn event_count(&self) -> usize {
+        self.body.matches("\"time_ms\":").count()
+    }
 }
 
 #[derive(Default)]
@@ -98,18 +111,28 @@ async fn serve(mut stream: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
     loop {
         let mut request = read_request(&mut stream).await?;
         let behaviour = state.lock().behaviour;
+        let count = request.event_count();
         let status = match behaviour {
             Behaviour::RejectPoison if request.body.contains(POISON) => 422,
-            Behaviour::RejectPoison | Behaviour::AcceptAll => 200,
+            Behaviour::FullAbove(events_max) if count > events_max => 503,
+            Behaviour::RejectPoison | Behaviour::AcceptAll | Behaviour::SlowAbove(_) | Behaviour::FullAbove(_) => 200,
+            Behaviour::ThrottleOnce(_) => 429,
             Behaviour::Redirect => 307,
             Behaviour::Hang => 0,
             Behaviour::Endless(status) => status,
         };
         request.is_accepted = status == 200;
+        request.status = status;
         state.lock().requests.push(request);
         let head = format!("HTTP/1.1 {status} X\r\nlocation: /elsewhere\r\netag: \"1\"\r\n");
         match behaviour {
             Behaviour::Hang => return stream.read_u8().await.map(drop),
+            Behaviour::SlowAbove(events_max) if count > events_max => return stream.read_u8().await.map(drop),
+            Behaviour::ThrottleOnce(seconds) => {
+                state.lock().behaviour = Behaviour::AcceptAll;
+                let answer = format!("{head}retry-after: {seconds}\r\ncontent-length: 0\r\n\r\n");
+                stream.write_all(answer.as_bytes()).await?;
+            }
             Behaviour::Endless(_) => {
                 stream.write_all(format!("{head}\r\n").as_bytes()).await?;
                 let chunk = vec![b'x'; 4096];
@@ -141,5 +164,5 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> io::Result<Request> 
     let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
     stream.read_exact(&mut body).await?;
     let path = lines[0].split(' ').nth(1).unwrap().to_owned();
-    Ok(Request { path, headers, body: String::from_utf8(body).unwrap(), is_accepted: false })
+    Ok(Request { path, headers, body: String::from_utf8(body).unwrap(), is_accepted: false, status: 0 })
 }

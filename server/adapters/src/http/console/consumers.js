@@ -29,6 +29,7 @@ export function consumersPage(_, { name, listed }) {
       ["Consumer", (it) => link("consumers", it.spec.name, it.spec.name)],
       ["Keyspace", (it) => link("keyspaces", it.spec.keyspace, it.spec.keyspace)],
       ["Delivers to", receiver],
+      ["Dead letters", (it) => (it.dead_letters_unknown ? "?" : count(it.dead_letters ?? 0)), "number"],
       ...PROGRESS,
     ],
     listed.consumers,

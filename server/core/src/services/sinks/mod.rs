@@ -1,19 +1,27 @@
 //! Sink workers: one for each consumer with a sink and each shard that this node leads.
 //!
 //! ```text
-//!   fetch ─▶ deliver ─┬─ confirmed ─▶ ack
-//!              ▲      ├─ failed ────▶ back off, and try again
-//!              └──────┴─ rejected ──▶ halve the batch; a single event goes to the dead-letter keyspace
+//!   fetch ─▶ schedule ─▶ deliver ─┬─ done ─────────────────────▶ ack
+//!               ▲                 ├─ rejected ─▶ dead letter ──▶ ack; a replay delivers it later
+//!               └─────────────────┴─ retry, conflict, timeout
 //! ```
 //!
 //! **Invariant.** A batch is acknowledged only once each of its events is in the sink or in the dead-letter keyspace.
 
-mod dead_letter;
-mod outlet;
+mod current_row;
+pub(super) mod dead_letter;
+pub(super) mod outlet;
+pub(super) mod replay;
 mod scan_end;
+mod schedule;
 mod worker;
 
-use crate::{config::ConfigError, frontend::Frontend};
+use crate::{
+    access::{Caller, Credential},
+    config::ConfigError,
+    frontend::Frontend,
+};
+use dead_letter::DeadLetters;
 use kvorum_api::{
     ShardId,
     consumer::{ConsumerId, Start},
@@ -21,6 +29,7 @@ use kvorum_api::{
 use kvorum_consensus::metadata::{ClusterMap, ConsumerRow};
 use kvorum_sinks::{SinkConfig, Source};
 use outlet::Outlet;
+use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -35,12 +44,16 @@ use tokio::{
 /// How often leadership is checked, while a consumer has a sink.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How often dead letters are counted for the metrics.
+const COUNT_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The consumers and shards that this node must deliver.
 type Assignments = BTreeSet<(ConsumerId, ShardId)>;
 
 /// The sinks of the node's configuration.
 pub struct Sinks {
     outlets: BTreeMap<String, Arc<Outlet>>,
+    dead_letter_counts: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Sinks {
@@ -55,11 +68,11 @@ impl Sinks {
                 .map_err(|error| ConfigError::invalid(format!("sinks.{name}"), format!("cannot be used: {error}")))?;
             outlets.insert(name.clone(), Arc::new(outlet));
         }
-        Ok(Sinks { outlets })
+        Ok(Sinks { outlets, dead_letter_counts: Mutex::default() })
     }
 
     /// Starts workers as this node comes to lead shards. A worker ends by itself when its assignment does.
-    pub async fn run(self, frontend: Arc<Frontend>) {
+    pub async fn run(self: Arc<Self>, frontend: Arc<Frontend>) {
         let mut maps = frontend.node.watch_map();
         let mut supervisor = Supervisor {
             sinks: self,
@@ -80,8 +93,38 @@ impl Sinks {
         }
     }
 
+    /// Keeps counting the dead letters of the consumers whose first shard this node leads.
+    pub async fn count_dead_letters(self: Arc<Self>, frontend: Arc<Frontend>) {
+        if self.outlets.is_empty() {
+            return;
+        }
+        loop {
+            sleep(COUNT_INTERVAL).await;
+            let map = frontend.node.map();
+            let previous = self.dead_letter_counts();
+            let mut counts = BTreeMap::new();
+            for (id, status) in Box::pin(frontend.node.consumers().local_status()).await {
+                let Some(row) = map.consumers.get(&id) else { continue };
+                if map.shards_of(row.keyspace).first().map(|first| first.shard) != Some(status.shard) {
+                    continue;
+                }
+                let Some(letters) = DeadLetters::of(&frontend, row) else { continue };
+                let counted = letters.with_stale_reads().count().await.ok();
+                if let Some(count) = counted.or(previous.get(&row.name).copied()) {
+                    counts.insert(row.name.clone(), count);
+                }
+            }
+            *self.dead_letter_counts.lock() = counts;
+        }
+    }
+
+    /// The last counts, by the consumer's name.
+    pub(super) fn dead_letter_counts(&self) -> BTreeMap<String, u64> {
+        self.dead_letter_counts.lock().clone()
+    }
+
     /// The consumer's sink, or a message that says why this node cannot deliver to it.
-    fn outlet_of(&self, row: &ConsumerRow) -> Result<Arc<Outlet>, String> {
+    pub(super) fn outlet_of(&self, row: &ConsumerRow) -> Result<Arc<Outlet>, String> {
         let Some(sink) = &row.sink else { return Err("the consumer has no sink".to_owned()) };
         match self.outlets.get(&sink.name) {
             Some(outlet) if outlet.config.target.kind() == sink.kind => Ok(outlet.clone()),
@@ -93,8 +136,15 @@ impl Sinks {
     }
 }
 
+/// The node reads and writes as itself: the consumer's creator was an administrator of the cluster.
+fn node_caller(frontend: &Frontend, call: &'static str) -> Caller {
+    let mut caller = Caller::anonymous(frontend.access.clone(), call);
+    caller.credential = Credential::Node(None);
+    caller
+}
+
 struct Supervisor {
-    sinks: Sinks,
+    sinks: Arc<Sinks>,
     frontend: Arc<Frontend>,
     assignments: watch::Sender<Assignments>,
     tasks: JoinSet<()>,
@@ -155,6 +205,7 @@ impl Supervisor {
             shard,
             source: Source { consumer: row.name.clone(), keyspace, prefix: row.prefix.clone(), run: row.run },
             problem: None,
+            logged: None,
         }
     }
 }

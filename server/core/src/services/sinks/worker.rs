@@ -1,6 +1,11 @@
-//! The worker that delivers one shard's events to a consumer's sink, in order and one batch at a time.
+//! The worker that delivers one shard's events to a consumer's sink, one batch at a time, as its schedule decides.
 
-use super::{Assignments, dead_letter::DeadLetter, outlet::Outlet};
+use super::{
+    Assignments, current_row,
+    dead_letter::{DeadLetter, DeadLetters},
+    outlet::Outlet,
+    schedule::Schedule,
+};
 use crate::frontend::Frontend;
 use kvorum_api::{
     Retry, ShardId,
@@ -8,7 +13,7 @@ use kvorum_api::{
     limits::CONSUMER_WAIT_MS_MAX,
 };
 use kvorum_consensus::consumer::SinkProblem;
-use kvorum_sinks::{Delivery, SinkError, Source};
+use kvorum_sinks::{Outcome, Report, SinkError, Source};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -24,6 +29,15 @@ const CONFIRMATION_AGE_MAX: Duration = Duration::from_millis(10);
 /// The pause after a fetch that failed, as that of a lost consumer does.
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// How often an idle worker with an open circuit breaker checks whether dead letters are left.
+const BREAKER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A shorter pause that the receiver asks for is not shown as a problem.
+const REPORTED_WAIT_MIN: Duration = Duration::from_secs(1);
+
+/// A receiver that is nearly full fails and recovers many times a second.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A consumer and a shard that this node leads. The problem that it has reported is cleared when it is dropped.
 pub struct Assignment {
     pub frontend: Arc<Frontend>,
@@ -33,6 +47,8 @@ pub struct Assignment {
     pub source: Source,
     /// The message that was reported last.
     pub problem: Option<String>,
+    /// The message that was logged last, and when.
+    pub logged: Option<(String, Instant)>,
 }
 
 impl Assignment {
@@ -49,10 +65,12 @@ impl Assignment {
 
     /// Shows a problem in the consumer's status, and logs it if it is new.
     pub fn report(&mut self, is_stopped: bool, message: String) {
-        if self.problem.as_ref() != Some(&message) {
+        let is_recent = self.logged.as_ref().is_some_and(|(text, at)| *text == message && at.elapsed() < LOG_INTERVAL);
+        if self.problem.as_ref() != Some(&message) && !is_recent {
             tracing::warn!(consumer = self.source.consumer, shard = %self.shard, problem = message, "a sink fails");
-            self.problem = Some(message.clone());
+            self.logged = Some((message.clone(), Instant::now()));
         }
+        self.problem = Some(message.clone());
         self.frontend.node.consumers().report_sink(self.id, self.shard, Some(SinkProblem { is_stopped, message }));
     }
 
@@ -72,7 +90,10 @@ impl Drop for Assignment {
 /// Delivers until the assignment ends. Without an outlet, it only reports why there is none.
 pub async fn run(mut assignment: Assignment, outlet: Result<Arc<Outlet>, String>) {
     match outlet {
-        Ok(outlet) => Worker { assignment, outlet, fetched: Instant::now() }.run().await,
+        Ok(outlet) => {
+            let schedule = Schedule::new(outlet.config.batch_events_max, outlet.config.backoff_max);
+            Box::pin(Worker { assignment, outlet, schedule, fetched: Instant::now() }.run()).await;
+        }
         Err(why) => {
             while assignment.is_current() {
                 assignment.report(true, format!("node {}: {why}", assignment.frontend.id));
@@ -85,18 +106,9 @@ pub async fn run(mut assignment: Assignment, outlet: Result<Arc<Outlet>, String>
 struct Worker {
     assignment: Assignment,
     outlet: Arc<Outlet>,
+    schedule: Schedule,
     /// When the current batch arrived.
     fetched: Instant,
-}
-
-/// How the attempts at some events of a batch ended.
-enum Outcome {
-    /// They are in the sink or in the dead-letter keyspace.
-    Settled,
-    /// The sink rejects at least one of several.
-    Rejected,
-    /// The batch is no longer this worker's.
-    Abandoned,
 }
 
 impl Worker {
@@ -104,13 +116,20 @@ impl Worker {
         let node = self.assignment.frontend.node.clone();
         let mut options = FetchOptions::default();
         options.events_max = self.outlet.config.batch_events_max;
-        options.wait = Duration::from_millis(CONSUMER_WAIT_MS_MAX);
         options.lease = self.lease();
         while self.assignment.is_current() {
+            options.wait = if self.schedule.is_breaker_open() {
+                BREAKER_CHECK_INTERVAL
+            } else {
+                Duration::from_millis(CONSUMER_WAIT_MS_MAX)
+            };
             let fetch = node.consumers().fetch_local(self.assignment.id, self.assignment.shard, options);
             let batch = match Box::pin(fetch).await {
                 Ok(Some(batch)) => batch,
-                Ok(None) => continue,
+                Ok(None) => {
+                    self.close_breaker_after_replay().await;
+                    continue;
+                }
                 Err(error) => {
                     tracing::debug!(%error, shard = %self.assignment.shard, "a sink worker cannot fetch");
                     self.assignment.clear_problem();
@@ -148,58 +167,129 @@ impl Worker {
         config.batch_interval
     }
 
-    /// Whether every event is settled. Rejected events are isolated by halving, and the order is kept.
+    /// Without new events to probe with, only a replay shows that the receiver works again.
+    async fn close_breaker_after_replay(&mut self) {
+        if !self.schedule.is_breaker_open() {
+            return;
+        }
+        let Assignment { frontend, id, .. } = &self.assignment;
+        let letters = frontend.node.map().consumers.get(id).and_then(|row| DeadLetters::of(frontend, row));
+        let count = match letters {
+            Some(letters) => letters.with_stale_reads().count().await.ok(),
+            None => Some(0),
+        };
+        if count == Some(0) {
+            self.schedule.close_breaker();
+            self.assignment.clear_problem();
+        }
+    }
+
+    /// Returns true once every event is in the sink or is a dead letter, and false if the batch was given up.
     async fn deliver(&mut self, batch: &Batch) -> bool {
         let Some(first) = batch.events.first() else { return true };
         self.assignment.source.run = batch.token.run;
         first.keyspace.as_ref().clone_into(&mut self.assignment.source.keyspace);
-        let mut parts = vec![batch.events.as_slice()];
-        while let Some(events) = parts.pop() {
-            match self.settle(&batch.token, events).await {
-                Outcome::Settled => self.assignment.clear_problem(),
-                Outcome::Abandoned => return false,
-                Outcome::Rejected => {
-                    let (earlier, later) = events.split_at(events.len() / 2);
-                    parts.push(later);
-                    parts.push(earlier);
-                }
+        self.schedule.begin(batch.events.iter().map(|event| event.key.clone()).collect());
+        while !self.schedule.is_finished() {
+            let Some(pause) = Box::pin(self.attempt(batch)).await else { return false };
+            if !pause.is_zero() {
+                self.assignment.pause(pause).await;
             }
         }
         true
     }
 
-    async fn settle(&mut self, token: &BatchToken, events: &[Event]) -> Outcome {
-        let mut backoff = self.outlet.backoff();
-        loop {
-            let Some(attempt) = self.attempt(token, events).await else { return Outcome::Abandoned };
-            match (attempt, events) {
-                (Ok(()), _) => return Outcome::Settled,
-                (Err(SinkError::Failed(why)), _) => self.assignment.report(false, why),
-                (Err(SinkError::Rejected(why)), [event]) => match self.store_dead_letter(event, &why).await {
-                    Ok(()) => return Outcome::Settled,
-                    Err(problem) => self.assignment.report(problem.is_stopped, problem.message),
-                },
-                (Err(SinkError::Rejected(_)), _) => return Outcome::Rejected,
-            }
-            self.assignment.pause(backoff.next_delay()).await;
-        }
-    }
-
-    /// `None` if the batch is no longer this worker's: its events may be older than what the sink has by now.
-    async fn attempt(&self, token: &BatchToken, events: &[Event]) -> Option<Result<(), SinkError>> {
-        let frontend = &self.assignment.frontend;
-        let turn = self.outlet.turn().await;
-        if self.fetched.elapsed() > CONFIRMATION_AGE_MAX {
-            let is_held = frontend.node.consumers().extend(token, self.lease(), SHARD_CALL_TIMEOUT).await;
-            if !matches!(is_held, Ok(true)) {
-                return None;
-            }
-        }
-        if !self.assignment.is_current() {
+    /// Returns the pause before the next attempt. `None` if the batch is no longer this worker's: its events may be
+    /// older than what the sink has by now.
+    async fn attempt(&mut self, batch: &Batch) -> Option<Duration> {
+        let frontend = self.assignment.frontend.clone();
+        let outlet = self.outlet.clone();
+        let turn = outlet.turn().await;
+        let is_held = self.holds_lease(&batch.token).await;
+        if !self.assignment.is_current() || is_held == Some(false) {
             return None;
         }
-        let delivery = Delivery { source: &self.assignment.source, events, now_ms: frontend.access.now_ms() };
-        Some(turn.deliver(delivery).await)
+        if is_held.is_none() {
+            return Some(FETCH_RETRY_DELAY);
+        }
+        let wait = outlet.wait_left();
+        if !wait.is_zero() {
+            if wait >= REPORTED_WAIT_MIN && self.assignment.problem.is_none() {
+                self.assignment.report(false, "the receiver has asked for a pause".to_owned());
+            }
+            // The lease covers no longer pause.
+            return Some(wait.min(outlet.config.backoff_max));
+        }
+        let sent = self.schedule.next_attempt();
+        let mut events: Vec<Event> = sent.iter().map(|index| batch.events[*index].clone()).collect();
+        if self.schedule.is_retrying_conflicts() && outlet.wants_current_row() {
+            let refreshed = current_row::refresh(&frontend, &self.assignment.source.keyspace, &mut events).await;
+            if let Err(error) = refreshed {
+                return Some(self.fail(format!("the rows in conflict cannot be read: {}", error.message())));
+            }
+        }
+        let started = Instant::now();
+        let result = turn.deliver(&self.assignment.source, &events, frontend.access.now_ms()).await;
+        let is_fast = started.elapsed() < outlet.config.timeout / 3;
+        Some(match result {
+            Ok(report) => self.record(batch, &sent, report, is_fast).await,
+            Err(SinkError::Failed(why)) => self.fail(why),
+            Err(SinkError::TimedOut(why)) => {
+                self.schedule.halve(sent.len());
+                self.fail(why)
+            }
+            Err(SinkError::Rejected(_)) => {
+                self.schedule.halve(sent.len());
+                Duration::ZERO
+            }
+        })
+    }
+
+    /// Extends the lease. `None` if the shard did not answer.
+    async fn holds_lease(&self, token: &BatchToken) -> Option<bool> {
+        if self.fetched.elapsed() <= CONFIRMATION_AGE_MAX {
+            return Some(true);
+        }
+        self.assignment.frontend.node.consumers().extend(token, self.lease(), SHARD_CALL_TIMEOUT).await.ok()
+    }
+
+    /// Reports an attempt that failed as a whole, and returns the pause before the next.
+    fn fail(&mut self, why: String) -> Duration {
+        self.assignment.report(false, why);
+        self.schedule.record_failure()
+    }
+
+    /// Stores the dead letters of an attempt, updates the status, and returns the pause before the next attempt.
+    async fn record(&mut self, batch: &Batch, sent: &[usize], report: Report, is_fast: bool) -> Duration {
+        let Report { mut outcomes, mut problem, .. } = report;
+        let mut store_problem = None;
+        let mut rejection = None;
+        for (index, outcome) in sent.iter().zip(&mut outcomes) {
+            match outcome.clone() {
+                Outcome::Done | Outcome::Retry => {}
+                Outcome::Conflict(why) if !self.schedule.are_conflicts_final() => {
+                    problem = Some(format!("an event is in conflict, and is tried again: {why}"));
+                }
+                Outcome::Conflict(why) | Outcome::Rejected(why) => {
+                    if store_problem.is_none() {
+                        store_problem = self.store_dead_letter(&batch.events[*index], &why).await.err();
+                    }
+                    *outcome = if store_problem.is_none() { Outcome::Rejected(why.clone()) } else { Outcome::Retry };
+                    rejection = Some(why);
+                }
+            }
+        }
+        let pause = self.schedule.record(sent, &outcomes, is_fast);
+        if let Some(SinkProblem { is_stopped, message }) = store_problem {
+            self.assignment.report(is_stopped, message);
+        } else if let Some(why) = rejection.filter(|_| self.schedule.is_breaker_open()) {
+            self.assignment.report(false, format!("the receiver rejects every event, so delivery is slowed: {why}"));
+        } else if let Some(message) = problem {
+            self.assignment.report(false, message);
+        } else {
+            self.assignment.clear_problem();
+        }
+        pause
     }
 
     async fn store_dead_letter(&self, event: &Event, why: &str) -> Result<(), SinkProblem> {

@@ -7,21 +7,35 @@ use crate::{
     access::Need,
     error::{Error, Reason},
     frontend::{Cost, Deadline},
-    services::{admin::AdminCall, snapshot::moment::refresh_map},
+    services::{
+        admin::AdminCall,
+        sinks::{
+            dead_letter::{DeadLetters, LetterId},
+            replay::Replay,
+        },
+        snapshot::moment::refresh_map,
+    },
 };
 use futures::future::join_all;
 use kvorum_api::{
     AdminError, Feature, Retry,
     consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
-    proto,
+    live, proto,
 };
 use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, MetadataCommand, RunCause};
+use kvorum_sinks::Source;
 use std::time::Duration;
 
 /// How long a status waits for a shard's leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<proto::ConsumerStatus, Error> {
+/// How long a status waits for the count of dead letters.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long one call replays dead letters.
+const REPLAY_DURATION_MAX: Duration = Duration::from_secs(5);
+
+pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<live::ConsumerStatus, Error> {
     let deadline = call.deadline();
     // A sink acts with the nodes' credentials, outside the cluster.
     let scope = if request.sink.is_empty() { request.keyspace.as_str() } else { "" };
@@ -61,7 +75,7 @@ fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError>
     Err(AdminError::Invalid { field: "sink", problem })
 }
 
-pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
+pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Result<live::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     call.authorize(&request, &consumer.keyspace).await?;
@@ -73,7 +87,7 @@ pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Re
     started(call, &request.name, deadline).await
 }
 
-pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
+pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Result<live::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     // As at creation: the nodes write dead letters as themselves, to any keyspace.
@@ -83,11 +97,42 @@ pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Re
     changed(call, &request.name, deadline).await
 }
 
-pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+pub async fn replay(
+    call: &AdminCall,
+    request: live::ReplayConsumerRequest,
+) -> Result<live::ReplayConsumerReply, Error> {
+    let deadline = call.deadline();
+    let Definition { row, keyspace, is_keyspace_dropped } = Definition::find_fresh(call, &request.name).await?;
+    // The node reads and deletes the dead letters as itself.
+    let scope = if row.sink.is_none() { keyspace.as_str() } else { "" };
+    call.authorize(&request, scope).await?;
+    if is_keyspace_dropped {
+        return Err(ConsumerError::KeyspaceDropped { name: row.name }.into());
+    }
+    let invalid = |problem: String| AdminError::Invalid { field: "consumer", problem };
+    let outlet = call.context.sinks.outlet_of(&row).map_err(invalid)?;
+    let Some(letters) = DeadLetters::of(&call.context.frontend, &row) else {
+        return Err(invalid("it has no dead-letter keyspace, so there is nothing to replay".to_owned()).into());
+    };
+    if row.is_paused {
+        return Err(invalid(format!("it is paused: first run `kvctl consumer resume {}`", row.name)).into());
+    }
+    let after = LetterId::parse(&request.after);
+    if after.is_none() && !request.after.is_empty() {
+        let problem = "it is no event id: pass that of the last reply, or none".to_owned();
+        return Err(AdminError::Invalid { field: "after", problem }.into());
+    }
+    let source = Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run };
+    let replay = Replay { frontend: call.frontend(), outlet, source, letters };
+    let duration = REPLAY_DURATION_MAX.min(deadline.time_left() / 2);
+    Box::pin(replay.run(after, duration)).await.map_err(Error::with_unknown_effect)
+}
+
+pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
     set_paused(call, request, true).await
 }
 
-pub async fn resume(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+pub async fn resume(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
     set_paused(call, request, false).await
 }
 
@@ -95,7 +140,7 @@ async fn set_paused(
     call: &AdminCall,
     request: proto::ConsumerName,
     is_paused: bool,
-) -> Result<proto::ConsumerStatus, Error> {
+) -> Result<live::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     call.authorize(&request, &consumer.keyspace).await?;
@@ -104,7 +149,7 @@ async fn set_paused(
 }
 
 /// The status after a change that the map has already.
-async fn changed(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
+async fn changed(call: &AdminCall, name: &str, deadline: Deadline) -> Result<live::ConsumerStatus, Error> {
     let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
     Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
 }
@@ -122,7 +167,7 @@ async fn change(call: &AdminCall, change: ConsumerChange) -> Result<(), AdminErr
 }
 
 /// Waits until every shard has the consumer's new run, which the map has already.
-async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
+async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<live::ConsumerStatus, Error> {
     let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
     let consumers = call.frontend().node.consumers();
     if let Err(cause) = Box::pin(consumers.wait_until_open(consumer.row.id, deadline.time_left())).await {
@@ -135,15 +180,15 @@ async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<pro
     Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
 }
 
-pub async fn describe(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
+pub async fn describe(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     Ok(status(call, &consumer, deadline).await?.into())
 }
 
-pub async fn list(call: &AdminCall, request: proto::ListConsumersRequest) -> Result<proto::ListConsumersReply, Error> {
+pub async fn list(call: &AdminCall, request: proto::ListConsumersRequest) -> Result<live::ListConsumersReply, Error> {
     let consumers = statuses(call, &request).await?;
-    Ok(proto::ListConsumersReply { consumers: consumers.into_iter().map(Into::into).collect() })
+    Ok(live::ListConsumersReply { consumers: consumers.into_iter().map(Into::into).collect() })
 }
 
 /// The consumers of the keyspaces that the caller may list, by name.
@@ -190,6 +235,13 @@ async fn status(call: &AdminCall, consumer: &Definition, deadline: Deadline) -> 
         Ok(shards) => status.shards = shards,
         Err(ConsumerError::KeyspaceDropped { .. }) => status.is_keyspace_dropped = true,
         Err(error) => return Err(error.into()),
+    }
+    if let Some(letters) = DeadLetters::of(&call.context.frontend, &consumer.row) {
+        let time_limit = COUNT_TIMEOUT.min(deadline.time_left() / 2);
+        match tokio::time::timeout(time_limit, Box::pin(letters.count())).await {
+            Ok(Ok(count)) => status.dead_letters = count,
+            Ok(Err(_)) | Err(_) => status.are_dead_letters_unknown = true,
+        }
     }
     Ok(status)
 }

@@ -2,13 +2,13 @@
 //!
 //! **Invariant.** The series are rendered at scrape time, so they go with their consumer and with the leadership.
 
-use crate::{frontend::keyspace_stats::Family, observability::help::with_help};
+use crate::{frontend::keyspace_stats::Family, observability::help::with_help, services::context::ServerContext};
 use kvorum_api::consumer::{ConsumerId, ConsumerState, ShardStatus};
-use kvorum_consensus::Node;
 use std::collections::BTreeMap;
 
 /// Their part of the metrics page.
-pub async fn render(node: &Node) -> String {
+pub async fn render(context: &ServerContext) -> String {
+    let node = &context.frontend.node;
     let mut by_consumer: BTreeMap<ConsumerId, Vec<ShardStatus>> = BTreeMap::new();
     for (id, shard) in Box::pin(node.consumers().local_status()).await {
         by_consumer.entry(id).or_default().push(shard);
@@ -34,5 +34,9 @@ pub async fn render(node: &Node) -> String {
             states.add("", format_args!("{labels},state=\"{state}\""), count);
         }
     }
-    with_help(&[changes, seconds, states].map(|family| family.text).join("\n"))
+    let mut dead_letters = Family::new("kv_consumer_dead_letters", "gauge");
+    for (name, count) in context.sinks.dead_letter_counts() {
+        dead_letters.add("", format_args!("consumer=\"{name}\""), count);
+    }
+    with_help(&[changes, seconds, states, dead_letters].map(|family| family.text).join("\n"))
 }

@@ -1,0 +1,95 @@
+//! Replays dead letters: sends them to the sink again, oldest first. They go one at a time, since any of them is
+//! likely to be rejected.
+//!
+//! **Invariant.** A dead letter is deleted only after the receiver has confirmed its event.
+
+use super::{
+    current_row,
+    dead_letter::{DeadLetters, LetterId},
+    outlet::Outlet,
+};
+use crate::{error::Error, frontend::Frontend};
+use kvorum_api::{consumer::Event, live::ReplayConsumerReply};
+use kvorum_sinks::{Outcome, Source, json};
+use serde_json::Value;
+use std::{slice, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep_until};
+
+pub struct Replay<'a> {
+    pub frontend: &'a Frontend,
+    pub outlet: Arc<Outlet>,
+    pub source: Source,
+    pub letters: DeadLetters,
+}
+
+impl Replay<'_> {
+    /// Replays the dead letters above `after`, and starts no attempt once `duration` has passed.
+    pub async fn run(&self, after: Option<LetterId>, duration: Duration) -> Result<ReplayConsumerReply, Error> {
+        let ids = self.letters.list(after.as_ref()).await?;
+        let until = Instant::now() + duration;
+        let after = after.map(|id| id.text).unwrap_or_default();
+        let mut reply = ReplayConsumerReply { after, finished: ids.is_empty(), ..ReplayConsumerReply::default() };
+        for id in ids {
+            let Some(row) = self.letters.read(&id).await? else { continue };
+            let outcome = match self.event_of(&row).await? {
+                Some(event) => self.send(&event, until).await,
+                None => Ok(Outcome::Rejected("its row holds no event of this consumer".to_owned())),
+            };
+            if matches!(outcome, Ok(Outcome::Conflict(_))) {
+                reply.conflicts += 1;
+            }
+            match outcome {
+                Ok(Outcome::Done) => {
+                    self.letters.delete(&id).await?;
+                    reply.delivered += 1;
+                }
+                Ok(Outcome::Conflict(why) | Outcome::Rejected(why)) => {
+                    reply.rejected += 1;
+                    reply.rejection = format!("event {}: {why}", id.text);
+                }
+                Ok(Outcome::Retry) => break,
+                Err(failure) => {
+                    reply.failure = failure;
+                    break;
+                }
+            }
+            reply.after = id.text;
+        }
+        Ok(reply)
+    }
+
+    async fn event_of(&self, row: &[u8]) -> Result<Option<Event>, Error> {
+        let document: Value = serde_json::from_slice(row).unwrap_or_default();
+        let Some(mut event) = json::parse_event(&document["event"]) else { return Ok(None) };
+        if !event.key.starts_with(&self.source.prefix) {
+            return Ok(None);
+        }
+        if self.outlet.wants_current_row() {
+            event.run = self.source.run;
+            current_row::refresh(self.frontend, &self.source.keyspace, slice::from_mut(&mut event)).await?;
+        }
+        Ok(Some(event))
+    }
+
+    /// When the time is up, it returns the last failure, or `Retry` if the receiver has only asked for a pause.
+    async fn send(&self, event: &Event, until: Instant) -> Result<Outcome, String> {
+        let mut backoff = self.outlet.backoff();
+        let mut result = Ok(Outcome::Retry);
+        while Instant::now() < until {
+            if self.outlet.wait_left().is_zero() {
+                let turn = self.outlet.turn().await;
+                result = match turn.deliver(&self.source, slice::from_ref(event), self.frontend.access.now_ms()).await {
+                    Ok(report) => match report.problem {
+                        None => return Ok(report.outcomes[0].clone()),
+                        Some(problem) if report.wait.is_zero() => Err(problem),
+                        Some(_) => Ok(Outcome::Retry),
+                    },
+                    Err(error) => Err(error.to_string()),
+                };
+            }
+            let pause = backoff.next_delay().max(self.outlet.wait_left());
+            sleep_until(until.min(Instant::now() + pause)).await;
+        }
+        result
+    }
+}

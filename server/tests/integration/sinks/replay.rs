@@ -1,0 +1,77 @@
+//! A sink that points at the wrong receiver: `doctor` names it, and a replay delivers what was rejected.
+
+use super::{
+    Shop, keys,
+    receiver::{Behaviour, POISON, Receiver},
+    webhook,
+};
+use crate::{
+    cluster::{FAST_ELECTIONS, wait_until},
+    splits::run,
+};
+use kvorum_api::consumer::ConsumerState;
+
+const EVENTS: usize = 30;
+
+/// A shop whose receiver rejects everything.
+async fn misdirected() -> (Shop, Receiver) {
+    let mut wrong = Receiver::new();
+    wrong.behave(Behaviour::Endless(400));
+    wrong.start();
+    let shop = Shop::start(1, 1, &webhook(&wrong)).await;
+    shop.create("mail", "hook", |spec| spec.dead_letter = Some("default".to_owned())).await;
+    for number in 0..EVENTS {
+        shop.put(&format!("order/{number}"), if number == 3 { POISON } else { "fine" }).await;
+    }
+    shop.until_state("mail", ConsumerState::Retrying, "rejects every event").await;
+    (shop, wrong)
+}
+
+#[tokio::test]
+async fn wrong_receiver_is_reported_and_a_replay_delivers_every_event() {
+    let (mut shop, _wrong) = Box::pin(misdirected()).await;
+    let findings = run(&shop.cluster, "doctor").await.out;
+    assert!(findings.contains("consumer mail") && findings.contains("400"), "{findings}");
+
+    let mut right = Receiver::new();
+    right.start();
+    let corrected = shop.cluster.configuration(&format!("{FAST_ELECTIONS}\n{}", webhook(&right)));
+    let node = shop.cluster.node(1);
+    node.kill();
+    node.configure(&corrected);
+    node.start();
+    node.ready().await;
+    shop.until_drained("mail").await;
+    assert!(shop.dead_letters("mail").await >= 10);
+    let cluster = &shop.cluster;
+    let findings = run(cluster, "doctor").await.out;
+    assert!(findings.contains("kvctl consumer replay mail"), "{findings}");
+
+    run(cluster, "consumer pause mail").await.ok();
+    run(cluster, "consumer replay mail").await.refused(&["kvctl consumer resume mail"]);
+    run(cluster, "consumer resume mail").await.ok();
+    let partial = run(cluster, "consumer replay mail").await;
+    assert!(partial.code == 1 && partial.err.contains("422") && !partial.err.contains(POISON), "{partial:?}");
+    assert_eq!(shop.dead_letters("mail").await, 1);
+
+    right.behave(Behaviour::ThrottleOnce(1));
+    run(cluster, "consumer replay mail").await.ok();
+    assert_eq!(keys(&right.events("mail")).len(), EVENTS);
+    let findings = run(cluster, "doctor").await.out;
+    assert!(!findings.contains("consumer mail"), "{findings}");
+}
+
+#[tokio::test]
+async fn run_of_rejected_events_passes_and_is_replayed_in_order() {
+    let (shop, receiver) = Box::pin(misdirected()).await;
+    wait_until("an empty backlog", || async {
+        let status = shop.client.admin().describe_consumer("mail").await.ok()?;
+        (status.state() == ConsumerState::Retrying && status.lag_changes() == 0).then_some(())
+    })
+    .await;
+    receiver.behave(Behaviour::AcceptAll);
+    run(&shop.cluster, "consumer replay mail").await.ok();
+    let expected: Vec<String> = (0..EVENTS).map(|number| format!("order/{number}")).collect();
+    assert_eq!(keys(&receiver.events("mail")), expected);
+    shop.until_drained("mail").await;
+}
