@@ -1,5 +1,5 @@
-//! The receiver of the nodes' webhook sink. It is down for a part of the time, and otherwise answers late, fails, or
-//! rejects some events for good.
+//! The receiver of the nodes' webhook sink. It is down for a part of the time, and otherwise is slow, throttles,
+//! fails, or rejects some events until they are replayed.
 //!
 //! **Invariant.** It notes a batch as processed before it answers. A rejected event counts once it has come alone.
 
@@ -30,8 +30,14 @@ const DOWN_SECONDS: u64 = 3;
 const SINK_TIMEOUT_MS: u64 = 500;
 const LATE: Duration = Duration::from_millis(700);
 
-/// One request in so many is answered late, one fails, and one is processed without an answer.
+/// One request in so many is answered late, one fails, one is throttled, and one is processed without an answer.
 const FAULT_PERIOD: u64 = 15;
+
+/// The time that it needs for an event, so that a large batch times out.
+const EVENT_TIME: Duration = Duration::from_millis(2);
+
+/// One throttled request in so many is answered with `Retry-After`.
+const RETRY_AFTER_PERIOD: u64 = 8;
 
 /// It rejects the values that this divides.
 const REJECTED_DIVISOR: i64 = 13;
@@ -42,6 +48,7 @@ const REQUEST_BYTES_MAX: usize = 8 << 20;
 struct Received {
     processed: Vec<Event>,
     rejected: Vec<Event>,
+    accepts_all: bool,
 }
 
 /// A running receiver; it stops when it is dropped.
@@ -78,6 +85,11 @@ impl Webhook {
         std::mem::take(&mut self.received.lock().processed)
     }
 
+    /// Ends its faults and rejections, for a replay.
+    pub fn accept_all(&self) {
+        self.received.lock().accepts_all = true;
+    }
+
     /// The events that must end in the dead-letter keyspace.
     #[must_use]
     pub fn rejected(&self) -> Vec<Event> {
@@ -91,7 +103,8 @@ async fn accept(listener: TcpListener, received: Arc<Mutex<Received>>) {
     for number in 0.. {
         let Ok((stream, _)) = listener.accept().await else { continue };
         while connections.try_join_next().is_some() {}
-        if began.elapsed().as_secs() % PERIOD_SECONDS < PERIOD_SECONDS - DOWN_SECONDS {
+        let is_up = began.elapsed().as_secs() % PERIOD_SECONDS < PERIOD_SECONDS - DOWN_SECONDS;
+        if is_up || received.lock().accepts_all {
             // A request that breaks off or cannot be read is not processed, which the check notices if it lasts.
             connections.spawn(serve(stream, number, Arc::clone(&received)));
         }
@@ -106,7 +119,10 @@ async fn serve(stream: TcpStream, number: u64, received: Arc<Mutex<Received>>) -
     for event in body["events"].as_array().context("no events")? {
         events.push(parse_event(event).context("an unreadable event")?);
     }
+    let accepts_all = received.lock().accepts_all;
+    let work = EVENT_TIME * events.len() as u32;
     let status = match number % FAULT_PERIOD {
+        _ if accepts_all => process(events, &received),
         3 => {
             sleep(LATE).await;
             process(events, &received)
@@ -116,7 +132,13 @@ async fn serve(stream: TcpStream, number: u64, received: Arc<Mutex<Received>>) -
             process(events, &received);
             return Ok(());
         }
-        _ => process(events, &received),
+        13 if number.is_multiple_of(RETRY_AFTER_PERIOD) => "429 Too Many Requests\r\nretry-after: 1",
+        13 => "429 Too Many Requests",
+        _ => {
+            let status = process(events, &received);
+            sleep(work).await;
+            status
+        }
     };
     stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").as_bytes()).await?;
     Ok(stream.shutdown().await?)
@@ -125,7 +147,7 @@ async fn serve(stream: TcpStream, number: u64, received: Arc<Mutex<Received>>) -
 /// Returns the status of the answer.
 fn process(events: Vec<Event>, received: &Mutex<Received>) -> &'static str {
     let mut received = received.lock();
-    if !events.iter().any(is_rejected) {
+    if received.accepts_all || !events.iter().any(is_rejected) {
         received.processed.extend(events);
         return "200 OK";
     }

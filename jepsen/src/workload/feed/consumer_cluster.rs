@@ -12,10 +12,10 @@ use anyhow::{Context, Result, ensure};
 use futures::{TryStreamExt as _, future::BoxFuture};
 use kvorum_api::{
     Effect,
-    consumer::{Batch, BatchToken, ConsumerSpec, ConsumerStatus, FetchOptions},
+    consumer::{Batch, BatchToken, ConsumerSpec, ConsumerStatus, Event, FetchOptions},
 };
 use kvorum_client::{Entry, admin::KeyspaceSpec};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The keyspace whose changes go to the webhook.
 pub const HOOKED: &str = "hooked";
@@ -122,6 +122,21 @@ async fn check_dead_letters(caller: &Caller) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a replay delivers those events, and leaves no dead letter.
+async fn check_replay(caller: &Caller) -> Result<()> {
+    let webhook = caller.adapters().webhook.as_ref().context("the cluster has no webhook")?;
+    let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);
+    webhook.accept_all();
+    let summary = admin.replay_consumer(CONSUMER).await?;
+    let status = admin.describe_consumer(CONSUMER).await?;
+    ensure!(summary.problem.is_none() && status.dead_letters == 0, "a replay left dead letters: {summary:?}");
+    let replayed: BTreeSet<String> = webhook.take_processed().iter().map(Event::id).collect();
+    for event in webhook.rejected().iter().filter(|event| event.run == status.run) {
+        ensure!(replayed.contains(&event.id()), "a replay did not deliver the dead letter {}", event.id());
+    }
+    Ok(())
+}
+
 impl Workload for Webhooks {
     fn prepare<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -138,7 +153,8 @@ impl Workload for Webhooks {
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.0.final_reads(caller).await?;
-            check_dead_letters(caller).await
+            check_dead_letters(caller).await?;
+            Box::pin(check_replay(caller)).await
         })
     }
 }
