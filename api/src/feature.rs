@@ -88,6 +88,7 @@ features! {
     HighestStamp = 6, "AP version rounds that name no keys";
     LeasePromises = 6, "followers' stated promises for leader leases";
     MetadataBatches = 6, "several changes of the cluster map in one";
+    MovingShares = 6, "shares of hash shards and of history that follow use";
     OverflowReports = 6, "AP read replies that report a hint overflow";
     Salvage = 6, "the repair of damaged table files";
     Relays = 6, "connections between nodes through a third";

@@ -3,6 +3,7 @@
 use crate::{
     clock::hlc::Hlc,
     config::{SizeLimits, Timing},
+    demand::Demands,
     disk_reserve::DiskReserve,
     dot_allocator::DotAllocators,
     durability::poison_if_fatal,
@@ -47,6 +48,7 @@ pub struct NodeContext {
     pub(crate) rate_limiter: RateLimiter,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) load: LoadSampler,
+    pub(crate) demands: Demands,
     /// Held by the one AP replica that is running a full repair.
     pub(crate) full_repair_permits: Semaphore,
     pub(crate) issued: DotAllocators,
@@ -79,6 +81,7 @@ impl NodeContext {
             rate_limiter: RateLimiter::new(size_limits.move_bytes_per_second),
             liveness: Arc::new(Liveness::new(peers.me.node)),
             peers,
+            demands: Demands::default(),
             full_repair_permits: Semaphore::new(1),
             issued: DotAllocators::default(),
             tasks: NodeTasks::default(),

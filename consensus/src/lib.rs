@@ -29,6 +29,7 @@ pub mod config;
 pub mod consumer;
 pub mod context;
 pub mod cp;
+mod demand;
 mod disk_reserve;
 mod dot_allocator;
 mod durability;

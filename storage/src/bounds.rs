@@ -107,15 +107,18 @@ impl Usage {
     /// The state of a split's child, which counts its rows again and gets half of the room that is free within the
     /// parent's `bounds`. Only the first keeps the count of evictions.
     pub(crate) fn of_child(&self, bounds: BoundSettings, is_first: bool) -> Self {
-        let mut free = bounds.bytes_max.saturating_sub(self.bytes);
-        if let Some(allowance) = self.allowance {
-            free = free.min(allowance.bytes.max(0).cast_unsigned());
-        }
+        let free = self.free_bytes(bounds.bytes_max);
         let bytes = i64::try_from(free / 2 + bounds.bytes_max / CHILD_GROWTH_DIVISOR).unwrap_or(i64::MAX);
         let allowance = Some(Allowance { bytes, changed_ms: bounds.changed_ms });
         let evicted_rows = if is_first { self.evicted_rows } else { 0 };
         let uncounted = Some(Bytes::new());
         Usage { bytes: 0, evicted_rows, uncounted, locks: self.locks, candidates: Candidates::default(), allowance }
+    }
+
+    /// What the shard can add within `bytes_max` and its allowance.
+    pub(crate) fn free_bytes(&self, bytes_max: u64) -> u64 {
+        let free = bytes_max.saturating_sub(self.bytes);
+        self.allowance.map_or(free, |allowance| free.min(allowance.bytes.max(0).cast_unsigned()))
     }
 
     /// By how much `added` more bytes would exceed the allowance; 0 without one.
@@ -214,6 +217,11 @@ impl Candidates {
             let closest = (1..self.spans.len()).min_by_key(gap_ms).expect("there are several spans");
             self.spans[closest - 1].until_ms = self.spans.remove(closest).until_ms;
         }
+    }
+
+    /// The first and the last expiry that they cover.
+    pub(crate) fn extent_ms(&self) -> Option<(u64, u64)> {
+        Some((self.spans.first()?.from_ms, self.spans.last()?.until_ms))
     }
 
     pub(crate) fn take_first(&mut self) -> Option<ExpirySpan> {

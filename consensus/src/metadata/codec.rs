@@ -72,7 +72,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 9;
+const ROW_FORMAT_MAX: u8 = 10;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -220,6 +220,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if !row.options.history_shares.is_empty() => 10,
             Row::Keyspace(row) if row.options.layout != LayoutOptions::default() => 9,
             Row::Keyspace(row) if row.options.bound != BoundOptions::default() => 8,
             Row::Keyspace(row) if !row.options.indexes.is_empty() => 7,
@@ -374,11 +375,14 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 9 {
         row.options.layout.put(writer);
     }
+    if format >= 10 {
+        row.options.history_shares.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -406,6 +410,9 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 9 {
         row.options.layout = Field::get(reader)?;
+    }
+    if format >= 10 {
+        row.options.history_shares = Field::get(reader)?;
     }
     Ok(row)
 }
@@ -1049,7 +1056,10 @@ pub(super) mod tests {
             is_spread_by_load: true,
         };
         let tail = golden("2 u64:3 1 u64:4 text:/ u32:1 text:eu/ u32:1 text:a text:b 2 1");
-        check(Row::Keyspace(keyspace), [&[9][..], &format_8[1..], &tail[..]].concat().into());
+        check(Row::Keyspace(keyspace.clone()), [&[9][..], &format_8[1..], &tail[..]].concat().into());
+        keyspace.options.history_shares.insert(ShardId(7), 3);
+        let shares = golden("u32:1 u64:7 u64:3");
+        check(Row::Keyspace(keyspace), [&[10][..], &format_8[1..], &tail[..], &shares[..]].concat().into());
     }
 
     #[test]

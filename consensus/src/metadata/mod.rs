@@ -14,10 +14,11 @@ mod options;
 pub mod plan;
 pub mod scheduler;
 pub mod service;
+pub(crate) mod shares;
 mod wire;
 
 pub use crate::config::METADATA_SHARD;
-pub use bound::{BoundOptions, ShardFill, check_bound, divide};
+pub use bound::{BoundOptions, check_bound};
 pub use model::consumer::{ConsumerChange, ConsumerRequest, ConsumerRow, RunCause, SinkRef};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::layout::{
@@ -95,6 +96,15 @@ pub enum MetadataCommand {
         /// The keyspace.
         keyspace: KeyspaceId,
         /// The [`BoundOptions::changed_ms`] of the bound that is divided. If that has changed, nothing happens.
+        changed_ms: u64,
+        /// The bytes of every shard.
+        shares: BTreeMap<ShardId, u64>,
+    },
+    /// Divides a keyspace's history limit among its shards. Needs feature version 6.
+    ShareHistory {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// The [`HistoryOptions::changed_ms`] of the limit that is divided. If that has changed, nothing happens.
         changed_ms: u64,
         /// The bytes of every shard.
         shares: BTreeMap<ShardId, u64>,

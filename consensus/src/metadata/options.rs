@@ -2,7 +2,7 @@
 //! history, indexes, the bound and the layout, which need version 5, and the write order, which needs version 6.
 
 use super::{
-    BoundOptions, ClusterMap, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, bound::Part, codec::Meta,
+    BoundOptions, ClusterMap, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, codec::Meta,
     plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
@@ -61,6 +61,8 @@ pub struct KeyspaceOptions {
     pub bound: BoundOptions,
     /// Each shard's part of the bound in bytes; empty = equal parts. Encoded as `drop` is.
     pub bound_shares: BTreeMap<ShardId, u64>,
+    /// As `bound_shares`, for the history limit. Needs feature version 6.
+    pub history_shares: BTreeMap<ShardId, u64>,
     /// As `drop`.
     pub layout: LayoutOptions,
 }
@@ -90,10 +92,14 @@ impl HistoryOptions {
         self.keep_ms > 0 || self.bytes_max > 0
     }
 
-    /// Each shard's share. A keyspace that was never configured leaves its shards' settings as before version 5.
-    pub(super) fn shard_settings(&self, part: impl FnOnce() -> Part) -> HistorySettings {
-        let bytes_max = if self.has_shared_limit() { part().rounded_up(self.bytes_limit()) } else { 0 };
-        HistorySettings { keep_ms: self.keep_ms, bytes_max, changed_ms: self.changed_ms }
+    /// The limit that the shards share; 0 = none.
+    pub(super) fn shared_bytes(&self) -> u64 {
+        if self.has_shared_limit() { self.bytes_limit() } else { 0 }
+    }
+
+    /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
+    pub(super) fn shard_settings(&self, share: u64) -> HistorySettings {
+        HistorySettings { keep_ms: self.keep_ms, bytes_max: share, changed_ms: self.changed_ms }
     }
 }
 
@@ -148,6 +154,12 @@ pub struct OptionsSpec {
 }
 
 impl KeyspaceOptions {
+    /// Whether the shares fit in the bound. They do not for a moment after a split, or a new or lower bound.
+    #[must_use]
+    pub fn is_bound_divided(&self) -> bool {
+        super::shares::total(&self.bound_shares) <= u128::from(self.bound.bytes_max)
+    }
+
     /// These options after `spec` is applied to a keyspace of that mode. The planner applies the layout.
     pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode, merge: MergeRule) -> Result<Self, AdminError> {
         let options = &spec.options;

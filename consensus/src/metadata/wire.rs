@@ -224,6 +224,7 @@ tagged!(MetadataCommand {
     28 => Split { 0: command },
     29 => Consumer { 0: change },
     30 => Leaders { 0: command },
+    32 => ShareHistory { keyspace, changed_ms, shares },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -758,6 +759,8 @@ mod tests {
         assert_command_bytes(bound, "26 text:k 1 u64:5 0");
         let shares = Command::ShareBound { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };
         assert_command_bytes(shares, "27 u32:2 u64:3 u32:1 u64:4 u64:5");
+        let shares = Command::ShareHistory { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };
+        assert_command_bytes(shares, "32 u32:2 u64:3 u32:1 u64:4 u64:5");
     }
 
     #[test]

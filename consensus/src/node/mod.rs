@@ -29,6 +29,7 @@ mod hibernate_tests;
 mod load;
 mod scrub;
 mod server_calls;
+mod shares;
 mod tasks;
 
 use crate::{
@@ -85,6 +86,7 @@ pub use crate::{
 pub use load::{LoadError, LoadService};
 pub use scrub::ScrubPass;
 pub use server_calls::{ServerCalls, Topic};
+pub use shares::report::ShardUsage;
 
 /// Timeout of each final write at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

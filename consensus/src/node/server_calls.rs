@@ -28,6 +28,8 @@ pub enum Topic {
     RedisPubSub = 3,
     /// The body lists keyspaces. The answer is what the node's replicas hold of their bound.
     BoundUsage = 4,
+    /// As `BoundUsage`, with history, ages and requests for room. The node answers it, from feature version 6.
+    ShareUsage = 5,
 }
 
 type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;

@@ -25,6 +25,7 @@
 //!   sizes        1 s      counts the rows of growing shards in keyspaces that split automatically
 //!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
 //!   consumers    1 s      leaders open and close consumers' rows, mark them lost, release the children of splits
+//!   shares       500 ms   moves shares of bounds and history limits to the shards that request room
 //!   salvage      250 ms   reports a damaged table file, finds the unreadable rows, and copies the others
 //!   rebuild      250 ms   replaces unreadable rows with those of other replicas
 //!   scrub        1 s      verifies the table files when a pass is due
@@ -35,6 +36,7 @@
 use super::{
     Node,
     handshakes::{bootstrap_groups, run_handshakes},
+    shares,
 };
 use crate::{
     metadata::{MetadataCommand, MetadataService},
@@ -87,7 +89,8 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "closing", 500, |node| async move {
         node.replicas.hibernation_round(node.context.timing.hibernate_after).await
     });
-    start(node, "records", 1_000, |node| async move { node.replicas.maintenance_round().await });
+    let settings_work = node.context.demands.settings_work.clone();
+    start_woken(node, "records", 1_000, settings_work, |node| async move { node.replicas.maintenance_round().await });
     start(node, "moving", 2_000, |node| async move {
         if node.eligibility.is_eligible() {
             node.replicas.leader_placement_round().await;
@@ -128,6 +131,11 @@ pub(super) fn start_all(node: &Arc<Node>) {
         |node| async move { run_splits(&node.replicas, &node.metadata).await },
     );
     start_woken(node, "consumers", 1_000, node.consumers.work(), |node| async move { node.consumers.maintain().await });
+    shares::report::serve(node);
+    start_woken(node, "shares", 500, node.context.demands.division_work.clone(), |node| async move {
+        shares::run_round(&node).await;
+        Ok(())
+    });
     start_integrity_tasks(node);
 }
 

@@ -287,8 +287,14 @@ impl CpReplica {
     /// Updates the assignment from a new map.
     pub(crate) fn set_assignment(&self, assignment: Assignment) {
         if **self.assignment.load() != assignment {
+            let limits = |it: &Assignment| (it.config.settings.bounds, it.config.settings.history);
+            let has_new_limits = limits(&assignment) != limits(self.assignment().as_ref());
             self.assignment.store(Arc::new(assignment));
             self.settings.invalidate();
+            if has_new_limits {
+                self.context.demands.settings_work.notify_one();
+                self.context.demands.division_work.notify_one();
+            }
         }
     }
 

@@ -12,6 +12,7 @@ mod moves;
 mod nodes;
 mod recovery;
 mod scale;
+mod shares;
 mod snapshots;
 mod splits;
 mod sync;

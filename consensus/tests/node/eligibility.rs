@@ -220,6 +220,7 @@ async fn every_worker_is_listed() {
             "sizes",
             "splits",
             "consumers",
+            "shares",
             "salvage",
             "rebuild",
             "scrub",

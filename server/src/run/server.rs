@@ -274,7 +274,6 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     tasks.spawn(follow_map(frontend.clone(), peer_tls.clone()));
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
-    tasks.spawn(bounds::divide_bounds(frontend.clone()));
     tasks.spawn(kvorum_server_core::services::row_cache::follow_policies(
         env.engine.clone(),
         env.blocking.clone(),

@@ -48,6 +48,7 @@ pub mod claims;
 mod collection_proptests;
 mod consumers;
 mod destroy;
+pub mod fill;
 #[cfg(test)]
 mod history_proptests;
 mod indexes;
@@ -86,6 +87,7 @@ use crate::{
         table::{Records, TxnTable},
     },
 };
+pub use apply::bounds::commands_growth_max;
 pub use apply::log_entry::{LogPayload, LoggedEntry};
 use apply::{ApplyContext, bounds::growth_max, dedup::DedupTable, require_supported};
 pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION, bounds::BOUND_STEP_ROWS_MAX, pages::SWEPT_PER_COMMAND_MAX};

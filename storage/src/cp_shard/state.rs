@@ -257,7 +257,7 @@ impl ShardState {
         self.settings.as_ref().map(|settings| settings.bounds).unwrap_or_default()
     }
 
-    fn history_settings(&self) -> HistorySettings {
+    pub(super) fn history_settings(&self) -> HistorySettings {
         self.settings.as_ref().map(|settings| settings.history).unwrap_or_default()
     }
 

@@ -6,3 +6,4 @@ pub(crate) mod path;
 pub(crate) mod proposer;
 pub(crate) mod queue;
 pub(crate) mod reply_handle;
+mod share_gate;

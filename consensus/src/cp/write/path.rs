@@ -6,6 +6,7 @@
 use super::{
     queue::{AppliedCommand, ProposalQueue, ProposalResult},
     reply_handle::ProposalOutcome,
+    share_gate::{Admission, ShareGate},
 };
 use crate::cp::{
     replication::full_follower::is_recording,
@@ -16,6 +17,7 @@ use kvorum_api::{Effect, WriteError};
 use kvorum_storage::{
     Outcome,
     command::{Command, Settings},
+    cp_shard::commands_growth_max,
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -35,11 +37,12 @@ pub(crate) struct WritePath {
     pub(crate) queue: Arc<ProposalQueue>,
     /// One `expire` at a time.
     pub(crate) expiring: tokio::sync::Mutex<()>,
+    share_gate: ShareGate,
 }
 
 impl WritePath {
     pub(crate) fn new(core: Arc<GroupState>, queue: Arc<ProposalQueue>) -> Arc<Self> {
-        Arc::new(WritePath { core, queue, expiring: tokio::sync::Mutex::new(()) })
+        Arc::new(WritePath { core, queue, expiring: tokio::sync::Mutex::new(()), share_gate: ShareGate::default() })
     }
 
     /// Proposes one command and waits at most `time_limit` for its result.
@@ -60,12 +63,14 @@ impl WritePath {
         trace: &Bytes,
     ) -> Vec<ProposalResult> {
         let shard = self.core.shard_id();
+        let admission = self.wait_for_room(&commands, time_limit).await;
+        let time_left = admission.as_ref().map_or(time_limit, |it| time_limit.saturating_sub(it.waited));
         let role = self.core.role();
         if let RaftRole::Stopped { why } = role {
             return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
         }
         let handle = self.queue.submit(commands, trace, matches!(role, RaftRole::Leader { .. }));
-        let timed_out = timeout(time_limit, handle.wait()).await.is_err();
+        let timed_out = timeout(time_left, handle.wait()).await.is_err();
         let no_result_error = |effect| match timed_out {
             true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },
             // The proposer stopped. Commands it had not taken have no effect.
@@ -77,6 +82,17 @@ impl WritePath {
             ProposalOutcome::Unknown => Err(no_result_error(Effect::Unknown)),
         });
         outcomes.collect()
+    }
+
+    /// `None` at once, unless the commands add to a limit that the shard shares with others.
+    async fn wait_for_room(&self, commands: &[Command], time_limit: Duration) -> Option<Admission<'_>> {
+        if matches!(self.core.store.shard.headroom(), [None, None]) || !self.core.is_leading() {
+            return None;
+        }
+        match commands_growth_max(commands) {
+            0 => None,
+            bytes => Some(Box::pin(self.share_gate.admit(&self.core, bytes, time_limit)).await),
+        }
     }
 
     fn stopped_error(&self, why: String, effect: Effect) -> WriteError {
@@ -138,6 +154,12 @@ impl WritePath {
         if self.core.store.shard.state().settings.is_none() {
             return Ok(());
         }
-        self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await.map(|_| ())
+        self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await?;
+        // Another shard's writes may wait for the room that a lower share frees.
+        let fill = self.core.store.shard.bound_fill();
+        if fill.used > fill.share {
+            Box::pin(self.expire_due()).await;
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,8 @@ pub mod operator;
 pub mod recovery;
 pub mod split;
 
-use super::{METADATA_SHARD, bound};
+use super::{METADATA_SHARD, shares::SharedLimit};
+use crate::demand::Limit;
 use bytes::Bytes;
 use consumer::ConsumerRow;
 use kvorum_api::{
@@ -100,6 +101,7 @@ impl Default for Counters {
 
 /// One row of group 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a row is stored in the map at once")]
 pub enum Row {
     /// A node.
     Node(NodeRow),
@@ -477,6 +479,7 @@ impl ClusterMap {
 /// The desired settings of a shard.
 #[must_use]
 pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -> Settings {
+    let share = |limit| SharedLimit::of(map, keyspace, limit).share_of(shard);
     Settings {
         feature_version: map.feature_version.0,
         images: keyspace.images,
@@ -485,7 +488,7 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         range: shard.range.clone(),
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
-        history: keyspace.options.history.shard_settings(|| bound::Part::of(map, keyspace, shard)),
-        bounds: bound::shard_settings(map, keyspace, shard),
+        history: keyspace.options.history.shard_settings(share(Limit::History)),
+        bounds: keyspace.options.bound.shard_settings(share(Limit::Bound)),
     }
 }

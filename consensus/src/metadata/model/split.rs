@@ -12,7 +12,7 @@ use super::{
     ClusterMap, Row, RowEdit, ShardRow, ShardStage,
     operator::{OperatorRow, OperatorState, Origin},
 };
-use crate::metadata::bound;
+use crate::metadata::shares;
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, NodeId, PlacementRange, ReplicaId, ShardId};
 use kvorum_storage::{record, tagged};
@@ -214,12 +214,7 @@ impl ClusterMap {
             rows.push(Row::Operator(OperatorRow { state: OperatorState::Done, ended_ms: now_ms, ..operator.clone() }));
         }
         if let Some(keyspace) = self.keyspaces.get(&row.keyspace) {
-            let mut changed = keyspace.clone();
-            bound::pass_share_on(self, &mut changed, row);
-            if changed.options.history.has_shared_limit() {
-                // Every shard's part changes, and a shard takes only settings that are newer than its own.
-                changed.options.history.changed_ms += 1;
-            }
+            let changed = shares::pass_on(self, keyspace, row);
             if changed != *keyspace {
                 rows.push(Row::Keyspace(changed));
             }

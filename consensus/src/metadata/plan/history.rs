@@ -1,7 +1,10 @@
 //! Plans a change of how much history a keyspace keeps.
 
 use super::PlanBuilder;
-use crate::metadata::{HistoryOptions, Row, check_history};
+use crate::{
+    demand::Limit,
+    metadata::{HistoryOptions, Row, check_history, shares::SharedLimit},
+};
 use kvorum_api::AdminError;
 
 impl PlanBuilder<'_> {
@@ -22,7 +25,9 @@ impl PlanBuilder<'_> {
         check_history(self.map, row.mode, history)?;
         self.keyspace = Some(row.id);
         if history != before {
+            let shares = SharedLimit::of(self.map, row, Limit::History).resized(history.shared_bytes(), now_ms);
             let mut row = row.clone();
+            row.options.history_shares = shares;
             row.options.history = HistoryOptions { changed_ms: now_ms.max(before.changed_ms + 1), ..history };
             self.put(Row::Keyspace(row));
         }

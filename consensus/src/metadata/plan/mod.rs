@@ -26,6 +26,7 @@ mod leaders;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
+mod shares;
 pub(super) mod split;
 #[cfg(test)]
 pub(super) mod split_tests;
@@ -37,6 +38,7 @@ use super::{
     },
     scheduler::placement::{Candidate, ShardPlacement},
 };
+use crate::demand::Limit;
 use keyspace_spec::{CLUSTER_SHARDS_MAX, ShardLayout};
 use kvorum_api::{
     AdminError, Feature, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck,
@@ -85,7 +87,10 @@ pub fn plan(
             builder.configure_bound(name, *bytes_max, *default_ttl_ms, now_ms)?;
         }
         MetadataCommand::ShareBound { keyspace, changed_ms, shares } => {
-            builder.share_bound(*keyspace, *changed_ms, shares, now_ms)?;
+            builder.share(Limit::Bound, *keyspace, *changed_ms, shares, now_ms)?;
+        }
+        MetadataCommand::ShareHistory { keyspace, changed_ms, shares } => {
+            builder.share(Limit::History, *keyspace, *changed_ms, shares, now_ms)?;
         }
         MetadataCommand::CreateIndex { keyspace, field, kind } => builder.create_index(keyspace, field, kind)?,
         MetadataCommand::DropIndex { keyspace, field } => builder.drop_index(keyspace, field)?,

@@ -208,7 +208,7 @@ pub fn check_split(
     check_keyspace(keyspace)?;
     let at = match keyspace.sharding {
         Sharding::Range => range_boundary(keyspace, row, at)?,
-        Sharding::Hash => hash_boundary(keyspace, row, at)?,
+        Sharding::Hash => hash_boundary(map, keyspace, row, at)?,
     };
     check_idle(map, shard)?;
     check_room(map, keyspace, 1)?;
@@ -286,7 +286,12 @@ fn range_boundary(keyspace: &KeyspaceRow, row: &ShardRow, at: Option<&Bytes>) ->
     Ok(Bytes::copy_from_slice(at))
 }
 
-fn hash_boundary(keyspace: &KeyspaceRow, row: &ShardRow, at: Option<&Bytes>) -> Result<Bytes, AdminError> {
+fn hash_boundary(
+    map: &ClusterMap,
+    keyspace: &KeyspaceRow,
+    row: &ShardRow,
+    at: Option<&Bytes>,
+) -> Result<Bytes, AdminError> {
     let shard = row.shard;
     let positions = hash_positions(&row.range);
     if positions.len() < 2 {
@@ -309,7 +314,7 @@ fn hash_boundary(keyspace: &KeyspaceRow, row: &ShardRow, at: Option<&Bytes>) -> 
     let bytes_max = keyspace.options.bound.bytes_max;
     let narrower = (position - positions.start).min(positions.end - position);
     let share = u128::from(bytes_max) * u128::from(narrower) / u128::from(HASH_POSITIONS);
-    if bytes_max > 0 && bound::size_problem((share as u64).max(1), 1).is_some() {
+    if bytes_max > 0 && !map.has(Feature::MovingShares) && bound::size_problem((share as u64).max(1), 1).is_some() {
         let problem = format!("a half of shard {shard} would get only {share} bytes of the bound: raise the bound");
         return Err(invalid("max_bytes", problem));
     }

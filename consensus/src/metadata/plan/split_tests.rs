@@ -320,12 +320,17 @@ fn shares(map: &ClusterMap, rows: &[&ShardRow]) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn hash_shards_share_limits_by_their_width() {
+fn hash_shards_share_limits_by_their_width_until_version_6() {
     let mut map = hashed(2);
+    map.feature_version.0 = 5;
     limit(&mut map);
     assert_refused(&map, &begin(FIRST, &[0, 1]), "raise the bound");
     split(&mut map, FIRST, &[0x20, 0]);
     assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 16)]);
+    map.feature_version.0 = 6;
+    assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 16)], "finalizing moves nothing");
+    split(&mut map, ShardId(2), &[0x80, 1]);
+    assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 8), (32, 8)]);
 }
 
 #[test]
@@ -348,7 +353,7 @@ fn both_halves_of_a_range_keep_the_share_of_their_parent() {
     end(&mut map, FIRST, OperatorResult::Done);
     assert_refused(&map, &outdated, "every shard needs a share");
     assert_eq!(map.keyspaces[&KEYSPACE].options.bound, before, "newer settings would end the children's allowance");
-    assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(48, 10), (48, 10), (16, 10)]);
+    assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(48, 8), (48, 8), (16, 16)]);
 }
 
 /// Recovers from the loss of nodes 2 and 3. Node 1 has a log of the shards in `survivors`.

@@ -78,6 +78,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
         | MetadataCommand::ShareBound { .. }
+        | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::CreateIndex { .. }
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::RecordBackup(_)

@@ -539,6 +539,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
         | MetadataCommand::ShareBound { .. }
+        | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)

@@ -57,13 +57,13 @@ async fn byte_limit_ends_a_snapshot_and_is_named() {
     assert!(run_command(&bank.cluster.nodes[&1], too_little).await.unwrap_err().to_string().contains("at least"));
     bank.keep_history(HOUR, Some(16 << 10)).await;
     let id = bank.open_named().await;
-    for _ in 0..12 {
+    for _ in 0..20 {
         bank.put("b", &"x".repeat(1 << 10)).await;
     }
     sleep(SECOND).await;
     assert_refused(bank.get(1, &id, "a").await, "history_bytes_max of 16384");
     let status = bank.snapshots(1).history_status(bank.keyspace, TIMEOUT).await.unwrap();
-    assert!(status.is_cut_by_bytes && (1..=8 << 10).contains(&status.bytes), "{status:?}");
+    assert!(status.is_cut_by_bytes && (1..=16 << 10).contains(&status.bytes), "{status:?}");
     assert!(bank.list().await.is_empty());
     assert!(bank.snapshots(1).release(&id, TIMEOUT).await.unwrap());
 }

@@ -1,4 +1,4 @@
-//! What the shards of bounded keyspaces hold: for a caller, for the metrics, and to divide the bound among ranges.
+//! What the shards of bounded keyspaces hold: for a caller, and for the metrics.
 //!
 //! The peer call, whose topic is [`Topic::BoundUsage`], reads the replicas' state in memory and wakes none:
 //!
@@ -9,60 +9,23 @@
 
 use super::index::ask_holders;
 use crate::frontend::{Frontend, keyspace_stats::Family};
-use kvorum_api::{KeyspaceId, ShardId, Sharding, proto};
+use kvorum_api::{KeyspaceId, ShardId, proto};
 use kvorum_consensus::{
     Node,
-    metadata::{ClusterMap, KeyspaceRow, METADATA_SHARD, MetadataCommand, ShardFill, divide},
-    node::Topic,
-    replicator::{Replicator as _, Role},
+    metadata::KeyspaceRow,
+    node::{ShardUsage, Topic},
 };
-use kvorum_storage::{codec::field, cp_shard::ShardState, record};
+use kvorum_storage::codec::field;
 use metrics::gauge;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
-use tokio::time::sleep;
 
 const FORMAT: u8 = 1;
 
-/// How often the bound of a keyspace with several ranges is divided again.
-const DIVIDE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long the division waits for other nodes, and for the metadata group.
-const DIVIDE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// One replica's bound and what it holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ShardUsage {
-    applied_index: u64,
-    /// Of the settings that it has applied.
-    pub changed_ms: u64,
-    share: u64,
-    used: u64,
-    evictions: u64,
-    is_counting: bool,
-}
-
-record!(ShardUsage { applied_index, changed_ms, share, used, evictions, is_counting });
-
 type Usages = BTreeMap<ShardId, ShardUsage>;
-
-impl ShardUsage {
-    fn of(state: &ShardState) -> Self {
-        let bounds = state.settings.as_ref().map(|settings| settings.bounds).unwrap_or_default();
-        let usage = state.usage.as_deref();
-        ShardUsage {
-            applied_index: state.applied.position.map_or(0, |position| position.index),
-            changed_ms: bounds.changed_ms,
-            share: bounds.bytes_max,
-            used: usage.map_or(0, |usage| usage.bytes),
-            evictions: usage.map_or(0, |usage| usage.evicted_rows),
-            is_counting: usage.is_some_and(|usage| usage.is_counting()),
-        }
-    }
-}
 
 /// Starts to answer other nodes' requests for usage.
 pub fn serve_usage(node: &Arc<Node>) {
@@ -132,47 +95,6 @@ pub async fn describe(frontend: &Frontend, row: &KeyspaceRow, timeout: Duration)
         });
     }
     description
-}
-
-/// While this node leads the metadata group, moves room to the ranges that need it.
-pub async fn divide_bounds(frontend: Arc<Frontend>) {
-    let node = &frontend.node;
-    loop {
-        sleep(DIVIDE_INTERVAL).await;
-        let map = node.map();
-        let rows: Vec<&KeyspaceRow> = map.keyspaces.values().filter(|row| has_moving_shares(&map, row)).collect();
-        if rows.is_empty() || node.replica(METADATA_SHARD).is_none_or(|replica| replica.status().role != Role::Leader) {
-            continue;
-        }
-        let keyspaces = rows.iter().map(|row| row.id).collect();
-        let usages = cluster_usage(&frontend, &keyspaces, DIVIDE_TIMEOUT).await;
-        for row in rows {
-            if let Some(command) = new_shares(&map, row, &usages)
-                && let Err(error) = Box::pin(node.change_metadata(command, DIVIDE_TIMEOUT)).await
-            {
-                tracing::debug!(keyspace = %row.name, %error, "could not divide the bound again");
-            }
-        }
-    }
-}
-
-fn has_moving_shares(map: &ClusterMap, row: &KeyspaceRow) -> bool {
-    let is_bounded = row.options.bound.bytes_max > 0 && !row.is_dropped();
-    is_bounded && row.sharding == Sharding::Range && map.shards_of(row.id).len() > 1
-}
-
-/// `None` also while a shard is silent, lacks the last change or is counting.
-fn new_shares(map: &ClusterMap, row: &KeyspaceRow, usages: &Usages) -> Option<MetadataCommand> {
-    let bound = row.options.bound;
-    let shards: Vec<ShardId> = map.shards_of(row.id).iter().map(|row| row.shard).collect();
-    let mut fills = Vec::with_capacity(shards.len());
-    for shard in &shards {
-        let usage = usages.get(shard).filter(|usage| usage.changed_ms == bound.changed_ms && !usage.is_counting)?;
-        fills.push(ShardFill { share: usage.share, used: usage.used });
-    }
-    let shares = divide(bound.bytes_max, row.limits.value_bytes_max as u64, &fills)?;
-    let shares = shards.into_iter().zip(shares).collect();
-    Some(MetadataCommand::ShareBound { keyspace: row.id, changed_ms: bound.changed_ms, shares })
 }
 
 /// Sets the gauges of pages, and renders the series of this node's bounded replicas, which go with their keyspace.

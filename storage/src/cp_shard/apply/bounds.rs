@@ -55,6 +55,18 @@ pub(super) fn growth(key: &[u8], stored: Option<&Entry>, after: Option<&Entry>) 
 
 /// An upper bound of the bytes that these entries need room for.
 pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
+    let mut total = 0;
+    for entry in entries {
+        if let LogPayload::Commands(proposal) = &entry.payload {
+            total += commands_growth_max(&proposal.commands);
+        }
+    }
+    total
+}
+
+/// An upper bound of the bytes that these commands need room for.
+#[must_use]
+pub fn commands_growth_max(commands: &[Command]) -> u64 {
     const NUMBER_BYTES_MAX: usize = 20;
     let operation_bytes = |operation: &Operation| match operation {
         Operation::Put { key, value, .. } => key.len() + value.len(),
@@ -68,14 +80,11 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
     };
     let with_overhead = |bytes: usize| bytes as u64 + ROW_OVERHEAD_BYTES;
     let mut total = 0;
-    for entry in entries {
-        let LogPayload::Commands(proposal) = &entry.payload else { continue };
-        for command in &proposal.commands {
-            total += match command {
-                Command::Write(write) => write.operations.iter().map(operation_bytes).map(with_overhead).sum(),
-                other => other.steps().map(step_bytes).map(with_overhead).sum::<u64>(),
-            };
-        }
+    for command in commands {
+        total += match command {
+            Command::Write(write) => write.operations.iter().map(operation_bytes).map(with_overhead).sum(),
+            other => other.steps().map(step_bytes).map(with_overhead).sum::<u64>(),
+        };
     }
     total
 }

@@ -9,7 +9,7 @@ use crate::{
 use kvorum_api::{AdminError, Retry, ShardId, proto, text};
 use kvorum_consensus::metadata::{BoundOptions, ClusterMap, KeyspaceRow, MetadataCommand, check_bound};
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// How long one round of questions waits for another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,10 +72,14 @@ pub(super) async fn wait_for_shards(
         replica.wake_group();
     }
     let keyspaces = BTreeSet::from([row.id]);
-    let changed_ms = row.options.bound.changed_ms;
+    let changed_ms = wait_for_division(frontend, row, NODE_TIMEOUT.min(deadline.time_left() / 2)).await;
     loop {
         let usages = bounds::cluster_usage(frontend, &keyspaces, NODE_TIMEOUT.min(deadline.time_left())).await;
-        waiting.retain(|shard| usages.get(shard).is_none_or(|usage| usage.changed_ms < changed_ms));
+        // A shard that has split meanwhile passed its settings on, and takes no later shares.
+        let map = frontend.node.map();
+        let has_split = |shard: &ShardId| map.shards.get(shard).is_some_and(|it| !it.is_serving());
+        let needed_ms = |shard: &ShardId| if has_split(shard) { row.options.bound.changed_ms } else { changed_ms };
+        waiting.retain(|shard| usages.get(shard).is_none_or(|usage| usage.changed_ms < needed_ms(shard)));
         if waiting.is_empty() {
             return Ok(());
         }
@@ -87,6 +91,19 @@ pub(super) async fn wait_for_shards(
                 text::named("shard", &waiting)
             );
             return Err(Error::new(Reason::DeadlineExceeded, message, Retry::SameRequestId).with_unknown_effect());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the time of the latest shares. A large keyspace counts its rows for longer, and is divided afterwards.
+async fn wait_for_division(frontend: &Frontend, row: &KeyspaceRow, time_limit: Duration) -> u64 {
+    let started = Instant::now();
+    loop {
+        let map = frontend.node.map();
+        let options = &map.keyspaces.get(&row.id).unwrap_or(row).options;
+        if options.is_bound_divided() || started.elapsed() >= time_limit {
+            return options.bound.changed_ms.max(row.options.bound.changed_ms);
         }
         sleep(POLL_INTERVAL).await;
     }
