@@ -300,6 +300,19 @@ impl Client {
         &self,
         keyspace: &str,
         placement: Bytes,
+        request: proto::ShardTaskRequest,
+        preferred: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Vec<proto::ShardTaskReply>, Failure> {
+        self.run_live_shard_task(keyspace, placement, live::convert(&request), preferred, timeout).await
+    }
+
+    /// As [`Client::run_shard_task`], with the fields that the released request lacks.
+    #[doc(hidden)]
+    pub async fn run_live_shard_task(
+        &self,
+        keyspace: &str,
+        placement: Bytes,
         request: live::ShardTaskRequest,
         preferred: Option<&str>,
         timeout: Duration,
