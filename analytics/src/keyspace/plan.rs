@@ -423,15 +423,7 @@ impl Plan {
                 }
             }
         }
-        for message in bound.iter().flat_map(|bound| bound.program.warnings()).cloned() {
-            warnings.push(Warning {
-                column: String::new(),
-                count: 0,
-                example: String::new(),
-                message,
-                dropped_as: None,
-            });
-        }
+        warnings.extend(bound.iter().flat_map(|bound| bound.program.warnings()).cloned().map(Warning::of_statement));
         if self.reads_json() {
             warnings.extend(summary_warning(profile));
         }

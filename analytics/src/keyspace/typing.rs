@@ -111,6 +111,13 @@ pub struct Warning {
     pub dropped_as: Option<LogicalType>,
 }
 
+impl Warning {
+    /// One that concerns no column.
+    pub(crate) fn of_statement(message: String) -> Warning {
+        Warning { column: String::new(), count: 0, example: String::new(), message, dropped_as: None }
+    }
+}
+
 impl fmt::Display for Warning {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.message)

@@ -242,6 +242,11 @@ impl Reader<'_> {
             "sum" | "avg" | "mean" => {
                 let is_average = self.name != "sum";
                 let mut summand = self.summand()?;
+                if summand.is_decimal() && is_average && self.it.has_wide_decimals() {
+                    // As doubles, different decimals may be equal.
+                    let finish = Finish::WideSum { scale: decimal::scale_of(&summand), factor: 1 };
+                    return Ok(Call { finish, ..plain(VALUE_COUNTS, vec![summand.expr], LogicalType::F64) });
+                }
                 if summand.is_decimal() && (is_average || self.yields(&summand)) {
                     summand = self.number(summand, 0)?;
                 }
@@ -449,7 +454,7 @@ impl Call {
         };
         if count == 0 {
             Some(Value::Missing)
-        } else if self.function == Function::Average {
+        } else if self.result.logical == LogicalType::F64 {
             Some(Value::F64(sum as f64 / (count as f64 * 10_f64.powi(scale.into()))))
         } else {
             decimal::stored(sum, ValueType::Text)

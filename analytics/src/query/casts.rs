@@ -60,11 +60,10 @@ pub fn cast(it: &Translator<'_>, expr: &Syntax, data_type: &DataType, kind: &Cas
     };
     let exact = u8::try_from(precision).ok().zip(u8::try_from(scale).ok());
     let exact = exact.and_then(|(precision, scale)| LogicalType::decimal(precision, scale));
-    if it.has_wide_decimals() {
-        let invalid = || it.mismatch(format!("{data_type} needs 1 to 38 digits, and no more after the point"), syntax);
-        return cast.convert(operand, exact.ok_or_else(invalid)?)?.ok_or_else(refuse);
-    }
-    let is_useful = |exact: &LogicalType| it.is_current() && !(exact.is_wide() && matches!(source, I64 | F64));
+    it.context.has_decimal_type.set(true);
+    let is_useful = |exact: &LogicalType| {
+        it.has_wide_decimals() || (it.is_current() && !(exact.is_wide() && matches!(source, I64 | F64)))
+    };
     match exact.filter(is_useful) {
         Some(exact) => cast.convert(operand, exact)?.ok_or_else(refuse),
         None => {
@@ -91,7 +90,7 @@ impl Cast<'_> {
         let converted = match (operand.logical, target) {
             _ if operand.is_null() && (it.is_current() || target != Date) => {
                 let null = it.computed(Operation::Coalesce, vec![operand], target.physical(), syntax)?;
-                Typed::new(null, target).loose(matches!(target, Decimal { .. }) && !it.has_wide_decimals())
+                Typed::new(null, target).loose(matches!(target, Decimal { .. }))
             }
             (Json, Decimal { .. } | I64 | F64 | Bool | Date | Timestamp | Time | Interval) => {
                 return through(it.unquoted(operand, syntax));

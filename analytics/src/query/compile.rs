@@ -98,8 +98,9 @@ impl Statement {
         row.push(0, Cell::Missing);
         row.end_row();
         let chunk = program.prepare(&Arc::new(row.seal(0)))?;
-        match Scalar.scan(program.query(), &[chunk], &Limits::default()) {
-            Ok((partial, _)) => program.finish(&partial),
+        let scanned = Scalar.scan(program.query(), &[chunk], &Limits::default());
+        match scanned {
+            Ok((partial, _)) => Ok(program.finish(&partial)?.with_warnings(program.warnings)),
             Err(ScanError::Query(error)) => Err(error),
             Err(ScanError::Unable(_)) => unreachable!("the scalar kernel supports every query"),
         }
@@ -166,6 +167,7 @@ impl<'a> Compiler<'a> {
             limit: statement.limit.map_or(usize::MAX, |limit| limit as usize),
             is_distinct: statement.is_distinct,
             selects_rows: statement.selects_rows,
+            has_decimal_type: self.context.has_decimal_type.get(),
             conversions: self.context.conversions.take().into_iter().collect(),
             warnings: self.context.warnings.take().into_iter().collect(),
         })

@@ -4,8 +4,11 @@
 //!
 //! Wide decimals are computed row by row, in 128 bits.
 //!
-//! **Invariant.** A result is exact, or fails with an overflow. Only a plan of feature version 5, which must equal
-//! that of an older node, falls back to doubles for lack of digits, and it warns.
+//! **Invariant.** A result is exact, fails with an overflow, or is a double with a warning. A plan of feature version
+//! 5, which must equal that of an older node, has doubles from 19 digits on.
+//!
+//! Constants and casts are *loose*: they are computed exactly, and become doubles only in the result, because
+//! released programs expect that type.
 
 use super::{
     Arithmetic, Comparison, Expr, QueryError,
@@ -41,7 +44,7 @@ pub enum Rounding {
     TowardsZero,
 }
 
-/// A wide column as the product of an i64 and a constant. Its sum and its double need only the kernels.
+/// A wide column as the product of an i64 and a constant. The kernels can sum it and compare it.
 #[derive(Clone)]
 pub struct Multiple {
     pub narrow: Expr,
@@ -94,9 +97,15 @@ pub fn is_wide(number: &Typed) -> bool {
     number.is_decimal() && number.expr.kind() == ValueType::Text
 }
 
-/// Whether a column or a cast made it a decimal.
-pub fn is_strict(number: &Typed) -> bool {
+/// Whether it is a decimal in any result.
+fn is_strict(number: &Typed) -> bool {
     number.is_decimal() && !number.is_loose
+}
+
+/// Whether the result of these operands is strict: one is, and none is a double in feature version 5.
+fn are_strict<'a>(it: &Translator<'_>, operands: impl IntoIterator<Item = &'a Typed> + Copy) -> bool {
+    let is_double = |operand: &Typed| operand.is_loose && is_wide(operand) && operand.expr.constant().is_none();
+    operands.into_iter().any(is_strict) && !(it.has_wide_decimals() && operands.into_iter().any(is_double))
 }
 
 /// A scaled number as a value of `kind`, if that holds it.
@@ -118,21 +127,9 @@ pub fn literal(digits: &str) -> Option<Typed> {
     Some(constant(parse_decimal(digits, scale)?, scale)?.loose(digits.contains('.')))
 }
 
-fn nearest_float(value: &Value, scale: u8) -> Value {
+pub fn nearest_float(value: &Value, scale: u8) -> Value {
     let number = unscaled(value).and_then(|number| format_decimal(number, scale).parse().ok());
     number.map_or(Value::Missing, |number| Value::F64(Value::canonical(number)))
-}
-
-/// Turns a column of a result into doubles if they keep every digit, and returns its type.
-pub fn settle(rows: &mut [Vec<Value>], column: usize, logical: LogicalType) -> LogicalType {
-    let LogicalType::Decimal { scale, .. } = logical else { return logical };
-    if rows.iter().any(|row| logical.json(&row[column]).is_string()) {
-        return logical;
-    }
-    for row in rows {
-        row[column] = nearest_float(&row[column], scale);
-    }
-    LogicalType::F64
 }
 
 pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<Expr, QueryError> {
@@ -159,6 +156,10 @@ pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<E
 }
 
 pub fn warn_of_doubles(it: &Translator<'_>) {
+    if it.has_wide_decimals() {
+        it.warn("decimals that do not fit 38 digits are computed as doubles, which keep 15: use fewer digits");
+        return;
+    }
     it.warn(
         "decimals that may exceed 18 digits are computed as doubles, which keep 15, until the cluster is finalized to \
          feature version 6",
@@ -167,8 +168,8 @@ pub fn warn_of_doubles(it: &Translator<'_>) {
 
 /// Warns that `operation`, which has no exact form, makes a double of a decimal.
 pub fn warn_of_inexact(it: &Translator<'_>, operand: &Typed, operation: &str) {
-    if is_strict(operand) {
-        it.warn(&format!("{operation} reads a decimal as a double, which keeps 15 digits: cast it to accept that"));
+    if operand.is_decimal() {
+        it.warn(&format!("{operation} reads a decimal as a double, which keeps 15 digits: cast it to double"));
     }
 }
 
@@ -197,6 +198,22 @@ fn rescaled(number: i128, from: u8, to: u8, rounding: Rounding) -> Option<i128> 
     Some(number / unit + if is_moved { rest.signum() } else { 0 })
 }
 
+/// Compares a [`Multiple`] with a constant in the kernels, by dividing both: `n * 1.5 >= 4` is `n > 2`.
+fn compare_multiple(it: &Translator<'_>, operator: Comparison, left: &Typed, right: &Typed) -> Option<Expr> {
+    let Multiple { narrow, factor } = it.scope.multiple(&left.expr).filter(|multiple| multiple.factor > 0)?;
+    let scale = scale_of(left).max(scale_of(right));
+    let factor = rescaled(factor.into(), scale_of(left), scale, Rounding::Down)?;
+    let bound = rescaled(unscaled(right.expr.constant()?)?, scale_of(right), scale, Rounding::Down)?;
+    let operator = match operator {
+        _ if bound % factor == 0 => operator,
+        Comparison::Greater | Comparison::GreaterOrEqual => Comparison::Greater,
+        Comparison::Less | Comparison::LessOrEqual => Comparison::LessOrEqual,
+        Comparison::Equal | Comparison::NotEqual => return None,
+    };
+    let quotient = Expr::Constant(stored(bound.div_euclid(factor), ValueType::I64)?);
+    Some(Expr::Compare { operator, left: Box::new(narrow), right: Box::new(quotient) })
+}
+
 /// The comparison of two numbers of which one is a decimal; `None` if they compare as doubles.
 pub fn compare(
     it: &Translator<'_>,
@@ -214,6 +231,9 @@ pub fn compare(
     if !is_wide(left) && !is_wide(right) && (fits || is_stored_alike) {
         let [left, right] = [left, right].map(|side| Box::new(scaled_up(it, side.clone(), digits.scale, syntax)));
         return Ok(Some(Expr::Compare { operator, left, right }));
+    }
+    if let Some(comparison) = compare_multiple(it, operator, left, right) {
+        return Ok(Some(comparison));
     }
     // No integer lies between a short constant and its double.
     let is_short = usize::from(other.whole + other.scale) <= FLOAT_DIGITS;
@@ -255,7 +275,7 @@ pub fn arithmetic(
         Arithmetic::Divide | Arithmetic::DivideWhole => return Ok(None),
     };
     let scales = if operator == Arithmetic::Multiply { [one.scale, other.scale] } else { [digits.scale; 2] };
-    let is_strict = is_strict(left) || is_strict(right);
+    let is_strict = are_strict(it, [left, right]);
     let compute = move |first: &Value, second: &Value| {
         let first = rescaled(unscaled(first)?, one.scale, scales[0], Rounding::HalfAway)?;
         let second = rescaled(unscaled(second)?, other.scale, scales[1], Rounding::HalfAway)?;
@@ -283,10 +303,7 @@ pub fn arithmetic(
         let [first, second] = [first, second].map(|(side, scale)| scaled_up(it, side.clone(), scale, syntax));
         return Ok(Some(Typed::new(it.operate(operator, first, second, syntax), digits.logical()).loose(!is_strict)));
     }
-    if it.has_wide_decimals() {
-        if digits.scale > PRECISION_MAX {
-            return Err(it.mismatch(OVERFLOW.to_owned(), syntax));
-        }
+    if it.has_wide_decimals() && digits.scale <= PRECISION_MAX {
         let wide = it.apply(vec![left.clone(), right.clone()], ValueType::Text, syntax, move |values| {
             if operator == Arithmetic::Remainder && unscaled(&values[1]) == Some(0) {
                 return Ok(Value::Missing);
@@ -330,7 +347,7 @@ pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result
         let Some(more) = Digits::of(operand) else { return Ok(None) };
         digits = digits.covering(more);
     }
-    let is_strict = operands.iter().any(is_strict);
+    let is_strict = are_strict(it, operands);
     if !it.has_wide_decimals() && !is_strict && !digits.is_narrow() {
         warn_of_doubles(it);
         return Ok(None);
@@ -385,7 +402,6 @@ pub fn round(it: &Translator<'_>, number: Typed, scale: u8, rounding: Rounding, 
 pub fn round_whole(it: &Translator<'_>, number: Typed, zeros: u64, rounding: Rounding, syntax: &Syntax) -> Translated {
     let Some(Digits { whole, scale }) = Digits::of(&number) else { return Ok(number) };
     let logical = Digits { whole: whole + 1, scale: 0 }.logical();
-    let is_loose = number.is_loose;
     let rounded = it.map(vec![number], logical, syntax, move |values| {
         let number = match u8::try_from(zeros) {
             Ok(zeros) if zeros <= whole => unscaled(&values[0])
@@ -395,7 +411,7 @@ pub fn round_whole(it: &Translator<'_>, number: Typed, zeros: u64, rounding: Rou
         };
         number.and_then(|number| stored(number, logical.physical())).ok_or_else(|| OVERFLOW.to_owned())
     });
-    Ok(rounded?.loose(is_loose))
+    Ok(rounded?.loose(true))
 }
 
 /// A wide decimal as the integers `low` and `high` of `low + high × 2^64`, which the kernels can sum.
@@ -440,7 +456,7 @@ pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bo
     let is_exact = it.has_wide_decimals();
     // `powi` rounds more than once.
     let unit = if is_exact { 10_i128.pow(scale.into()) as f64 } else { 10_f64.powi(scale.into()) };
-    let is_strict = is_exact || is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
+    let is_strict = is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
     // More digits before the point do not make an i64 wide.
     let stays_narrow =
         operand.is_decimal() && !is_wide(&operand) && scale <= ROOMY_SCALE_MAX && operand.source.is_some();

@@ -184,7 +184,13 @@ fn of_operands(
 
 /// Exact rounding of a decimal; `None` for any other call.
 fn rounded(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax) -> Option<Translated> {
-    let (number, rest) = operands.split_first().filter(|(number, _)| number.is_decimal())?;
+    let (number, rest) = operands.split_first()?;
+    // `coalesce(price, 0)` is an integer where no row has a price, and no built-in truncates one to some digits.
+    let is_whole = number.is_null() || number.logical == LogicalType::I64;
+    let truncates_whole = is_whole && name == "trunc" && !rest.is_empty();
+    if !number.is_decimal() && !truncates_whole {
+        return None;
+    }
     let (scale, rounding) = match (name, rest) {
         ("round", []) => (0, Rounding::HalfAway),
         ("round" | "trunc", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }])

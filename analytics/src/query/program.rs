@@ -21,6 +21,7 @@ use crate::{
     logical::LogicalType,
     result::ResultSet,
     store::cell_of,
+    text::quoted,
     value::{Value, ValueType},
 };
 use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
@@ -39,7 +40,7 @@ pub(super) struct Output {
     pub logical: Option<LogicalType>,
     /// Whether it holds elements of documents, which are shown as the type that they have in common.
     pub is_element: bool,
-    /// Whether decimals are shown as doubles if those keep every digit.
+    /// Whether decimals are shown as doubles.
     pub is_loose: bool,
 }
 
@@ -66,6 +67,8 @@ pub struct Program {
     pub(super) limit: usize,
     pub(super) is_distinct: bool,
     pub(super) selects_rows: bool,
+    /// Whether the statement has a decimal column or a cast to decimal.
+    pub(super) has_decimal_type: bool,
     pub(super) conversions: Vec<(usize, LogicalType)>,
     pub(super) warnings: Vec<String>,
 }
@@ -115,7 +118,8 @@ impl Program {
     /// # Errors
     /// An expression fails in a row that passes the filter.
     pub fn prepare(&self, chunk: &Arc<Chunk>) -> Result<Arc<Chunk>, QueryError> {
-        if self.row_columns.list.is_empty() && !self.selects_rows {
+        let needed = self.query.columns();
+        if !self.selects_rows && needed.iter().all(|column| *column < self.row_columns.first) {
             return Ok(chunk.clone());
         }
         let mut rows = self.matching(chunk)?;
@@ -123,7 +127,7 @@ impl Program {
         if self.selects_rows && wanted < rows.len() {
             rows = self.best_rows(chunk, rows, wanted)?;
         }
-        self.extended(chunk, &rows, &self.query.columns()).map(Arc::new)
+        self.extended(chunk, &rows, &needed).map(Arc::new)
     }
 
     fn value(&self, chunk: &Chunk, row: usize, column: usize) -> Result<Value, QueryError> {
@@ -238,16 +242,40 @@ impl Program {
         rows.sort_by(|one, other| self.compare(&one.0, &other.0));
         let mut rows: Vec<_> = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
         let mut types = Vec::new();
+        let mut warnings = Vec::new();
         for (column, output) in self.outputs.iter().enumerate() {
             let is_untyped = |row: &Vec<Value>| matches!(row[column], Value::List(_) | Value::Wide(_));
             types.push(match output.logical {
                 _ if output.is_element => json::narrow(&mut rows, column),
                 Some(logical) if logical.is_physical() && rows.iter().any(is_untyped) => None,
-                Some(logical) if output.is_loose => Some(decimal::settle(&mut rows, column, logical)),
+                Some(logical) if output.is_loose => Some(self.settle(&mut rows, column, logical, &mut warnings)),
                 logical => logical,
             });
         }
-        Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types))
+        Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types).with_warnings(warnings))
+    }
+
+    /// Turns a column of loose decimals into doubles, and returns its type. If that drops digits, a statement with
+    /// decimal types keeps the decimals, and any other warns: `n * 0.3333333333333333` must stay a number in JSON.
+    fn settle(
+        &self,
+        rows: &mut [Vec<Value>],
+        column: usize,
+        logical: LogicalType,
+        warnings: &mut Vec<String>,
+    ) -> LogicalType {
+        let LogicalType::Decimal { scale, .. } = logical else { return logical };
+        if rows.iter().any(|row| logical.json(&row[column]).is_string()) {
+            if self.has_decimal_type {
+                return logical;
+            }
+            let name = quoted(&self.names[column]);
+            warnings.push(format!("{name} is rounded to a double: cast it to decimal(38, {scale}) or to double"));
+        }
+        for row in rows {
+            row[column] = decimal::nearest_float(&row[column], scale);
+        }
+        LogicalType::F64
     }
 
     /// Lists and integer sums beyond 64 bits can be shown and sorted, but not computed with.

@@ -31,7 +31,9 @@ const SCHEMA: &str = "price:decimal(15,2), discount:decimal(15,2), wide:decimal(
 /// Runs a statement with each row in a shard of its own, and returns the result and the warnings.
 fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), QueryError> {
     if statement.reads_no_table() {
-        return Ok((statement.evaluate()?, Vec::new()));
+        let result = statement.evaluate()?;
+        let warnings = result.warnings().iter().map(ToString::to_string).collect();
+        return Ok((result, warnings));
     }
     let schema = Schema::parse(SCHEMA).ok().filter(|_| statement.rules() == Rules::V5);
     let plan = Plan::new(statement, &[], schema.as_ref())?;
@@ -60,7 +62,8 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
         merger.push(Partial::decode(&partial.encode(), program.query()).expect("it was just encoded"), &limits)?;
     }
     let result = program.finish(&merger.finish(&limits)?.expect("a partial was pushed"))?;
-    Ok((result, plan.warnings(&profile, &types).iter().map(ToString::to_string).collect()))
+    let warnings = plan.warnings(&profile, &types).iter().chain(result.warnings()).map(ToString::to_string).collect();
+    Ok((result, warnings))
 }
 
 /// Rows are separated by `; ` and values by `|`; warnings follow a `!`.
@@ -165,7 +168,7 @@ fn decimal_constants_are_exact() {
         ("select count(*) from ks where rate between 0.06 - 0.01 and 0.06 + 0.01", "2"),
         ("select 0.1 + 0.2, 0.1 + 0.2 = 0.3, round(2.675, 2), 2.5::int", "0.3|true|2.68|3"),
         ("n * 0.1", "0.3; 1.0; -0.7"),
-        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.20|0.9"),
+        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.2|0.9"),
         ("max((n + 9223372036854775000) * 1.5) > 1e19", "true"),
     ]);
 }
@@ -195,28 +198,43 @@ fn decimal_columns_are_exact() {
 #[test]
 fn decimals_are_exact_to_38_digits() {
     check(&[
-        ("max(round((rate * 0 + 1.15)::decimal(18, 2) * 0.5, 2)), max(rate::numeric * 0.5)", "0.58|0.0400"),
+        ("max(round((rate * 0 + 1.15)::decimal(18, 2) * 0.5, 2)), max(rate::numeric * 0.5)", "0.58|0.04"),
         ("sum(wide), sum(-wide), avg(wide)", "3.000000000000000003|-3.000000000000000003|1.0"),
         ("sum(wide * wide)", "3.000000000000000006000000000000000005"),
         ("sum(wide) filter (where n > 3), sum(wide) filter (where n > 10)", "1.000000000000000002|null"),
         ("sum(distinct wide % 0.000000000000000002), max(wide % 0)", "0.000000000000000001|null"),
         ("sum(n * 1.5), avg(n * 1.5), max(n * 1.5 / 2)", "9.0|3.0|7.5"),
-        ("sum((n + 9000000000000000000) * 1.5)", "40500000000000000009.0"),
-        ("max(coalesce(n + 9000000000000000000, 0.5))", "9000000000000000010.0"),
+        ("sum((n + 9000000000000000000) * 1.5)::decimal(38, 1)", "40500000000000000009.0"),
+        ("max(coalesce(n + 9000000000000000000, 0.5))::decimal(38, 1)", "9000000000000000010.0"),
         ("count_if(id + 9007199254740992 > 9007199254740992.5)", "3"),
         ("sum(price) * 1000000000000000000", "700750000000000000000.00"),
-        ("max(round(price + 50, -2)), max(trunc(price, 1)), max(round(price, -99))", "500|400.4|0"),
+        ("max(round(price + 50, -2)), max(trunc(price, 1)), max(round(price, -99))", "500.0|400.4|0.0"),
         ("select n::decimal(38, 1) * 2 as d, count(*) from ks group by d order by d", "-14.0|1; 6.0|1; 20.0|1"),
-        ("select 0.1234567890123456789 + 1", "1.1234567890123456789"),
+        ("avg(distinct if(id = 3, 4, wide)), max(trunc(n, 1)), max(trunc(nothing, 1))", "2.0|10|null"),
+        ("count_if(n * 1.5 > 4.5), count_if(n * 1.5 >= 4.5), count_if(n * 1.5 >= 4.51)", "1|2|1"),
+        ("count_if(n * 1.5 < -10), count_if(n * 1.5 <= -11), count_if(n * 1.5 = 5), count_if(n * -1.5 > 0)", "1|0|0|1"),
+        ("select 0.1234567890123456789 + 1::numeric", "1.1234567890123456789"),
         ("select '-0.1234567890123456789550000000000000000000001'::decimal(38, 20)", "-0.12345678901234567896"),
     ]);
     check_contains(&[
-        ("wide * wide * wide", "too many digits"),
+        ("wide * wide * wide", "! decimals that do not fit 38 digits"),
         ("n * 99999999999999999999999999999999999999", "too many digits"),
         ("sum(id + 40000000000000000000000000000000000000)", "too many digits"),
-        ("n::decimal(39, 2)", "needs 1 to 38 digits"),
+        ("n::decimal(39, 2)", "! decimals that do not fit 38 digits"),
+        ("max(n * 0.5000000000000000001) as half", "5.0 ! `half` is rounded to a double"),
+        ("select 7.5 // 2", "3.0 ! `//` reads a decimal as a double"),
+        ("median(n * 1.5)", "4.5 ! `median` reads a decimal as a double"),
         ("median(wide)", "! `median` reads a decimal as a double"),
     ]);
+}
+
+#[test]
+fn common_decimal_queries_need_only_the_kernels() {
+    let schema = Schema::parse("n:i64, price:decimal(15,2), tax:decimal(15,2)").unwrap();
+    let text =
+        "select sum(n * 1.5), sum(price * (1 - tax) * (1 + tax)) from ks where n * 1.5 > 4 and tax < 0.06 + 0.01";
+    let statement = Statement::parse_with(text, &[], &Bindings::at(NOW)).unwrap();
+    assert_eq!(statement.compile(&schema, CompileOptions::default()).unwrap().query().columns(), [0, 1, 2]);
 }
 
 #[test]

@@ -57,6 +57,8 @@ pub struct Context<'a> {
     pub date_differences: Cell<usize>,
     /// Whether a value from within a document was read as a double so far.
     pub has_double_element: Cell<bool>,
+    /// Whether a decimal column or a cast to decimal was translated so far.
+    pub has_decimal_type: Cell<bool>,
 }
 
 impl<'a> Context<'a> {
@@ -69,6 +71,7 @@ impl<'a> Context<'a> {
             patterns: RefCell::default(),
             date_differences: Cell::new(0),
             has_double_element: Cell::new(false),
+            has_decimal_type: Cell::new(false),
         }
     }
 }
@@ -423,6 +426,9 @@ impl Translator<'_> {
             return Err(unknown_column(&name.value, &names, &self.place(name.span.start)));
         };
         let column = Expr::Column { index, kind: self.schema.fields()[index].kind };
+        if matches!(self.schema.logical(index), LogicalType::Decimal { .. }) {
+            self.context.has_decimal_type.set(true);
+        }
         Ok(match self.context.readings.get(index) {
             _ if !self.is_current() => column.into(),
             Some(readings) if readings.is_untyped => Typed::null(),

@@ -22,8 +22,7 @@ pub type Translated = Result<Typed, QueryError>;
 pub struct Typed {
     pub expr: Expr,
     pub logical: LogicalType,
-    /// Whether the type yields to its use. A loose decimal comes from constants and integers, and is a double in a
-    /// result that loses no digit by that. In feature version 5 a cast is loose too, and the result always a double.
+    /// Whether the type yields to its use. A loose decimal comes from a constant or a cast, and is shown as a double.
     /// Loose JSON is an element of a document, and loose text the result of `->>`; either may be a number.
     pub is_loose: bool,
     /// The column of the schema whose values it has.

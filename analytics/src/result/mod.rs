@@ -7,7 +7,9 @@ mod arrow;
 
 pub use arrow::{ArrowError, arrow_array, arrow_type};
 
-use crate::{aggregate::Partial, logical::LogicalType, query::Query, schema::Schema, timestamp, value::Value};
+use crate::{
+    aggregate::Partial, keyspace::Warning, logical::LogicalType, query::Query, schema::Schema, timestamp, value::Value,
+};
 use serde_json::{Map, Value as Json, json};
 use std::io::Write;
 
@@ -18,6 +20,7 @@ pub struct ResultSet {
     rows: Vec<Vec<Value>>,
     /// One for each name.
     types: Vec<Option<LogicalType>>,
+    warnings: Vec<Warning>,
 }
 
 /// A physical type follows from the values, so it is no difference whether a result states it.
@@ -55,7 +58,7 @@ impl ResultSet {
     pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> ResultSet {
         assert!(rows.iter().all(|row| row.len() == names.len()), "expected one value per column name");
         let types = vec![None; names.len()];
-        ResultSet { names, rows, types }
+        ResultSet { names, rows, types, warnings: Vec::new() }
     }
 
     /// The same rows with a logical type for each column. `None` shows the values as they are.
@@ -66,6 +69,17 @@ impl ResultSet {
     pub fn with_types(self, types: Vec<Option<LogicalType>>) -> ResultSet {
         assert_eq!(types.len(), self.names.len(), "expected one type per column name");
         ResultSet { types, ..self }
+    }
+
+    pub(crate) fn with_warnings(mut self, messages: Vec<String>) -> ResultSet {
+        self.warnings.extend(messages.into_iter().map(Warning::of_statement));
+        self
+    }
+
+    /// The warnings that the plan could not give, such as of a result that lost digits.
+    #[must_use]
+    pub fn warnings(&self) -> &[Warning] {
+        &self.warnings
     }
 
     /// The logical type of each column. [`ResultSet::rows`] holds the stored values: 1250 for a decimal 12.50.

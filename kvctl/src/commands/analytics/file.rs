@@ -72,6 +72,9 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
         dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
     let outcome = outcome.map_err(usage)?;
     print(globals, output, flags.form, &outcome.answer)?;
+    for warning in outcome.answer.warnings() {
+        warn(&warning.message);
+    }
     warn_of_estimates(&outcome.estimates, "--memory-max");
     if flags.executor == Kernel::Cuda {
         for why in &outcome.explain.fallbacks {

@@ -145,9 +145,15 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     text = query.for_kvorum("t")
     may_write_element = "scores[" in text and ("VARCHAR" in text or "concat(" in text)
     writes_element = False
+    is_rounded = False
     for warning in answer.warnings:
         if may_write_element and "its text has a fraction" in warning:
             writes_element = True
+        elif "is rounded to a double" in warning and "9007199254740992.5" in text:
+            is_rounded = True
+        elif "reads a decimal as a double" in warning and all(row.get("price") is None for row in table.rows):
+            # `coalesce(price, 0) * 1.5` is then a decimal.
+            continue
         elif not any(f"`{column}`" in warning or f"`o.{column}`" in warning for column in doubtful):
             raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
     if writes_element or (answer.warnings and query.mixed_columns):
@@ -155,7 +161,7 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
 
     def equals(other: Answer) -> bool:
-        rows = with_decimals(answer.rows, other.rows)
+        rows = answer.rows if is_rounded else with_decimals(answer.rows, other.rows)
         return other.refusal is None and are_same_rows(rows, other.rows, is_ordered=query.is_ordered)
 
     # A few selected rows may hold only odd values, which then give the column their type.

@@ -203,9 +203,11 @@ fn merge(
     }
     let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
     let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
+    let result_warnings = answer.warnings().to_vec();
     let (answer, star_warnings) = plan.expand_star(answer)?;
     let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
     let mut notices = Notices::new(plan, profile, &kinds);
+    notices.warnings.extend(result_warnings);
     notices.warnings.extend(star_warnings);
     Ok(AggregateResult {
         answer,
@@ -222,11 +224,12 @@ fn merge(
 impl AggregateResult {
     /// The result of a statement that reads no shard.
     pub(super) fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
+        let notices = Notices { warnings: answer.warnings().to_vec(), ..Notices::default() };
         AggregateResult {
             answer,
             estimates: Vec::new(),
             shards: Vec::new(),
-            notices: Notices::default(),
+            notices,
             kinds: Vec::new(),
             race: Race::None,
             transaction_race: Race::None,
