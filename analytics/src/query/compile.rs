@@ -4,6 +4,7 @@ use super::{
     Aggregate, Expr, Function, Program, Query, QueryError, Rules, Statement,
     aggregates::{self, Call, is_aggregate},
     computed::{Operation, ROW_NUMBER},
+    names::Resolver,
     program::{Output, SortKey},
     statement::{Item, Term},
     syntax::{bare, column_name, find, normalized, operands},
@@ -114,13 +115,9 @@ impl<'a> Compiler<'a> {
 
     fn compile(mut self) -> Result<Program, QueryError> {
         let statement = self.statement;
-        if let Some(name) = statement.hidden_column.as_ref().filter(|_| statement.rules() == Rules::V5) {
-            self.context.warnings.borrow_mut().insert(format!(
-                "{}: before feature version 6 this name means the alias, although it is qualified; rename the alias, \
-                 or run `kvctl cluster upgrade finalize`",
-                quoted(name)
-            ));
-        }
+        let names = Resolver { statement, exists: |name: &str| self.over_rows("").existing(name).is_some() };
+        self.context.warnings.borrow_mut().extend(names.warnings());
+        let groups = names.groups();
         let filter =
             statement.filter.as_ref().map(|term| self.over_rows(term.part).filter(&term.syntax)).transpose()?;
         if statement.selects_rows {
@@ -128,7 +125,7 @@ impl<'a> Compiler<'a> {
                 self.options.key_column.map_or((ROW_NUMBER, ValueType::I64), |index| (index, ValueType::Text));
             self.key(Expr::Column { index, kind }.into(), &statement.items[0].term)?;
         }
-        for term in &statement.groups {
+        for term in groups {
             let key = self.key(self.over_rows(term.part).expr(&term.syntax)?, term)?;
             self.groups.push((term, self.normalized(&term.syntax), key));
         }
@@ -272,6 +269,14 @@ impl<'a> Compiler<'a> {
         // What an alias stands for sees only the aliases before it.
         let item = self.statement.aliased(syntax);
         if let Some(item) = if sees_aliases { item } else { item.and(self.statement.earlier_item(it.part, &name)) } {
+            // With `DISTINCT`, DuckDB sorts by the column of an arbitrary row.
+            if self.statement.is_distinct
+                && it.is_current()
+                && !item.has_aggregate()
+                && it.existing(&name.value).is_some()
+            {
+                it.warn(&format!("{}: this is the alias, not the column; rename the alias", quoted(&name.value)));
+            }
             return self.output(item, false, |it, syntax| it.expr(syntax)).map(Some);
         }
         self.over_rows(it.part).expr(syntax)?;

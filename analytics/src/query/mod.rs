@@ -29,6 +29,7 @@ mod expr;
 mod functions;
 mod json;
 pub(crate) mod key_ranges;
+mod names;
 mod ordered;
 mod parameters;
 mod parse;

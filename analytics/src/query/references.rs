@@ -68,7 +68,7 @@ const TIME: Context = (Some(ValueType::Timestamp), Usage::Label);
 
 /// The distinct columns of a statement, in the order of their first occurrence.
 pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Reference>, QueryError> {
-    let mut collector = Collector { statement, part: "", references: Vec::new(), columns_max };
+    let mut collector = Collector { statement, part: "", references: Vec::new(), columns_max, reads_aliases: false };
     let mut walk = |term: &Term, context, sees_aliases| {
         collector.part = term.part;
         collector.walk(&term.syntax, context, false, sees_aliases)
@@ -78,6 +78,16 @@ pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Referenc
     statement.groups.iter().try_for_each(|term| walk(term, ANY, false))?;
     statement.having.iter().try_for_each(|term| walk(term, CONDITION, true))?;
     statement.order.iter().try_for_each(|key| walk(&key.term, ANY, !key.is_item || !statement.selects_rows))?;
+    if statement.is_v6 {
+        // Here it matters whether a column has the name of an alias.
+        collector.reads_aliases = true;
+        let items = statement.items.iter().filter(|_| statement.groups_by_all).map(|item| &item.term);
+        let keys = statement.order.iter().filter(|key| statement.is_distinct && !key.is_item).map(|key| &key.term);
+        for term in items.chain(keys).filter(|term| !term.has_aggregate()) {
+            collector.part = term.part;
+            collector.walk(&term.syntax, ANY, false, true)?;
+        }
+    }
     for name in statement.order.iter().filter_map(|key| column_name(&key.term.syntax)) {
         collector.references.iter_mut().for_each(|reference| reference.is_sort_key |= reference.name == name.value);
     }
@@ -98,6 +108,8 @@ struct Collector<'a> {
     part: &'static str,
     references: Vec<Reference>,
     columns_max: usize,
+    /// Whether the name of a visible alias is collected too, as an optional column.
+    reads_aliases: bool,
 }
 
 impl Collector<'_> {
@@ -121,7 +133,8 @@ impl Collector<'_> {
             }
             return Ok(());
         };
-        if sees_aliases && self.statement.aliased(syntax).is_some() {
+        let has_alias = sees_aliases && self.statement.aliased(syntax).is_some();
+        if has_alias && !self.reads_aliases {
             return Ok(());
         }
         let (expected, usage) = context;
@@ -129,7 +142,7 @@ impl Collector<'_> {
         let place = source_location(self.part, name.span.start);
         let label = Reference::label(&name.value, place);
         let reference = Reference { expected, usage, is_only_computed: is_computed, ..label };
-        self.add(Reference { is_optional: fallback.is_some(), ..reference.clone() })?;
+        self.add(Reference { is_optional: has_alias || fallback.is_some(), ..reference.clone() })?;
         // The columns of an alias are those of its item, which are collected there.
         let is_alias = self.statement.earlier_item(self.part, &name).is_some();
         match fallback.filter(|_| !is_alias).and_then(|term| column_name(&term.syntax)) {

@@ -2,7 +2,7 @@
 //!
 //! It comes from SQL text or from separate clauses. Positions and aliases in `GROUP BY` and `ORDER BY` are resolved
 //! here, without a schema, so that they mean the same for a file and for a keyspace. Every clause finds an alias
-//! through `Statement::items_named`.
+//! through `Statement::items_named`. What depends on the columns is left to `names.rs`.
 
 use super::{
     Bindings, QueryError, Rules, SourceLocation, aggregates,
@@ -117,8 +117,12 @@ pub struct Statement {
     pub(crate) is_v6: bool,
     /// Where the names start that were written with a qualifier or a path.
     qualified: BTreeSet<Location>,
-    /// Such a name in `GROUP BY` or `ORDER BY` that an earlier feature version takes for an alias.
-    pub(crate) hidden_column: Option<String>,
+    /// Before feature version 6: a key of `GROUP BY` or `ORDER BY` that this version may read differently.
+    pub(crate) changed_name: Option<String>,
+    /// The names that some use shows to be columns. They go before aliases even if no row that is read has them.
+    pub(crate) required_columns: BTreeSet<String>,
+    /// Whether it has `GROUP BY ALL`. Then `groups` has only the items that are groups whichever columns exist.
+    pub(crate) groups_by_all: bool,
     pub(crate) items: Vec<Item>,
     pub(crate) filter: Option<Term>,
     pub(crate) groups: Vec<Term>,
@@ -267,6 +271,7 @@ impl Statement {
             check_bytes(statement.bytes)?;
         }
         statement.is_distinct = select.distinct == Some(Distinct::Distinct);
+        statement.groups_by_all = matches!(select.group_by, GroupByExpr::All(_));
         statement.groups = match select.group_by {
             GroupByExpr::All(_) => statement.plain_terms(),
             GroupByExpr::Expressions(list, _) => {
@@ -374,7 +379,7 @@ impl Statement {
     /// What a name in `part` means if no row has a column of that name: the item that it is an alias of, or the column
     /// that it qualifies with the table's name.
     pub(crate) fn fallback(&self, part: &'static str, name: &Ident) -> Option<Term> {
-        if self.rules == Rules::V4 {
+        if self.rules == Rules::V4 || self.required_columns.contains(&name.value) {
             return None;
         }
         if let Some(item) = self.earlier_item(part, name).filter(|item| !item.has_aggregate()) {
@@ -399,7 +404,7 @@ impl Statement {
     /// The items that `name` may be the alias of, in order of preference. A qualified name is never an alias, and of
     /// two equal aliases the later counts.
     fn items_named(&self, name: &Ident) -> Vec<&Item> {
-        if self.is_v6 && self.qualified.contains(&name.span.start) {
+        if self.is_v6 && self.is_qualified(name) {
             return Vec::new();
         }
         let has_name = |item: &&Item| item.alias.as_ref().is_some_and(|it| it.value.eq_ignore_ascii_case(&name.value));
@@ -408,6 +413,16 @@ impl Statement {
             items.reverse();
         }
         items
+    }
+
+    /// Whether `name` was written with a qualifier or a path.
+    pub(crate) fn is_qualified(&self, name: &Ident) -> bool {
+        self.qualified.contains(&name.span.start)
+    }
+
+    /// Whether feature version 6 will not read `name` as the alias that it is now.
+    pub(crate) fn changes_in_v6(&self, name: &Ident) -> bool {
+        !self.is_v6 && (self.is_qualified(name) || self.items_named(name).len() > 1)
     }
 
     /// Bounds the work and the depth of whatever follows aliases.
@@ -505,9 +520,7 @@ impl Statement {
             let is_aggregated = |node| {
                 let name = column_name(node)?;
                 aggregated.iter().find(|alias| alias.eq_ignore_ascii_case(&name.value))?;
-                // In `sum(n) AS n, n % 2` the column evidently exists, and goes first.
-                let item = self.item_named(node)?;
-                (!self.is_v6 || !item.term.mentions(&name)).then_some(())
+                self.item_named(node)
             };
             if !term.has_aggregate() && find(&term.syntax, &is_aggregated).is_none() {
                 plain.push(term.clone());
@@ -529,6 +542,12 @@ impl Statement {
             self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
             self.bytes += binder.finish()?;
             self.check_aliases()?;
+        }
+        if self.is_v6 && self.items.iter().any(|item| item.alias.is_some()) {
+            // The plan refuses too many columns, by a limit of its own.
+            let columns = references::collect(&self, COLUMNS_MAX).unwrap_or_default();
+            let required = columns.into_iter().filter(|it| !it.is_optional && it.in_place_of.is_none());
+            self.required_columns = required.map(|it| it.name).collect();
         }
         Ok(self)
     }
@@ -564,21 +583,25 @@ impl Statement {
     /// Resolves `GROUP BY`, where a column goes before an alias, although it is not yet known which columns exist.
     ///
     /// A name can mean a column only if the other groups determine the item of that alias: else the item would be
-    /// neither a group nor an aggregate. Just then the name stays, and [`Statement::fallback`] decides by the rows.
+    /// neither a group nor an aggregate. Just then the name stays, and `names.rs` decides by the rows.
     fn group_terms(&mut self, written: Vec<Term>) -> Result<Vec<Term>, QueryError> {
         let mut groups = Vec::new();
         let mut counts = BTreeMap::<String, usize>::new();
         for term in &written {
             let group = self.group_term(term.clone())?;
-            self.note_hidden_column(term, &group);
+            self.note_changed_name(term, &group);
             *counts.entry(normalized(&group.syntax)).or_default() += 1;
             groups.push(group);
         }
         for (group, term) in groups.iter_mut().zip(written) {
-            if self.is_v6 && self.aliased(&term.syntax).is_some() {
+            if self.aliased(&term.syntax).is_some() {
                 *counts.entry(normalized(&group.syntax)).or_default() -= 1;
                 if is_determined(&group.syntax, &counts) {
-                    *group = term;
+                    if self.is_v6 {
+                        *group = term;
+                    } else {
+                        self.changed_name = column_name(bare(&term.syntax)).map(|name| name.value);
+                    }
                 }
                 *counts.entry(normalized(&group.syntax)).or_default() += 1;
             }
@@ -586,12 +609,12 @@ impl Statement {
         Ok(groups)
     }
 
-    fn note_hidden_column(&mut self, written: &Term, resolved: &Term) {
+    fn note_changed_name(&mut self, written: &Term, resolved: &Term) {
         if let Some(name) = column_name(bare(&written.syntax))
-            && self.qualified.contains(&name.span.start)
+            && self.changes_in_v6(&name)
             && normalized(&written.syntax) != normalized(&resolved.syntax)
         {
-            self.hidden_column = Some(name.value);
+            self.changed_name = Some(name.value);
         }
     }
 
@@ -616,7 +639,7 @@ impl Statement {
         }
         let item = self.item_at(&term)?.or_else(|| Some(&self.item_named(&term.syntax)?.term)).cloned();
         if let Some(item) = &item {
-            self.note_hidden_column(&term, item);
+            self.note_changed_name(&term, item);
         }
         let is_item = item.is_some();
         let term = item.map_or(Ok(term), |item| self.copied(item))?;

@@ -366,6 +366,9 @@ fn aliases_hide_columns_only_where_they_do_in_duckdb() {
         ("select day(ordered) as id, count(*) from ks group by ordered, id", "1|1; 1|1; 5|1"),
         ("select day(ordered) as d, count(*) from ks group by ordered, d having d < 9", "1|2; 5|1"),
         ("select sum(id) as id, id % 2 from ks group by all", "2|0; 4|1"),
+        ("select sum(id) as n, n from ks group by all", "3|-7; 1|3; 2|10"),
+        ("select sum(id) as n, n + 1 as m, -m from ks group by all", "3|-6|6; 1|4|-4; 2|11|-11"),
+        ("select distinct id as x from ks order by -x", "3; 2; 1"),
         ("select -n as n from ks group by 1 having n > 0", "7"),
         ("select -n as n from ks group by n having n > 0", "-3; -10"),
     ]);
@@ -374,7 +377,12 @@ fn aliases_hide_columns_only_where_they_do_in_duckdb() {
         ("select n as x from ks where ks.x > 0", "there is no column `x`"),
         ("select sum(n) as n from ks o group by id having o.n > 0", "no aggregate and no group"),
         ("select -n as n from ks group by 1 having -n > 0", "7 ! `n`: HAVING reads the column"),
+        ("select distinct id as n from ks order by -n", "`n`: this is the alias"),
+        ("select id, coalesce(gone, 0) as gone from ks where gone is null", "1|0; 2|0; 3|0 ! `gone`: no row"),
     ]);
+    let nested = |text| ask_with(text, &Bindings::default(), &[r#"{"id":1,"ks":{"id":2}}"#]);
+    assert!(nested("select ks.id from ks").starts_with("2 ! `ks.id`: this is the nested field"));
+    assert_eq!(nested(r#"select "ks.id" from ks"#), "2");
 }
 
 #[test]
@@ -382,6 +390,14 @@ fn names_keep_their_meaning_until_the_upgrade_is_finalized() {
     let bindings = Bindings { is_version_5: true, ..Bindings::default() };
     let answer = ask_with("select -n as n from ks o order by o.n", &bindings, &ROWS);
     assert!(answer.starts_with("-10; -3; 7 ! `n`: before feature version 6"), "{answer}");
+    for text in [
+        "select sum(id) as n, n from ks group by all",
+        "select day(ordered) as id, count(*) from ks group by ordered, id",
+        "select id as x, n as x from ks order by x",
+        "select id as x, n as x from ks where x > 5",
+    ] {
+        assert!(ask_with(text, &bindings, &ROWS).contains("before feature version 6"), "{text}");
+    }
     let grouped = Statement::parse_with("select day(ordered) as d from ks group by ordered, d", &[], &bindings);
     assert_eq!(grouped.unwrap().columns().unwrap(), ["ordered"]);
 }

@@ -221,16 +221,18 @@ STATEMENTS = [
     "SELECT $value AS g, $value AS h, $aggregate FROM {table}{where} GROUP BY g, h HAVING count(*) > 1",
     "SELECT $value AS g, count(*) AS n FROM {table}{where} GROUP BY ALL ORDER BY n DESC, g$direction$limit",
 ]
-# Aliases that hide columns, and a field that no row has.
+# Aliases that hide columns, and a field that no row has. Selected rows may lack a hidden column that DuckDB's table
+# has, so each statement also uses it where it cannot be the alias.
 NAME_STATEMENTS = [
     "SELECT <id>, $value AS qty FROM {table} o{where} ORDER BY o.<qty>$direction, o.<id>$limit",
-    "SELECT <id>, $value AS qty FROM {table} o{where} ORDER BY qty$direction, 1$limit",
+    "SELECT <id>, $value AS qty, o.<qty> AS q FROM {table} o{where} ORDER BY qty$direction, 1$limit",
     "SELECT <id>, -<qty> AS qty, o.<qty> + 1 FROM {table} o{where} ORDER BY o.<qty> + 1$direction, 1$limit",
     "SELECT <qty> AS id, <id> AS qty FROM {table} o{where} ORDER BY id$direction, o.<id>$limit",
     "SELECT <id>, $value AS age FROM {table} o{where} ORDER BY <buyer.age>$direction, 1$limit",
     "SELECT -<qty> AS qty, count(*) FROM {table} o{where} GROUP BY o.<qty> ORDER BY o.<qty>$direction$limit",
     "SELECT <qty> // 3 AS qty, count(*) FROM {table} o{where} GROUP BY <qty>",
     "SELECT <city>, sum(<qty>) AS qty FROM {table} o{where} GROUP BY o.<city> HAVING max(o.<qty>) > $small",
+    "SELECT count(*) AS qty, <qty> % 3, max(o.<qty>) FROM {table} o{where} GROUP BY ALL",
     "SELECT <id>, coalesce(<ghost>, $whole) FROM {table}{where}",
     "SELECT count(o.<ghost>), $aggregate FROM {table} o{where}",
 ]
