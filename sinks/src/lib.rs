@@ -14,12 +14,14 @@ pub mod json;
 mod kafka;
 mod outcome;
 mod postgres;
+mod table;
 mod tls;
 mod webhook;
 
 pub use config::{AmqpTarget, KafkaTarget, PostgresTarget, S3Target, Sasl, Secret, SecretSource, SinkConfig, Target};
 pub use error::SinkError;
 pub use outcome::{Outcome, Report};
+pub use table::{Comparison, CurrentRow, RowReader, Table, TablePage, TableRow};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -68,6 +70,11 @@ pub trait Sink: Send + Sync {
     /// Called once all shards have delivered the initial scan of the run, and again after errors and leader changes.
     fn finish_scan<'a>(&'a self, _source: &'a Source) -> BoxFuture<'a, Result<(), SinkError>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// `None` unless the receiver holds one row for each key.
+    fn table(&self) -> Option<&dyn Table> {
+        None
     }
 }
 

@@ -1,107 +1,136 @@
-//! One connection of the PostgreSQL sink. Each statement commits by itself, so a dropped call leaves nothing open.
+//! The operations of the PostgreSQL sink on its table, over one connection.
 
 use super::{
-    Rows,
-    statements::{COLUMNS, Column, Statements, check, quote_table},
+    error::{Refusal, failure},
+    session::{Parameter, Scope, Session},
+    statements::{COLUMNS, CONFLICT_TARGET, Column, Statements, check, quote_table},
 };
-use crate::{SinkError, Source, error::UNTRUSTED};
-use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio_postgres::{
-    Client, Config, Error,
-    error::SqlState,
-    types::{ToSql, Type},
-};
-use tokio_postgres_rustls::MakeRustlsConnect;
-
-type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+use crate::{Comparison, SinkError, Source, TablePage, TableRow};
+use bytes::Bytes;
+use kvorum_api::Version;
+use std::slice;
+use tokio_postgres::{Error, Row, error::SqlState, types::Type};
 
 pub struct Connection {
-    client: Client,
+    pub session: Session,
     statements: Statements,
-    /// Moves the bytes. Dropping it closes the socket.
-    _driver: JoinSet<()>,
+}
+
+/// Rows by column.
+#[derive(Default)]
+struct Arrays<'a> {
+    keys: Vec<Option<&'a [u8]>>,
+    values: Vec<Option<&'a [u8]>>,
+    versions: Vec<Vec<u8>>,
+}
+
+impl<'a> Arrays<'a> {
+    fn of(rows: &'a [TableRow]) -> Self {
+        let mut arrays = Arrays::default();
+        for row in rows {
+            arrays.keys.push(Some(&row.key[..]));
+            arrays.values.push(row.value.as_deref());
+            arrays.versions.push(row.version.to_bytes().to_vec());
+        }
+        arrays
+    }
+
+    fn parameters(&self) -> [Parameter<'_>; 3] {
+        [(&self.keys, Type::BYTEA_ARRAY), (&self.values, Type::BYTEA_ARRAY), (&self.versions, Type::BYTEA_ARRAY)]
+    }
 }
 
 impl Connection {
-    /// Connects, checks the table, and creates the table of runs if it is missing.
-    pub async fn open(
-        config: &Config,
-        tls: MakeRustlsConnect,
-        table: &str,
-        timeout: Duration,
-    ) -> Result<Self, SinkError> {
-        let (client, connection) = config.connect(tls).await.map_err(connect_failure)?;
-        let mut driver = JoinSet::new();
-        // The client's calls report the connection's errors.
-        driver.spawn(async move { drop(connection.await) });
-        // The cluster forgets what it has delivered, so a commit must be durable.
-        let settings = format!(
-            "SET statement_timeout = {}; SELECT set_config('synchronous_commit', 'on', false) \
-             WHERE current_setting('synchronous_commit') = 'off'",
-            timeout.as_millis()
-        );
-        client.batch_execute(&settings).await.map_err(failure)?;
-
-        let statements = Statements::new(table, &columns_of(&client, &quote_table(table)).await?)?;
+    /// Checks the table, and creates the table of runs if it is missing.
+    pub async fn open(session: Session, table: &str) -> Result<Self, SinkError> {
+        let statements = Statements::new(table, &columns_of(&session, Scope::Transaction, &quote_table(table)).await?)?;
+        let connection = Connection { session, statements };
+        let Statements { runs, create_runs, .. } = &connection.statements;
         // Even with IF NOT EXISTS, creating needs a right that the user may lack.
         let exists = "SELECT true WHERE to_regclass($1) IS NOT NULL";
-        if client.query_typed(exists, &[(&statements.runs, Type::TEXT)]).await.map_err(failure)?.is_empty() {
+        if connection.query(exists, &[(runs, Type::TEXT)]).await?.is_empty() {
             // The lock keeps two connections from creating it at once. Its number is "kvorum" in ASCII.
-            let create = format!("SELECT pg_advisory_xact_lock(118156420085101); {}", statements.create_runs);
-            if let Err(error) = client.batch_execute(&create).await {
-                return Err(SinkError::Failed(format!("{}: run {}", failure(error), statements.create_runs)));
+            let create = format!("SELECT pg_advisory_xact_lock(118156420085101); {create_runs}; COMMIT");
+            connection.session.begin().await.map_err(failure)?;
+            if let Err(error) = connection.session.execute(&create).await {
+                return Err(SinkError::Failed(format!("{}: run {create_runs}", failure(error))));
             }
         }
-        Ok(Connection { client, statements, _driver: driver })
+        Ok(connection)
     }
 
-    pub fn is_open(&self) -> bool {
-        !self.client.is_closed()
+    async fn query(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, SinkError> {
+        self.session.query(Scope::Transaction, statement, parameters).await.map_err(failure)
     }
 
-    pub async fn upsert(&self, source: &Source, rows: &Rows<'_>) -> Result<(), SinkError> {
-        if self.try_upsert(source, rows).await? {
-            return Ok(());
-        }
-        self.claim(source).await?;
-        if self.try_upsert(source, rows).await? {
-            return Ok(());
-        }
-        Err(SinkError::Failed(format!("the table's row in {} changed during the batch", self.statements.runs)))
-    }
-
-    /// Returns `false`, and writes nothing, unless the run is the table's current one.
-    async fn try_upsert(&self, source: &Source, rows: &Rows<'_>) -> Result<bool, SinkError> {
+    /// Runs a statement with the parameters of [`Statements::upsert`]. It need not use them all.
+    async fn run(&self, scope: Scope, statement: &str, source: &Source, rows: &[TableRow]) -> Result<Vec<Row>, Error> {
         let run = source.run.cast_signed();
-        let parameters: [Parameter<'_>; 6] = [
+        let arrays = Arrays::of(rows);
+        let [keys, values, versions] = arrays.parameters();
+        let parameters: [Parameter<'_>; 7] = [
             (&self.statements.name, Type::TEXT),
             (&source.consumer, Type::TEXT),
             (&run, Type::INT8),
-            (&rows.keys, Type::BYTEA_ARRAY),
-            (&rows.values, Type::BYTEA_ARRAY),
-            (&rows.versions, Type::BYTEA_ARRAY),
+            keys,
+            values,
+            versions,
+            (&self.statements.table, Type::TEXT),
         ];
-        let error = match self.client.query_typed(&self.statements.upsert, &parameters).await {
-            Ok(current) => return Ok(!current.is_empty()),
-            Err(error) => error,
-        };
-        // The table may have been altered so that it takes no event at all.
-        if error.code() == Some(&SqlState::NOT_NULL_VIOLATION) {
-            let table = &self.statements.table;
-            check(table, &columns_of(&self.client, table).await?).map_err(SinkError::Failed)?;
+        self.session.query(scope, statement, &parameters).await
+    }
+
+    /// Writes all rows, or none if the table refuses one.
+    pub async fn upsert(&self, scope: Scope, source: &Source, rows: &[TableRow]) -> Result<Option<Refusal>, SinkError> {
+        let Statements { table, runs, upsert, .. } = &self.statements;
+        let mut result = self.run(scope, upsert, source, rows).await;
+        if result.as_ref().is_ok_and(Vec::is_empty) {
+            self.claim(scope, source).await?;
+            result = self.run(scope, upsert, source, rows).await;
         }
-        Err(rejection(&error).unwrap_or_else(|| failure(error)))
+        match result {
+            Ok(current) if current.is_empty() => {
+                Err(SinkError::Failed(format!("the table's row in {runs} changed during the batch")))
+            }
+            Ok(_) => Ok(None),
+            Err(error) => {
+                // The table may have been altered so that it takes no event at all.
+                if error.code() == Some(&SqlState::NOT_NULL_VIOLATION) {
+                    check(table, &columns_of(&self.session, scope, table).await?).map_err(SinkError::Failed)?;
+                }
+                Refusal::of(error).map(Some)
+            }
+        }
+    }
+
+    /// In an open transaction, marks the row deleted that has `row`'s value in a unique index, and returns it. After
+    /// `None` the caller must roll back.
+    pub async fn delete_holder(
+        &self,
+        source: &Source,
+        row: &TableRow,
+        index: &str,
+    ) -> Result<Option<TableRow>, SinkError> {
+        let names: [Parameter<'_>; 2] = [(&self.statements.table, Type::TEXT), (&index, Type::TEXT)];
+        let targets = self.session.query(Scope::Savepoint, CONFLICT_TARGET, &names).await.map_err(failure)?;
+        let Some(target) = targets.first() else { return Ok(None) };
+        let target: String = target.try_get(0).map_err(failure)?;
+        let statement = self.statements.delete_holder(&target);
+        match self.run(Scope::Savepoint, &statement, source, slice::from_ref(row)).await {
+            Ok(holders) => Ok(holders.first().map(key_and_version).filter(|holder| holder.key != row.key)),
+            Err(error) => Refusal::of(error).map(|_| None),
+        }
     }
 
     /// Makes the run the table's current one. Returns the key after which its sweep goes on, unless that has ended.
-    async fn claim(&self, source: &Source) -> Result<Option<String>, SinkError> {
+    async fn claim(&self, scope: Scope, source: &Source) -> Result<Option<String>, SinkError> {
         let Statements { name, runs, insert_run, raise_run, select_run, .. } = &self.statements;
         let run = source.run.cast_signed();
-        let parameters: [Parameter<'_>; 3] = [(name, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8)];
-        self.client.execute_typed(insert_run, &parameters).await.map_err(failure)?;
-        self.client.execute_typed(raise_run, &parameters).await.map_err(failure)?;
-        let row = self.client.query_typed_one(select_run, &parameters[..1]).await.map_err(failure)?;
+        self.run(scope, insert_run, source, &[]).await.map_err(failure)?;
+        self.run(scope, raise_run, source, &[]).await.map_err(failure)?;
+        let Some(row) = self.run(scope, select_run, source, &[]).await.map_err(failure)?.pop() else {
+            return Err(SinkError::Failed(format!("the table's row in {runs} was deleted meanwhile")));
+        };
         let consumer: String = row.try_get(0).map_err(failure)?;
         let current: i64 = row.try_get(1).map_err(failure)?;
         if consumer != source.consumer {
@@ -124,24 +153,72 @@ impl Connection {
         let Statements { name, sweep, save_sweep, .. } = &self.statements;
         let run = source.run.cast_signed();
         // The scan of an empty keyspace has sent no batch, so older runs could still write.
-        let mut position = self.claim(source).await?;
+        let mut position = self.claim(Scope::Transaction, source).await?;
         while let Some(after) = position {
             let page: [Parameter<'_>; 2] = [(&run, Type::INT8), (&after, Type::TEXT)];
-            position = match self.client.query_typed_opt(sweep, &page).await.map_err(failure)? {
+            position = match self.query(sweep, &page).await?.pop() {
                 Some(last) => last.try_get(0).map_err(failure)?,
                 None => None,
             };
             let progress: [Parameter<'_>; 4] =
                 [(name, Type::TEXT), (&source.consumer, Type::TEXT), (&run, Type::INT8), (&position, Type::TEXT)];
-            self.client.execute_typed(save_sweep, &progress).await.map_err(failure)?;
+            self.query(save_sweep, &progress).await?;
         }
         Ok(())
     }
+
+    pub async fn is_swept(&self, source: &Source) -> Result<bool, SinkError> {
+        let found = self.run(Scope::Transaction, &self.statements.select_swept, source, &[]).await.map_err(failure)?;
+        Ok(!found.is_empty())
+    }
+
+    pub async fn has_lost_rows(&self, source: &Source) -> Result<bool, SinkError> {
+        // The sweep had ended, so the table of runs has lost its row too.
+        if !self.is_swept(source).await? && self.claim(Scope::Transaction, source).await?.as_deref() == Some("") {
+            return Ok(true);
+        }
+        let Statements { track_storage, select_lost, .. } = &self.statements;
+        self.run(Scope::Transaction, track_storage, source, &[]).await.map_err(failure)?;
+        Ok(!self.run(Scope::Transaction, select_lost, source, &[]).await.map_err(failure)?.is_empty())
+    }
+
+    pub async fn compare(&self, rows: &[TableRow]) -> Result<Vec<Comparison>, SinkError> {
+        let mut arrays = Arrays::of(rows);
+        for key in &mut arrays.keys {
+            // A key that the column cannot hold would fail the statement.
+            *key =
+                key.filter(|key| self.statements.has_binary_key || (!key.contains(&0) && str::from_utf8(key).is_ok()));
+        }
+        let mut comparisons = Vec::new();
+        for row in self.query(&self.statements.compare, &arrays.parameters()).await? {
+            comparisons.push(match row.get::<_, &str>(0) {
+                "equal" => Comparison::Equal,
+                "missing" => Comparison::Missing,
+                "version" => Comparison::OtherVersion,
+                _ => Comparison::OtherValue,
+            });
+        }
+        Ok(comparisons)
+    }
+
+    pub async fn page_after(&self, key: &[u8]) -> Result<TablePage, SinkError> {
+        let found = self.query(&self.statements.page, &[(&key, Type::BYTEA)]).await?;
+        let rows = found.iter().filter(|row| row.get::<_, bool>(2)).map(key_and_version).collect();
+        Ok(TablePage { rows, last: found.last().map(|row| key_and_version(row).key) })
+    }
 }
 
-async fn columns_of(client: &Client, quoted_table: &str) -> Result<Vec<Column>, SinkError> {
+/// A version that no sink has written reads as zero.
+fn key_and_version(row: &Row) -> TableRow {
+    let key: Option<Vec<u8>> = row.get(0);
+    let version: Option<Vec<u8>> = row.get(1);
+    let version: [u8; Version::BYTES] = version.unwrap_or_default().try_into().unwrap_or_default();
+    TableRow { key: Bytes::from(key.unwrap_or_default()), version: Version::from_bytes(version), value: None }
+}
+
+async fn columns_of(session: &Session, scope: Scope, quoted_table: &str) -> Result<Vec<Column>, SinkError> {
     let mut columns = Vec::new();
-    for row in client.query_typed(COLUMNS, &[(&quoted_table, Type::TEXT)]).await.map_err(failure)? {
+    for row in session.query(scope, COLUMNS, &[(&quoted_table, Type::TEXT)]).await.map_err(failure)? {
         columns.push(Column {
             name: row.get(0),
             sql_type: row.get(1),
@@ -152,42 +229,4 @@ async fn columns_of(client: &Client, quoted_table: &str) -> Result<Vec<Column>, 
         });
     }
     Ok(columns)
-}
-
-/// The error of a bad value, a constraint, a size limit or a trigger. Those who see it may not read the keyspace, so it
-/// leaves out what could quote a value.
-fn rejection(error: &Error) -> Option<SinkError> {
-    let error = error.as_db_error()?;
-    let code = error.code().code();
-    let reason = match code.get(..2)? {
-        "22" if code == "22021" => "the key or the value is not UTF-8, or contains NUL".to_owned(),
-        "22" => without_quotation(error.message()),
-        "23" | "54" => error.message().to_owned(),
-        "P0" => "a function raised an exception, which the server's log shows".to_owned(),
-        _ => return None,
-    };
-    Some(SinkError::Rejected(format!("PostgreSQL: {reason} (SQLSTATE {code})")))
-}
-
-fn without_quotation(message: &str) -> String {
-    match (message.find('"'), message.rfind('"')) {
-        (Some(first), Some(last)) => format!("{}\"...{}", &message[..first], &message[last..]),
-        _ => message.to_owned(),
-    }
-}
-
-/// Without the server's DETAIL, which repeats the row.
-fn failure(error: Error) -> SinkError {
-    match error.as_db_error() {
-        Some(error) => SinkError::Failed(format!("PostgreSQL: {} (SQLSTATE {})", error.message(), error.code().code())),
-        None => SinkError::caused("PostgreSQL", &error),
-    }
-}
-
-fn connect_failure(error: Error) -> SinkError {
-    let message = failure(error).to_string();
-    if message.contains(UNTRUSTED) {
-        return SinkError::Failed(format!("{message}, or add sslmode=disable to the url"));
-    }
-    SinkError::Failed(message)
 }

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::cache::BackendError;
 use bytes::Bytes;
+use futures::future::join3;
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -124,7 +125,7 @@ impl Pool {
     ) -> Result<Vec<Row>, BackendError> {
         let taken = timeout(self.timeout, self.take()).await.unwrap_or(Err(PostgresError::NoConnection(self.timeout)));
         let (_permit, connection) = taken.map_err(PostgresError::without_effect)?;
-        let answer = timeout(self.timeout, connection.client.query_typed(statement, parameters)).await;
+        let answer = timeout(self.timeout, Box::pin(self.transact(&connection.client, statement, parameters))).await;
         match answer {
             Ok(Ok(rows)) => {
                 self.idle.lock().push(connection);
@@ -132,6 +133,23 @@ impl Pool {
             }
             Ok(Err(error)) => Err(classify(PostgresError::Driver(error))),
             Err(_) => Err(classify(PostgresError::Timeout(self.timeout))),
+        }
+    }
+
+    /// One pipelined transaction. A setting of the session would reach the other clients of a pooler.
+    async fn transact(
+        &self,
+        client: &Client,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        // The server gives up first, so that a write which waits for a lock has a known outcome.
+        let begin = format!("BEGIN; SET LOCAL statement_timeout = {}", (self.timeout * 9 / 10).as_millis().max(1));
+        let query = client.query_typed(statement, parameters);
+        let (begun, rows, committed) = join3(client.batch_execute(&begin), query, client.batch_execute("COMMIT")).await;
+        match rows {
+            Ok(rows) => committed.map(|()| rows),
+            Err(error) => begun.and(Err(error)),
         }
     }
 
@@ -155,9 +173,6 @@ impl Pool {
         let mut driver = JoinSet::new();
         // The client's calls report the connection's errors.
         driver.spawn(async move { drop(connection.await) });
-        // The server gives up first, so that a write which waits for a lock has a known outcome.
-        let server_timeout = (self.timeout * 9 / 10).as_millis().max(1);
-        client.batch_execute(&format!("SET statement_timeout = {server_timeout}")).await?;
         Ok(Connection { client, _driver: driver })
     }
 }
