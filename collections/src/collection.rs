@@ -1,7 +1,8 @@
 //! A collection of any kind: opening its row, and finishing it for a write.
 
 use crate::{
-    Descriptor, Element, Hash, Kind, List, Pages, Result, Set, Sizes, SortedSet, Stored, edit::Write, store::Store,
+    Descriptor, Element, Hash, Kind, List, Pages, Result, Set, Sizes, SortedSet, Stored, edit::Write, small::Small,
+    store::Store,
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -88,6 +89,15 @@ impl Collection {
     /// The elements at these ranks. Their pages stay in memory until the collection is dropped.
     pub fn elements(&self, pages: &mut dyn Pages, ranks: Range<u64>) -> Result<Vec<Element>> {
         self.store().range(pages, ranks)
+    }
+
+    /// All elements in the JSON of a small collection; `None` if that exceeds `bytes_max`, or a field is not UTF-8.
+    pub fn json(&self, pages: &mut dyn Pages, bytes_max: usize) -> Result<Option<Bytes>> {
+        if self.bytes() > bytes_max as u64 {
+            return Ok(None);
+        }
+        let elements = self.elements(pages, 0..self.len())?;
+        Ok(Small::build(self.kind(), elements, bytes_max).map(|small| small.json()))
     }
 
     /// Appends to a list, or adds and replaces by name, where the last duplicate wins. Returns how many are new.

@@ -57,6 +57,12 @@ find_runnable() {
   fi
   if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries); fi
   if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential resp::import_redis); fi
+  if install_postgres; then
+    runnable+=(real_sinks::postgres_table::constrained_table)
+  else
+    [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "PostgreSQL is required, and could not be unpacked: see above"
+    warn "the test with PostgreSQL is skipped: it needs Debian or Ubuntu, after apt-get update"
+  fi
   if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
 }
 

@@ -157,6 +157,19 @@ impl Admin {
         Ok(ConsumerStatus::try_from(status)?)
     }
 
+    /// Compares one page of a consumer's table with its keyspace, for `kvctl`.
+    #[doc(hidden)]
+    pub async fn verify_consumer(
+        &self,
+        name: &str,
+        cursor: bytes::Bytes,
+    ) -> Result<live::VerifyConsumerReply, ClientError> {
+        let request = live::VerifyConsumerRequest { name: name.to_owned(), cursor };
+        let send = async |channel, budget| stub(channel).verify(with_timeout(request.clone(), budget)).await;
+        // One attempt gets all the time, because the node waits for the consumer.
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).without_effect().into())
+    }
+
     /// Removes a consumer. What it has not acknowledged is never delivered.
     ///
     /// # Errors

@@ -50,6 +50,8 @@ pub enum Consumer {
         #[arg(long)]
         yes: bool,
     },
+    /// Compare a consumer's PostgreSQL table with its keyspace; exits with 4 if they differ
+    Verify { name: String },
     /// Run a command for each batch of events, and acknowledge the batch if it succeeds
     Run(RunConsumer),
 }

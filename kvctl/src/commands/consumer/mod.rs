@@ -1,6 +1,7 @@
 //! `kvctl consumer`: manages durable consumers, and works on their events.
 
 mod print;
+mod verify;
 mod worker;
 
 use crate::{
@@ -21,7 +22,10 @@ pub async fn run(
     is_keyspace_given: bool,
 ) -> anyhow::Result<ExitCode> {
     // These wait for every shard, or for a receiver.
-    let is_slow = matches!(command, Consumer::Create(_) | Consumer::Reset { .. } | Consumer::Replay { .. });
+    let is_slow = matches!(
+        command,
+        Consumer::Create(_) | Consumer::Reset { .. } | Consumer::Verify { .. } | Consumer::Replay { .. }
+    );
     let client = client(globals, if is_slow { TIMEOUT_LONG } else { TIMEOUT_DEFAULT })?;
     let admin = client.admin();
     match command {
@@ -77,6 +81,7 @@ pub async fn run(
                 output.line(&format!("dropped consumer {name}"))?;
             }
         }
+        Consumer::Verify { name } => return Box::pin(verify::run(&admin, output, &name)).await,
         Consumer::Run(args) => return Box::pin(worker::run(&client, args)).await,
     }
     Ok(ExitCode::SUCCESS)

@@ -11,7 +11,7 @@ use kvorum_api::{Permission, live};
 use kvorum_server_core::services::{
     admin::{
         bounds, cluster,
-        consumers::{manage, worker},
+        consumers::{manage, verify, worker},
         diagnostics, drops, gossip, history, hot, indexes, keyspaces, monitor, recovery, repair, scrub, snapshots,
         splits, upgrade,
     },
@@ -113,6 +113,7 @@ pub static METHODS: &[Method] = &[
     method("Consumers/Delete", HANDLER, unary!(ConsumerName, manage::delete)),
     method("Consumers/Describe", HANDLER, unary!(ConsumerName, manage::describe)),
     method("Consumers/List", HANDLER, unary!(ListConsumersRequest, manage::list)),
+    method("Consumers/Verify", ADMIN, unary!(VerifyConsumerRequest, verify::verify)),
 
     method("Auth/WhoAmI", HANDLER, unary!(WhoAmIRequest, auth::who_am_i)),
     method("Auth/CanI", HANDLER, unary!(CanIRequest, auth::can_i)),

@@ -232,6 +232,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/consumers/{consumer}/resume", "Consumers/Resume", "name", "Deliver again"),
     admin("POST", "/v1/consumers/{consumer}/reset", "Consumers/Reset", "name", "Start a new run of a consumer"),
     admin("POST", "/v1/consumers/{consumer}/drop", "Consumers/Delete", "name", "Drop a consumer and its backlog"),
+    admin("POST", "/v1/consumers/{consumer}/verify", "Consumers/Verify", "name", "Compare one page of its table"),
     admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror, row cache and write options"),

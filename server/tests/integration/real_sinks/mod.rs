@@ -6,6 +6,7 @@ mod postgres;
 mod postgres_cache;
 mod postgres_recovery;
 mod postgres_sink;
+mod postgres_table;
 mod receivers;
 mod strategies;
 

@@ -92,6 +92,35 @@ impl Postgres {
         self.process = None;
     }
 
+    /// Restarts it with a certificate that is its own CA.
+    pub async fn present(&mut self, certificate: &str, key: &str) {
+        self.crash();
+        for (name, text) in [("ca.pem", certificate), ("server.pem", certificate), ("key.pem", key)] {
+            fs::write(self.directory.path().join(name), text).unwrap();
+        }
+        self.start().await;
+    }
+
+    /// Starts PgBouncer in transaction mode, with one connection to the server. Returns it and its URL.
+    pub async fn pooler(&self) -> (Process, String) {
+        let home = self.directory.path();
+        let port = Ports::free().client;
+        let settings = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user=postgres password={PASSWORD}\n[pgbouncer]\n\
+             listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
+             pool_mode = transaction\ndefault_pool_size = 1\n",
+            self.port
+        );
+        fs::write(home.join("pool.ini"), settings).unwrap();
+        let mut command = unpacked(&prerequisite("KVORUM_TEST_PGBOUNCER"), Path::new("usr/sbin/pgbouncer"));
+        if geteuid().is_root() {
+            command.args(["-u", "nobody"]);
+        }
+        command.arg(home.join("pool.ini"));
+        let process = Process::start(command, home.join("pool.log"), "process up", Signal::KILL).await;
+        (process, format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable"))
+    }
+
     pub fn ca_file(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
     }
@@ -109,20 +138,24 @@ impl Postgres {
         format!(
             "[sinks.{table}]\nkind = \"postgres\"\nurl = \"{}\"\ntable = \"{table}\"\nca_file = \"{}\"\n\
              backoff_max = \"500ms\"\n",
-            self.url_of("postgres", "require"),
+            self.url_of("postgres", "verify-full"),
             self.ca_file().display()
         )
     }
 
     pub async fn session(&self) -> Session {
-        let (client, connection) = Box::pin(tokio_postgres::connect(&self.url(), NoTls)).await.unwrap();
-        let mut driver = JoinSet::new();
-        driver.spawn(async move { drop(connection.await) });
-        Session { client, _driver: driver }
+        Session::open(&self.url()).await
     }
 }
 
 impl Session {
+    pub async fn open(url: &str) -> Session {
+        let (client, connection) = Box::pin(tokio_postgres::connect(url, NoTls)).await.unwrap();
+        let mut driver = JoinSet::new();
+        driver.spawn(async move { drop(connection.await) });
+        Session { client, _driver: driver }
+    }
+
     pub async fn run(&self, statements: &str) {
         self.client.batch_execute(statements).await.unwrap();
     }

@@ -2,17 +2,21 @@
 
 use super::{
     Contents, connect, contents,
-    postgres::{PASSWORD, Postgres, SINK_COLUMNS},
+    postgres::{PASSWORD, Postgres, SINK_COLUMNS, Session},
     run, wait_for_state, wait_until_delivered,
 };
-use crate::cluster::{Cluster, program::kvctl, wait_until};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, certificates::TestCa, program::kvctl, wait_until};
 use bytes::Bytes;
 use kvorum_api::{
     Stamp, Version,
     consumer::{ConsumerState, Event, Image},
 };
-use kvorum_client::Failure;
-use kvorum_sinks::{Delivery, PostgresTarget, Secret, Sink, SinkConfig, SinkError, Source, Target};
+use kvorum_client::{
+    Failure,
+    cache::{PostgresBackend, PostgresOptions},
+};
+use kvorum_sinks::{Delivery, Outcome, PostgresTarget, Secret, Sink, SinkConfig, SinkError, Source, Target};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
 use std::time::Duration;
 
 const HOSTILE: &str = "'); DROP TABLE orders; --\" \\ $1 {NULL}";
@@ -43,8 +47,14 @@ fn event(key: impl AsRef<[u8]>, stamp: u64, value: Option<&str>) -> Event {
     event
 }
 
+/// The first event that is not done makes it an error.
 async fn deliver(sink: &dyn Sink, run: u64, events: &[Event]) -> Result<(), SinkError> {
-    sink.deliver(Delivery { source: &source(run), events, now_ms: 0 }).await
+    let report = sink.deliver(Delivery { source: &source(run), events, now_ms: 0, timeout: WAIT_TIMEOUT }).await?;
+    match report.outcomes.into_iter().find(|outcome| *outcome != Outcome::Done) {
+        None => Ok(()),
+        Some(Outcome::Rejected(why)) => Err(SinkError::Rejected(why)),
+        Some(other) => panic!("{other:?}"),
+    }
 }
 
 #[track_caller]
@@ -122,7 +132,7 @@ async fn bad_events_are_rejected_and_a_bad_table_or_login_is_a_failure() {
     }
     let quoting = deliver(&*sink, 1, &[event("b", 2, Some("{\"total\": \"private\"}"))]).await;
     assert!(matches!(&quoting, Err(SinkError::Rejected(message)) if !message.contains("private")), "{quoting:?}");
-    assert_eq!(sql.count("t").await, 0);
+    assert_eq!(sql.contents("t").await, rows(&[("a", "{}")]));
     deliver(&*sink, 1, &good).await.unwrap();
     sql.run("ALTER TABLE t ADD owner text NOT NULL DEFAULT ''; ALTER TABLE t ALTER owner DROP DEFAULT").await;
     assert_failed(deliver(&*sink, 1, &good).await, "does not write column \"owner\"");
@@ -239,4 +249,77 @@ async fn full_backlog_refuses_writes_until_the_database_is_back() {
     wait_until("a write to be taken", || async { orders.put("after", "the outage").await.ok() }).await;
     acknowledged.insert("after".to_owned(), "the outage".to_owned());
     postgres.session().await.wait_for_contents("orders", &acknowledged).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn only_a_truncated_or_replaced_table_has_lost_its_rows() {
+    let postgres = Postgres::create().await;
+    let sql = postgres.session().await;
+    let create = format!("CREATE TABLE t (key text PRIMARY KEY, value text, {SINK_COLUMNS})");
+    sql.run(&create).await;
+    let sink = open(postgres.url(), "t");
+    let replace = format!("DROP TABLE t; {create}");
+    for (run, change, is_lost) in [
+        (1, "TRUNCATE t", true),
+        (2, "VACUUM FULL t", false),
+        (3, "ALTER TABLE t ADD size int GENERATED ALWAYS AS (length(value)) STORED", false),
+        (4, replace.as_str(), true),
+        (5, "TRUNCATE t, kvorum_runs", true),
+    ] {
+        deliver(&*sink, run, &[event("a", 1, Some("1"))]).await.unwrap();
+        sink.finish_scan(&source(run)).await.unwrap();
+        sql.run(change).await;
+        deliver(&*sink, run, &[event("b", 2, Some("2"))]).await.unwrap();
+        assert_eq!(sink.table().unwrap().has_lost_rows(&source(run)).await, Ok(is_lost), "{change}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and PgBouncer: ./dev sinks"]
+async fn sink_and_cache_leave_no_setting_in_a_pooled_session() {
+    let postgres = Postgres::create().await;
+    let sql = postgres.session().await;
+    let synced = "synced text DEFAULT current_setting('synchronous_commit')";
+    sql.run(&format!("CREATE TABLE t (key text PRIMARY KEY, value text, {synced}, {SINK_COLUMNS})")).await;
+    sql.run("CREATE TABLE cached (key text UNIQUE, value text); ALTER USER postgres SET synchronous_commit = off")
+        .await;
+    let (_pooler, url) = postgres.pooler().await;
+    let sink = open(url.clone(), "t");
+    deliver(&*sink, 1, &[event("a", 1, Some("1")), event(b"\xff", 2, Some("2"))]).await.unwrap_err();
+    assert_eq!(sql.count("t WHERE synced = 'on'").await, 1);
+    let cluster = Cluster::start(1).await;
+    let tier = connect(&cluster).await.keyspace("default");
+    let _backend = Box::pin(PostgresBackend::connect(&tier, PostgresOptions::new(&url, "cached"))).await.unwrap();
+    let changed = "pg_settings WHERE name ~ 'timeout|synchronous_commit' AND setting <> reset_val";
+    assert_eq!(Session::open(&url).await.count(changed).await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn self_signed_certificate_is_verified_as_its_mode_says() {
+    let mut postgres = Postgres::create().await;
+    postgres.session().await.run(&format!("CREATE TABLE t (key text UNIQUE, value text, {SINK_COLUMNS})")).await;
+    let other_ca = postgres.ca_file().with_extension("other");
+    std::fs::write(&other_ca, TestCa::new().pem()).unwrap();
+    for (alternative_name, last_year, accepted) in [
+        (Some("127.0.0.1"), 4000, "require verify-ca verify-full"),
+        (None, 4000, "verify-ca verify-full"),
+        (Some("other.invalid"), 4000, "verify-ca"),
+        (Some("127.0.0.1"), 2001, ""),
+    ] {
+        let mut params = CertificateParams::new(Vec::from_iter(alternative_name.map(str::to_owned))).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "127.0.0.1");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(last_year, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        postgres.present(&params.self_signed(&key).unwrap().pem(), &key.serialize_pem()).await;
+        for mode in ["require", "verify-ca", "verify-full"] {
+            for (ca, is_accepted) in [(postgres.ca_file(), accepted.contains(mode)), (other_ca.clone(), false)] {
+                let url = format!("{}&sslrootcert={}", postgres.url_of("postgres", mode), ca.display());
+                let outcome = deliver(&*open(url, "t"), 1, &[event("a", 1, None)]).await;
+                assert_eq!(outcome.is_ok(), is_accepted, "{alternative_name:?}, {last_year}, {mode}: {outcome:?}");
+            }
+        }
+    }
 }

@@ -7,5 +7,5 @@ mod read;
 mod stored;
 mod write;
 
-pub use read::{ReadRequest, read};
+pub use read::{ReadRequest, read, read_json};
 pub use write::{Part, WriteRequest, check_element_count, write};

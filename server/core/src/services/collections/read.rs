@@ -55,6 +55,31 @@ pub async fn read(call: &TxnCall<'_>, request: ReadRequest) -> Result<proto::Rea
     Ok(reply)
 }
 
+/// The current version of a collection, and its JSON if it has one within `bytes_max`. `None` if the key holds no
+/// collection, or changed meanwhile.
+///
+/// # Errors
+/// As [`read`].
+pub async fn read_json(
+    call: &TxnCall<'_>,
+    keyspace: &str,
+    key: &Bytes,
+    bytes_max: usize,
+) -> Result<Option<(Version, Option<Bytes>)>, Error> {
+    let mut location = Location { call, keyspace, key, at: None, stamp: Stamp::default() };
+    let Some(mut row) = location.open().await?.0 else { return Ok(None) };
+    loop {
+        match row.collection.json(&mut row.pages, bytes_max) {
+            Ok(json) => return Ok(Some((row.version, json))),
+            Err(CollectionError::Missing) => {}
+            Err(error) => return Err(damaged(error)),
+        }
+        if !location.fetch(&mut row).await? {
+            return Ok(None);
+        }
+    }
+}
+
 /// `None` if the row has changed.
 async fn elements_from(
     location: &mut Location<'_>,

@@ -14,6 +14,7 @@ pub(super) mod outlet;
 pub(super) mod replay;
 mod scan_end;
 mod schedule;
+mod table;
 mod worker;
 
 use crate::{
@@ -73,6 +74,11 @@ impl Sinks {
 
     /// Starts workers as this node comes to lead shards. A worker ends by itself when its assignment does.
     pub async fn run(self: Arc<Self>, frontend: Arc<Frontend>) {
+        for outlet in self.outlets.values() {
+            if let Some(receiver) = outlet.table() {
+                receiver.attach(Arc::new(table::KeyspaceReader(Arc::downgrade(&frontend))));
+            }
+        }
         let mut maps = frontend.node.watch_map();
         let mut supervisor = Supervisor {
             sinks: self,

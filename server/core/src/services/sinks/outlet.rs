@@ -3,7 +3,7 @@
 use super::schedule::BACKOFF_MIN;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{backoff::Backoff, consumer::Event};
-use kvorum_sinks::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, Source};
+use kvorum_sinks::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, Source, Table};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use std::{panic::AssertUnwindSafe, time::Duration};
@@ -60,6 +60,10 @@ impl Outlet {
         self.sink.needs_scan_end()
     }
 
+    pub fn table(&self) -> Option<&dyn Table> {
+        self.sink.table()
+    }
+
     pub fn wants_current_row(&self) -> bool {
         self.sink.wants_current_row()
     }
@@ -112,6 +116,11 @@ impl Turn<'_> {
 
     pub async fn finish_scan(self, source: &Source) -> Result<(), SinkError> {
         self.call(self.outlet.sink.finish_scan(source)).await
+    }
+
+    pub async fn has_lost_rows(self, source: &Source) -> Result<bool, SinkError> {
+        let Some(table) = self.outlet.table() else { return Ok(false) };
+        self.call(table.has_lost_rows(source)).await
     }
 
     async fn call<T>(&self, call: BoxFuture<'_, Result<T, SinkError>>) -> Result<T, SinkError> {

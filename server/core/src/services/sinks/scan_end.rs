@@ -1,6 +1,6 @@
 //! Tells a sink that all shards have delivered the initial scan of a run.
 
-use super::{outlet::Outlet, worker::Assignment};
+use super::{outlet::Outlet, table::refill_when_lost, worker::Assignment};
 use kvorum_api::{
     backoff::Backoff,
     consumer::{ConsumerState, ShardStatus},
@@ -12,7 +12,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns once the sink has confirmed it.
+/// Once the sink has confirmed it, this watches its table for the rest of the run.
 pub async fn announce(mut assignment: Assignment, outlet: Arc<Outlet>) {
     let node = assignment.frontend.node.clone();
     let mut polls = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
@@ -30,6 +30,8 @@ pub async fn announce(mut assignment: Assignment, outlet: Arc<Outlet>) {
         assignment.report(false, format!("the scan is delivered, but ending it in the sink failed: {error}"));
         sleep(backoff.next_delay()).await;
     }
+    assignment.clear_problem();
+    Box::pin(refill_when_lost(assignment, outlet)).await;
 }
 
 fn is_complete(shards: &[ShardStatus]) -> bool {

@@ -74,7 +74,7 @@ impl Assignment {
         self.frontend.node.consumers().report_sink(self.id, self.shard, Some(SinkProblem { is_stopped, message }));
     }
 
-    fn clear_problem(&mut self) {
+    pub fn clear_problem(&mut self) {
         if self.problem.take().is_some() {
             self.frontend.node.consumers().report_sink(self.id, self.shard, None);
         }

@@ -5,6 +5,7 @@
 
 pub mod manage;
 pub mod metrics;
+pub mod verify;
 pub mod worker;
 
 use super::AdminCall;
