@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 
 const WRONG_SECRET: &str = "not-the-secret";
 
-fn config(target: Target, ca_file: PathBuf) -> SinkConfig {
+pub fn config(target: Target, ca_file: PathBuf) -> SinkConfig {
     SinkConfig {
         target,
         user: None,
@@ -51,8 +51,8 @@ async fn deliver(config: &SinkConfig) -> Result<(), SinkError> {
         events.push(event);
     }
     let sink = kvorum_sinks::open(config).unwrap();
-    let delivery = Delivery { source: &Source::default(), events: &events, now_ms: 1 };
-    timeout(WAIT_TIMEOUT, sink.deliver(delivery)).await.expect("the attempt ends")
+    let delivery = Delivery { source: &Source::default(), events: &events, now_ms: 1, timeout: WAIT_TIMEOUT };
+    timeout(WAIT_TIMEOUT, sink.deliver(delivery)).await.expect("the attempt ends").map(drop)
 }
 
 async fn assert_fails(config: &SinkConfig, text: &str) {
@@ -83,7 +83,7 @@ async fn rabbitmq_takes_events_only_with_a_trusted_certificate_and_the_password(
     let sink = kvorum_sinks::open(&good).unwrap();
     let source = Source::default();
     let events = [Event::default()];
-    let delivery = Delivery { source: &source, events: &events, now_ms: 1 };
+    let delivery = Delivery { source: &source, events: &events, now_ms: 1, timeout: WAIT_TIMEOUT };
     sink.deliver(delivery).await.unwrap();
     broker.pause();
     let resume = async {

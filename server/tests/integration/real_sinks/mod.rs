@@ -7,6 +7,7 @@ mod postgres_cache;
 mod postgres_recovery;
 mod postgres_sink;
 mod postgres_table;
+mod rabbitmq;
 mod receivers;
 mod strategies;
 

@@ -169,6 +169,11 @@ pub struct RabbitMq {
 
 impl RabbitMq {
     pub async fn create() -> RabbitMq {
+        RabbitMq::create_with("").await
+    }
+
+    /// With more lines of `rabbitmq.conf`.
+    pub async fn create_with(more: &str) -> RabbitMq {
         let mut broker = RabbitMq { process: None, ports: Ports::free(), directory: tempfile::tempdir().unwrap() };
         let home = broker.directory.path();
         let ca = TestCa::new();
@@ -178,7 +183,7 @@ impl RabbitMq {
             "listeners.tcp.1 = 127.0.0.1:{}\nlisteners.ssl.1 = 127.0.0.1:{}\n\
              ssl_options.cacertfile = {at}/ca.pem\nssl_options.certfile = {at}/broker.pem\n\
              ssl_options.keyfile = {at}/broker.key\nssl_options.verify = verify_none\n\
-             ssl_options.fail_if_no_peer_cert = false\ndefault_user = kvorum\ndefault_pass = {SECRET}\n",
+             ssl_options.fail_if_no_peer_cert = false\ndefault_user = kvorum\ndefault_pass = {SECRET}\n{more}",
             broker.ports.client,
             broker.ports.http,
             at = home.display()
@@ -193,6 +198,14 @@ impl RabbitMq {
 
     pub fn ca_file(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
+    }
+
+    pub fn port(&self) -> u16 {
+        self.ports.client
+    }
+
+    pub fn logins(&self) -> usize {
+        self.process.as_ref().unwrap().log().matches("authenticated and granted access").count()
     }
 
     pub fn tls_url(&self) -> String {
@@ -235,7 +248,7 @@ impl RabbitMq {
         self.process.as_ref().unwrap().signal(Signal::CONT);
     }
 
-    async fn connect(&self) -> (Connection, Channel) {
+    pub async fn connect(&self) -> (Connection, Channel) {
         let arguments = OpenConnectionArguments::new("127.0.0.1", self.ports.client, "kvorum", SECRET);
         let connection = Box::pin(Connection::open(&arguments)).await.unwrap();
         let channel = connection.open_channel(None).await.unwrap();

@@ -2,6 +2,7 @@
 
 pub mod conformance;
 mod http_conformance;
+mod kafka;
 mod receiver;
 mod replay;
 
