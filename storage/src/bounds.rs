@@ -219,9 +219,26 @@ impl Candidates {
         }
     }
 
-    /// The first and the last expiry that they cover.
+    /// The first and the last expiry of most rows. Apply does not use it.
+    ///
+    /// A few rows with another time to live would make the whole shard look old or young. So the spans beyond a wide
+    /// gap are left out if they cover far less time than the others.
     pub(crate) fn extent_ms(&self) -> Option<(u64, u64)> {
-        Some((self.spans.first()?.from_ms, self.spans.last()?.until_ms))
+        const OUTLIER_RATIO: u128 = 4;
+        let width_ms = |span: &ExpirySpan| u128::from(span.until_ms.saturating_sub(span.from_ms)) + 1;
+        let total_ms: u128 = self.spans.iter().map(width_ms).sum();
+        let mut first_ms = self.spans.first()?.from_ms;
+        let mut before_ms = 0;
+        for (span, next) in self.spans.iter().zip(&self.spans[1..]) {
+            before_ms += width_ms(span);
+            let is_wide = u128::from(next.from_ms.saturating_sub(span.until_ms)) * OUTLIER_RATIO > total_ms;
+            if is_wide && before_ms * OUTLIER_RATIO < total_ms {
+                first_ms = next.from_ms;
+            } else if is_wide && (total_ms - before_ms) * OUTLIER_RATIO < total_ms {
+                return Some((first_ms, span.until_ms));
+            }
+        }
+        Some((first_ms, self.spans.last()?.until_ms))
     }
 
     pub(crate) fn take_first(&mut self) -> Option<ExpirySpan> {
@@ -248,6 +265,16 @@ mod tests {
         }
         assert_eq!(candidates.spans.len(), SPANS_MAX);
         assert!(candidates.spans.iter().all(|span| span.until_ms - span.from_ms < 100), "{candidates:?}");
+    }
+
+    #[test]
+    fn extent_ignores_a_few_rows_with_another_time_to_live() {
+        let mut candidates = Candidates::default();
+        assert_eq!(candidates.extent_ms(), None);
+        for expires_ms in (3_600_000..=3_601_000).chain([60_000, 60_010, u64::MAX]) {
+            candidates.add(expires_ms, b"k");
+        }
+        assert_eq!(candidates.extent_ms(), Some((3_600_000, 3_601_000)));
     }
 
     #[test]

@@ -69,6 +69,9 @@ impl ShareGate {
             if needed > headroom.free {
                 if demands.request(core.shard_id(), limit, needed) {
                     awaited = Some(limit);
+                } else if has_waited && limit == Limit::Bound && bytes > headroom.share {
+                    // That there is no room for so large a write says nothing about the next one.
+                    demands.withdraw(core.shard_id(), limit);
                 }
             } else if headroom.free - needed < headroom.share / HEADROOM_DIVISOR {
                 demands.request(core.shard_id(), limit, 0);

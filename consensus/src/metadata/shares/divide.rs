@@ -88,14 +88,22 @@ impl Division<'_> {
     }
 
     /// What each shard holds and wants. Half of the rest is divided equally, and half goes where growth is likely.
+    ///
+    /// Small requests come first, and one that does not fit gets only such a part, so it cannot starve the others.
     fn targets(&self, held: &[u64]) -> Vec<u64> {
-        let spare = self.limit.saturating_sub(sum(held));
-        let wanted = self.each(|shard| shard.wanted);
-        let served = sum(&wanted).min(spare);
-        let rest = spare - served;
-        let growth = if served > 0 { self.each(|shard| shard.wanted.min(1)) } else { held.to_vec() };
+        let mut rest = self.limit.saturating_sub(sum(held));
+        let mut served = self.each(|shard| shard.wanted);
+        let growth = if sum(&served) > 0 { self.each(|shard| shard.wanted.min(1)) } else { held.to_vec() };
+        let mut ascending: Vec<&mut u64> = served.iter_mut().collect();
+        ascending.sort();
+        for bytes in ascending {
+            match rest.checked_sub(*bytes) {
+                Some(left) => rest = left,
+                None => *bytes = 0,
+            }
+        }
         let headroom = add(&spread(rest / 2, &self.each(|_| 1)), &spread(rest - rest / 2, &growth));
-        add(&add(held, &spread(served, &wanted)), &headroom)
+        add(&add(held, &served), &headroom)
     }
 
     fn grant(&self, targets: &[u64]) -> Option<Vec<u64>> {
@@ -113,8 +121,8 @@ impl Division<'_> {
         let mut is_useful = false;
         let mut shares = Vec::with_capacity(targets.len());
         for (shard, target) in self.shards.iter().zip(targets) {
-            let gain_min = if shard.wanted > free(shard) { 0 } else { free(shard) };
-            is_useful |= shard.wanted > 0 && target.saturating_sub(shard.share) > gain_min;
+            let lets_fit = (free(shard) + 1..=target.saturating_sub(shard.used)).contains(&shard.wanted);
+            is_useful |= lets_fit || (shard.wanted > 0 && target.saturating_sub(shard.share) > free(shard));
             shares.push(shard.share.min(*target));
         }
         is_useful.then_some(shares)
@@ -243,6 +251,12 @@ mod tests {
     fn queue_gets_room_from_a_full_cache() {
         let after = converge(20_000, vec![fill(10_000, 10_000, 100, None), fill(10_000, 10_000, 100, Some(1))]);
         assert!(free(&after[0]) >= 100, "{after:?}");
+    }
+
+    #[test]
+    fn write_that_cannot_fit_leaves_room_to_the_others() {
+        let after = converge(30_000, [0, 500, 900_000].map(|wanted| fill(10_000, 3_000, wanted, Some(1))).into());
+        assert!(after.iter().all(|shard| shard.used == 3_000 && free(shard) > 3_000), "{after:?}");
     }
 
     fn any_shards() -> impl Strategy<Value = Vec<ShardFill>> {

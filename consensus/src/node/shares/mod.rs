@@ -3,7 +3,7 @@
 //! A node divides a limit when one of its shards requests room, and the metadata leader when the limit is
 //! overcommitted. The command is a compare-and-set, so several nodes may try at once, and a failover loses no state.
 //!
-//! **Invariant.** Without a request or an overcommitted limit, no message is sent.
+//! **Invariant.** From feature version 6, no message is sent without a request or an overcommitted limit.
 
 pub(super) mod report;
 
@@ -18,7 +18,7 @@ use crate::{
         },
     },
 };
-use kvorum_api::{KeyspaceId, ShardId};
+use kvorum_api::{Feature, KeyspaceId, ShardId};
 use kvorum_storage::cp_shard::fill::ShardFill;
 use report::Reports;
 use std::{
@@ -35,6 +35,9 @@ const APPLY_MS_MAX: u64 = 2_000;
 
 /// A new or lower limit is divided without the shards that have not applied it after this time.
 const ABSENCE_MS_MAX: u64 = 30_000;
+
+/// A shard that evicts or trims has less than this fraction of its share free in between.
+const SLACK_DIVISOR: u64 = 8;
 
 /// The limits to divide, each with the requests of this node's shards.
 type Work = BTreeMap<(KeyspaceId, Limit), Vec<(ShardId, Demand)>>;
@@ -72,12 +75,11 @@ pub(super) async fn run_round(node: &Node) {
         follows_up |= matches!(decision, Decision::Change(_) | Decision::Wait { is_recent: true });
         for (shard, demand) in requests {
             let fill = reports.get(&shard).map(|report| report.fill(limit)).unwrap_or_default();
-            let is_short = fill.used.saturating_add(fill.wanted) > fill.share;
             match decision {
                 Decision::Change(_) => demands.set_denied(shard, limit, false),
                 Decision::Wait { .. } if demand.is_denied() => demands.set_denied(shard, limit, true),
-                Decision::Keep if is_short => demands.set_denied(shard, limit, true),
-                Decision::Wait { .. } | Decision::Keep => {}
+                Decision::Keep => demands.set_denied(shard, limit, lacks_room(&fill, demand.is_denied())),
+                Decision::Wait { .. } => {}
             }
         }
     }
@@ -85,6 +87,13 @@ pub(super) async fn run_round(node: &Node) {
         sleep(FOLLOW_UP_DELAY).await;
         demands.division_work.notify_one();
     }
+}
+
+/// Most writes of a full cache fit in what the last eviction has freed. Its denial must outlast those, or its writes
+/// would wait again and again.
+fn lacks_room(fill: &ShardFill, was_denied: bool) -> bool {
+    let slack = if was_denied { fill.share / SLACK_DIVISOR } else { 0 };
+    fill.used.saturating_add(fill.wanted) > fill.share - slack
 }
 
 /// Denies the requests for shares that cannot move.
@@ -99,7 +108,10 @@ fn find_work(node: &Node, map: &ClusterMap) -> Work {
     }
     for row in map.keyspaces.values().filter(|row| !row.is_dropped()) {
         for limit in Limit::ALL {
-            if SharedLimit::of(map, row, limit).is_overcommitted() && node.metadata.is_leader() {
+            let shared = SharedLimit::of(map, row, limit);
+            // A shard that an older build leads requests nothing.
+            let is_polled = !map.has(Feature::MovingShares) && shared.is_movable() && map.shard_count(row.id) > 1;
+            if (shared.is_overcommitted() || is_polled) && node.metadata.is_leader() {
                 work.entry((row.id, limit)).or_default();
             }
         }
@@ -121,6 +133,8 @@ fn decide(map: &ClusterMap, row: &KeyspaceRow, limit: Limit, reports: &Reports, 
     for (at, shard) in shards.iter().enumerate() {
         let fill = match reports.get(&shard.shard).map(|report| report.fill(limit)) {
             Some(fill) if fill.changed_ms == shared.changed_ms => fill,
+            // Its count under the previous limit is better than a guess.
+            Some(fill) if is_overdue && fill.share > 0 && !fill.is_counting => fill,
             _ if is_overdue => ShardFill { used: proportional[at], ..ShardFill::default() },
             _ => return Decision::Wait { is_recent },
         };
@@ -132,4 +146,18 @@ fn decide(map: &ClusterMap, row: &KeyspaceRow, limit: Limit, reports: &Reports, 
     }
     let Some(shares) = divide(shared.bytes, &fills) else { return Decision::Keep };
     Decision::Change(Box::new(shared.command(shards.iter().map(|shard| shard.shard).zip(shares).collect())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denial_lasts_between_evictions_and_ends_with_room() {
+        let fill = |used, wanted| ShardFill { share: 6_400, used, wanted, ..ShardFill::default() };
+        assert!(!lacks_room(&fill(6_300, 1), false));
+        assert!(lacks_room(&fill(6_390, 20), false));
+        assert!(lacks_room(&fill(6_300, 1), true));
+        assert!(!lacks_room(&fill(5_000, 1), true));
+    }
 }

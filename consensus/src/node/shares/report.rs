@@ -166,7 +166,9 @@ fn decode(topic: Topic, answer: Bytes) -> Reports {
     let usages: BTreeMap<ShardId, ShardUsage> = field::decode("bound usage", answer, FORMAT).unwrap_or_default();
     let mut reports = Reports::new();
     for (shard, ShardUsage { applied_index, changed_ms, share, used, is_counting, .. }) in usages {
-        let bound = ShardFill { changed_ms, share, used, is_counting, ..ShardFill::default() };
+        // These answers have no requests. Older builds expect room once they are three quarters full.
+        let wanted = u64::from(used >= share - share / 4);
+        let bound = ShardFill { changed_ms, share, used, wanted, is_counting, ages: None };
         reports.insert(shard, Report { applied_index, bound, history: ShardFill::default() });
     }
     reports
@@ -176,6 +178,14 @@ fn decode(topic: Topic, answer: Bytes) -> Reports {
 mod tests {
     use super::*;
     use kvorum_storage::golden::golden;
+
+    #[test]
+    fn nearly_full_shard_of_an_older_build_wants_room() {
+        for (used, wanted) in [(70, 0), (80, 1)] {
+            let usages = BTreeMap::from([(ShardId(1), ShardUsage { share: 100, used, ..ShardUsage::default() })]);
+            assert_eq!(decode(Topic::BoundUsage, field::encode(FORMAT, &usages))[&ShardId(1)].bound.wanted, wanted);
+        }
+    }
 
     #[test]
     fn report_golden_bytes() {
