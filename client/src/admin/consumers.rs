@@ -10,6 +10,9 @@ use crate::{
 };
 use kvorum_api::{live, proto};
 
+/// A replay ends after so many calls in a row, of a few seconds each, in which the receiver only asks for a pause.
+const IDLE_REPLAY_CALLS_MAX: u32 = 24;
+
 impl Admin {
     /// Creates a [consumer](crate::consumer) of a CP keyspace that keeps the values of its changes. Every write that
     /// is acknowledged after this returns is delivered.
@@ -92,6 +95,7 @@ impl Admin {
         let mut after = String::new();
         let mut has_conflicts = false;
         let mut delivered_before_pass = 0;
+        let mut idle_calls = 0;
         loop {
             let reply = self.replay_after(name, after).await?;
             after = reply.after;
@@ -102,6 +106,11 @@ impl Admin {
                 summary.problem = Some(reply.rejection);
             } else if reply.delivered == 0 && !reply.failure.is_empty() {
                 summary.problem = Some(reply.failure);
+                return Ok(summary);
+            }
+            idle_calls = if reply.finished || reply.delivered + reply.rejected > 0 { 0 } else { idle_calls + 1 };
+            if idle_calls == IDLE_REPLAY_CALLS_MAX {
+                summary.problem = Some("the receiver has asked for a long pause".to_owned());
                 return Ok(summary);
             }
             if !reply.finished {

@@ -11,14 +11,17 @@ use crate::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_api::{
-    Mode, ReadLevel,
+    Mode, ReadLevel, Sharding,
     consumer::Event,
     frame::{Condition, Operation},
 };
 use kvorum_consensus::metadata::ConsumerRow;
 use serde_json::json;
-use std::{collections::BTreeSet, sync::Arc};
-use tokio::sync::Semaphore;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 /// The most dead letters that are counted, or listed at once.
 const LETTERS_MAX: usize = 10_000;
@@ -73,21 +76,41 @@ impl LetterId {
     }
 }
 
+/// Where a count ends.
+#[derive(Clone, Copy)]
+pub struct CountLimits {
+    pub letters_max: usize,
+    /// In a keyspace that is sharded by hash, these include the keys of all other rows.
+    pub keys_max: usize,
+    pub timeout: Duration,
+}
+
+impl CountLimits {
+    pub const STATUS: Self =
+        CountLimits { letters_max: LETTERS_MAX, keys_max: 50_000, timeout: Duration::from_secs(2) };
+    pub const METRIC: Self = CountLimits { keys_max: 1_000_000, ..Self::STATUS };
+    pub const FIRST: Self = CountLimits { letters_max: 1, ..Self::STATUS };
+}
+
 /// The dead letters of one consumer.
 pub struct DeadLetters {
     frontend: Arc<Frontend>,
     keyspace: String,
     prefix: String,
     level: ReadLevel,
+    sharding: Sharding,
 }
 
 impl DeadLetters {
     /// `None` if the consumer has no dead-letter keyspace, or that is dropped.
     pub fn of(frontend: &Arc<Frontend>, consumer: &ConsumerRow) -> Option<Self> {
         let keyspace = consumer.dead_letter.clone()?;
-        let mode = frontend.node.map().keyspace(&keyspace)?.mode;
-        let level = if mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::Quorum };
-        Some(DeadLetters { frontend: frontend.clone(), keyspace, prefix: format!("{}/", consumer.name), level })
+        let map = frontend.node.map();
+        let row = map.keyspace(&keyspace)?;
+        let level = if row.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::Quorum };
+        let sharding = row.sharding;
+        let prefix = format!("{}/", consumer.name);
+        Some(DeadLetters { frontend: frontend.clone(), keyspace, prefix, level, sharding })
     }
 
     /// Reads any one replica, which needs no leader.
@@ -96,24 +119,27 @@ impl DeadLetters {
         DeadLetters { level, ..self }
     }
 
-    /// Their number, up to `LETTERS_MAX`.
-    pub async fn count(&self) -> Result<u64, Error> {
-        let _permit = COUNTS.acquire().await;
-        let mut pages = self.scan_keys().await?;
-        let mut count = 0;
-        while count < LETTERS_MAX {
-            let Some(page) = pages.try_next().await? else { break };
-            count += page.entries.iter().filter_map(|entry| self.id_of(&entry.key)).count();
+    /// Their number, or as many as were found within the limits. `None` if it is unknown whether there are any.
+    pub async fn count(&self, limits: CountLimits) -> Option<u64> {
+        let until = Instant::now() + limits.timeout;
+        let _permit = timeout_at(until, COUNTS.acquire()).await.ok()?;
+        let mut request = self.scan_request(limits.timeout);
+        request.limit = limits.keys_max as u64;
+        if self.sharding == Sharding::Hash {
+            // The limit would not count the keys that a filter drops.
+            request.range = KeyRange::default();
         }
-        Ok(count.min(LETTERS_MAX) as u64)
+        let pages = timeout_at(until, self.scan(request)).await.ok()?.ok()?;
+        count_letters(pages, &self.prefix, limits, until).await
     }
 
     /// The lowest ids above `after`. It reads all keys, because they are stored in another order.
-    pub async fn list(&self, after: Option<&LetterId>) -> Result<BTreeSet<LetterId>, Error> {
-        let mut pages = self.scan_keys().await?;
+    pub async fn list(&self, after: Option<&LetterId>, timeout: Duration) -> Result<BTreeSet<LetterId>, Error> {
+        let mut pages = self.scan(self.scan_request(timeout)).await?;
         let mut ids = BTreeSet::new();
         while let Some(page) = pages.try_next().await? {
-            ids.extend(page.entries.iter().filter_map(|entry| self.id_of(&entry.key)).filter(|id| Some(id) > after));
+            let found = page.entries.iter().filter_map(|entry| id_of(&self.prefix, &entry.key));
+            ids.extend(found.filter(|id| Some(id) > after));
             while ids.len() > LETTERS_MAX {
                 ids.pop_last();
             }
@@ -136,16 +162,20 @@ impl DeadLetters {
         Box::pin(self.frontend.write_with_retries(&caller, request, Throttling::Wait)).await.map(drop)
     }
 
-    async fn scan_keys(&self) -> Result<ScanStream, Error> {
-        let caller = node_caller(&self.frontend, CALL);
-        let request = ScanRequest {
-            header: self.header(),
+    /// Without the timeout, a scan that nobody reads any more would keep its slot while a shard is down.
+    fn scan_request(&self, timeout: Duration) -> ScanRequest {
+        ScanRequest {
+            header: RequestHeader { timeout: Some(timeout), ..self.header() },
             range: KeyRange::of_prefix(self.prefix.clone().into()),
             level: Some(self.level),
             keys_only: true,
             full_scan: true,
             ..ScanRequest::default()
-        };
+        }
+    }
+
+    async fn scan(&self, request: ScanRequest) -> Result<ScanStream, Error> {
+        let caller = node_caller(&self.frontend, CALL);
         Box::pin(scan::open(&self.frontend, &caller, request)).await
     }
 
@@ -156,16 +186,48 @@ impl DeadLetters {
     fn key_of(&self, id: &LetterId) -> Bytes {
         format!("{}{}", self.prefix, id.text).into()
     }
+}
 
-    /// `None` for another row of the keyspace.
-    fn id_of(&self, key: &[u8]) -> Option<LetterId> {
-        LetterId::parse(str::from_utf8(key).ok()?.strip_prefix(self.prefix.as_str())?)
+/// `None` for another row of the keyspace.
+fn id_of(prefix: &str, key: &[u8]) -> Option<LetterId> {
+    LetterId::parse(str::from_utf8(key).ok()?.strip_prefix(prefix)?)
+}
+
+async fn count_letters(mut pages: ScanStream, prefix: &str, limits: CountLimits, until: Instant) -> Option<u64> {
+    let mut letters: usize = 0;
+    let mut keys = 0;
+    while letters < limits.letters_max && keys < limits.keys_max {
+        let Ok(Ok(page)) = timeout_at(until, pages.try_next()).await else { break };
+        let Some(page) = page else { return Some(letters as u64) };
+        keys += page.entries.len();
+        letters += page.entries.iter().filter_map(|entry| id_of(prefix, &entry.key)).count();
     }
+    if letters == 0 { None } else { Some(letters.min(limits.letters_max) as u64) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::{StreamExt as _, stream};
+    use kvorum_api::proto;
+
+    fn endless(key: &'static str) -> ScanStream {
+        let entries = vec![proto::Entry { key: Bytes::from(key), ..proto::Entry::default() }; 100];
+        stream::repeat(proto::ScanReply { receipt: None, entries }).map(Ok).boxed()
+    }
+
+    async fn count(pages: ScanStream) -> Option<u64> {
+        count_letters(pages, "mail/", CountLimits::STATUS, Instant::now()).await
+    }
+
+    #[tokio::test]
+    async fn count_of_a_large_or_silent_keyspace_ends_and_is_never_zero() {
+        assert_eq!(count(endless("other/1-2-3").take(2).boxed()).await, Some(0));
+        assert_eq!(count(endless("other/1-2-3")).await, None);
+        assert_eq!(count(endless("mail/1-2-3")).await, Some(10_000));
+        assert_eq!(count(stream::pending().boxed()).await, None);
+        assert_eq!(count(endless("mail/1-2-3").take(1).chain(stream::pending()).boxed()).await, Some(100));
+    }
 
     #[test]
     fn ids_are_ordered_by_their_numbers() {

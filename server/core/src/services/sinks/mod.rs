@@ -22,7 +22,7 @@ use crate::{
     config::ConfigError,
     frontend::Frontend,
 };
-use dead_letter::DeadLetters;
+use dead_letter::{CountLimits, DeadLetters};
 use kvorum_api::{
     ShardId,
     consumer::{ConsumerId, Start},
@@ -107,7 +107,6 @@ impl Sinks {
         loop {
             sleep(COUNT_INTERVAL).await;
             let map = frontend.node.map();
-            let previous = self.dead_letter_counts();
             let mut counts = BTreeMap::new();
             for (id, status) in Box::pin(frontend.node.consumers().local_status()).await {
                 let Some(row) = map.consumers.get(&id) else { continue };
@@ -115,8 +114,7 @@ impl Sinks {
                     continue;
                 }
                 let Some(letters) = DeadLetters::of(&frontend, row) else { continue };
-                let counted = letters.with_stale_reads().count().await.ok();
-                if let Some(count) = counted.or(previous.get(&row.name).copied()) {
+                if let Some(count) = letters.with_stale_reads().count(CountLimits::METRIC).await {
                     counts.insert(row.name.clone(), count);
                 }
             }

@@ -25,13 +25,17 @@ pub struct Replay<'a> {
 impl Replay<'_> {
     /// Replays the dead letters above `after`, and starts no attempt once `duration` has passed.
     pub async fn run(&self, after: Option<LetterId>, duration: Duration) -> Result<ReplayConsumerReply, Error> {
-        let ids = self.letters.list(after.as_ref()).await?;
+        let ids = self.letters.list(after.as_ref(), self.frontend.limits.request_timeout_max).await?;
         let until = Instant::now() + duration;
         let after = after.map(|id| id.text).unwrap_or_default();
         let mut reply = ReplayConsumerReply { after, finished: ids.is_empty(), ..ReplayConsumerReply::default() };
         for id in ids {
             let Some(row) = self.letters.read(&id).await? else { continue };
-            let outcome = match self.event_of(&row).await? {
+            let event = self.event_of(&row).await?;
+            if !self.is_consumer_unchanged() {
+                break;
+            }
+            let outcome = match event {
                 Some(event) => self.send(&event, until).await,
                 None => Ok(Outcome::Rejected("its row holds no event of this consumer".to_owned())),
             };
@@ -49,13 +53,21 @@ impl Replay<'_> {
                 }
                 Ok(Outcome::Retry) => break,
                 Err(failure) => {
-                    reply.failure = failure;
+                    reply.failure = format!("event {}: {failure}", id.text);
                     break;
                 }
             }
             reply.after = id.text;
         }
         Ok(reply)
+    }
+
+    /// After a drop, a current row may come from another keyspace of the same name.
+    fn is_consumer_unchanged(&self) -> bool {
+        let map = self.frontend.node.map();
+        let Some(row) = map.consumer(&self.source.consumer) else { return false };
+        let Some(keyspace) = map.keyspaces.get(&row.keyspace) else { return false };
+        row.run == self.source.run && !row.is_paused && !keyspace.is_dropped() && keyspace.name == self.source.keyspace
     }
 
     async fn event_of(&self, row: &[u8]) -> Result<Option<Event>, Error> {

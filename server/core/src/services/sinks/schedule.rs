@@ -42,6 +42,8 @@ const PAUSES_PER_DOUBLING: u32 = 8;
 struct Breaker {
     /// Rejected since the last event that was done; at most `BREAKER_KEYS`.
     keys: BTreeSet<Bytes>,
+    /// Since then too, of any keys.
+    rejections: usize,
     pauses: u32,
     /// Since the last pause.
     probes: u32,
@@ -61,6 +63,7 @@ impl Breaker {
     fn record_rejection(&mut self, key: Bytes) {
         if !self.is_open() && !self.is_bypassed {
             self.keys.insert(key);
+            self.rejections += 1;
         }
     }
 
@@ -119,8 +122,9 @@ impl Schedule {
         self.round >= Some(CONFLICT_ROUNDS_MAX)
     }
 
-    pub fn is_breaker_open(&self) -> bool {
-        self.breaker.is_open()
+    /// True while the breaker is open, and also if the rejections have too few keys to open it.
+    pub fn is_all_rejected(&self) -> bool {
+        self.breaker.rejections >= BREAKER_KEYS
     }
 
     pub fn close_breaker(&mut self) {
@@ -330,6 +334,18 @@ mod tests {
     #[test]
     fn wrong_receiver_leaves_most_of_the_backlog() {
         assert!(deliver(1_000, 1_000, |_, now| now < Duration::from_secs(60)).rejected < 50);
+    }
+
+    #[test]
+    fn rejections_of_one_key_are_reported_but_not_slowed() {
+        let mut schedule = schedule_of([7; BREAKER_KEYS + 1]);
+        for index in 0..BREAKER_KEYS {
+            assert!(!schedule.is_all_rejected());
+            assert_eq!(schedule.record(&[index], &[REJECTED], true), Duration::ZERO);
+        }
+        assert!(schedule.is_all_rejected());
+        schedule.record(&[BREAKER_KEYS], &[Outcome::Done], true);
+        assert!(!schedule.is_all_rejected());
     }
 
     #[test]

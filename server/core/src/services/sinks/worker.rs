@@ -2,7 +2,7 @@
 
 use super::{
     Assignments, current_row,
-    dead_letter::{DeadLetter, DeadLetters},
+    dead_letter::{CountLimits, DeadLetter, DeadLetters},
     outlet::Outlet,
     schedule::Schedule,
 };
@@ -29,7 +29,7 @@ const CONFIRMATION_AGE_MAX: Duration = Duration::from_millis(10);
 /// The pause after a fetch that failed, as that of a lost consumer does.
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How often an idle worker with an open circuit breaker checks whether dead letters are left.
+/// How often an idle worker whose events were all rejected checks whether dead letters are left.
 const BREAKER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A shorter pause that the receiver asks for is not shown as a problem.
@@ -37,6 +37,8 @@ const REPORTED_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// A receiver that is nearly full fails and recovers many times a second.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+const ALL_REJECTED: &str = "the receiver rejects every event";
 
 /// A consumer and a shard that this node leads. The problem that it has reported is cleared when it is dropped.
 pub struct Assignment {
@@ -118,7 +120,7 @@ impl Worker {
         options.events_max = self.outlet.config.batch_events_max;
         options.lease = self.lease();
         while self.assignment.is_current() {
-            options.wait = if self.schedule.is_breaker_open() {
+            options.wait = if self.schedule.is_all_rejected() {
                 BREAKER_CHECK_INTERVAL
             } else {
                 Duration::from_millis(CONSUMER_WAIT_MS_MAX)
@@ -169,18 +171,22 @@ impl Worker {
 
     /// Without new events to probe with, only a replay shows that the receiver works again.
     async fn close_breaker_after_replay(&mut self) {
-        if !self.schedule.is_breaker_open() {
+        if !self.schedule.is_all_rejected() {
             return;
         }
         let Assignment { frontend, id, .. } = &self.assignment;
         let letters = frontend.node.map().consumers.get(id).and_then(|row| DeadLetters::of(frontend, row));
         let count = match letters {
-            Some(letters) => letters.with_stale_reads().count().await.ok(),
+            Some(letters) => letters.count(CountLimits::FIRST).await,
             None => Some(0),
         };
         if count == Some(0) {
             self.schedule.close_breaker();
             self.assignment.clear_problem();
+        } else {
+            // A failed fetch, a reset or the check of a table may have cleared the report.
+            let message = self.assignment.problem.clone().unwrap_or_else(|| ALL_REJECTED.to_owned());
+            self.assignment.report(false, message);
         }
     }
 
@@ -225,7 +231,8 @@ impl Worker {
         if self.schedule.is_retrying_conflicts() && outlet.wants_current_row() {
             let refreshed = current_row::refresh(&frontend, &self.assignment.source.keyspace, &mut events).await;
             if let Err(error) = refreshed {
-                return Some(self.fail(format!("the rows in conflict cannot be read: {}", error.message())));
+                // The error's message may quote a key.
+                return Some(self.fail(format!("the rows in conflict cannot be read ({:?})", error.reason())));
             }
         }
         let started = Instant::now();
@@ -282,8 +289,8 @@ impl Worker {
         let pause = self.schedule.record(sent, &outcomes, is_fast);
         if let Some(SinkProblem { is_stopped, message }) = store_problem {
             self.assignment.report(is_stopped, message);
-        } else if let Some(why) = rejection.filter(|_| self.schedule.is_breaker_open()) {
-            self.assignment.report(false, format!("the receiver rejects every event, so delivery is slowed: {why}"));
+        } else if let Some(why) = rejection.filter(|_| self.schedule.is_all_rejected()) {
+            self.assignment.report(false, format!("{ALL_REJECTED}: {why}"));
         } else if let Some(message) = problem {
             self.assignment.report(false, message);
         } else {

@@ -10,7 +10,7 @@ use crate::{
     services::{
         admin::AdminCall,
         sinks::{
-            dead_letter::{DeadLetters, LetterId},
+            dead_letter::{CountLimits, DeadLetters, LetterId},
             replay::Replay,
         },
         snapshot::moment::refresh_map,
@@ -28,9 +28,6 @@ use std::time::Duration;
 
 /// How long a status waits for a shard's leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a status waits for the count of dead letters.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long one call replays dead letters.
 const REPLAY_DURATION_MAX: Duration = Duration::from_secs(5);
@@ -237,10 +234,11 @@ async fn status(call: &AdminCall, consumer: &Definition, deadline: Deadline) -> 
         Err(error) => return Err(error.into()),
     }
     if let Some(letters) = DeadLetters::of(&call.context.frontend, &consumer.row) {
-        let time_limit = COUNT_TIMEOUT.min(deadline.time_left() / 2);
-        match tokio::time::timeout(time_limit, Box::pin(letters.count())).await {
-            Ok(Ok(count)) => status.dead_letters = count,
-            Ok(Err(_)) | Err(_) => status.are_dead_letters_unknown = true,
+        let mut limits = CountLimits::STATUS;
+        limits.timeout = limits.timeout.min(deadline.time_left() / 2);
+        match Box::pin(letters.count(limits)).await {
+            Some(count) => status.dead_letters = count,
+            None => status.are_dead_letters_unknown = true,
         }
     }
     Ok(status)
