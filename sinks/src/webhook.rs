@@ -23,8 +23,13 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_millis(100);
 const REJECTIONS: [StatusCode; 3] =
     [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
 
-/// The statuses of a server or proxy whose own time limit has passed.
-const TIMEOUTS: [StatusCode; 2] = [StatusCode::REQUEST_TIMEOUT, StatusCode::GATEWAY_TIMEOUT];
+/// The statuses of a server or proxy that has given up a request, perhaps at a time limit of its own.
+const TIMEOUTS: [StatusCode; 4] = [
+    StatusCode::REQUEST_TIMEOUT,
+    StatusCode::INTERNAL_SERVER_ERROR,
+    StatusCode::BAD_GATEWAY,
+    StatusCode::GATEWAY_TIMEOUT,
+];
 
 pub struct WebhookSink {
     client: Client,
@@ -54,7 +59,12 @@ impl WebhookSink {
             .body(body);
         let response = match request.send().await {
             Ok(response) => response,
-            Err(error) => return Err(SinkError::caused("the webhook cannot be reached", &error.without_url())),
+            Err(error) => {
+                // A server may close the connection at its time limit.
+                let was_connected = !error.is_connect();
+                let failure = SinkError::caused("the webhook cannot be reached", &error.without_url());
+                return Err(if was_connected { SinkError::TimedOut(failure.to_string()) } else { failure });
+            }
         };
         let status = response.status();
         let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());

@@ -128,6 +128,22 @@ async fn webhook_that_misbehaves_or_rejects_shows_why_and_misses_nothing() {
 }
 
 #[tokio::test]
+async fn webhook_that_breaks_off_large_requests_gets_at_most_twice_the_events() {
+    let mut receiver = Receiver::new();
+    receiver.behave(Behaviour::CloseAbove(3));
+    receiver.start();
+    let shop = Shop::start(1, 1, &webhook(&receiver).replace("500ms", "30s")).await;
+    for number in 0..40 {
+        shop.put(&format!("order/{number}"), "fine").await;
+    }
+    shop.create("mail", "hook", |spec| spec.start = Start::Begin).await;
+    shop.until_drained("mail").await;
+    let events = receiver.events("mail");
+    assert_eq!(keys(&events).len(), 40);
+    assert!(events.len() <= 80, "{} events", events.len());
+}
+
+#[tokio::test]
 async fn retry_after_holds_back_every_worker_of_the_sink() {
     let mut receiver = Receiver::new();
     receiver.behave(Behaviour::ThrottleOnce(600));

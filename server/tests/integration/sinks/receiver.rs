@@ -28,6 +28,8 @@ pub enum Behaviour {
     Endless(u16),
     /// Takes a request with more events than this, but does not answer it.
     SlowAbove(usize),
+    /// As `SlowAbove`, but it closes the connection.
+    CloseAbove(usize),
     /// Answers a request with more events than this with 503.
     FullAbove(usize),
     /// Asks for a pause of so many seconds, and then accepts all.
@@ -115,7 +117,11 @@ async fn serve(mut stream: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
         let status = match behaviour {
             Behaviour::RejectPoison if request.body.contains(POISON) => 422,
             Behaviour::FullAbove(events_max) if count > events_max => 503,
-            Behaviour::RejectPoison | Behaviour::AcceptAll | Behaviour::SlowAbove(_) | Behaviour::FullAbove(_) => 200,
+            Behaviour::RejectPoison
+            | Behaviour::AcceptAll
+            | Behaviour::SlowAbove(_)
+            | Behaviour::CloseAbove(_)
+            | Behaviour::FullAbove(_) => 200,
             Behaviour::ThrottleOnce(_) => 429,
             Behaviour::Redirect => 307,
             Behaviour::Hang => 0,
@@ -128,6 +134,7 @@ async fn serve(mut stream: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
         match behaviour {
             Behaviour::Hang => return stream.read_u8().await.map(drop),
             Behaviour::SlowAbove(events_max) if count > events_max => return stream.read_u8().await.map(drop),
+            Behaviour::CloseAbove(events_max) if count > events_max => return Ok(()),
             Behaviour::ThrottleOnce(seconds) => {
                 state.lock().behaviour = Behaviour::AcceptAll;
                 let answer = format!("{head}retry-after: {seconds}\r\ncontent-length: 0\r\n\r\n");
