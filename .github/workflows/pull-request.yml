@@ -20,4 +20,6 @@ jobs:
         command: [test, lint]
     steps:
       - uses: actions/checkout@v4
+      # The tests download PostgreSQL, which needs current package lists.
+      - run: sudo apt-get update -q
       - run: ./dev ${{ matrix.command }}

@@ -61,7 +61,7 @@ impl ServerCertVerifier for LibpqVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
         if self.trusted.iter().any(|trusted| trusted[..] == certificate[..]) {
-            check_validity(certificate, now)?;
+            check_period_and_purpose(certificate, now)?;
         } else {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
         }
@@ -96,7 +96,7 @@ impl ServerCertVerifier for LibpqVerifier {
     }
 }
 
-fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+fn check_period_and_purpose(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let (_, parsed) = parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let now = now.as_secs().cast_signed();
     if now < parsed.validity().not_before.timestamp() {
@@ -104,6 +104,10 @@ fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateEr
     }
     if now > parsed.validity().not_after.timestamp() {
         return Err(CertificateError::Expired);
+    }
+    let usage = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+    if usage.is_some_and(|usage| !usage.value.server_auth) {
+        return Err(CertificateError::InvalidPurpose);
     }
     Ok(())
 }

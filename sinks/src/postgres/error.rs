@@ -5,7 +5,7 @@
 use crate::{Outcome, SinkError, error::UNTRUSTED};
 use tokio_postgres::{
     Error,
-    error::{DbError, SqlState},
+    error::{DbError, Severity, SqlState},
 };
 
 /// The SQLSTATEs of connections, rollbacks, resources, locks, shutdowns and I/O.
@@ -25,6 +25,24 @@ fn is_raised(error: &DbError) -> bool {
     matches!(error.routine(), Some("exec_stmt_raise" | "exec_stmt_assert"))
 }
 
+/// Types such as `tsquery` and `ltree` report a bad value as a syntax error. One in a statement has a position.
+fn is_bad_literal(error: &DbError) -> bool {
+    *error.code() == SqlState::SYNTAX_ERROR && error.position().is_none() && error.where_().is_none()
+}
+
+/// Whether the error concerns the server, the login or the statement's text, and so quotes no row.
+fn is_about_server(error: &DbError) -> bool {
+    // An error with a context may come from a function, which can put a row anywhere in its SQL.
+    if error.where_().is_some() {
+        return false;
+    }
+    // The expression of a generated column, an index or a check can fail with these too, and has no context.
+    if is_among(error, &["0A", "3F", "42", "XX"]) && error.parsed_severity() == Some(Severity::Error) {
+        return error.position().is_some() || *error.code() == SqlState::INSUFFICIENT_PRIVILEGE;
+    }
+    is_among(error, &TEMPORARY) || is_among(error, &SETUP)
+}
+
 /// The error of a bad value, a constraint, a size limit or a trigger.
 pub struct Refusal {
     is_conflict: bool,
@@ -37,7 +55,7 @@ impl Refusal {
     /// Fails if no row is at fault.
     pub fn of(error: Error) -> Result<Self, SinkError> {
         let Some(cause) = error.as_db_error() else { return Err(failure(error)) };
-        if is_among(cause, &TEMPORARY) || (is_among(cause, &SETUP) && !is_raised(cause)) {
+        if is_among(cause, &TEMPORARY) || (is_among(cause, &SETUP) && !is_raised(cause) && !is_bad_literal(cause)) {
             return Err(failure(error));
         }
         let index = cause.constraint().filter(|_| *cause.code() == SqlState::UNIQUE_VIOLATION).map(str::to_owned);
@@ -52,15 +70,15 @@ impl Refusal {
 fn describe(error: &DbError) -> String {
     let message = error.message();
     let code = error.code().code();
-    // An error with a context may come from a function, which can put a row anywhere in its SQL.
-    let is_about_server = error.where_().is_none() && (is_among(error, &TEMPORARY) || is_among(error, &SETUP));
     let text = match code {
         _ if is_raised(error) => "a function raised an exception, which the server's log shows",
         "22021" => "the key or the value is not UTF-8, or contains NUL",
         "22P02" if message.starts_with("invalid input syntax for type") => message.split(':').next().unwrap_or(""),
         "57014" => "the statement was cancelled, or exceeded the sink's timeout",
-        _ if is_about_server || (code.starts_with("23") && error.schema().is_some()) => message,
-        _ if code.starts_with("22") => "the value does not fit a column, as the server's log shows",
+        _ if is_about_server(error) || (code.starts_with("23") && error.schema().is_some()) => message,
+        _ if code.starts_with("22") || is_bad_literal(error) => {
+            "the value does not fit a column, as the server's log shows"
+        }
         _ => "the statement failed, as the server's log shows",
     };
     format!("PostgreSQL: {text} (SQLSTATE {code})")

@@ -15,7 +15,7 @@ use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     task::JoinSet,
@@ -102,8 +102,11 @@ struct Connection {
 
 impl Pool {
     fn new(options: &PostgresOptions) -> Result<Self, PostgresError> {
+        // The driver lacks `verify-full`, and `require` verifies the certificate and the name here.
+        let with_require = options.url.replace("sslmode=verify-full", "sslmode=require");
+        let parsed = options.url.parse::<Config>().or_else(|_| with_require.parse::<Config>());
         // The parser's own message may quote a part of the password.
-        let config: Config = options.url.parse().map_err(|_| PostgresError::Url)?;
+        let config = parsed.map_err(|_| PostgresError::Url)?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
             return Err(PostgresError::Url);
         }
@@ -169,10 +172,11 @@ impl Pool {
     }
 
     async fn open(&self) -> Result<Connection, PostgresError> {
-        let (client, connection) = self.config.connect(self.tls.clone()).await?;
+        let (client, mut connection) = self.config.connect(self.tls.clone()).await?;
         let mut driver = JoinSet::new();
-        // The client's calls report the connection's errors.
-        driver.spawn(async move { drop(connection.await) });
+        // Awaiting the connection would log the notices of triggers. The client's calls report its errors.
+        driver
+            .spawn(async move { while let Some(Ok(_)) = poll_fn(|context| connection.poll_message(context)).await {} });
         Ok(Connection { client, _driver: driver })
     }
 }

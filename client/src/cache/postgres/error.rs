@@ -8,7 +8,7 @@ use thiserror::Error;
 pub(super) enum PostgresError {
     #[error(
         "the URL of PostgreSQL is not valid: write postgres://user:password@host:port/database, with special \
-         characters percent-encoded, and sslmode as disable, prefer or require"
+         characters percent-encoded, and sslmode as disable, prefer, require or verify-full"
     )]
     Url,
     #[error("the CA of PostgreSQL is not a certificate in PEM")]

@@ -212,7 +212,8 @@ async fn columns_keep_their_types_and_bad_input_is_refused() {
         (fixture.options("products").ttl(Duration::ZERO), "option ttl"),
         (PostgresOptions::new(fixture.postgres.url_of("stranger", "disable"), "products"), "password authentication"),
         (PostgresOptions::new(fixture.postgres.url_of("postgres", "require"), "products"), "give the server's CA"),
-        (PostgresOptions::new(fixture.postgres.url_of("postgres", "verify-full"), "products"), "URL"),
+        (PostgresOptions::new(fixture.postgres.url_of("postgres", "verify-full"), "products"), "give the server's CA"),
+        (PostgresOptions::new(fixture.postgres.url_of("postgres", "verify-ca"), "products"), "is not valid"),
     ] {
         let message = fixture.open(options).await.unwrap_err().to_string();
         assert!(message.contains(problem) && !message.contains(PASSWORD), "{message}");

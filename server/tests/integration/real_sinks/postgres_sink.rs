@@ -16,7 +16,11 @@ use kvorum_client::{
     cache::{PostgresBackend, PostgresOptions},
 };
 use kvorum_sinks::{Delivery, Outcome, PostgresTarget, Secret, Sink, SinkConfig, SinkError, Source, Target};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType,
+    ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth},
+    IsCa, KeyPair, date_time_ymd,
+};
 use std::time::Duration;
 
 const HOSTILE: &str = "'); DROP TABLE orders; --\" \\ $1 {NULL}";
@@ -272,6 +276,24 @@ async fn only_a_truncated_or_replaced_table_has_lost_its_rows() {
         sql.run(change).await;
         deliver(&*sink, run, &[event("b", 2, Some("2"))]).await.unwrap();
         assert_eq!(sink.table().unwrap().has_lost_rows(&source(run)).await, Ok(is_lost), "{change}");
+        // A node that has not learned of the last reset must not repeat it.
+        assert!(sink.table().unwrap().has_lost_rows(&source(run - 1)).await.is_err(), "{change}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn error_of_a_generated_column_quotes_no_value() {
+    let postgres = Postgres::create().await;
+    let generated = "search tsquery GENERATED ALWAYS AS (to_tsquery('simple', value)) STORED, \
+                     part float8 GENERATED ALWAYS AS (date_part(value, time '1:00')) STORED";
+    let table = format!("CREATE TABLE t (key text PRIMARY KEY, value text, {generated}, {SINK_COLUMNS})");
+    postgres.session().await.run(&table).await;
+    let sink = open(postgres.url(), "t");
+    for (value, code, is_rejected) in [("private words", "42601", true), ("year", "0A000", false)] {
+        let error = deliver(&*sink, 1, &[event("a", 1, Some(value))]).await.unwrap_err();
+        assert_eq!(matches!(error, SinkError::Rejected(_)), is_rejected, "{error}");
+        assert!(error.to_string().contains(code) && !error.to_string().contains(value), "{error}");
     }
 }
 
@@ -302,15 +324,17 @@ async fn self_signed_certificate_is_verified_as_its_mode_says() {
     postgres.session().await.run(&format!("CREATE TABLE t (key text UNIQUE, value text, {SINK_COLUMNS})")).await;
     let other_ca = postgres.ca_file().with_extension("other");
     std::fs::write(&other_ca, TestCa::new().pem()).unwrap();
-    for (alternative_name, last_year, accepted) in [
-        (Some("127.0.0.1"), 4000, "require verify-ca verify-full"),
-        (None, 4000, "verify-ca verify-full"),
-        (Some("other.invalid"), 4000, "verify-ca"),
-        (Some("127.0.0.1"), 2001, ""),
+    for (alternative_name, last_year, purpose, accepted) in [
+        (Some("127.0.0.1"), 4000, ServerAuth, "require verify-ca verify-full"),
+        (None, 4000, ServerAuth, "verify-ca verify-full"),
+        (Some("other.invalid"), 4000, ServerAuth, "verify-ca"),
+        (Some("127.0.0.1"), 2001, ServerAuth, ""),
+        (Some("127.0.0.1"), 4000, ClientAuth, ""),
     ] {
         let mut params = CertificateParams::new(Vec::from_iter(alternative_name.map(str::to_owned))).unwrap();
         params.distinguished_name.push(DnType::CommonName, "127.0.0.1");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.extended_key_usages = vec![purpose];
         params.not_after = date_time_ymd(last_year, 1, 1);
         let key = KeyPair::generate().unwrap();
         postgres.present(&params.self_signed(&key).unwrap().pem(), &key.serialize_pem()).await;

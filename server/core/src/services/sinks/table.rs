@@ -24,26 +24,30 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resets the consumer when its table was replaced or truncated. It runs from the end of the scan to that of the run.
+///
+/// Each reset follows a check of its own, which fails once a later run has written. So a node whose map is outdated
+/// does not keep resetting.
 pub async fn refill_when_lost(mut assignment: Assignment, outlet: Arc<Outlet>) {
     let node = assignment.frontend.node.clone();
-    let mut is_lost = false;
-    while !is_lost {
+    loop {
         sleep(CHECK_INTERVAL).await;
-        match outlet.turn().await.has_lost_rows(&assignment.source).await {
-            Ok(verdict) => {
-                is_lost = verdict;
-                assignment.clear_problem();
+        let is_lost = outlet.turn().await.has_lost_rows(&assignment.source).await;
+        if node.map().has_ended_run(assignment.id, assignment.source.run) {
+            return;
+        }
+        match is_lost {
+            Ok(false) => assignment.clear_problem(),
+            Ok(true) => {
+                let message = "the table was replaced or truncated: the consumer is reset to fill it";
+                assignment.report(false, message.to_owned());
+                let reset =
+                    MetadataCommand::Consumer(ConsumerChange::Reset { id: assignment.id, start: Start::Initial });
+                if let Err(error) = Box::pin(node.change_metadata(reset, RESET_TIMEOUT)).await {
+                    tracing::warn!(%error, consumer = assignment.source.consumer, "a consumer cannot be reset");
+                }
             }
             Err(error) => assignment.report(false, error.to_string()),
         }
-    }
-    while !node.map().has_ended_run(assignment.id, assignment.source.run) {
-        assignment.report(false, "the table was replaced or truncated: the consumer is reset to fill it".to_owned());
-        let reset = MetadataCommand::Consumer(ConsumerChange::Reset { id: assignment.id, start: Start::Initial });
-        if let Err(error) = Box::pin(node.change_metadata(reset, RESET_TIMEOUT)).await {
-            tracing::warn!(%error, consumer = assignment.source.consumer, "a consumer cannot be reset");
-        }
-        sleep(CHECK_INTERVAL).await;
     }
 }
 
