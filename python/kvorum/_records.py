@@ -155,8 +155,6 @@ class ConsumerInfo(NamedTuple):
     lag_seconds: float
     """The age of the oldest of them."""
     shards: list[ConsumerShard]
-    dead_letters: int | None = 0
-    """Its events in the dead-letter keyspace, up to 10,000; `None` if they could not be counted."""
 
 
 class Resolved(NamedTuple):
@@ -324,13 +322,9 @@ def error(kind: str, message: str, reason: str, details: Iterable[tuple[str, obj
 
 
 def consumer_info(
-    settings: tuple[Any, ...],
-    run: tuple[int, bool],
-    progress: tuple[Any, ...],
-    shards: list[ConsumerShard],
-    dead_letters: int | None,
+    settings: tuple[Any, ...], run: tuple[int, bool], progress: tuple[Any, ...], shards: list[ConsumerShard]
 ) -> ConsumerInfo:
-    return ConsumerInfo._make((*settings, *run, *progress, shards, dead_letters))
+    return ConsumerInfo._make((*settings, *run, *progress, shards))
 
 
 def incomplete(count: int, failures: list[tuple[bytes, errors.KvorumError]]) -> errors.KvorumError:

@@ -154,8 +154,7 @@ pub fn info(status: ConsumerStatus) -> Deferred {
     let on_full = on_full.unwrap_or_default().as_str();
     let settings = (name, keyspace, Data(prefix), start.as_str(), sink, dead_letter, on_full);
     let shards: Vec<Deferred> = status.shards.into_iter().map(shard_info).collect();
-    let dead_letters = if status.are_dead_letters_unknown { None } else { Some(status.dead_letters) };
-    Deferred::record("consumer_info", (settings, (status.run, status.is_paused), progress, shards, dead_letters))
+    Deferred::record("consumer_info", (settings, (status.run, status.is_paused), progress, shards))
 }
 
 fn shard_info(status: ShardStatus) -> Deferred {

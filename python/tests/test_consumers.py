@@ -46,7 +46,6 @@ def test_batch_comes_again_until_it_is_acknowledged(client: kvorum.Client, store
     store.put("mail/2", "kept")
     assert mailer.fetch(0.05) is None
     assert mailer.describe().state == "paused"
-    assert mailer.describe().dead_letters == 0
     mailer.resume()
     assert next(mailer).events[0].key == b"mail/2"
     assert mailer.reset("now").run > info.run
