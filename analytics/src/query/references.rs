@@ -31,7 +31,7 @@ pub struct Reference {
     /// Whether every use plainly needs a number.
     pub is_only_computed: bool,
     /// `table.name`, if the query reads the column only in place of that.
-    in_place_of: Option<String>,
+    pub in_place_of: Option<String>,
 }
 
 impl Reference {
