@@ -11,7 +11,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::ShardId;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::{Mutex as AsyncMutex, oneshot, watch},
     task::JoinSet,
@@ -25,7 +29,13 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(40);
 const OUTCOME_AGE_MAX: Duration = Duration::from_secs(3600);
 
 /// The outcomes that no call has reported yet, by consumer and event id.
-type Outcomes = BTreeMap<(String, String), (Outcome, Instant)>;
+type Outcomes = BTreeMap<(String, String), Answer>;
+
+struct Answer {
+    outcome: Outcome,
+    key: Bytes,
+    at: Instant,
+}
 
 /// By consumer and shard. An attempt's task holds the lock.
 type ShardLocks = BTreeMap<(String, ShardId), Arc<AsyncMutex<()>>>;
@@ -51,6 +61,8 @@ pub struct Attempt {
     /// In Unix milliseconds.
     pub now_ms: u64,
     consumer: String,
+    /// By event id.
+    keys: BTreeMap<String, Bytes>,
     outcomes: Arc<Mutex<Outcomes>>,
     throttled_until: Mutex<Instant>,
     /// Closed when the call ends.
@@ -59,7 +71,8 @@ pub struct Attempt {
 
 impl Attempt {
     pub fn record(&self, id: &str, outcome: Outcome) {
-        self.outcomes.lock().insert((self.consumer.clone(), id.to_owned()), (outcome, Instant::now()));
+        let answer = Answer { outcome, key: self.keys[id].clone(), at: Instant::now() };
+        self.outcomes.lock().insert((self.consumer.clone(), id.to_owned()), answer);
     }
 
     pub fn throttle(&self, until: Instant) {
@@ -99,6 +112,7 @@ impl<P: Producer> BrokerSink<P> {
         let attempt = Arc::new(Attempt {
             now_ms: delivery.now_ms,
             consumer: delivery.source.consumer.clone(),
+            keys: delivery.events.iter().map(|event| (event.id(), event.key.clone())).collect(),
             outcomes: self.outcomes.clone(),
             throttled_until: Mutex::new(Instant::now()),
             call,
@@ -109,7 +123,8 @@ impl<P: Producer> BrokerSink<P> {
         let error = match ended {
             Ok(Ok(())) => return Ok(report),
             Ok(Err(error)) => error,
-            Err(_) => SinkError::TimedOut(format!("no answer within {:?}: {}", delivery.timeout, P::TIMEOUT_ADVICE)),
+            // Not `TimedOut`: late answers count, so a smaller batch would only add round trips.
+            Err(_) => SinkError::Failed(format!("no answer within {:?}: {}", delivery.timeout, P::TIMEOUT_ADVICE)),
         };
         if report.wait.is_zero() && report.outcomes.iter().all(|outcome| *outcome == Outcome::Retry) {
             return Err(error);
@@ -148,14 +163,25 @@ impl<P: Producer> BrokerSink<P> {
         locks.entry((delivery.source.consumer.clone(), delivery.events[0].shard)).or_default().clone()
     }
 
+    /// A worker that restarts repeats events that were done. The later events of their keys must then follow again, or
+    /// the broker would end with an old value, so their outcomes are forgotten.
     fn unanswered(&self, delivery: Delivery<'_>) -> Vec<Message> {
+        let consumer = &delivery.source.consumer;
         let mut messages = Vec::new();
+        let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
+        let mut answered = BTreeSet::new();
         for event in delivery.events {
             let id = event.id();
-            if !self.outcomes.lock().contains_key(&(delivery.source.consumer.clone(), id.clone())) {
+            if !keys.contains(&event.key[..]) && self.outcomes.lock().contains_key(&(consumer.clone(), id.clone())) {
+                answered.insert(id);
+            } else {
+                keys.insert(&event.key[..]);
                 messages.push(Message { id, key: event.key.clone(), body: json::event_line(event) });
             }
         }
+        let mut recorded = self.outcomes.lock();
+        recorded
+            .retain(|(name, id), answer| name != consumer || answered.contains(id) || !keys.contains(&answer.key[..]));
         messages
     }
 
@@ -164,10 +190,10 @@ impl<P: Producer> BrokerSink<P> {
         let mut outcomes = Vec::new();
         for event in delivery.events {
             let entry = recorded.remove(&(delivery.source.consumer.clone(), event.id()));
-            outcomes.push(entry.map_or(Outcome::Retry, |(outcome, _)| outcome));
+            outcomes.push(entry.map_or(Outcome::Retry, |answer| answer.outcome));
         }
         let now = Instant::now();
-        recorded.retain(|_, (_, at)| now < *at + OUTCOME_AGE_MAX);
+        recorded.retain(|_, answer| now < answer.at + OUTCOME_AGE_MAX);
         outcomes
     }
 }
@@ -175,5 +201,62 @@ impl<P: Producer> BrokerSink<P> {
 impl<P: Producer> Sink for BrokerSink<P> {
     fn deliver<'a>(&'a self, delivery: Delivery<'a>) -> BoxFuture<'a, Result<Report, SinkError>> {
         Box::pin(self.call(delivery))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Source;
+    use kvorum_api::consumer::Event;
+
+    /// Answers its second attempt only after the call has ended.
+    #[derive(Default)]
+    struct LateProducer {
+        stored: Mutex<Vec<String>>,
+    }
+
+    impl Producer for LateProducer {
+        const TIMEOUT_ADVICE: &'static str = "wait";
+
+        fn send<'a>(&'a self, messages: &'a [Message], attempt: &'a Attempt) -> BoxFuture<'a, Result<(), SinkError>> {
+            Box::pin(async move {
+                let is_late = self.stored.lock().len() == 1;
+                if is_late {
+                    attempt.call.closed().await;
+                }
+                for message in messages {
+                    self.stored.lock().push(message.id.rsplit('-').next().unwrap().to_owned());
+                    attempt.record(&message.id, Outcome::Done);
+                }
+                Ok(())
+            })
+        }
+    }
+
+    async fn deliver(sink: &dyn Sink, seqs: &[u64], timeout: Duration) -> Result<Report, SinkError> {
+        let mut events = vec![Event::default(); seqs.len()];
+        for (event, seq) in events.iter_mut().zip(seqs) {
+            event.seq = Some(*seq);
+        }
+        sink.deliver(Delivery { source: &Source::default(), events: &events, now_ms: 0, timeout }).await
+    }
+
+    /// What the broker has of one key if event 1 is done, event 2 is answered late, and these calls follow.
+    async fn stored_after(calls: &[&[u64]]) -> String {
+        let sink = BrokerSink::new(LateProducer::default());
+        assert_eq!(deliver(&sink, &[1], SILENCE_MAX).await, Ok(Report::done(1)));
+        assert!(matches!(deliver(&sink, &[2], Duration::from_millis(1)).await, Err(SinkError::Failed(_))));
+        for seqs in calls {
+            assert_eq!(deliver(&sink, seqs, SILENCE_MAX).await, Ok(Report::done(seqs.len())));
+        }
+        sink.producer.stored.lock().join(" ")
+    }
+
+    #[tokio::test]
+    async fn late_answer_counts_unless_an_earlier_event_of_its_key_is_repeated() {
+        assert_eq!(stored_after(&[&[2, 3]]).await, "1 2 3");
+        assert_eq!(stored_after(&[&[1, 2]]).await, "1 2 1 2");
+        assert_eq!(stored_after(&[&[1], &[2]]).await, "1 2 1 2");
     }
 }

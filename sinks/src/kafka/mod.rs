@@ -60,8 +60,10 @@ pub struct KafkaProducer {
     /// By address. A request holds the lock.
     brokers: Mutex<BTreeMap<String, Arc<AsyncMutex<Broker>>>>,
     topic: Mutex<Option<Arc<Topic>>>,
-    /// Rotates the configured brokers, so that a silent one is not always asked first.
+    /// Rotates the brokers, so that a silent one is not always asked first.
     lookups: AtomicUsize,
+    /// Lowered when a broker finds a record batch too large.
+    batch_bytes_max: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -74,8 +76,6 @@ struct Broker {
 struct Topic {
     /// The address of each partition's leader, if it has one; never empty.
     leaders: Vec<Option<String>>,
-    /// Lowered when a broker finds a record batch too large.
-    batch_bytes_max: AtomicUsize,
     read_at: Instant,
 }
 
@@ -98,6 +98,7 @@ impl KafkaProducer {
             brokers: Mutex::default(),
             topic: Mutex::default(),
             lookups: AtomicUsize::new(0),
+            batch_bytes_max: AtomicUsize::new(BATCH_BYTES_MAX),
         })
     }
 
@@ -110,7 +111,9 @@ impl KafkaProducer {
         if let Some(topic) = cached.filter(|topic| topic.read_at.elapsed() < METADATA_AGE_MAX) {
             return Ok(topic);
         }
-        let addresses = &self.target.brokers;
+        // The known leaders can answer while the configured brokers are down.
+        let mut addresses = self.target.brokers.clone();
+        addresses.extend(self.brokers.lock().keys().filter(|known| !self.target.brokers.contains(known)).cloned());
         let first = self.lookups.fetch_add(1, Ordering::Relaxed);
         let mut metadata = Err(SinkError::failed("brokers is empty: name at least one"));
         for offset in 0..addresses.len() {
@@ -156,7 +159,7 @@ impl KafkaProducer {
         }
         let mut drains = Vec::new();
         for (leader, queues) in by_leader {
-            drains.push(self.drain(leader, queues, &topic, attempt));
+            drains.push(self.drain(leader, queues, attempt));
         }
         let drained = join_all(drains).await;
         for leader_result in drained {
@@ -174,18 +177,17 @@ impl KafkaProducer {
         &self,
         address: &str,
         mut queues: Vec<PartitionQueue<'_>>,
-        topic: &Topic,
         attempt: &Attempt,
     ) -> Result<(), SinkError> {
         let mut result = Ok(());
         while !queues.is_empty() {
             let mut batches = Vec::new();
             for queue in &mut queues {
-                batches.push(queue.next_batch(topic.batch_bytes_max.load(Ordering::Relaxed), attempt.now_ms));
+                batches.push(queue.next_batch(self.batch_bytes_max.load(Ordering::Relaxed), attempt.now_ms));
             }
             let answers = Box::pin(self.request(address, batches, attempt)).await?;
             for queue in &mut queues {
-                if let Err(error) = queue.apply(&answers, topic, attempt) {
+                if let Err(error) = queue.apply(&answers, &self.batch_bytes_max, attempt) {
                     queue.messages.clear();
                     result = Err(error);
                 }
@@ -246,7 +248,7 @@ impl Topic {
                 *leader = broker.map(|broker| format!("{}:{}", broker.host.0, broker.port.0));
             }
         }
-        Ok(Topic { leaders, batch_bytes_max: AtomicUsize::new(BATCH_BYTES_MAX), read_at: Instant::now() })
+        Ok(Topic { leaders, read_at: Instant::now() })
     }
 }
 
@@ -288,7 +290,7 @@ impl PartitionQueue<'_> {
     }
 
     /// Records the outcome of the messages in flight, or prepares to send them in smaller batches.
-    fn apply(&mut self, answers: &Answers, topic: &Topic, attempt: &Attempt) -> Result<(), SinkError> {
+    fn apply(&mut self, answers: &Answers, bytes_max: &AtomicUsize, attempt: &Attempt) -> Result<(), SinkError> {
         use ProtocolError::{InvalidRecord, MessageTooLarge, RecordListTooLarge};
         let partition = self.partition;
         let Some(answer) = answers.get(&partition) else {
@@ -301,7 +303,7 @@ impl PartitionQueue<'_> {
             }
             Some(MessageTooLarge | RecordListTooLarge) => {
                 let bytes: usize = self.messages[..self.in_flight].iter().copied().map(record_bytes).sum();
-                topic.batch_bytes_max.fetch_min(bytes / 2, Ordering::Relaxed);
+                bytes_max.fetch_min(bytes / 2, Ordering::Relaxed);
                 return Ok(());
             }
             Some(InvalidRecord) => {

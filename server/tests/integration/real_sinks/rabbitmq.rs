@@ -186,7 +186,7 @@ async fn alarm_holds_at_most_eight_connections() {
         for result in join_all(calls).await {
             let problem = match result {
                 Ok(report) => report.problem.unwrap(),
-                Err(SinkError::TimedOut(problem)) => problem,
+                Err(SinkError::Failed(problem)) => problem,
                 Err(error) => panic!("{error}"),
             };
             assert!(problem.contains("memory or disk space"), "{problem}");

@@ -5,6 +5,7 @@ mod http_conformance;
 mod kafka;
 mod receiver;
 mod replay;
+mod sasl;
 
 use crate::{
     backup::destination,
