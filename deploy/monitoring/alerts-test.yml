@@ -14,7 +14,7 @@ tests:
           - exp_labels: {severity: critical, job: kvorum, instance: n1}
             exp_annotations:
               summary: Node n1 does not answer.
-              runbook: 'Restart it. If its disk is lost, run `kvctl node forget`; see recovery.md.'
+              runbook: 'Restart it. If its disk is lost, run `kvctl node forget`; see troubleshooting.md.'
   - interval: 1m
     input_series:
       - {series: 'kv_server_ready_state{job="kvorum",instance="n1"}', values: 0x60}
@@ -26,7 +26,7 @@ tests:
           - exp_labels: {severity: warning, job: kvorum, instance: n1}
             exp_annotations:
               summary: Node n1 is not ready.
-              runbook: Its /readyz gives the reasons; see readiness.md.
+              runbook: Its /readyz gives the reasons; see monitoring.md.
   - interval: 1m
     input_series:
       - {series: 'kv_server_uptime_seconds{job="kvorum",instance="n1"}', values: 0+60x20 0+60x5 0+60x5 0+60x30}
@@ -112,7 +112,7 @@ tests:
           - exp_labels: {severity: warning, job: kvorum, instance: n1}
             exp_annotations:
               summary: Node n1 has found a damaged table file.
-              runbook: 'Check the disk, and run `kvctl doctor`; see damage.md.'
+              runbook: 'Check the disk, and run `kvctl doctor`; see troubleshooting.md.'
   - interval: 1m
     input_series:
       - {series: 'kv_consensus_slow_disk_state{job="kvorum",instance="n1"}', values: 1x60}

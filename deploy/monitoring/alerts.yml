@@ -9,14 +9,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Node {{ $labels.instance }} does not answer.'
-          runbook: 'Restart it. If its disk is lost, run `kvctl node forget`; see recovery.md.'
+          runbook: 'Restart it. If its disk is lost, run `kvctl node forget`; see troubleshooting.md.'
       - alert: KvorumNodeNotReady
         expr: kv_server_ready_state == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'Node {{ $labels.instance }} is not ready.'
-          runbook: Its /readyz gives the reasons; see readiness.md.
+          runbook: Its /readyz gives the reasons; see monitoring.md.
       - alert: KvorumNodeRestarting
         expr: resets(kv_server_uptime_seconds[30m]) > 2
         labels: {severity: warning}
@@ -60,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Node {{ $labels.instance }} has found a damaged table file.'
-          runbook: 'Check the disk, and run `kvctl doctor`; see damage.md.'
+          runbook: 'Check the disk, and run `kvctl doctor`; see troubleshooting.md.'
       - alert: KvorumSlowDisk
         expr: kv_consensus_slow_disk_state == 1
         for: 1m

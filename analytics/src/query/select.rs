@@ -200,7 +200,7 @@ pub fn not_supported(what: &str, place: SourceLocation, table: Option<&Table>) -
     };
     let message = format!(
         "{what} are not supported: a query reads one keyspace or file, row by row or in groups. DuckDB does it from \
-         Python (for Polars, see docs/guide/arrow.md):\n  {lines}"
+         Python (for Polars, see docs/guide/queries.md):\n  {lines}"
     );
     QueryError::Syntax { message, place }
 }

@@ -45,7 +45,7 @@ enum Parameters {
     Named(BTreeMap<String, serde_json::Value>),
 }
 
-/// The descriptor of a read; `docs/guide/arrow.md` explains the fields.
+/// The descriptor of a read; `docs/guide/queries.md` explains the fields.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Read {

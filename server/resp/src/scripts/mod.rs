@@ -1,4 +1,4 @@
-//! Lua scripts: `EVAL`, its variants and `SCRIPT`. `docs/guide/redis-scripts.md` states their promises.
+//! Lua scripts: `EVAL`, its variants and `SCRIPT`. `docs/guide/redis.md` states their promises.
 //!
 //! ```text
 //!   connection's task:  group commit, by the first key ────▶ transaction ─▶ supervisor ─▶ reads

@@ -1,4 +1,4 @@
-//! Measures the table of `docs/guide/postgres.md`: the same clients, directly and through each strategy.
+//! Measures the table of `docs/guide/caching.md`: the same clients, directly and through each strategy.
 
 use super::{
     connect, contents,

@@ -1,5 +1,5 @@
 //! Readiness: whether this node should get requests, for `/readyz`, gRPC health and Redis `PING`.
-//! `docs/operations/readiness.md` states the rule.
+//! `docs/operations/monitoring.md` states the rule.
 //!
 //! **Invariant.** Only a fault of this node makes it unready. A shard that fails on all its nodes does not, because
 //! every node would leave the balancer together. Nothing here runs on the path of a read or a write.
