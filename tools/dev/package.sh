@@ -48,7 +48,7 @@ install_tree() {
   install -D -m 0644 -t "$2/lib/systemd/system" deploy/systemd/*
   install -D -m 0644 -t "$share/kvorum" deploy/etc/*
   install -D -m 0644 LICENSE "$share/doc/kvorum/copyright"
-  cp -R --no-preserve=mode README.md CHANGELOG*.md ARCHITECTURE.md docs "$share/doc/kvorum"
+  cp -R --no-preserve=mode README.md CHANGELOG.md ARCHITECTURE.md docs "$share/doc/kvorum"
   mkdir -p "$share"/{man/man1,man/man8,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
   "$1/kvd" --manual "$share/man/man8"
   "$1/kvctl" manual "$share/man/man1"
