@@ -400,7 +400,7 @@ async fn until_led_from(client: &Client, keyspace: &str, key: &str, zone: &str) 
     }
 }
 
-/// Prints the table of docs/operations/scaling.md.
+/// Prints the latencies of each layout in docs/operations/scaling.md.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts nine nodes and measures latencies: ./dev splits"]
 async fn three_regions_keep_their_rows_and_leaders() {
