@@ -1,6 +1,6 @@
 //! The bounds of a CP shard: its share of `max_bytes`, the default time to live, and which rows may be evicted.
 //!
-//! `docs/internals/storage-pages.md` has the rules. The numbers here decide what `apply` does, so changing one needs a
+//! `docs/internals/collections.md` has the rules. The numbers here decide what `apply` does, so changing one needs a
 //! new feature version.
 //!
 //! **Invariant.** [`Usage::bytes`] is the size of the counted rows, and the candidates cover every counted row that may

@@ -5,7 +5,7 @@
 //!            └───▶ MarkLost                         └▶ the parent: Ack … to its last change ─▶ Close
 //! ```
 //!
-//! `docs/internals/storage-consumers.md` has the rules.
+//! `docs/internals/consumers.md` has the rules.
 //!
 //! **Invariant.** The table is replicated state, and no command reads the changelog, which differs between replicas.
 //! Every replica keeps the changes from the lowest position of the rows that are not lost. Only a full disk

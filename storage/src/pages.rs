@@ -6,7 +6,7 @@
 //!           key · generation ─────▶ a garbage mark: these pages have no root, and are swept
 //! ```
 //!
-//! This crate parses no page. `docs/internals/storage-pages.md` has the rules.
+//! This crate parses no page. `docs/internals/collections.md` has the rules.
 //!
 //! **Invariant.** Every stored page belongs to the generation of its key's row, or to one that has a garbage mark.
 

@@ -6,7 +6,7 @@
 //!                             └────▶ second child  [key, end)
 //! ```
 //!
-//! No row moves. `docs/internals/storage-splits.md` lists what the children inherit.
+//! No row moves. `docs/internals/splits.md` lists what the children inherit.
 //!
 //! **Invariant.** One batch ends the parent's claim on the rows and writes the state of both children. For one
 //! operator, a shard applies a `Seal` or a `CancelSplit` that finds no seal, never both.

@@ -1,7 +1,7 @@
 //! Watches in version order: what a shard sends, and the merge that joins the shards' parts into whole transactions.
 //!
 //! A *commit* is what a shard applies at once: its part of a transaction, an atomic batch, a plain write or an expiry.
-//! A stamp is *resolved* once every write up to it has been sent. `docs/adr/028-transaction-watch.md` has the argument.
+//! A stamp is *resolved* once every write up to it has been sent. `docs/internals/watch.md` has the argument.
 
 mod merge;
 mod wire;

@@ -6,7 +6,7 @@
 //!   reconcile, on every leader: opens and closes rows, marks them lost, releases the children of a split
 //! ```
 //!
-//! `docs/internals/delivery.md` has the rules.
+//! `docs/internals/consumers.md` has the rules.
 //!
 //! **Invariant.** Every committed change is delivered at least once, or the consumer is marked lost. A shard delivers
 //! in order, and a child only after its parent, so that the last event of a key is its newest.

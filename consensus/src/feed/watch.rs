@@ -6,7 +6,7 @@
 //! ```
 //!
 //! **Invariant.** CP: every matching change once, in order. AP: every matching write, or a newer one of its key, at
-//! least once, and never an older version of a key after a newer one. `docs/adr/010-watch.md` has the argument.
+//! least once, and never an older version of a key after a newer one. `docs/internals/watch.md` has the argument.
 
 use super::{Change, ChangeKind, Changes, FeedError, Point, Subscription};
 use bytes::Bytes;

@@ -6,7 +6,7 @@
 //! - `check`: the invariants.
 //!
 //! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
-//! `docs/adr/004-leaderless.md` explains the rules.
+//! `docs/internals/leaderless.md` explains the rules.
 
 mod check;
 mod explore;

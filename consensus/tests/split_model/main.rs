@@ -2,7 +2,7 @@
 //! transaction that is retried across the split.
 //!
 //! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
-//! `docs/adr/035-splits.md` gives the reasons for the rules.
+//! `docs/internals/splits.md` gives the reasons for the rules.
 
 #![allow(clippy::print_stdout, reason = "the counterexamples are worth reading")]
 

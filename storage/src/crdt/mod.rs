@@ -17,7 +17,7 @@
 //! each write on all of its own earlier writes to the key, and replicates the whole state.
 //!
 //! **Collection.** A state without visible values is dropped once the shard's CRDT watermark passes it, by each replica
-//! at its own pace. A state that starts afterwards lacks the old context, and names that watermark instead (ADR 017).
+//! at its own pace. A state that starts afterwards lacks the old context, and names that watermark instead.
 //!
 //! Versions, keys and size limits are handled by the entry and the coordinator.
 

@@ -8,7 +8,7 @@
 //!
 //! A shard *records* while its keyspace keeps history or a *hold* exists. Each write then also stores the row that it
 //! replaces, as an *undo row* under the write's stamp. A key's value at a stamp is its first undo row above that stamp,
-//! or else its current row. `docs/adr/027-snapshots.md` gives the reasons.
+//! or else its current row. `docs/internals/snapshots.md` gives the reasons.
 //!
 //! **Invariant.** Every change with a stamp above the floor has its undo row. The floor never falls, and each period of
 //! recording begins above every stamp of the one before.

@@ -15,7 +15,7 @@
 //!
 //! Write path: `handle` and `state` (admission, queue) → `write` (one batch) → `format` (bytes) → `index` (readable
 //! when queued, located when synced) → `recycle` (copied forward or dropped). Startup: `recovery` → `scan` → `replay` →
-//! `rewrite`. The format is in `docs/internals/storage-format.md`.
+//! `rewrite`. The format is in `docs/internals/storage.md`.
 //!
 //! **Invariant.** A record reported durable survives a power loss; recovery truncates only records that were never
 //! reported. An entry is readable as soon as `append` returns.

@@ -164,7 +164,7 @@ fn architecture_names_a_test_for_each_invariant() {
 #[test]
 fn protocols_name_a_test_for_each_rule() {
     let sources = sources();
-    for name in ["raft", "leaderless", "metadata", "storage", "transactions"] {
+    for name in ["raft", "leaderless", "metadata", "snapshots", "splits", "storage", "transactions"] {
         let page = documents::page(&sources, &format!("docs/internals/{name}.md"));
         assert_tidy(&documents::check_rules(page, &documents::PROTOCOLS, &sources));
     }

@@ -13,7 +13,7 @@
 //!
 //! **CRDT values.** A write that had not seen a removal carries the removed items, whatever its stamp. So a second pass
 //! with the same fence collects the vectors again, which then include all such writes. Once every replica covers those,
-//! F becomes the CRDT watermark (ADR 017).
+//! F becomes the CRDT watermark.
 //!
 //! **Retiring actors.** Each boot of a node is a new actor with its own counter in the version vectors. Once all writes
 //! of a node's earlier boots are below the watermark and covered everywhere, those counters are dropped.

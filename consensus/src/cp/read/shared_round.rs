@@ -5,8 +5,8 @@
 //!                                                                                └▶ else: rounds with every voter
 //! ```
 //!
-//! A round reports no errors. `read_index` repeats one that confirms nothing, and decides when to give up. ADR 013 has
-//! the safety argument.
+//! A round reports no errors. `read_index` repeats one that confirms nothing, and decides when to give up.
+//! `docs/internals/raft.md` has the safety argument.
 //!
 //! **Invariant.** A read joins a round that starts after it arrived. It is confirmed only if its leader has applied an
 //! entry of its term, and a majority of every voter set has saved no vote of a later term.

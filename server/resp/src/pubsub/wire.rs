@@ -1,4 +1,4 @@
-//! The Pub/Sub messages between nodes. `docs/internals/storage-format.md` lists their bytes.
+//! The Pub/Sub messages between nodes. `docs/internals/peers.md` lists their bytes.
 
 use bytes::Bytes;
 use kvorum_api::{NodeId, StartCount};
