@@ -23,6 +23,7 @@ mod compare;
 mod compile;
 mod computed;
 mod decimal;
+mod describe;
 mod dialect;
 mod documents;
 mod expr;
@@ -50,6 +51,7 @@ mod translate;
 mod typed;
 
 pub use compile::CompileOptions;
+pub use describe::described_select;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
 pub use key_ranges::KeyRange;
 pub use parameters::{Bindings, Parameter};

@@ -201,11 +201,13 @@ impl Statement {
         statement.checked(reader)
     }
 
-    /// What SQL text reads from.
+    /// What a `SELECT` or a `DESCRIBE` reads from.
     ///
     /// # Errors
     /// As [`Statement::parse`].
     pub fn outline(text: &str) -> Result<Outline, QueryError> {
+        let described = super::described_select(text);
+        let text = described.as_deref().unwrap_or(text);
         let bindings = Bindings::default();
         let (query, select, table) = Reader::new(Some(&bindings), Statement::TERMS_MAX).select(text)?;
         let is_wildcard =

@@ -128,6 +128,35 @@ impl ResultSet {
         self
     }
 
+    /// The name of the type of the column at `index`. Without a logical type, its first value decides.
+    #[must_use]
+    pub fn type_word(&self, index: usize) -> String {
+        if let Some(Some(logical)) = self.types.get(index) {
+            return logical.word();
+        }
+        let word = match self.rows.iter().map(|row| &row[index]).find(|value| !value.is_missing()) {
+            Some(Value::I64(_) | Value::Wide(_)) => "i64",
+            Some(Value::F64(_)) => "f64",
+            Some(Value::Bool(_)) => "bool",
+            Some(Value::Timestamp(_)) => "timestamp",
+            Some(Value::Text(_)) => "text",
+            Some(Value::List(_)) => "list",
+            Some(Value::Missing) | None => "null",
+        };
+        word.to_owned()
+    }
+
+    /// The answer of `DESCRIBE`: the name and the type of each column.
+    #[must_use]
+    pub fn description(&self) -> ResultSet {
+        let mut rows = Vec::new();
+        for (index, name) in self.names.iter().enumerate() {
+            rows.push(vec![Value::Text(name.as_str().into()), Value::Text(self.type_word(index).into())]);
+        }
+        let names = vec!["column_name".to_owned(), "column_type".to_owned()];
+        ResultSet { names, rows, types: vec![Some(LogicalType::Text); 2], warnings: self.warnings.clone() }
+    }
+
     /// The names of the columns.
     #[must_use]
     pub fn names(&self) -> &[String] {

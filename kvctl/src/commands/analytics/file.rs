@@ -13,7 +13,7 @@ use kvorum_analytics::{
     executor::{Executor, Explain, KernelChoice, open_device},
     kernel::Cpu,
     load::Dataset,
-    query::{Bindings, Clauses, Statement},
+    query::{Bindings, Clauses, Statement, described_select},
     store::Store,
 };
 use std::{
@@ -51,6 +51,11 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     if let Some(kept) = &flags.keep {
         overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE)?;
     }
+    let described = if let Request::Sql(text, _) = request { described_select(text) } else { None };
+    let request = match (request, &described) {
+        (Request::Sql(_, has_wildcard), Some(select)) => Request::Sql(select, has_wildcard),
+        (request, _) => request,
+    };
     let start = Instant::now();
     let (statement, mut dataset) =
         load(path, reading, request, &parameters::bindings(&arguments)?, flags.keep.is_some())?;
@@ -70,7 +75,10 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     let memory_max = flags.memory_max.unwrap_or(MEMORY_DEFAULT);
     let outcome =
         dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
-    let outcome = outcome.map_err(usage)?;
+    let mut outcome = outcome.map_err(usage)?;
+    if described.is_some() {
+        outcome.answer = outcome.answer.description();
+    }
     print(globals, output, flags.form, &outcome.answer)?;
     for warning in outcome.answer.warnings() {
         warn(&warning.message);

@@ -21,7 +21,10 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_analytics::{keyspace::star_needs_names, query::Statement};
+use kvorum_analytics::{
+    keyspace::star_needs_names,
+    query::{Statement, described_select},
+};
 use kvorum_api::{
     ReadAt, ReadLevel, Refused, live,
     proto::{self, QueryDistribution, shard_query_request::Job},
@@ -253,6 +256,8 @@ async fn aggregate(
     let distribution = QueryDistribution::try_from(request.distribution);
     let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
     let scan = Some(proto::ScanRequest { header: request.header, level: request.level, ..Default::default() });
+    let described = described_select(&request.statement);
+    let is_describe = described.is_some();
     let mut request = proto::ShardQueryRequest {
         rows: Some(proto::FilterRequest { scan, filter: request.filter, schema: request.schema, select: Vec::new() }),
         aggregates: request.aggregates,
@@ -261,7 +266,7 @@ async fn aggregate(
         having: request.having,
         order_by: request.order_by,
         limit: request.limit,
-        statement: request.statement,
+        statement: described.unwrap_or(request.statement),
         star_columns: request.star_columns,
         ..Default::default()
     };
@@ -276,13 +281,16 @@ async fn aggregate(
     };
     let keyspace = prepared.resolved.keyspace_id();
     let rules = prepared.task.plan.rules();
-    let (result, scope) = match prepared.constant.take() {
+    let (mut result, scope) = match prepared.constant.take() {
         Some(answer) => {
             let scope = prepared.task.at.clone().map_or(Scope::Whole, Scope::Snapshot);
             (AggregateResult::constant(&queries.runner, answer), scope)
         }
         None => compute(&queries, prepared, request, distribution).await?,
     };
+    if is_describe {
+        result.answer = result.answer.description();
+    }
     metrics::aggregate_answered(&scope);
     for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
         if reply.result.as_ref().is_some_and(|part| part.summary.is_some()) {

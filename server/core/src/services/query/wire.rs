@@ -14,7 +14,6 @@ use kvorum_analytics::{
     executor::KernelChoice,
     keyspace::{ColumnType, Profile, TypeCounts},
     query::Rules,
-    result::ResultSet,
 };
 use kvorum_api::{
     KeyspaceId, Receipt, Refused, ShardId, Stamp,
@@ -168,23 +167,6 @@ fn row(values: &[Value], types: &[Option<LogicalType>], form: Form) -> proto::Qu
     proto::QueryRow { values: cells.collect() }
 }
 
-/// The word of a column's type. One without a logical type is what its values are.
-fn column_type(answer: &ResultSet, index: usize) -> String {
-    if let Some(Some(logical)) = answer.types().get(index) {
-        return logical.word();
-    }
-    let word = match answer.rows().iter().map(|row| &row[index]).find(|value| !value.is_missing()) {
-        Some(Value::I64(_) | Value::Wide(_)) => "i64",
-        Some(Value::F64(_)) => "f64",
-        Some(Value::Bool(_)) => "bool",
-        Some(Value::Timestamp(_)) => "timestamp",
-        Some(Value::Text(_)) => "text",
-        Some(Value::List(_)) => "list",
-        Some(Value::Missing) | None => "null",
-    };
-    word.to_owned()
-}
-
 /// The messages of a result, made one at a time, without its scope.
 pub fn aggregate_replies(
     result: &AggregateResult,
@@ -196,7 +178,7 @@ pub fn aggregate_replies(
     let mut columns = answer.names().to_vec();
     let mut column_types = Vec::new();
     if rules == Rules::V5 {
-        column_types.extend((0..columns.len()).map(|index| column_type(answer, index)));
+        column_types.extend((0..columns.len()).map(|index| answer.type_word(index)));
     }
     let mut rows = answer.rows().iter();
     let (mut summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
