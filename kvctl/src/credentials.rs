@@ -11,11 +11,16 @@ use anyhow::Context as _;
 use clap::{ArgMatches, parser::ValueSource};
 use kvorum_client::Security;
 use std::{
-    env, fs,
+    env,
+    ffi::OsString,
+    fs,
     io::{self, IsTerminal as _},
     path::Path,
     sync::OnceLock,
 };
+
+/// The password that the user typed, if this process asked for one.
+pub static PROMPTED_PASSWORD: OnceLock<String> = OnceLock::new();
 
 /// What the command line and the variables say about endpoints and credentials. A command that keeps running uses it
 /// to read the files again.
@@ -62,6 +67,23 @@ impl Source {
             context: cli.context_name.clone().or(contexts.current.clone()),
             is_context_given: is_given(matches, "context_name"),
         }
+    }
+
+    /// The variables with which another kvctl makes the same choice. `None` stands for one that must be unset.
+    pub fn variables(&self) -> Vec<(&'static str, Option<OsString>)> {
+        let Credentials { cacert, cert, key_file, token, token_file, user, password_file } = self.credentials.clone();
+        let is_from_context = self.has_default_endpoints && self.context.is_some();
+        vec![
+            ("KVCTL_ENDPOINTS", if is_from_context { None } else { Some(self.endpoints.join(",").into()) }),
+            ("KVCTL_CONTEXT", self.context.clone().map(OsString::from)),
+            ("KVCTL_CACERT", cacert.map(OsString::from)),
+            ("KVCTL_CERT", cert.map(OsString::from)),
+            ("KVCTL_KEY_FILE", key_file.map(OsString::from)),
+            ("KVCTL_TOKEN", token.map(|token| token.0.into())),
+            ("KVCTL_TOKEN_FILE", token_file.map(OsString::from)),
+            ("KVCTL_USER", user.map(OsString::from)),
+            ("KVCTL_PASSWORD_FILE", password_file.map(OsString::from)),
+        ]
     }
 
     /// The endpoints and credentials, completed from the context.
@@ -169,12 +191,11 @@ fn password_of(user: &str, file: Option<&Path>) -> anyhow::Result<String> {
 
 /// A command that loads its credentials again does not ask again.
 fn prompt_once(user: &str) -> anyhow::Result<String> {
-    static ANSWER: OnceLock<String> = OnceLock::new();
-    if let Some(password) = ANSWER.get() {
+    if let Some(password) = PROMPTED_PASSWORD.get() {
         return Ok(password.clone());
     }
     let password = prompt(&format!("Password of {}: ", user.escape_debug()))?;
-    Ok(ANSWER.get_or_init(|| password).clone())
+    Ok(PROMPTED_PASSWORD.get_or_init(|| password).clone())
 }
 
 /// A password to be stored: from a file, or for `-` from stdin or two prompts.

@@ -9,6 +9,7 @@
 
 mod args;
 mod commands;
+mod completion;
 mod contexts;
 mod credentials;
 mod exit;
@@ -20,10 +21,10 @@ mod shard_status;
 mod trace;
 
 use args::{Cli, Command, Globals, TransportArg};
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, CommandFactory as _};
 use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
-use std::{process::ExitCode, sync::LazyLock, time::Duration};
+use std::{ffi::OsString, process::ExitCode, sync::LazyLock, time::Duration};
 
 const COMMIT: Option<&str> = option_env!("KVORUM_COMMIT");
 
@@ -43,20 +44,29 @@ fn main() -> ExitCode {
     if commands::lock::supervisor::is_requested() {
         return exit::code_of(commands::lock::supervisor::main(), false);
     }
-    let matches = Cli::command().get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    if let [command, line] = &words[..]
+        && command == completion::KEYSPACES
+    {
+        return exit::code_of(block_on(Box::pin(completion::print_keyspaces(&line.to_string_lossy()))), false);
+    }
+    let (mut cli, matches) = args::parse_words(&words).unwrap_or_else(|error| error.exit());
+    // The statement decides which flags apply.
+    if let Command::Query(query) = &mut cli.command
+        && let Err(error) = query.read_stdin()
+    {
+        return exit::code_of(Err(error), false);
+    }
     if let Err(problem) = args::refuse_unused(&cli, &matches) {
         Cli::command().error(clap::error::ErrorKind::ArgumentConflict, problem).exit();
     }
     let is_verbose = cli.globals.verbose;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let outcome = match runtime {
-        Ok(runtime) => {
-            runtime.block_on(trace::in_span(&matches, args::connects(&cli.command), Box::pin(run(cli, &matches))))
-        }
-        Err(error) => Err(error.into()),
-    };
+    let outcome = block_on(trace::in_span(&matches, args::connects(&cli.command), Box::pin(run(cli, &matches))));
     exit::code_of(outcome, is_verbose)
+}
+
+fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on(command)
 }
 
 async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
@@ -73,6 +83,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let is_keyspace_given = args::is_given(matches, "keyspace");
     let output = Output::new(globals.output, globals.quiet);
     match command {
+        Command::Shell => commands::shell::run(&globals, matches),
         Command::Get(command) => commands::kv::get(&globals, &output, command.get, command.moment.at()).await,
         Command::Put(put) => commands::kv::put(&globals, &output, put).await,
         Command::Del(delete) => commands::kv::delete(&globals, &output, delete).await,
@@ -126,7 +137,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Audit(audit) => commands::audit::run(&output, audit),
         Command::Cert(cert) => commands::cert::run(&output, cert),
         Command::Context(context) => commands::context::run(&globals, &output, context, matches),
-        Command::Completions { shell } => output.completions(shell),
+        Command::Completions { shell } => completion::print_script(&output, shell),
         Command::Manual { directory } => output::write_manual(&directory),
         Command::Version => output.version(),
     }

@@ -128,3 +128,18 @@ fn matrix_has_unit_diagonal_and_windows_are_dated() {
     assert_eq!(refused.status.code(), Some(2));
     assert!(text(&refused.stderr).contains("a window of 500 rows does not fit into 19"), "{}", text(&refused.stderr));
 }
+
+#[test]
+fn gpu_is_another_name_for_cuda() {
+    let run = |executor: &str| kvctl(&["aggregate", "--from", &sample(), "count()", "--executor", executor]);
+    assert_eq!(run("gpu"), run("cuda"));
+}
+
+#[test]
+fn describe_lists_the_columns_of_a_file_or_a_query() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let path = file(&directory, "a.csv", b"name,n,day\nAda,1,2026-01-02\n");
+    let run = |statement: String| stdout_of(&["query", &statement, "--as", "csv"]);
+    assert_eq!(run(format!("DESCRIBE '{path}';")), "column_name,column_type\nname,text\nn,i64\nday,date\n");
+    assert_eq!(run(format!("describe SELECT n / 2 AS half FROM '{path}'")), "column_name,column_type\nhalf,f64\n");
+}

@@ -324,13 +324,18 @@ fn help_completions_and_version_need_no_cluster() {
     let mut fake = Fake::start(1);
     fake.stop_all();
     for shell in ["bash", "zsh", "fish"] {
-        assert!(kvctl(&fake, &["completions", shell]).out.contains("kvctl"), "{shell}");
+        assert!(kvctl(&fake, &["completions", shell]).out.contains(" __keyspaces "), "{shell}");
     }
     assert!(kvctl(&fake, &["version"]).out.starts_with("kvctl "));
     assert_eq!(kvctl(&fake, &["version", "-o", "json"]).json()["name"], json!("kvctl"));
     let help = kvctl(&fake, &["--help"]);
     assert_eq!(help.code, 0);
     assert!(help.out.contains("7 outcome unknown"), "{}", help.out);
+    assert!(help.out.contains("Keys and values:\n  get ") && !help.out.contains("Commands:"), "{}", help.out);
+    for line in [&["set", "a", "1"][..], &["-k", "b", "SET", "a", "1"]] {
+        let set = kvctl(&fake, line);
+        assert!(set.code == 2 && set.err.contains("kvctl put KEY VALUE"), "{}", set.err);
+    }
     let unused = kvctl(&fake, &["put", "a", "b", "--level", "local"]);
     assert_eq!(unused.code, 2);
     assert!(unused.err.contains("has no use for --level"), "{}", unused.err);

@@ -1,8 +1,16 @@
 //! Arguments of the analytics commands: `aggregate`, `query` and `correlate`.
 
 use super::{Moment, Reading, parse};
+use crate::exit::Usage;
+use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
-use std::path::PathBuf;
+use std::{
+    io::{self, IsTerminal as _, Read as _},
+    path::PathBuf,
+};
+
+/// Bounds a statement or a command that is read from stdin.
+pub const STATEMENT_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct Aggregate {
@@ -34,12 +42,33 @@ pub struct Aggregate {
 
 #[derive(Debug, Args)]
 pub struct Query {
-    /// One SELECT. FROM names a keyspace, or a file in single quotes: "SELECT count(*) FROM 'flights.csv'"
+    /// One SELECT or DESCRIBE; `-` is stdin. FROM names a keyspace, or a file in single quotes:
+    /// "SELECT count(*) FROM 'flights.csv'"
+    #[arg(default_value = "-")]
     pub statement: String,
     #[command(flatten)]
     pub execution: Execution,
     #[command(flatten)]
     pub reading: Reading,
+}
+
+impl Query {
+    /// Replaces the statement `-` by the text on stdin.
+    pub fn read_stdin(&mut self) -> anyhow::Result<()> {
+        if self.statement != "-" {
+            return Ok(());
+        }
+        let missing = || Usage("no statement: pass it as an argument, pipe it in, or use `kvctl shell`".to_owned());
+        ensure!(!io::stdin().is_terminal(), missing());
+        let text = io::read_to_string(io::stdin().take(STATEMENT_BYTES_MAX as u64 + 1));
+        self.statement = text.context("cannot read the statement from stdin")?;
+        ensure!(!self.statement.trim().is_empty(), missing());
+        ensure!(
+            self.statement.len() <= STATEMENT_BYTES_MAX,
+            Usage(format!("the statement on stdin has more than {STATEMENT_BYTES_MAX} bytes: shorten it"))
+        );
+        Ok(())
+    }
 }
 
 /// How a query is computed and shown.
@@ -106,7 +135,8 @@ pub struct Correlate {
 pub enum Kernel {
     /// The cheapest available kernel
     Auto,
-    /// An NVIDIA GPU
+    /// An NVIDIA GPU; also written `gpu`
+    #[value(alias = "gpu")]
     Cuda,
     /// The CPU, on all cores
     Cpu,

@@ -11,9 +11,11 @@ mod data;
 mod files;
 #[cfg(test)]
 pub(crate) mod fuzz;
+mod help;
 mod moment;
 mod operator;
 pub(crate) mod parse;
+pub(crate) mod partial;
 mod reading;
 mod recover;
 mod repair;
@@ -24,9 +26,15 @@ use crate::commands::{
     lock::{Elect, LockArgs},
     snapshot::SnapshotCommand,
 };
-pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
+pub use analytics::{
+    Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat, STATEMENT_BYTES_MAX,
+};
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
-use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
+use clap::{
+    ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum,
+    error::{ContextKind, ContextValue, ErrorKind},
+    parser::ValueSource,
+};
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
 pub use consumer::{Consumer, CreateConsumer, RunConsumer, consumer_name};
@@ -44,7 +52,7 @@ pub use recover::{Execute, Recover};
 pub use repair::{Repair, RepairStart, RepairStatus};
 pub use restore::RestoreBackup;
 use security::{Auth, CREDENTIAL_FLAGS, Context, Token};
-use std::{path::PathBuf, time::Duration};
+use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
 /// Command-line client for a Kvorum cluster.
 #[derive(Debug, Parser)]
@@ -137,6 +145,8 @@ pub enum TransportArg {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Run commands and SQL at a prompt with history and completion, or from stdin
+    Shell,
     /// Read one key
     Get(GetCommand),
     /// Store a value
@@ -173,7 +183,7 @@ pub enum Command {
     Lock(LockArgs),
     /// Campaign in a leader election, or show its leader
     Elect(Elect),
-    /// Load CSV, TSV or JSON Lines, each row as one JSON value, what `export` wrote, or a running Redis
+    /// Load CSV, TSV, JSON or Parquet with each row as one JSON value, what `export` wrote, or a running Redis
     Import(Import),
     /// Write keys and values as JSON Lines that `import` can load
     Export(Export),
@@ -182,7 +192,7 @@ pub enum Command {
     Backup(Backup),
     /// Counts, sums, averages and quantiles, by groups, over a keyspace of JSON values or a file
     Aggregate(Aggregate),
-    /// Run one SQL SELECT over a keyspace of JSON values or a file
+    /// Run one SQL SELECT or DESCRIBE over a keyspace of JSON values or a file
     Query(Query),
     /// Compute a correlation matrix of the columns of a keyspace or a file
     Correlate(Correlate),
@@ -248,10 +258,40 @@ pub enum Command {
     Version,
 }
 
+/// All commands, each with the global flags.
+pub fn definition() -> clap::Command {
+    let mut root = Cli::command();
+    root.build();
+    root
+}
+
+/// Parses the words after the program's name.
+pub fn parse_words(words: &[impl AsRef<OsStr>]) -> Result<(Cli, ArgMatches), clap::Error> {
+    let mut line = vec![OsStr::new("kvctl")];
+    for word in words {
+        line.push(word.as_ref());
+    }
+    let parsed = help::grouped(Cli::command()).try_get_matches_from(&line);
+    let matches = parsed.map_err(|error| suggest_put(error, &line[1..]))?;
+    Ok((Cli::from_arg_matches(&matches)?, matches))
+}
+
+/// Users of Redis expect `set KEY VALUE` to store a value.
+fn suggest_put(mut error: clap::Error, words: &[&OsStr]) -> clap::Error {
+    let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().to_lowercase()).collect();
+    if error.kind() == ErrorKind::InvalidSubcommand && partial::PartialLine::read(&definition(), &words).path == ["set"]
+    {
+        let tip = "to store a value, use `kvctl put KEY VALUE`; `set` has add, remove and list, for set elements";
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
 /// The global flags that a command does not use.
 fn unused(command: &Command) -> &'static [&'static str] {
     match command {
-        Command::Get(_) | Command::Set(SetCommand::List(_)) => &["request_id"],
+        Command::Shell | Command::Get(_) | Command::Set(SetCommand::List(_)) => &["request_id"],
         // AP writes are not deduplicated.
         Command::Set(SetCommand::Add(_) | SetCommand::Remove(_)) => &["level", "request_id"],
         // A scan has its own stream, whatever the transport.
@@ -408,11 +448,10 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{CommandFactory as _, FromArgMatches as _};
 
     fn parse(line: &str) -> Result<Result<(), String>, clap::Error> {
-        let matches = Cli::command().try_get_matches_from(line.split(' '))?;
-        let cli = Cli::from_arg_matches(&matches)?;
+        let words: Vec<&str> = line.split(' ').skip(1).collect();
+        let (cli, matches) = parse_words(&words)?;
         Ok(refuse_unused(&cli, &matches))
     }
 

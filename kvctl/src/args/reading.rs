@@ -11,7 +11,7 @@ use kvorum_analytics::{
 #[command(next_help_heading = "Reading a file")]
 pub struct Reading {
     /// Types of some columns, instead of inferring them: "zip:text,price:f64"; the types are i64, f64, bool,
-    /// timestamp, text
+    /// text, timestamp, date, time, interval, decimal(P,S), json
     #[arg(long, value_name = "COLUMNS")]
     pub schema: Option<String>,
     /// A cell of this text is null, like an empty one; may be given more than once [default: NA, N/A, \N, NULL and the

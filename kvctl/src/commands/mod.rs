@@ -31,6 +31,7 @@ pub(crate) mod repair;
 pub(crate) mod scan;
 pub(crate) mod scrub;
 pub(crate) mod shard;
+pub(crate) mod shell;
 pub(crate) mod snapshot;
 mod split;
 pub(crate) mod top;

@@ -125,13 +125,6 @@ impl Output {
         }
     }
 
-    pub fn completions(&self, shell: clap_complete::Shell) -> anyhow::Result<ExitCode> {
-        let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Cli::command(), "kvctl", &mut script);
-        self.raw(&script)?;
-        Ok(ExitCode::SUCCESS)
-    }
-
     pub fn version(&self) -> anyhow::Result<ExitCode> {
         let version = env!("CARGO_PKG_VERSION");
         match self.format {

@@ -63,6 +63,7 @@ mod rocks_salvage;
 mod rocks_shard;
 mod rolling_upgrade;
 mod secure_cli;
+mod shell;
 mod sinks;
 mod snapshot_cli;
 mod snapshot_library;
