@@ -38,6 +38,22 @@ const LOOKUPS_MAX: u64 = 10_000;
 /// Tickets that are looked up at once. The first batch is one, since the nearest is usually there.
 const LOOKUP_BATCH_MAX: u64 = 256;
 
+/// The queue key of a ticket. Padded, so that a scan lists the waiters in order. Public for `kvd` only.
+#[doc(hidden)]
+#[must_use]
+pub fn queue_key(name: &[u8], ticket: u64) -> Bytes {
+    [name, format!("/queue/{ticket:020}").as_bytes()].concat().into()
+}
+
+/// The reverse of `queue_key`; `None` for any other key. Public for `kvd` only.
+#[doc(hidden)]
+#[must_use]
+pub fn ticket_of(name: &[u8], key: &[u8]) -> Option<u64> {
+    let digits = key.strip_prefix(name)?.strip_prefix(b"/queue/")?;
+    let ticket = str::from_utf8(digits).ok()?.parse().ok()?;
+    if queue_key(name, ticket) == key { Some(ticket) } else { None }
+}
+
 /// The answer to a claim.
 pub(super) enum Claim {
     Granted(Stamp),
@@ -106,9 +122,8 @@ impl Queue {
         [&self.name[..], b"/", suffix.as_bytes()].concat().into()
     }
 
-    /// Padded, so that a scan lists the waiters in order.
     pub(super) fn ticket_key(&self, ticket: u64) -> Bytes {
-        self.key(&format!("queue/{ticket:020}"))
+        queue_key(&self.name, ticket)
     }
 
     pub(super) fn client(&self) -> Client {
@@ -186,8 +201,7 @@ impl Queue {
         let mut entries = self.keyspace.scan().prefix(&prefix).full_scan().keys_only().await?;
         let mut highest = None;
         while let Some(entry) = entries.next().await? {
-            let ticket = str::from_utf8(&entry.key[prefix.len()..]).ok().and_then(|digits| digits.parse().ok());
-            if let Some(ticket) = ticket.filter(|it| tickets.contains(it) && self.ticket_key(*it) == entry.key) {
+            if let Some(ticket) = ticket_of(&self.name, &entry.key).filter(|it| tickets.contains(it)) {
                 highest = highest.max(Some((ticket, entry.version)));
             }
         }

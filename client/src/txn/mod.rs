@@ -49,6 +49,8 @@ pub use keys::{KeyRange, KeyspaceRef};
 pub use kvorum_api::proto::{ListTransactionsReply, PendingTransaction};
 pub use lease::{Lease, LeaseId, LeaseKeeper, ParseLeaseIdError};
 pub use lock::{Leader, LeaderWatch, Lock, LockRequest};
+#[doc(hidden)]
+pub use lock_queue::{queue_key, ticket_of};
 pub use one_shot::Transaction;
 pub use reply::{Committed, TxnResult};
 

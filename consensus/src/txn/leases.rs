@@ -4,7 +4,8 @@
 //! A keep-alive gives the lease's row a new version. A lease expires when the reaper has seen one version for its whole
 //! time to live.
 //!
-//! **Invariant.** A lease's keys are deleted, and its claims pass to others, only after it has ended.
+//! **Invariant.** A lease's keys are deleted, and its claims pass to others, only after it has ended. The
+//! exception is a lock that it hands over or unlocks, whose queue key and claim change in one transaction.
 
 use super::{
     TxnError,
@@ -16,7 +17,7 @@ use super::{
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    Effect, Feature, KeyspaceId, Refused, ShardId, Version,
+    Effect, Expiry, Feature, KeyspaceId, Refused, ShardId, Sharding, Version,
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},
 };
 use kvorum_storage::{
@@ -55,18 +56,45 @@ impl LeaseInfo {
     }
 }
 
+/// One acquisition of a lock.
+#[derive(Clone, Debug)]
+pub struct LockHolder {
+    pub name: Bytes,
+    /// The queue key of its ticket.
+    pub key: Bytes,
+    pub lease: LeaseId,
+}
+
+impl LockHolder {
+    /// The checks that it still holds the lock. They read only the lease table, which users cannot change.
+    fn checks(&self, placed_key: &[u8]) -> Vec<Step> {
+        vec![
+            Step::Check(self.lease.open_row(), Condition::Present),
+            Step::Check(Claim::row(&self.name), Condition::Value(Claim(self.lease).encode())),
+            Step::Check(self.lease.attachment_row(placed_key), Condition::Present),
+        ]
+    }
+}
+
 /// The lease operations of one keyspace, until one deadline. Each fails as a transaction does, or with
 /// [`TxnError::NoLease`].
 pub struct Leases {
     coordinator: Arc<Coordinator>,
     keyspace: KeyspaceId,
     deadline: Instant,
+    principal: Option<Arc<str>>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "stated once, on the type")]
 impl Leases {
     pub(super) fn new(coordinator: Arc<Coordinator>, keyspace: KeyspaceId, deadline: Instant) -> Self {
-        Leases { coordinator, keyspace, deadline }
+        Leases { coordinator, keyspace, deadline, principal: None }
+    }
+
+    /// Sets the user that change records name.
+    #[must_use]
+    pub fn written_by(self, principal: Option<Arc<str>>) -> Self {
+        Leases { principal, ..self }
     }
 
     pub async fn grant(&self, lease: Lease) -> Result<LeaseInfo, TxnError> {
@@ -132,6 +160,64 @@ impl Leases {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// The ticket with which the lease holds the lock `name`. `ticket_of` takes the name and a key of the lease.
+    pub async fn held_ticket(
+        &self,
+        id: LeaseId,
+        name: &[u8],
+        ticket_of: fn(&[u8], &[u8]) -> Option<u64>,
+    ) -> Result<Option<u64>, TxnError> {
+        self.get(id).await?;
+        if self.read(id.claimed_row(name)).await?.is_none() {
+            return Ok(None);
+        }
+        let sharding = self.sharding()?;
+        let mut rest = id.attachments();
+        loop {
+            let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
+            let rows: Vec<_> = scanned.into_iter().flat_map(|result| result.rows).collect();
+            let Some(last) = rows.last() else { return Ok(None) };
+            rest.bounds.start = [&last.key[..], &[0]].concat().into();
+            let ticket = rows.iter().find_map(|row| ticket_of(name, &sharding.key(&lease::attached_key(&row.key))));
+            if ticket.is_some() {
+                return Ok(ticket);
+            }
+        }
+    }
+
+    /// Gives a lock's claim and queue key to the lease `to`, which may be the holder's, and sets the key's value. Both
+    /// get a new version, so the end of the former lease deletes neither. `false` if `holder` no longer holds the lock,
+    /// its key is gone, or `to` has ended.
+    pub async fn hand_over(&self, holder: &LockHolder, to: LeaseId, value: Bytes) -> Result<bool, TxnError> {
+        let key = self.sharding()?.placement_key(&holder.key);
+        let ttl_ms = Some(Expiry::At(Expiry::LOCK_ROW_MS).ttl_ms());
+        let write =
+            Operation::Put { key: key.clone(), value, ttl_ms, condition: Condition::Present, return_previous: false };
+        let mut steps = holder.checks(&key);
+        steps.extend([
+            Step::Check(to.open_row(), Condition::Present),
+            put(Claim::row(&holder.name), Claim(to).encode()),
+            put(to.claimed_row(&holder.name), Bytes::new()),
+            put(to.attachment_row(&key), Bytes::new()),
+            Step::Write(Table::Data, write),
+            Step::Attach(Key(Table::Data, key), to.0),
+        ]);
+        self.try_commit(steps).await
+    }
+
+    /// Deletes a lock's claim and queue key, and keeps the lease. `false` if `holder` no longer holds the lock.
+    pub async fn unlock(&self, holder: &LockHolder) -> Result<bool, TxnError> {
+        let key = self.sharding()?.placement_key(&holder.key);
+        let mut steps = holder.checks(&key);
+        steps.extend([
+            delete(Claim::row(&holder.name), Condition::Always),
+            delete(holder.lease.claimed_row(&holder.name), Condition::Always),
+            delete(holder.lease.attachment_row(&key), Condition::Always),
+            delete(Key(Table::Data, key), Condition::Always),
+        ]);
+        self.try_commit(steps).await
     }
 
     /// Ends it and deletes its keys.
@@ -206,6 +292,20 @@ impl Leases {
         }
     }
 
+    fn sharding(&self) -> Result<Sharding, TxnError> {
+        let map = self.coordinator.router.map();
+        Ok(Shards::of(&map, self.keyspace)?.sharding)
+    }
+
+    /// `false` if a condition failed.
+    async fn try_commit(&self, steps: Vec<Step>) -> Result<bool, TxnError> {
+        match self.run(steps).await {
+            Ok(_) => Ok(true),
+            Err(TxnError::NoLease) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn read(&self, row: Key) -> Result<Option<Entry>, TxnError> {
         let (_, mut results) = self.run(vec![Step::Get(row)]).await?;
         match results.pop().map(|result| result.found) {
@@ -223,10 +323,15 @@ impl Leases {
             let mut parts = Parts::default();
             for (at, step) in (0..).zip(&steps) {
                 let shard = match step {
-                    Step::DeleteVersion(Key(Table::Data, key), _) => shards.holding(key),
+                    Step::DeleteVersion(Key(Table::Data, key), _) | Step::Attach(Key(Table::Data, key), _) => {
+                        shards.holding(key)
+                    }
+                    Step::Write(Table::Data, operation) => shards.holding(operation.key()),
                     _ => shards.lease_home(),
                 };
-                parts.entry(&map.shards[&shard]).steps.push((at, step.clone()));
+                let part = parts.entry(&map.shards[&shard]);
+                part.principal.clone_from(&self.principal);
+                part.steps.push((at, step.clone()));
             }
             let Some(outcome) = run.execute(parts).await? else { continue };
             return match outcome.finished.verdict {

@@ -28,7 +28,7 @@ pub use kvorum_storage::txn::{
     Cause, Failure, PendingState, TxnId,
     lease::{Lease, LeaseId},
 };
-pub use leases::{LeaseInfo, Leases};
+pub use leases::{LeaseInfo, Leases, LockHolder};
 
 use crate::{
     context::NodeContext,

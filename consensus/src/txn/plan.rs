@@ -30,7 +30,7 @@ const SPAN_BYTES: usize = 256;
 pub(super) struct Shards<'a> {
     map: &'a ClusterMap,
     keyspace: &'a KeyspaceRow,
-    sharding: Sharding,
+    pub(super) sharding: Sharding,
     rows: Vec<&'a ShardRow>,
 }
 

@@ -1,7 +1,8 @@
 //! The store of the transaction workloads on real nodes, through the client library.
 
 use super::{
-    Attempt, Key, LEASE_TTL, Mutexes, Op, Outcome, Range, Reads, Rows, Step, Store, mutex::claim, run_steps, text,
+    Attempt, Key, LEASE_TTL, Mutexes, Op, Outcome, Range, Reads, Rows, Step, Store, lock_calls, mutex::claim,
+    run_steps, text,
 };
 use crate::{
     history::Value,
@@ -55,7 +56,7 @@ impl From<TxnError> for CallError {
 }
 
 /// Maps the errors that are a definite answer to `None`.
-fn outcome<T>(result: Result<T, impl Into<TxnError>>) -> Outcome<T> {
+pub(super) fn outcome<T>(result: Result<T, impl Into<TxnError>>) -> Outcome<T> {
     match result.map_err(Into::into) {
         Ok(value) => Ok(Some(value)),
         Err(TxnError::NotCommitted(_) | TxnError::Client(ClientError::NotApplied(_))) => Ok(None),
@@ -238,10 +239,10 @@ impl Attempt for Txn {
     }
 }
 
-/// The mutex workload, plus a lock of the client library, which the simulator cannot run.
+/// The mutex workload, plus a lock of the client library and the single calls, which the simulator cannot run.
 pub struct LibraryLocks(pub Mutexes<ClusterStore>);
 
-const LIBRARY_LOCK: &str = "queue";
+pub(super) const LIBRARY_LOCK: &str = "queue";
 
 async fn hold_library_lock(caller: &mut Caller) {
     let client = ClusterStore.client(caller);
@@ -276,7 +277,11 @@ impl Workload for LibraryLocks {
     }
 
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
-        if caller.rng.random_ratio(1, 4) { Box::pin(hold_library_lock(caller)) } else { self.0.step(caller) }
+        match caller.rng.random_range(0..8) {
+            0 | 1 => Box::pin(hold_library_lock(caller)),
+            2 => Box::pin(lock_calls::hold(caller)),
+            _ => self.0.step(caller),
+        }
     }
 
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {

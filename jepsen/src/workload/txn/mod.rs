@@ -6,6 +6,7 @@
 mod bank;
 mod cluster;
 mod dependencies;
+mod lock_calls;
 mod mutex;
 mod steps;
 

@@ -79,6 +79,12 @@ pub static METHODS: &[Method] = &[
     method("Leases/RevokeLease", HANDLER, unary!(LeaseRequest, txn::revoke_lease)),
     method("Leases/ListLeases", HANDLER, unary!(ListLeasesRequest, txn::list_leases)),
     method("Leases/ClaimLock", HANDLER, unary!(ClaimLockRequest, txn::claim_lock)).released_as("Locks/ClaimLock"),
+    method("Leases/Lock", HANDLER, unary!(LockRequest, txn::acquire_lock)),
+    method("Leases/Unlock", HANDLER, unary!(UnlockRequest, txn::release_lock)),
+    method("Leases/Campaign", HANDLER, unary!(LockRequest, txn::acquire_lock)),
+    method("Leases/Proclaim", HANDLER, unary!(ProclaimRequest, txn::proclaim)),
+    method("Leases/GetLeader", HANDLER, unary!(GetLeaderRequest, txn::leader)),
+    method("Leases/Resign", HANDLER, unary!(UnlockRequest, txn::release_lock)),
 
     method("Collections/ReadCollection", HANDLER, unary!(ReadCollectionRequest, collections::read)),
     method("Collections/WriteCollections", HANDLER, unary!(WriteCollectionsRequest, collections::write)),

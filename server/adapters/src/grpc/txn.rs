@@ -8,7 +8,7 @@ use kvorum_server_core::{
     observability::metrics::Op,
     services::{
         snapshot::read_at,
-        txn::{Step, TxnOperation, TxnRequest},
+        txn::{Step, TxnOperation, TxnRequest, lock},
     },
 };
 
@@ -90,4 +90,20 @@ pub async fn list_leases(call: &Call, request: proto::ListLeasesRequest) -> Resu
 
 pub async fn claim_lock(call: &Call, request: proto::ClaimLockRequest) -> Result<proto::ClaimLockReply, Error> {
     call.txn()?.claim_lock(&request.keyspace, &request.name, request.lease).await
+}
+
+pub async fn acquire_lock(call: &Call, request: live::LockRequest) -> Result<live::LockReply, Error> {
+    lock::acquire(&call.txn()?, request, Box::pin(call.frontend.wait_for_drain())).await
+}
+
+pub async fn release_lock(call: &Call, request: live::UnlockRequest) -> Result<live::UnlockReply, Error> {
+    lock::release(&call.txn()?, request).await
+}
+
+pub async fn proclaim(call: &Call, request: live::ProclaimRequest) -> Result<live::LockReply, Error> {
+    lock::proclaim(&call.txn()?, request).await
+}
+
+pub async fn leader(call: &Call, request: live::GetLeaderRequest) -> Result<live::GetLeaderReply, Error> {
+    lock::leader(&call.txn()?, request).await
 }

@@ -17,6 +17,7 @@ mod history;
 mod json;
 mod keys;
 mod leases;
+mod locks;
 mod openapi;
 mod origin;
 mod precondition;
@@ -225,6 +226,10 @@ impl Server {
             Handler::KeepLeaseAlive => leases::keep_alive(&request).boxed().await,
             Handler::RevokeLease => leases::revoke(&request).boxed().await,
             Handler::ListLeases => leases::list(&request).boxed().await,
+            Handler::Lock => locks::acquire(&request).boxed().await,
+            Handler::Unlock => locks::release(&request).boxed().await,
+            Handler::Proclaim => locks::proclaim(&request).boxed().await,
+            Handler::GetLeader => locks::leader(&request).boxed().await,
             Handler::CreateSnapshot => snapshots::create(&request).boxed().await,
             Handler::RenewSnapshot => snapshots::renew(&request).boxed().await,
             Handler::ReleaseSnapshot => snapshots::release(&request).boxed().await,

@@ -158,7 +158,7 @@ fn status_of(error: &Error) -> StatusCode {
         Reason::DiskFull | Reason::OutOfMemory => StatusCode::INSUFFICIENT_STORAGE,
         Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
         Reason::SnapshotNotFound | Reason::HistoryUnavailable | Reason::ConsumerLost => StatusCode::GONE,
-        Reason::TxnConflict | Reason::WrongType => StatusCode::CONFLICT,
+        Reason::TxnConflict | Reason::WrongType | Reason::LockBusy | Reason::LockNotHeld => StatusCode::CONFLICT,
         _ => match error.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,

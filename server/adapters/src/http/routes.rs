@@ -17,6 +17,10 @@ pub enum Handler {
     KeepLeaseAlive,
     RevokeLease,
     ListLeases,
+    Lock,
+    Unlock,
+    Proclaim,
+    GetLeader,
     CreateSnapshot,
     RenewSnapshot,
     ReleaseSnapshot,
@@ -179,6 +183,24 @@ pub static ROUTES: &[Route] = &[
     Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::RevokeLease)
         .about("Revoke a lease and delete its keys", &[(200, "Lease")])
         .takes(Input::None, "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/lock", "Leases/Lock", Handler::Lock)
+        .about("Acquire a lock for a lease", &[(200, "Lock")])
+        .takes(Input::Json("LockRequest", 16 << 10), "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/unlock", "Leases/Unlock", Handler::Unlock)
+        .about("Release a lock, and keep its lease", &[(200, "Unlocked")])
+        .takes(Input::Json("UnlockRequest", 16 << 10), "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/campaign", "Leases/Campaign", Handler::Lock)
+        .about("Become the leader of an election", &[(200, "Lock")])
+        .takes(Input::Json("LockRequest", 16 << 10), "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/proclaim", "Leases/Proclaim", Handler::Proclaim)
+        .about("Replace the leader's value", &[(200, "Lock")])
+        .takes(Input::Json("ProclaimRequest", 16 << 10), "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/resign", "Leases/Resign", Handler::Unlock)
+        .about("Give up the leadership of an election", &[(200, "Unlocked")])
+        .takes(Input::Json("UnlockRequest", 16 << 10), "timeout"),
+    Route::new("GET", "/v1/keyspaces/{keyspace}/leader", "Leases/GetLeader", Handler::GetLeader)
+        .about("The leader of an election, or the holder of a lock", &[(200, "Leader")])
+        .takes(Input::None, "name timeout"),
     Route::new("POST", "/v1/snapshots", "Snapshots/CreateSnapshot", Handler::CreateSnapshot)
         .about("Take a snapshot", &[(200, "Snapshot")])
         .takes(Input::Json("SnapshotRequest", 64 << 10), "timeout"),

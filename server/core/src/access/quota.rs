@@ -33,9 +33,13 @@ pub enum Resource {
     Scans,
     Watches,
     Queries,
+    LockWaiters,
 }
 
-const RESOURCES: usize = 5;
+const RESOURCES: usize = 6;
+
+/// Each waiting call renews a lease, and so writes every few seconds.
+const LOCK_WAITERS_MAX: u64 = 1_024;
 
 /// The name and the value of each limit, in the order of [`Resource`].
 pub type ResourceLimits = [(&'static str, u64); RESOURCES];
@@ -48,6 +52,7 @@ impl Resource {
             ("scans_max", config.limits.scans_max),
             ("watches_max", config.limits.watches_max),
             ("query.concurrent_max", config.query.concurrent_max as u64),
+            ("lock_waiters_max", LOCK_WAITERS_MAX),
         ]
     }
 }

@@ -78,6 +78,8 @@ reasons! {
     TxnUnavailable = "TXN_UNAVAILABLE", Unavailable;
     TxnConflict = "TXN_CONFLICT", Aborted;
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound;
+    LockBusy = "LOCK_BUSY", Aborted;
+    LockNotHeld = "LOCK_NOT_HELD", Aborted;
     SnapshotNotFound = "SNAPSHOT_NOT_FOUND", NotFound;
     HistoryUnavailable = "HISTORY_UNAVAILABLE", OutOfRange;
     ConsumerLost = "CONSUMER_LOST", OutOfRange;

@@ -20,7 +20,7 @@ const POINT_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug)]
 pub struct Admission {
     limits: ResourceLimits,
-    used: [AtomicU64; 5],
+    used: [AtomicU64; 6],
 }
 
 /// Capacity reserved for one request, released on drop.
@@ -29,7 +29,7 @@ pub struct Permit {
     admission: Arc<Admission>,
     /// 0 unless it counts as a request.
     bytes: u64,
-    /// The place that it holds among scans, watches or queries.
+    /// The place that it holds among scans, watches, queries or lock waiters.
     slot: Option<Resource>,
 }
 
@@ -72,7 +72,7 @@ impl Admission {
         Ok(permit)
     }
 
-    /// Admits a subscription or a query.
+    /// Admits a subscription, a query or a lock waiter.
     pub(super) fn slot(self: &Arc<Self>, resource: Resource) -> Result<Permit, Refused> {
         self.acquire(resource, 1)?;
         Ok(Permit { admission: self.clone(), bytes: 0, slot: Some(resource) })

@@ -62,6 +62,8 @@ pub enum Cost {
     },
     /// A subscription to a replica on this node.
     Subscription,
+    /// A call that waits for a lock, and so must not hold the slot of a request.
+    LockWait,
     /// A stream that limits itself, as a backup does.
     RateOnly,
 }
@@ -141,6 +143,7 @@ impl Frontend {
             Cost::Query => Pass { share: share(Resource::Queries, 1)?, permit: slot(Resource::Queries)? },
             Cost::Subscription => Pass { share: share(Resource::Watches, 1)?, permit: slot(Resource::Watches)? },
             Cost::Watch { shards } => Pass { share: share(Resource::Watches, shards)?, permit: None },
+            Cost::LockWait => Pass { share: share(Resource::LockWaiters, 1)?, permit: slot(Resource::LockWaiters)? },
             Cost::RateOnly => Pass { share: authorizer.take_share(1, &[])?, permit: None },
         })
     }

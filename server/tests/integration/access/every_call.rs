@@ -55,6 +55,7 @@ const FOR_ANY_READER: [&str; 9] = [
 ];
 
 const READS: &[&str] = &[
+    "Leases/GetLeader",
     "Consumers/Fetch",
     "Consumers/Ack",
     "Consumers/Nack",
@@ -268,6 +269,8 @@ fn request(method: &str) -> Vec<u8> {
             proto::Reservation { token }.encode_to_vec()
         }
         "Locks/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
+        "Leases/Lock" | "Leases/Unlock" | "Leases/Campaign" | "Leases/Proclaim" | "Leases/GetLeader"
+        | "Leases/Resign" => [field(1, SHOP), field(2, "app")].concat(),
         "Collections/ReadCollection" => {
             proto::ReadCollectionRequest { keyspace, key, ..Default::default() }.encode_to_vec()
         }

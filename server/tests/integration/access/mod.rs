@@ -3,6 +3,7 @@
 mod consumers;
 mod credentials;
 mod every_call;
+mod locks;
 mod quotas;
 mod revocation;
 mod snapshots;

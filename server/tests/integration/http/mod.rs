@@ -9,6 +9,7 @@ mod consumers;
 mod data;
 mod drops;
 mod indexes;
+mod locks;
 mod openapi;
 mod security;
 mod sessions;

@@ -5,6 +5,7 @@
 
 mod collection;
 mod convert;
+pub mod lock;
 pub mod optimistic;
 mod read_memory;
 mod request;

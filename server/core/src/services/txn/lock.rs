@@ -1,0 +1,291 @@
+//! Locks and elections as single calls, for clients that do not implement the lock recipe.
+//!
+//! The node acquires the lock with its embedded client library, under a short lease of its own. One transaction then
+//! hands the queue key and the claim over to the caller's lease. However the call ends, the node's lease is revoked or
+//! expires, which removes a ticket that was not handed over. A repeated call finds that the caller's lease holds the
+//! lock, and returns the same token.
+//!
+//! **Invariant.** A waiting call has written nothing under its caller's lease, and a call's clean-up ends only the
+//! node's lease. So no clean-up can release a lock that the caller holds.
+
+use super::{OpenCall, TxnCall};
+use crate::{
+    access::Need,
+    error::{Error, RETRY_SOON, Reason},
+    frontend::{
+        Cost, Deadline, Intent,
+        convert::{malformed, validate},
+    },
+    observability::metrics::Op,
+};
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use kvorum_api::{
+    Effect, Feature, Permission, Refused, Retry,
+    frame::{Condition, Operation},
+    live,
+};
+use kvorum_client::{
+    ClientError, Cp, Keyspace,
+    txn::{TxnError as RecipeError, queue_key, ticket_of},
+};
+use kvorum_consensus::txn::{LeaseId, LockHolder, TxnError};
+use std::{slice, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Left of a call's timeout after the wait, to leave the queue and answer.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long the ticket of a node that died stays in the queue, unless the caller's lease is shorter.
+const TICKET_TTL_MAX: Duration = Duration::from_secs(5);
+/// How often a waiting call checks its caller's grants and lease.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Every waiting call keeps its value in memory.
+const VALUE_BYTES_MAX: usize = 4 << 10;
+
+/// The lock that a request names.
+struct Target {
+    keyspace: String,
+    name: Bytes,
+    /// `NAME/`. The embedded client has the node's rights, so the caller needs its grants on all of these keys.
+    prefix: Bytes,
+}
+
+impl Target {
+    fn new(keyspace: String, name: Bytes) -> Self {
+        let prefix = Bytes::from([&name[..], b"/"].concat());
+        Target { keyspace, name: prefix.slice(..name.len()), prefix }
+    }
+
+    fn need(&self, action: Permission) -> Need<'_> {
+        Need { action, keyspace: &self.keyspace, prefix: &self.prefix }
+    }
+
+    /// Passes the gate as a write of `value` under the prefix, which the keyspace's quota applies to.
+    fn admit_put<'a>(&self, txn: &TxnCall<'a>, value: &Bytes, cost: Cost) -> Result<OpenCall<'a>, Error> {
+        let frontend = txn.frontend;
+        let operation = put(self.prefix.clone(), value);
+        let write = Intent::Write { keyspace: &self.keyspace, operations: slice::from_ref(&operation) };
+        let authorizer = txn.caller.authorizer()?;
+        let pass = frontend.admit(&authorizer, [Intent::Grant(self.need(Permission::Read)), write], cost)?;
+        // A long timeout is for the wait, and not for a shard that does not answer.
+        let step_timeout = txn.timeout.map(|total| total.min(frontend.limits.request_timeout_default));
+        let timeout = Deadline::new(Instant::now(), step_timeout, 0, &frontend.limits).shard_timeout;
+        Ok(OpenCall { frontend, authorizer, timeout, _pass: pass })
+    }
+
+    async fn validate(&self, call: &OpenCall<'_>, value: &Bytes) -> Result<(), Error> {
+        if self.name.is_empty() {
+            return Err(malformed("name", "is empty: name the lock").into());
+        }
+        if value.len() > VALUE_BYTES_MAX {
+            let actual = value.len() as u64;
+            let max = VALUE_BYTES_MAX as u64;
+            let fix = "publish an address or a key instead";
+            return Err(Refused::OverLimit { field: "value", actual, limit: "lock_value_bytes_max", max, fix }.into());
+        }
+        let keyspace = call.cp_keyspace(&self.keyspace).await?;
+        call.frontend.node.map().require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
+        validate::unplaced(put(queue_key(&self.name, 0), value), &keyspace.row)?;
+        Ok(())
+    }
+
+    fn holder(&self, lease: u64, token: u64) -> Result<LockHolder, Error> {
+        if token == 0 {
+            return Err(malformed("token", "is missing: pass the token with which the lock was acquired").into());
+        }
+        Ok(LockHolder { name: self.name.clone(), key: queue_key(&self.name, token), lease: LeaseId(lease) })
+    }
+
+    fn library(&self, call: &OpenCall<'_>) -> Result<Keyspace<Cp>, Error> {
+        let table = call.frontend.router.table();
+        let client = call.frontend.forwarder.client(&table).map_err(|error| Error::not_forwarded(&error))?;
+        Ok(client.keyspace(&self.keyspace))
+    }
+}
+
+fn put(key: Bytes, value: &Bytes) -> Operation {
+    Operation::Put { key, value: value.clone(), ttl_ms: None, condition: Condition::Always, return_previous: false }
+}
+
+fn recipe_error(error: RecipeError) -> Error {
+    if let Some(failure) = error.failure() {
+        return Error::forwarded(failure);
+    }
+    match error {
+        RecipeError::Client(ClientError::Refused(refused)) => refused.into(),
+        error => TxnError::Unavailable { why: error.to_string(), effect: Effect::None }.into(),
+    }
+}
+
+/// An admitted request for a lock.
+struct Waiter<'a> {
+    call: OpenCall<'a>,
+    target: Target,
+    value: Bytes,
+    lease: LeaseId,
+    ticket_ttl: Duration,
+}
+
+impl<'a> Waiter<'a> {
+    async fn admit(txn: &TxnCall<'a>, request: live::LockRequest) -> Result<Self, Error> {
+        let target = Target::new(request.keyspace, request.name);
+        let call = target.admit_put(txn, &request.value, Cost::LockWait)?;
+        target.validate(&call, &request.value).await?;
+        let (_, granted) = call.own_lease(&target.keyspace, request.lease).await?;
+        let ticket_ttl = Duration::from_millis(granted.lease.ttl_ms).min(TICKET_TTL_MAX);
+        // A slice would keep the whole request in memory.
+        let value = Bytes::copy_from_slice(&request.value);
+        Ok(Waiter { call, target, value, lease: granted.id, ticket_ttl })
+    }
+
+    /// Returns the token.
+    async fn run(&self, wait_ends: Instant, mut stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
+        let library = self.target.library(&self.call)?;
+        let mut has_tried = false;
+        loop {
+            if let Some(token) = self.held_token().boxed().await? {
+                return Ok(token);
+            }
+            let left = wait_ends.saturating_duration_since(Instant::now());
+            if has_tried && left.is_zero() {
+                let message = "the lock is held by another lease: try again, or wait longer";
+                return Err(Error::new(Reason::LockBusy, message, RETRY_SOON));
+            }
+            has_tried = true;
+            let mut interruption = Err(Error::from(Refused::Draining));
+            let cancel = async {
+                tokio::select! {
+                    biased;
+                    () = &mut stop => {}
+                    outcome = self.until_settled() => interruption = outcome,
+                }
+            };
+            let request = library.elect(self.target.name.clone(), self.value.clone()).ttl(self.ticket_ttl).wait(left);
+            let acquired = request.unless(cancel.boxed()).boxed().await;
+            match acquired {
+                // Dropping the lock revokes the node's lease.
+                Ok(Some(lock)) => {
+                    if self.take_from(lock.lease().get(), lock.token()).boxed().await? {
+                        return Ok(lock.token());
+                    }
+                }
+                Ok(None) => return interruption,
+                Err(RecipeError::LockBusy | RecipeError::LockLost | RecipeError::Conflict { .. }) => {}
+                Err(error) => return Err(recipe_error(error)),
+            }
+        }
+    }
+
+    /// Returns once waiting is pointless: an earlier call has acquired the lock for the lease, the lease has ended, or
+    /// the caller has lost a grant.
+    async fn until_settled(&self) -> Result<u64, Error> {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            match self.held_token().boxed().await {
+                Ok(Some(token)) => return Ok(token),
+                Err(error) if error.retry() == Retry::Never => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+    }
+
+    async fn held_token(&self) -> Result<Option<u64>, Error> {
+        self.check_grants()?;
+        let name = &self.target.name;
+        let leases = self.call.leases(&self.target.keyspace).await?;
+        Ok(leases.held_ticket(self.lease, name, ticket_of).await?)
+    }
+
+    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, or the queue key is gone.
+    async fn take_from(&self, node_lease: u64, token: u64) -> Result<bool, Error> {
+        self.check_grants()?;
+        let holder = self.target.holder(node_lease, token)?;
+        let leases = self.call.leases(&self.target.keyspace).await?.written_by(self.call.authorizer.author());
+        Ok(leases.hand_over(&holder, self.lease, self.value.clone()).await?)
+    }
+
+    /// By the present policy, not the one that admitted the call.
+    fn check_grants(&self) -> Result<(), Error> {
+        let authorizer = self.call.authorizer.caller.authorizer()?;
+        authorizer.require(self.target.need(Permission::Read))?;
+        authorizer.require(self.target.need(Permission::Write))?;
+        Ok(())
+    }
+}
+
+/// Acquires a lock for the caller's lease. Once `stop` completes, it leaves the queue and fails with `Draining`.
+/// Dropping the future leaves the queue in the background.
+pub async fn acquire(
+    txn: &TxnCall<'_>,
+    request: live::LockRequest,
+    stop: BoxFuture<'static, ()>,
+) -> Result<live::LockReply, Error> {
+    let started = Instant::now();
+    let total = txn.timeout.unwrap_or(WAIT_MAX).min(WAIT_MAX);
+    let answer_time = ANSWER_TIME_MAX.min(total / 4);
+    let wait = request.wait_ms.map_or(WAIT_MAX, Duration::from_millis).min(total - answer_time);
+    // The wait for others is no latency of this node.
+    let waiter = txn.counted(Op::Lease, Waiter::admit(txn, request).boxed()).await?;
+    let limit = (total - answer_time / 10).saturating_sub(started.elapsed());
+    let Ok(token) = timeout(limit, waiter.run(started + wait, stop).boxed()).await else {
+        let why =
+            "the lock's shards did not answer before the deadline: repeat the call with the same lease".to_owned();
+        return Err(TxnError::Unavailable { why, effect: Effect::Unknown }.into());
+    };
+    let token = token?;
+    Ok(live::LockReply { token, key: queue_key(&waiter.target.name, token) })
+}
+
+/// Releases a lock if the lease holds it with the request's token.
+pub async fn release(txn: &TxnCall<'_>, request: live::UnlockRequest) -> Result<live::UnlockReply, Error> {
+    let live::UnlockRequest { keyspace, name, lease, token } = request;
+    let target = Target::new(keyspace, name);
+    let work = async {
+        let intents = [Intent::Grant(target.need(Permission::Read)), Intent::Data(target.need(Permission::Write))];
+        let call = txn.admit(intents, target.prefix.len())?;
+        target.validate(&call, &Bytes::new()).await?;
+        let holder = target.holder(lease, token)?;
+        let released = match call.own_lease(&target.keyspace, lease).await {
+            Ok((leases, _)) => leases.written_by(call.authorizer.author()).unlock(&holder).await?,
+            Err(error) if error.is(&Reason::LeaseNotFound) => false,
+            Err(error) => return Err(error),
+        };
+        Ok::<_, Error>(live::UnlockReply { released })
+    };
+    txn.counted(Op::Lease, work.boxed()).await
+}
+
+/// Replaces the value that the holder of a lock publishes.
+pub async fn proclaim(txn: &TxnCall<'_>, request: live::ProclaimRequest) -> Result<live::LockReply, Error> {
+    let live::ProclaimRequest { keyspace, name, lease, token, value } = request;
+    let target = Target::new(keyspace, name);
+    let work = async {
+        let call = target.admit_put(txn, &value, Cost::request(target.prefix.len() + value.len()))?;
+        target.validate(&call, &value).await?;
+        let holder = target.holder(lease, token)?;
+        let (leases, _) = call.own_lease(&target.keyspace, lease).await?;
+        if !leases.written_by(call.authorizer.author()).hand_over(&holder, holder.lease, value.clone()).await? {
+            let message = "the lease does not hold the lock with this token: resign, and campaign again";
+            return Err(Error::new(Reason::LockNotHeld, message, Retry::Never));
+        }
+        Ok::<_, Error>(live::LockReply { token, key: holder.key })
+    };
+    txn.counted(Op::Lease, work.boxed()).await
+}
+
+/// The holder of a lock, however it acquired it.
+pub async fn leader(txn: &TxnCall<'_>, request: live::GetLeaderRequest) -> Result<live::GetLeaderReply, Error> {
+    let target = Target::new(request.keyspace, request.name);
+    let work = async {
+        let call = txn.admit([Intent::Data(target.need(Permission::Read))], target.prefix.len())?;
+        target.validate(&call, &Bytes::new()).await?;
+        let library = target.library(&call)?.with_timeout(call.timeout);
+        let reply = match library.leader(target.name.clone()).boxed().await.map_err(recipe_error)? {
+            Some(leader) => live::GetLeaderReply { token: leader.token, value: leader.value },
+            None => live::GetLeaderReply::default(),
+        };
+        Ok::<_, Error>(reply)
+    };
+    txn.counted(Op::Lease, work.boxed()).await
+}
