@@ -1,7 +1,7 @@
 //! Cache-aside: the application fills a miss, here with a value that it derives from the stored one.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example cache_aside -- 127.0.0.1:7101
 //! ```
 #![allow(clippy::print_stdout, reason = "a program shows what it does")]

@@ -5,7 +5,7 @@
 //! undoes the first.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example outbox -- 127.0.0.1:7101
 //! ```
 #![allow(clippy::print_stdout, reason = "a program shows what it does")]

@@ -1,7 +1,7 @@
 //! Read-through with refresh-ahead: the cache loads a miss, and sees other writers within its bound.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example read_through -- 127.0.0.1:7101
 //! ```
 #![allow(clippy::print_stdout, reason = "a program shows what it does")]

@@ -1,7 +1,7 @@
 //! A tour of the library: the examples from its documentation, in one program.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example tour -- 127.0.0.1:7101
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! Write-behind: writes are buffered and coalesced, and `flush` makes them durable.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example write_behind -- 127.0.0.1:7101
 //! ```
 #![allow(clippy::print_stdout, reason = "a program shows what it does")]

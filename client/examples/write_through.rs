@@ -1,7 +1,7 @@
 //! Write-through: a write is stored and then cached, so the read that follows it is a hit.
 //!
 //! ```sh
-//! ./dev up --detach
+//! kvd --demo    # in another terminal
 //! cargo run -p kvorum-client --example write_through -- 127.0.0.1:7101
 //! ```
 #![allow(clippy::print_stdout, reason = "a program shows what it does")]

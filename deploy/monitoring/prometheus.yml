@@ -1,4 +1,4 @@
-# Scrapes the three nodes of `./dev up`. For another cluster, list each node's node.listen_admin.
+# Scrapes the three nodes of `kvd --demo`. For another cluster, list each node's node.listen_admin.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

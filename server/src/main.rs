@@ -1,6 +1,6 @@
 //! `kvd`: one node of a Kvorum cluster.
 //!
-//! This crate holds the command line and `run`, which starts the node and its listeners. The rest is in
+//! This crate holds the command line, `demo`, and `run`, which starts the node and its listeners. The rest is in
 //! `server/core`, `server/adapters` and `server/resp`.
 //!
 //! Exit codes: 0 after a clean shutdown; 1 for a startup or runtime failure; 2 for a usage or configuration error. A
@@ -9,9 +9,11 @@
 // Proving that a listener's future is `Send` descends through every layer.
 #![recursion_limit = "256"]
 
+mod demo;
 mod run;
 
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, Parser, builder::NonEmptyStringValueParser, value_parser};
+use demo::layout::{BASE_PORT_DEFAULT, Layout};
 use kvorum_analytics::executor::check_device;
 use kvorum_server_core::{
     access::token::admin_token,
@@ -28,6 +30,7 @@ use run::{
 };
 use std::{
     io::{self, Write as _},
+    net::SocketAddr,
     path::PathBuf,
     process::ExitCode,
 };
@@ -42,9 +45,54 @@ const EXIT_USAGE: u8 = 2;
 #[derive(Parser)]
 #[command(name = "kvd", version = build::version())]
 struct Arguments {
+    /// Try Kvorum: run three nodes with sample data in a temporary directory, and stop or cut them off from this
+    /// terminal. Ctrl-C removes everything.
+    #[arg(long, conflicts_with_all = [
+        "config", "data_dir", "listen_client", "listen_peer", "listen_admin", "listen_http", "listen_redis", "peers",
+        "join", "cluster_key", "admin_token", "print_config", "demo_node",
+    ])]
+    demo: bool,
+
+    /// Node N of the demo listens on PORT + N, and on the ports 100, 200, 300 and 400 above that (default: 7100).
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1_024..=65_000))]
+    base_port: Option<u16>,
+
+    /// Run as a node of the demo, which controls it through stdin.
+    #[arg(long, hide = true)]
+    demo_node: bool,
+
+    /// For `./dev up`: check the ports of a node, and write its configuration into --data-dir.
+    #[arg(long, hide = true, requires = "data_dir", action = clap::ArgAction::Set)]
+    #[arg(num_args = 2, value_names = ["NODE", "INITIAL_MEMBERS"], value_parser = value_parser!(u16).range(1..100))]
+    write_local_config: Vec<u16>,
+
     /// The configuration file (TOML); every field can be overridden by KV__SECTION__FIELD.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+
+    /// The data directory (overrides node.data; default: ./kvorum-data).
+    #[arg(long, value_name = "DIRECTORY", value_parser = NonEmptyStringValueParser::new())]
+    data_dir: Option<String>,
+
+    /// The address for gRPC clients (overrides node.listen_client; default: 127.0.0.1:7101).
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    listen_client: Option<String>,
+
+    /// The address for other nodes, over TCP and UDP (overrides node.listen_peer; default: 127.0.0.1:7201).
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    listen_peer: Option<String>,
+
+    /// The address for metrics and health checks (overrides node.listen_admin; default: 127.0.0.1:7301).
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    listen_admin: Option<String>,
+
+    /// The address for HTTP and the web console (overrides node.listen_http; default: off).
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    listen_http: Option<String>,
+
+    /// The address for the Redis protocol (overrides node.listen_redis; default: off).
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    listen_redis: Option<String>,
 
     /// Form a cluster of these 1, 3 or 5 nodes, or join theirs (overrides cluster.peers). Give every node the same list
     /// and the same cluster key.
@@ -111,6 +159,19 @@ fn main() -> ExitCode {
             Err(error) => fail(1, &format!("cannot write into {}: {error}", directory.display())),
         };
     }
+    let base_port = arguments.base_port.unwrap_or(BASE_PORT_DEFAULT);
+    if arguments.demo {
+        return exit_code(demo::run(base_port));
+    }
+    if let [node, initial_members] = arguments.write_local_config[..]
+        && let Some(directory) = &arguments.data_dir
+    {
+        let layout = Layout { directory: directory.into(), base_port, initial_members };
+        return exit_code(layout.check_ports(node).and_then(|()| layout.write_config(node)));
+    }
+    if arguments.base_port.is_some() {
+        return fail(EXIT_USAGE, &"--base-port needs --demo; a single node takes --listen-client and the like");
+    }
     let config = match load_config(&arguments) {
         Ok(config) => config,
         Err(error) => return fail(EXIT_USAGE, &error),
@@ -141,7 +202,17 @@ fn main() -> ExitCode {
 }
 
 fn load_config(arguments: &Arguments) -> Result<Config, ConfigError> {
-    let config = Config::load(arguments.config.as_deref())?;
+    let flags = [
+        ("KV__NODE__DATA", &arguments.data_dir),
+        ("KV__NODE__LISTEN_CLIENT", &arguments.listen_client),
+        ("KV__NODE__LISTEN_PEER", &arguments.listen_peer),
+        ("KV__NODE__LISTEN_ADMIN", &arguments.listen_admin),
+        ("KV__NODE__LISTEN_HTTP", &arguments.listen_http),
+        ("KV__NODE__LISTEN_REDIS", &arguments.listen_redis),
+    ];
+    let overrides: Vec<(String, String)> =
+        flags.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))).collect();
+    let config = Config::load(arguments.config.as_deref(), &overrides)?;
     let config = if arguments.peers.is_empty() { config } else { config.with_peers(&arguments.peers)? };
     match config.peers.is_empty() || arguments.join.is_empty() {
         true => Ok(config),
@@ -150,7 +221,12 @@ fn load_config(arguments: &Arguments) -> Result<Config, ConfigError> {
 }
 
 #[allow(unexpected_cfgs, reason = "tokio's own switch, which .cargo/config.toml sets")]
-fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fatal> {
+fn serve(arguments: Arguments, mut config: Config, logger: &Logger) -> Result<(), Fatal> {
+    let mut control = None;
+    if arguments.demo_node {
+        control = Some(run::supervised::open().map_err(|_| Fatal::of("--demo-node is only for kvd --demo"))?);
+        config.fault.gossip_cut_by = Some(config.node.data.with_file_name("gossip-is-cut"));
+    }
     let recorder = metrics::install().map_err(Fatal::of)?;
     open_files::raise_limit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -159,12 +235,12 @@ fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fa
     // outside the checkout lacks `tokio_unstable` and batches less.
     #[cfg(tokio_unstable)]
     runtime.disable_lifo_slot();
-    let options = Options { join: arguments.join, cluster_key: arguments.cluster_key };
+    let options = Options { join: arguments.join.clone(), cluster_key: arguments.cluster_key.clone() };
     runtime.build().map_err(Fatal::of)?.block_on(async {
         tokio::select! {
             biased;
-            error = reload::on_hangup(arguments.config.as_deref(), &config, logger) => Err(Fatal::of(error)),
-            outcome = Box::pin(run::run(config.clone(), options, recorder)) => outcome,
+            error = reload::on_hangup(|| load_config(&arguments), &config, logger) => Err(Fatal::of(error)),
+            outcome = Box::pin(run::run(config.clone(), options, recorder, control)) => outcome,
         }
     })
 }
@@ -182,6 +258,20 @@ fn peer_address(text: &str) -> Result<String, String> {
     match config::is_host_and_port(text) {
         true => Ok(text.to_owned()),
         false => Err("write host:port, the peer address of an existing member".to_owned()),
+    }
+}
+
+fn listen_address(text: &str) -> Result<String, String> {
+    match text.parse::<SocketAddr>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("write ip:port, such as 127.0.0.1:7101".to_owned()),
+    }
+}
+
+fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => fail(1, &format!("{error:#}")),
     }
 }
 

@@ -1,12 +1,10 @@
 # The local cluster: `./dev up`, `join` and `down`. Sourced by ./dev.
+# Its ports and configurations are the demo's: see server/src/demo/layout.rs.
 
 readonly PORT_CLIENT=7100 PORT_PEER=7200 PORT_ADMIN=7300 PORT_HTTP=7400 PORT_REDIS=7500 # node N listens on the sum
 readonly SAMPLE=data/flights-sample.csv.gz
 readonly SAMPLE_KEY='{time_hour}/{carrier}{flight}/{origin}'
-readonly SAMPLE_ROWS=5027
 readonly KEYSPACE=demo KEYSPACE_AP=demo-ap
-# The flights of 2013 in eight parts of about the same size, so that a scan by date reads few shards.
-readonly SPLIT_AT='["2013-02-15", "2013-04", "2013-05-15", "2013-07", "2013-08-15", "2013-10", "2013-11-15"]'
 readonly NODES_MAX=9 READY_SECONDS_MAX=60 STOP_SECONDS_MAX=20
 
 local_dir=.local
@@ -37,7 +35,6 @@ up() {
   local_dir=$(cd "$local_dir" && pwd -P)
   if [[ -n "$(running)" ]]; then die "the cluster in $local_dir is already up: stop it with ./dev down"; fi
   read_security
-  check_ports
   prepare
   build_programs kvd kvctl
   if $is_secure; then make_keys; fi
@@ -51,7 +48,6 @@ up() {
   load_sample
   load_sample_ap
   if $is_secure; then make_token; fi
-  first_aggregate
   what_next
   if $is_detached; then trap - EXIT; else stay; fi
 }
@@ -72,17 +68,15 @@ make_keys() {
   if [[ ! -e "$tls/ca.pem" ]]; then
     say "making a CA and certificates in $tls"
     bin/kvctl cert init "$tls" --hosts 127.0.0.1 >/dev/null
-    # This script writes the nodes' configurations itself.
+    # The configurations come from write_config.
     rm -r "$tls/127.0.0.1"
   fi
-  [[ -s "$local_dir/storage.key" ]] || (umask 077 && random_hex 32 >"$local_dir/storage.key")
+  [[ -s "$local_dir/storage.key" ]] || (umask 077 && od -An -v -N32 -tx1 /dev/urandom | tr -d ' \n' >"$local_dir/storage.key")
   for node in $(members); do issue_certificate "$node"; done
   bin/kvctl context set admin --endpoints "$(endpoints)" --cacert "$tls/ca.pem" \
     --cert "$tls/admin.pem" --key-file "$tls/admin.key" >/dev/null
   bin/kvctl context use admin >/dev/null
 }
-
-random_hex() { od -An -v -N"$1" -tx1 /dev/urandom | tr -d ' \n'; }
 
 issue_certificate() { bin/kvctl cert issue "node$1" --dir "$local_dir/tls" --hosts 127.0.0.1,localhost >/dev/null; }
 
@@ -109,57 +103,23 @@ members() {
   done
 }
 
-check_ports() {
-  local node
-  for node in $(members); do check_ports_of "$node"; done
-}
-
-check_ports_of() {
-  local port
-  for port in $((PORT_CLIENT + $1)) $((PORT_PEER + $1)) $((PORT_ADMIN + $1)) $((PORT_HTTP + $1)) $((PORT_REDIS + $1)); do
-    if (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then
-      die "port $port on loopback is in use: stop what listens there (ss -ltnp 'sport = :$port'), or ./dev down"
-    fi
-  done
-}
-
-node_section() {
-  printf '# Written by ./dev. Every field: docs/reference/configuration.md\n'
+write_config() {
+  bin/kvd --write-local-config "$1" "$nodes" --data-dir "$local_dir" ||
+    die "node $1 cannot start: if its port is in use, stop what listens there (ss -ltnp), such as kvd --demo"
   if $is_secure; then
     local own="$local_dir/tls/node$1"
-    printf '[tls]\ncert_file = "%s/node.pem"\nkey_file = "%s/node.key"\nca_file = "%s/ca.pem"\n\n' "$own" "$own" "$own"
-    printf '[encryption]\nkey_file = "%s/storage.key"\n\n' "$local_dir"
-  fi
-  printf '[redis]\ndatabases = ["%s", "%s"]\n\n' "$KEYSPACE" "$KEYSPACE_AP"
-  printf '[node]\n'
-  printf 'data = "%s/node%s/data"\n' "$local_dir" "$1"
-  printf 'listen_client = "127.0.0.1:%s"\n' $((PORT_CLIENT + $1))
-  printf 'listen_peer = "127.0.0.1:%s"\n' $((PORT_PEER + $1))
-  printf 'listen_admin = "127.0.0.1:%s"\n' $((PORT_ADMIN + $1))
-  printf 'listen_http = "127.0.0.1:%s"\n' $((PORT_HTTP + $1))
-  printf 'listen_redis = "127.0.0.1:%s"\n' $((PORT_REDIS + $1))
+    printf '\n[tls]\ncert_file = "%s/node.pem"\nkey_file = "%s/node.key"\nca_file = "%s/ca.pem"\n' "$own" "$own" "$own"
+    printf '\n[encryption]\nkey_file = "%s/storage.key"\n' "$local_dir"
+  fi >>"$local_dir/node$1.toml"
 }
 
 # Rewrites the configurations at each start, keeping the cluster's id, key and initial members.
 write_configs() {
-  local known node other
+  local known node
   known=$(cat "$local_dir/nodes" 2>/dev/null || echo "$nodes")
   [[ "$known" == "$nodes" ]] || die "the cluster in $local_dir was created with $known nodes: pass --nodes $known, or choose another --dir"
   echo "$nodes" >"$local_dir/nodes"
-  [[ -s "$local_dir/cluster-id" ]] || random_hex 16 >"$local_dir/cluster-id"
-  [[ -s "$local_dir/cluster.key" ]] || bin/kvd --new-cluster-key "$local_dir/cluster.key"
-  for ((node = 1; node <= nodes; node++)); do
-    {
-      node_section $node
-      printf 'id = %s\n\n' "$node"
-      printf '[cluster]\nid = "%s"\nkey_file = "%s/cluster.key"\n\n' "$(cat "$local_dir/cluster-id")" "$local_dir"
-      for ((other = 1; other <= nodes; other++)); do
-        printf '[[cluster.nodes]]\nid = %s\nclient = "127.0.0.1:%s"\npeer = "127.0.0.1:%s"\n\n' \
-          "$other" $((PORT_CLIENT + other)) $((PORT_PEER + other))
-      done
-      printf '[[keyspaces]]\nname = "%s"\nsplit_at = %s\ncolumnar = true\n' "$KEYSPACE" "$SPLIT_AT"
-    } >"$local_dir/node$node.toml"
-  done
+  for ((node = 1; node <= nodes; node++)); do write_config $node; done
 }
 
 start_all() {
@@ -188,10 +148,9 @@ join() {
   node=$(($(members | tail -n 1) + 1))
   ((node <= NODES_MAX)) || die "the local cluster has at most $NODES_MAX nodes"
   [[ ! -e "$local_dir/node$node" ]] || die "$local_dir/node$node exists and is no node of this cluster: move it away"
-  check_ports_of "$node"
   read_security
   if $is_secure; then issue_certificate "$node"; fi
-  node_section "$node" >"$local_dir/node$node.toml"
+  write_config "$node"
   start_node "$node" --join "$peers" --cluster-key "$local_dir/cluster.key"
   # Remove its files if it is rejected.
   trap 'rm -rf "$local_dir/node$node.toml" "$local_dir/node$node" "$local_dir/node$node.pid"' EXIT
@@ -260,19 +219,15 @@ endpoints() { addresses "$PORT_CLIENT"; }
 
 kvctl() { bin/kvctl --endpoints "$(endpoints)" -k "$KEYSPACE" "$@"; }
 
-load_sample() {
-  if [[ -e "$local_dir/sample-is-loaded" ]]; then
-    say "the sample was loaded before; it is still there"
-    return
-  fi
-  say "loading $SAMPLE_ROWS flights into keyspace $KEYSPACE"
-  kvctl import "$SAMPLE" --null NA --key "$SAMPLE_KEY" || die "the sample could not be loaded: see above and $local_dir/node*/kvd.log"
-  local rows
-  rows=$(kvctl -o raw scan --keys-only | wc -l)
-  [[ "$rows" -ge $SAMPLE_ROWS ]] || die "read back $rows of $SAMPLE_ROWS flights"
-  say "read back $rows rows, linearizable"
-  touch "$local_dir/sample-is-loaded"
+# KEYSPACE MARKER
+import_sample() {
+  say "loading the sample flights into keyspace $1"
+  bin/kvctl --endpoints "$(endpoints)" -k "$1" import "$SAMPLE" --null NA --key "$SAMPLE_KEY" ||
+    die "the sample could not be loaded: see above and $local_dir/node*/kvd.log"
+  touch "$local_dir/$2"
 }
+
+load_sample() { [[ -e "$local_dir/sample-is-loaded" ]] || import_sample "$KEYSPACE" sample-is-loaded; }
 
 # A cluster created by an older release gets the options only once its upgrade is finalized.
 load_sample_ap() {
@@ -284,40 +239,23 @@ load_sample_ap() {
   fi
   "${admin[@]}" keyspace describe "$KEYSPACE_AP" >/dev/null 2>&1 ||
     "${admin[@]}" keyspace create "$KEYSPACE_AP" --mode ap --shard-by hash:4 --changes new >/dev/null
-  say "loading the same flights into keyspace $KEYSPACE_AP"
-  "${admin[@]}" -k "$KEYSPACE_AP" import "$SAMPLE" --null NA --key "$SAMPLE_KEY" ||
-    die "the sample could not be loaded: see above and $local_dir/node*/kvd.log"
-  touch "$local_dir/ap-sample-is-loaded"
-}
-
-first_aggregate() {
-  say "kvctl -k $KEYSPACE aggregate 'count(), avg(dep_delay)' --group-by origin"
-  kvctl aggregate 'count(), avg(dep_delay)' --group-by origin || warn "the cluster did not answer the aggregate: see above"
+  import_sample "$KEYSPACE_AP" ap-sample-is-loaded
 }
 
 what_next() {
-  local again='' shown=${local_dir#"$PWD/"}
+  local again='' scheme=http shown=${local_dir#"$PWD/"}
   [[ "$(endpoints)" == 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 ]] || again="export KVCTL_ENDPOINTS=$(endpoints)"
-  if $is_secure; then again="export KVCTL_CONFIG=$(printf %q "$KVCTL_CONFIG")"; fi
+  if $is_secure; then scheme=https again="export KVCTL_CONFIG=$(printf %q "$KVCTL_CONFIG")"; fi
   cat <<TEXT
 
 Kvorum is up: $(members | wc -l) nodes, keyspaces $KEYSPACE (CP, 8 shards, columnar) and $KEYSPACE_AP (AP, 4 shards). Try:
 ${again:+
   $again}
-  ./bin/kvctl -k $KEYSPACE put greeting hello                        # durable on a majority when it returns
-  ./bin/kvctl -k $KEYSPACE get greeting -o json                      # with its receipt: what was guaranteed
-  ./bin/kvctl -k $KEYSPACE scan --prefix 2013-01-01 --limit 5        # real flights, in key order
-  ./bin/kvctl -k $KEYSPACE watch greeting --initial                  # its value, then every change, until Ctrl-C
-  ./bin/kvctl -k $KEYSPACE aggregate 'max(distance)' --group-by carrier # computed next to the data, on every shard
-  ./bin/kvctl -k $KEYSPACE cas greeting hello goodbye                # only if the value is still hello
-  ./bin/kvctl keyspace create events --shard-by hash:8         # another keyspace, spread over eight shards
-  ./bin/kvctl keyspace create likes --mode ap                  # one that stays available in a partition
-  ./bin/kvctl shard list                                       # leaders and log positions
-  ./dev join                                                   # one more node
-  kill -9 \$(cat $shown/node1.pid)                                  # and try again: two nodes are a majority
+  ./bin/kvctl -k $KEYSPACE put greeting hello
+  ./bin/kvctl query "SELECT origin, count(*) FROM $KEYSPACE GROUP BY 1"
 
+The console is at $scheme://127.0.0.1:$((PORT_HTTP + 1))/console/, and Redis on port $((PORT_REDIS + 1)).
 TEXT
-  other_protocols
   if $is_secure; then
     cat <<TEXT
 It has TLS, roles and encryption at rest. You are the administrator; the context app has a token for one prefix:
@@ -330,28 +268,6 @@ It has TLS, roles and encryption at rest. You are the administrator; the context
 TEXT
   fi
   if $is_detached; then echo "Stop it with ./dev down."; else echo "Ctrl-C stops it."; fi
-}
-
-other_protocols() {
-  local scheme=http curl=curl valkey=valkey-cli python='' tls=${local_dir#"$PWD/"}/tls
-  if $is_secure; then
-    local files="--cacert $tls/ca.pem --cert $tls/admin.pem --key $tls/admin.key"
-    scheme=https curl+=" $files" valkey+=" --tls $files"
-    python=", ca='$tls/ca.pem', certificate='$tls/admin.pem', key='$tls/admin.key'"
-  fi
-  local keyspace="kvorum.connect('127.0.0.1:$((PORT_CLIENT + 1))'$python).keyspace('$KEYSPACE')"
-  cat <<TEXT
-The web console: $scheme://127.0.0.1:$((PORT_HTTP + 1))/console/    In the terminal: ./bin/kvctl top, ./bin/kvctl doctor
-
-The same data over HTTP, the Redis protocol (database 1 is $KEYSPACE_AP), Python and Arrow Flight:
-
-  $curl -X PUT -d hello $scheme://127.0.0.1:$((PORT_HTTP + 1))/v1/keyspaces/$KEYSPACE/keys/greeting
-  $valkey -p $((PORT_REDIS + 1)) get greeting
-  pip install './python[polars]'
-  python3 -c "import kvorum; print($keyspace.get('greeting'))"
-  python3 -c "import kvorum; print($keyspace.to_polars())"
-
-TEXT
 }
 
 stay() {

@@ -55,7 +55,6 @@ record() {
   merge=$(find_merge "$llvm") || die "missing: llvm-profdata of LLVM $llvm. Run:  rustup component add llvm-tools"
   local_dir="$target/cluster"
   if [[ -n "$(running)" ]]; then die "a cluster is up in $local_dir: kill it"; fi
-  check_ports
   say "building instrumented programs"
   CARGO_TARGET_DIR="$target" cargo build --locked --release --target "$host" \
     --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" "${TUNED[@]}" --bin kvd --bin kvctl --bin kvload

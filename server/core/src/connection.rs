@@ -107,7 +107,7 @@ impl<I> Connection<I> {
         transfer
     }
 
-    fn check_revocation(&self) -> io::Result<()> {
+    pub(crate) fn check_revocation(&self) -> io::Result<()> {
         match self.revocation.as_ref().is_some_and(|revocation| revocation.is_revoked.load(Ordering::Acquire)) {
             true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection is no longer trusted")),
             false => Ok(()),

@@ -16,6 +16,7 @@ mod listen;
 pub mod reload;
 mod server;
 pub mod startup;
+pub mod supervised;
 
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
@@ -39,6 +40,8 @@ use startup::{
     discovery::{self, DiscoveryService},
 };
 use std::{
+    io::IsTerminal as _,
+    os::unix::net::UnixStream,
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -49,11 +52,16 @@ use tokio::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-/// Runs a node until SIGTERM or SIGINT.
+/// Runs a node until SIGTERM or SIGINT. Only a node of the demo has a `control` channel.
 ///
 /// # Errors
 /// The node cannot start or cannot continue.
-pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -> Result<(), Fatal> {
+pub async fn run(
+    config: Config,
+    options: Options,
+    recorder: PrometheusHandle,
+    control: Option<UnixStream>,
+) -> Result<(), Fatal> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Fatal::of)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
     let sinks = Sinks::open(&config.sinks).map_err(Fatal::of)?;
@@ -105,6 +113,8 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     }
     ports.tasks.spawn(listen::serve_admin(listeners.admin, with));
 
+    let supervision = supervised::serve(control, server.context(), tls.peer.clone());
+
     // Signals take priority: a requested stop is graceful even if the node has also failed.
     let failure = tokio::select! {
         biased;
@@ -112,6 +122,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         Some(result) = ports.tasks.join_next() => Some(listener_exit_reason(result)),
         Some(result) = adapter_ports.tasks.join_next() => Some(listener_exit_reason(result)),
         why = reload::follow_credentials(key_file, tls, hangups) => Some(why),
+        why = supervision => Some(why),
         why = server.monitor(&health, &recorder) => Some(why),
     };
     if let Some(why) = failure {
@@ -170,9 +181,19 @@ fn log_startup(config: &Config, identity: &Identity) {
     tracing::info!(
         build = build::name(), cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
         data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
+        http = node.listen_http.map(tracing::field::display), redis = node.listen_redis.map(tracing::field::display),
         zone = %node.zone, "node starts"
     );
-    tracing::info!(config = %config.to_toml_for_log(), "effective configuration");
+    let scheme = if config.tls.client.is_some() { "https" } else { "http" };
+    match node.listen_http {
+        Some(address) => tracing::info!("the web console is at {scheme}://{address}/console/"),
+        None => tracing::info!("HTTP and the web console are off: to open them, pass --listen-http 127.0.0.1:7401"),
+    }
+    // One long line, which would fill a terminal.
+    if !std::io::stderr().is_terminal() {
+        tracing::info!(config = config.to_toml_for_log(), "effective configuration");
+    }
+    let files = OpenFiles::of_process();
     let mib = |bytes: u64| bytes >> 20;
     tracing::info!(
         memory_limit_mib = config.limits.memory.map(mib),
@@ -183,7 +204,9 @@ fn log_startup(config: &Config, identity: &Identity) {
         // Both default to the cores that the cgroup's quota and the CPU affinity allow.
         worker_threads = tokio::runtime::Handle::current().metrics().num_workers(),
         query_threads = config.query.threads,
-        "memory budgets and threads"
+        open_files_limit = files.limit,
+        client_connections_max = files.clients,
+        "budgets and threads"
     );
     for (field, address) in config.non_loopback_addresses() {
         tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");

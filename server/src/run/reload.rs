@@ -11,7 +11,7 @@ use kvorum_server_core::{
     tls::{self, ExpiryWarnings, NodeTls},
 };
 use metrics::gauge;
-use std::{io, path::Path, time::Duration};
+use std::{io, time::Duration};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     task::spawn_blocking,
@@ -23,24 +23,23 @@ use tokio::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Handles the signal from its first poll on. Returns only if that is impossible.
-pub async fn on_hangup(path: Option<&Path>, running: &Config, logger: &Logger) -> io::Error {
+pub async fn on_hangup(load: impl Fn() -> Result<Config, ConfigError>, running: &Config, logger: &Logger) -> io::Error {
     let mut hangups = match signal(SignalKind::hangup()) {
         Ok(hangups) => hangups,
         Err(error) => return error,
     };
     while hangups.recv().await.is_some() {
-        if let Err(error) = reload(path, running, logger) {
+        if let Err(error) = load().and_then(|config| apply(&config, running, logger)) {
             tracing::error!(%error, "the configuration was not reloaded");
         }
     }
     io::Error::other("signals are no longer delivered")
 }
 
-fn reload(path: Option<&Path>, running: &Config, logger: &Logger) -> Result<(), ConfigError> {
-    let config = Config::load(path)?;
+fn apply(config: &Config, running: &Config, logger: &Logger) -> Result<(), ConfigError> {
     logger.set_filter(&config.log.filter)?;
     tracing::info!(filter = config.log.filter, "configuration reloaded");
-    let mut keys = running.changed_keys(&config);
+    let mut keys = running.changed_keys(config);
     keys.remove("log.filter");
     if !keys.is_empty() {
         tracing::warn!(?keys, "these changes need a restart");

@@ -15,6 +15,7 @@ mod configuration;
 mod consumer_cli;
 mod consumers;
 mod damage;
+mod demo;
 mod discovery;
 mod doctor;
 mod drops;

@@ -1,15 +1,15 @@
-//! The manual against the product: the tutorial's commands print what the page shows, and the limits page has the
-//! values of the code.
+//! The manual against the product: the commands of the README and the tutorial print what the pages show, and the
+//! limits page has the values of the code.
 
-use crate::cluster::{Cluster, program};
+use crate::cluster::{demo::Demo, program};
 use kvorum_api::{limits, placement};
-use std::{fs, os::unix::fs::symlink, process::Command};
+use std::{
+    fs,
+    process::{Command, Stdio},
+};
 
-/// Printed after each command, to tell their outputs apart.
-const SEPARATOR: &str = "--- end of output ---\n";
-
-/// The HTTP address of the first node of `./dev up`.
-const TUTORIAL_HTTP_ADDRESS: &str = "127.0.0.1:7401";
+/// Begins a command for the demo's terminal.
+const DEMO_PROMPT: &str = "demo> ";
 
 /// Cargo runs a test in its crate's directory.
 fn page(path: &str) -> String {
@@ -22,13 +22,17 @@ struct Step {
     output: String,
 }
 
-/// A command begins with `$ `, and includes its here-document.
+/// A command begins with `$ ` or the demo's prompt, and includes its here-document.
 fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for block in page.split("```console\n").skip(1) {
         let (block, _prose) = block.split_once("```").unwrap();
         let mut is_in_here_document = false;
         for line in block.lines() {
+            if line.starts_with(DEMO_PROMPT) {
+                steps.push(Step { command: line.to_owned(), output: String::new() });
+                continue;
+            }
             if let Some(command) = line.strip_prefix("$ ") {
                 is_in_here_document = command.ends_with("<<'END'");
                 steps.push(Step { command: format!("{command}\n"), output: String::new() });
@@ -68,40 +72,43 @@ fn masked(output: &str) -> Vec<String> {
     lines
 }
 
+/// Runs a page's commands against a new demo, outside the checkout.
+async fn check_page(path: &str, steps_min: usize) {
+    let steps = steps(&page(path));
+    assert!(steps.len() >= steps_min, "{path} has only {} commands", steps.len());
+    let mut demo = Demo::start(Stdio::piped()).await;
+    for step in &steps {
+        let output = match step.command.strip_prefix(DEMO_PROMPT) {
+            Some(command) => demo.command(command).await,
+            None => run_in_shell(&demo, &step.command),
+        };
+        assert_eq!(masked(&output), masked(&step.output), "{}\n{output}", step.command);
+    }
+}
+
+fn run_in_shell(demo: &Demo, command: &str) -> String {
+    let mut script = format!("exec 2>&1\n{command}");
+    for node in 1..=3 {
+        script = script.replace(&format!("127.0.0.1:740{node}"), &format!("127.0.0.1:{}", demo.http_port(node)));
+    }
+    let path = format!("{}:{}", program::program().parent().unwrap().display(), std::env::var("PATH").unwrap());
+    // A consumer that misses a change would wait for ever.
+    let mut shell = Command::new("timeout");
+    shell.args(["60", "bash", "-c", &script]).current_dir(demo.root.path()).env_clear();
+    let run = shell.env("PATH", path).env("KVCTL_ENDPOINTS", demo.endpoints().join(",")).output().unwrap();
+    let printed = String::from_utf8(run.stdout).unwrap();
+    assert!(run.status.success(), "$ {command}{printed}{}", run.status);
+    printed
+}
+
 #[tokio::test]
 async fn tutorial_commands_print_what_the_page_shows() {
-    let cluster = Cluster::start(3).await;
+    check_page("tutorial.md", 21).await;
+}
 
-    // What `./dev up` leaves in the repository's directory.
-    let directory = cluster.root().join("checkout");
-    fs::create_dir_all(directory.join("bin")).unwrap();
-    fs::create_dir_all(directory.join(".local")).unwrap();
-    symlink(program::program(), directory.join("bin/kvctl")).unwrap();
-    for node in &cluster.nodes {
-        fs::write(directory.join(format!(".local/node{}.pid", node.id)), node.pid().to_string()).unwrap();
-    }
-
-    let steps = steps(&page("tutorial.md"));
-    assert!(steps.len() > 20, "the tutorial has only {} commands", steps.len());
-    let mut script = "exec 2>&1\n".to_owned();
-    for step in &steps {
-        script.push_str(&step.command.replace(TUTORIAL_HTTP_ADDRESS, &cluster.nodes[0].http_address()));
-        script.push_str(&format!("printf %s '{SEPARATOR}'\n"));
-    }
-
-    // A watch that misses a change would wait for ever.
-    let mut shell = Command::new("timeout");
-    shell.args(["180", "bash", "-c", &script]).current_dir(&directory).env_clear();
-    shell.env("PATH", std::env::var_os("PATH").unwrap()).env("KVCTL_ENDPOINTS", cluster.endpoints().join(","));
-    let run = tokio::task::spawn_blocking(move || shell.output()).await.unwrap().unwrap();
-
-    let printed = String::from_utf8(run.stdout).unwrap();
-    let mut outputs = printed.split(SEPARATOR);
-    for step in &steps {
-        let output = outputs.next().unwrap_or_else(|| panic!("the shell ended before {}{printed}", step.command));
-        assert_eq!(masked(output), masked(&step.output), "$ {}{output}", step.command);
-    }
-    assert!(run.status.success(), "{}:\n{printed}", run.status);
+#[tokio::test]
+async fn readme_commands_print_what_the_page_shows() {
+    check_page("../README.md", 6).await;
 }
 
 /// `12,345`

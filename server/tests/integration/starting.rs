@@ -221,7 +221,7 @@ async fn without_arguments_runs_one_node_in_current_directory() {
     assert!(root.path().join("kvorum-data/identity").exists());
     let first: serde_json::Value =
         serde_json::from_str(fs::read_to_string(root.path().join("kvd.log")).unwrap().lines().next().unwrap()).unwrap();
-    assert_eq!(first["message"], "open files", "logs are JSON when stderr is not a terminal");
+    assert_eq!(first["message"], "node starts", "logs are JSON when stderr is not a terminal");
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(!node.is_running());

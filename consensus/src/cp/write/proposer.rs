@@ -158,7 +158,7 @@ impl Proposer {
         if let Some(why) = self.core.time_doubt() {
             return Err(WriteError::ClockSuspect { why });
         }
-        tracing::info!(shard = %self.core.shard_id(), "proposing the initial settings");
+        tracing::debug!(shard = %self.core.shard_id(), "proposing the initial settings");
         let initial_settings = Command::Configure(self.core.config.settings.clone());
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }

@@ -278,11 +278,11 @@ pub struct Fault {
 
 impl Config {
     /// Loads the file and applies the process's environment. Without a file, the defaults describe a single node on
-    /// loopback.
+    /// loopback. `overrides` have the form of environment variables, and take precedence over those.
     ///
     /// # Errors
     /// A message that names the field and the fix.
-    pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
+    pub fn load(path: Option<&Path>, overrides: &[(String, String)]) -> Result<Self, ConfigError> {
         let text = match path {
             None => None,
             Some(path) => Some(fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
@@ -295,6 +295,7 @@ impl Config {
             let name = name.to_string_lossy().into_owned();
             name.starts_with(ENVIRONMENT_PREFIX).then(|| (name, text.to_string_lossy().into_owned()))
         });
+        let environment = environment.chain(overrides.iter().cloned());
         Config::parse_within(text.as_deref(), environment, crate::os::cgroup::memory_limit())
     }
 

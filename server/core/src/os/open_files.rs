@@ -51,6 +51,4 @@ pub fn raise_limit() {
     {
         tracing::warn!(%error, "could not raise the limit of open files");
     }
-    let OpenFiles { limit, clients, .. } = OpenFiles::of_process();
-    tracing::info!(limit, client_connections_max = clients, "open files");
 }

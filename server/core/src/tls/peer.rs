@@ -115,6 +115,7 @@ struct State {
     credentials: Arc<Credentials>,
     map: Arc<ClusterMap>,
     sessions: Sessions<Session>,
+    is_isolated: bool,
 }
 
 /// What admitted an open connection.
@@ -136,7 +137,8 @@ impl PeerTls {
         is_insecure: bool,
     ) -> Result<Self, TlsError> {
         let credentials = Arc::new(Credentials::new(Source::read(files.as_ref(), &keys)?, node)?);
-        let state = Mutex::new(State { credentials, map: Arc::default(), sessions: Sessions::new() });
+        let state =
+            Mutex::new(State { credentials, map: Arc::default(), sessions: Sessions::new(), is_isolated: false });
         Ok(PeerTls(Arc::new(Inner { files, keys, node, is_insecure, warnings: Throttle::default(), state })))
     }
 
@@ -188,6 +190,19 @@ impl PeerTls {
             PeerIdentity::Joiner | PeerIdentity::Forgotten(_) => false,
         });
         state.map = map;
+    }
+
+    /// The demo's network partition: while it is set, every connection with another node ends at once.
+    pub fn set_isolated(&self, is_isolated: bool) {
+        let mut state = self.0.state.lock();
+        state.is_isolated = is_isolated;
+        self.enforce_isolation(&mut state);
+    }
+
+    fn enforce_isolation(&self, state: &mut State) {
+        if state.is_isolated {
+            state.sessions.revoke_if(|session| session.identity != PeerIdentity::Node(self.0.node));
+        }
     }
 
     /// Runs the handshake of a connection to the peer port.
@@ -320,7 +335,10 @@ impl PeerTls {
         match self.admit(stream.get_ref().1).map_err(ConnectError::Certificate)? {
             (PeerIdentity::Joiner, _) if !admits_joiner => Err(ConnectError::NotMember),
             (identity @ (PeerIdentity::Node(_) | PeerIdentity::Joiner), revocation) => {
-                Ok(Connection::new(stream, PeerInfo { remote, identity, protocol }).with_revocation(revocation))
+                let info = PeerInfo { remote, identity, protocol };
+                let connection = Connection::new(stream, info).with_revocation(revocation);
+                connection.check_revocation()?;
+                Ok(connection)
             }
             _ => Err(ConnectError::NotMember),
         }
@@ -353,7 +371,9 @@ impl PeerTls {
             PeerIdentity::Node(Some(node)) if state.map.was_removed(node) => PeerIdentity::Forgotten(node),
             identity => identity,
         };
-        Ok((identity, state.sessions.add(Session { identity, proof: Some((chain, now)) })))
+        let revocation = state.sessions.add(Session { identity, proof: Some((chain, now)) });
+        self.enforce_isolation(&mut state);
+        Ok((identity, revocation))
     }
 
     fn admit_plaintext(&self, remote: SocketAddr) -> Option<Arc<Revocation>> {

@@ -13,6 +13,7 @@
 
 pub mod calls;
 pub mod certificates;
+pub mod demo;
 pub mod program;
 pub mod proxy;
 
