@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     files.sort();
     let mut descriptors = protox::compile(files, ["proto"])?;
+    restore_split_name(&mut descriptors);
     let out = PathBuf::from(env::var("OUT_DIR")?).join("live");
     fs::create_dir_all(&out)?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
@@ -64,6 +65,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     live.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Gives `split_mode` the name that HTTP, the audit log and Rust have released. `keyspaces.proto` cannot use it: Java's
+/// getters for a string `split` include `getSplitBytes`, which is also the getter of `split_bytes`.
+fn restore_split_name(descriptors: &mut FileDescriptorSet) {
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        if field.name() == "split_mode" && field.json_name() == "split" {
+            field.name = Some("split".to_owned());
+            field.options = None;
+        }
+    }
 }
 
 /// Replaces each of the `COPIES` with its original. Fails if their fields differ.
