@@ -41,6 +41,7 @@ def main() -> None:
     assert sh("stat -c %U /proc/$(systemctl show --value -p MainPID kvd)/task") == "kvorum\n"
     assert "--peers" in sh("man kvd") and "--ttl" in sh("man kvctl-put")
     sh("source /usr/share/bash-completion/completions/kvctl; complete -p kvctl")
+    sh("test -s /usr/include/kvorum/kv.proto && test -s /usr/share/doc/kvorum/examples/go/main.go")
     passed("the installed service stores a key without any editing; units, manual pages and completions load")
 
     sh("systemctl enable --now kvorum-backup.timer")

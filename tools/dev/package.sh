@@ -47,8 +47,10 @@ install_tree() {
   install -D -m 0755 -t "$2/bin" "$1/kvd" "$1/kvctl"
   install -D -m 0644 -t "$2/lib/systemd/system" deploy/systemd/*
   install -D -m 0644 -t "$share/kvorum" deploy/etc/*
+  install -D -m 0644 -t "$2/include/kvorum" api/proto/*.proto
   install -D -m 0644 LICENSE "$share/doc/kvorum/copyright"
   cp -R --no-preserve=mode README.md CHANGELOG.md ARCHITECTURE.md docs "$share/doc/kvorum"
+  cp --parents --no-preserve=mode examples/go/*.go examples/node/*.{js,json} "$share/doc/kvorum"
   mkdir -p "$share"/{man/man1,man/man8,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
   "$1/kvd" --manual "$share/man/man8"
   "$1/kvctl" manual "$share/man/man1"

@@ -2,15 +2,15 @@
 
 readonly RABBITMQ_VERSION=4.2
 
-# PREFIX PACKAGE: unpacks it, and the dependencies that this system lacks. Installing it would start its service.
+# PREFIX PACKAGE...: unpacks them, and the dependencies that this system lacks. Installing would start their services.
 unpack_from_debian() {
   if [[ -e "$1/installed" ]]; then return 0; fi
-  say "unpacking the package $2"
+  say "unpacking ${*:2}"
   rm -rf "$1"
   mkdir -p "$1"
   local packages package
-  mapfile -t packages < <(apt-get install --simulate --no-install-recommends "$2" | awk '$1 == "Inst" { print $2 }')
-  (cd "$1" && apt-get download -q "$2" "${packages[@]}" >&2) || die "cannot download $2: run apt-get update"
+  mapfile -t packages < <(apt-get install --simulate --no-install-recommends "${@:2}" | awk '$1 == "Inst" { print $2 }')
+  (cd "$1" && apt-get download -q "${@:2}" "${packages[@]}" >&2) || die "cannot download ${*:2}: run apt-get update"
   for package in "$1"/*.deb; do dpkg -x "$package" "$1" || die "cannot unpack $package"; done
   rm "$1"/*.deb
   touch "$1/installed"

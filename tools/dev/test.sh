@@ -36,16 +36,15 @@ install_clients() {
   return "$status"
 }
 
-# Installs the Redis libraries for Node.js, and names their folder in KVORUM_TEST_NODE_MODULES.
-install_node_clients() {
-  local directory="$CARGO_TARGET_DIR/node-tests"
+# SOURCE DIRECTORY: installs the dependencies of SOURCE/package.json in DIRECTORY/node_modules.
+install_node_modules() {
+  local directory=$2
   have npm || die "npm is missing: install Node.js 20 or later"
-  say "installing the Node.js clients"
+  say "installing the Node.js modules of $1"
   mkdir -p "$directory"
-  cp server/tests/integration/resp/libraries/package{,-lock}.json "$directory"
+  cp "$1"/package{,-lock}.json "$directory"
   npm ci --prefix "$directory" --ignore-scripts --no-audit --no-fund --no-update-notifier >&2 ||
     die "npm could not install into $directory: see above"
-  export KVORUM_TEST_NODE_MODULES="$directory/node_modules"
 }
 
 # Adds the ignored tests that this machine can run to the array `runnable`. CI sets KVORUM_TEST_TOOLS=required, so that a
@@ -98,8 +97,10 @@ test_integration() {
 test_clients() {
   prepare
   install_clients || die "the third-party clients could not be installed: see above"
-  install_node_clients
-  test_integration python:: http::openapi resp::clients resp::libraries resp::differential
+  install_node_modules server/tests/integration/resp/libraries "$CARGO_TARGET_DIR/node-tests"
+  export KVORUM_TEST_NODE_MODULES="$CARGO_TARGET_DIR/node-tests/node_modules"
+  build_grpc_examples
+  test_integration grpc_examples:: python:: http::openapi resp::clients resp::libraries resp::differential
 }
 
 # One at a time, because they print what an operation costs.
@@ -160,6 +161,7 @@ lint() {
   say "clippy" && cargo clippy --locked "${BUILD[@]}" --all-targets -- -D warnings
   say "ruff and mypy" && lint_python
   say "shellcheck" && lint_shell
+  say "buf" && lint_protos
   deny
 }
 

@@ -28,6 +28,7 @@ mod full_disk;
 mod gossip;
 mod gpu;
 mod grpc_api;
+mod grpc_examples;
 mod hibernation;
 mod http;
 mod image;

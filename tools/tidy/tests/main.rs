@@ -64,7 +64,7 @@ fn walk(root: &Path, directory: &Path, found: &mut Vec<Source>) {
 
 fn is_walked(directory: &str) -> bool {
     let name = directory.rsplit('/').next().unwrap_or(directory);
-    let is_output = ["target", "bin", "kvorum-data"].contains(&directory);
+    let is_output = ["target", "bin", "kvorum-data"].contains(&directory) || name == "node_modules";
     !is_output && (!name.starts_with('.') || [".ci", ".cargo", ".config", ".github"].contains(&name))
 }
 
