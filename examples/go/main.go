@@ -51,7 +51,7 @@ func main() {
 		fmt.Printf("compare-and-set to %s: %t\n", value, reply.Applied)
 	}
 
-	// A lock ends with its lease. For longer work, call KeepLeaseAlive.
+	// A lock ends with its lease. To wait or work for longer, call KeepLeaseAlive.
 	leases := kvpb.NewLeasesClient(conn)
 	lease := must(leases.GrantLease(ctx, &kvpb.GrantLeaseRequest{Keyspace: keyspace, TtlMs: 30_000})).Id
 	name := []byte("example/shipping")

@@ -43,7 +43,7 @@ async function main() {
     console.log(`compare-and-set to ${value}: ${applied}`);
   }
 
-  // A lock ends with its lease. For longer work, call KeepLeaseAlive.
+  // A lock ends with its lease. To wait or work for longer, call KeepLeaseAlive.
   const leases = connect(api.Leases);
   const lease = (await call(leases, "GrantLease", { keyspace, ttlMs: 30_000 })).id;
   const name = Buffer.from("example/shipping");

@@ -164,6 +164,16 @@ mod tests {
     }
 
     #[test]
+    fn lock_waiters_have_their_own_limit() {
+        let admission = admission(1 << 20, 1, 1);
+        let waiters: Vec<_> = (0..1_024).map(|_| admission.slot(Resource::LockWaiters).unwrap()).collect();
+        assert_eq!(limit_of(admission.slot(Resource::LockWaiters)), "lock_waiters_max");
+        assert!(admission.request(100).is_ok());
+        drop(waiters);
+        assert_eq!(admission.used(Resource::LockWaiters), 0);
+    }
+
+    #[test]
     fn permit_is_released_on_panic() {
         let admission = admission(1 << 20, 10, 10);
         let permit = admission.request(100).unwrap();

@@ -139,6 +139,25 @@ async fn waiter_leaves_the_queue_with_its_connection_its_lease_or_its_node() {
     assert!(unlock(node, lease, token).await.unwrap());
 }
 
+#[tokio::test]
+async fn call_that_lost_its_ticket_does_not_acquire_later() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let node = cluster.nodes[0].channel();
+    let holder = data.lock("job").ttl(HOUR).await.unwrap();
+    let lease = grant(&client).await;
+    let (ended, ()) = tokio::join!(lock(node.clone(), lease), async {
+        until_queued(&client, 2).await;
+        // As if it had expired while the node was paused.
+        let node_lease = data.leases().await.unwrap().into_iter().find(|it| it.ttl < HOUR).unwrap();
+        data.revoke_lease(node_lease.id).await.unwrap();
+        holder.release().await.unwrap();
+    });
+    assert_eq!(refusal(ended).reason, "TXN_UNAVAILABLE");
+    assert_eq!(data.leader("job").await.unwrap(), None);
+    lock(node, lease).await.unwrap();
+}
+
 /// Sends each call to the first node that answers it.
 struct Contender {
     nodes: Vec<(Channel, Curl)>,

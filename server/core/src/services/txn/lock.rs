@@ -5,6 +5,9 @@
 //! expires, which removes a ticket that was not handed over. A repeated call finds that the caller's lease holds the
 //! lock, and returns the same token.
 //!
+//! A call fails if the node's lease ends, as it does on a node that is paused or cut off. With a new ticket it could
+//! queue behind its own retry, and acquire the lock after the caller has finished.
+//!
 //! **Invariant.** A waiting call has written nothing under its caller's lease, and a call's clean-up ends only the
 //! node's lease. So no clean-up can release a lock that the caller holds.
 
@@ -36,8 +39,8 @@ use tokio::time::{Instant, sleep, timeout};
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Left of a call's timeout after the wait, to leave the queue and answer.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
-/// How long the ticket of a node that died stays in the queue, unless the caller's lease is shorter.
-const TICKET_TTL_MAX: Duration = Duration::from_secs(5);
+/// How long the ticket of a node that died stays in the queue.
+const TICKET_TTL: Duration = Duration::from_secs(5);
 /// How often a waiting call checks its caller's grants and lease.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Every waiting call keeps its value in memory.
@@ -114,6 +117,13 @@ fn recipe_error(error: RecipeError) -> Error {
     }
     match error {
         RecipeError::Client(ClientError::Refused(refused)) => refused.into(),
+        RecipeError::LockBusy => {
+            Error::new(Reason::LockBusy, "the lock is held by another lease: try again, or wait longer", RETRY_SOON)
+        }
+        RecipeError::LockLost => {
+            let why = "the node lost its place in the lock's queue: repeat the call with the same lease".to_owned();
+            TxnError::Unavailable { why, effect: Effect::None }.into()
+        }
         error => TxnError::Unavailable { why: error.to_string(), effect: Effect::None }.into(),
     }
 }
@@ -124,7 +134,6 @@ struct Waiter<'a> {
     target: Target,
     value: Bytes,
     lease: LeaseId,
-    ticket_ttl: Duration,
 }
 
 impl<'a> Waiter<'a> {
@@ -133,48 +142,41 @@ impl<'a> Waiter<'a> {
         let call = target.admit_put(txn, &request.value, Cost::LockWait)?;
         target.validate(&call, &request.value).await?;
         let (_, granted) = call.own_lease(&target.keyspace, request.lease).await?;
-        let ticket_ttl = Duration::from_millis(granted.lease.ttl_ms).min(TICKET_TTL_MAX);
         // A slice would keep the whole request in memory.
         let value = Bytes::copy_from_slice(&request.value);
-        Ok(Waiter { call, target, value, lease: granted.id, ticket_ttl })
+        Ok(Waiter { call, target, value, lease: granted.id })
     }
 
     /// Returns the token.
-    async fn run(&self, wait_ends: Instant, mut stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
-        let library = self.target.library(&self.call)?;
-        let mut has_tried = false;
-        loop {
-            if let Some(token) = self.held_token().boxed().await? {
-                return Ok(token);
-            }
-            let left = wait_ends.saturating_duration_since(Instant::now());
-            if has_tried && left.is_zero() {
-                let message = "the lock is held by another lease: try again, or wait longer";
-                return Err(Error::new(Reason::LockBusy, message, RETRY_SOON));
-            }
-            has_tried = true;
-            let mut interruption = Err(Error::from(Refused::Draining));
-            let cancel = async {
-                tokio::select! {
-                    biased;
-                    () = &mut stop => {}
-                    outcome = self.until_settled() => interruption = outcome,
-                }
-            };
-            let request = library.elect(self.target.name.clone(), self.value.clone()).ttl(self.ticket_ttl).wait(left);
-            let acquired = request.unless(cancel.boxed()).boxed().await;
-            match acquired {
-                // Dropping the lock revokes the node's lease.
-                Ok(Some(lock)) => {
-                    if self.take_from(lock.lease().get(), lock.token()).boxed().await? {
-                        return Ok(lock.token());
-                    }
-                }
-                Ok(None) => return interruption,
-                Err(RecipeError::LockBusy | RecipeError::LockLost | RecipeError::Conflict { .. }) => {}
-                Err(error) => return Err(recipe_error(error)),
-            }
+    async fn run(&self, wait_ends: Instant, stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
+        if let Some(token) = self.held_token().boxed().await? {
+            return Ok(token);
         }
+        let mut interruption = Err(Error::from(Refused::Draining));
+        let cancel = async {
+            tokio::select! {
+                biased;
+                () = stop => {}
+                outcome = self.until_settled() => interruption = outcome,
+            }
+        };
+        let request = self.target.library(&self.call)?.elect(self.target.name.clone(), self.value.clone());
+        let wait = wait_ends.saturating_duration_since(Instant::now());
+        let acquired = request.ttl(TICKET_TTL).wait(wait).unless(cancel.boxed()).boxed().await;
+        let error = match acquired {
+            // Dropping the lock revokes the node's lease.
+            Ok(Some(lock)) => {
+                if self.take_from(lock.lease().get(), lock.token()).boxed().await? {
+                    return Ok(lock.token());
+                }
+                RecipeError::LockLost
+            }
+            Ok(None) => return interruption,
+            Err(error @ (RecipeError::LockBusy | RecipeError::LockLost)) => error,
+            Err(error) => return Err(recipe_error(error)),
+        };
+        // Meanwhile the caller's lease may have ended, or got the lock from an earlier call.
+        self.held_token().boxed().await?.ok_or_else(|| recipe_error(error))
     }
 
     /// Returns once waiting is pointless: an earlier call has acquired the lock for the lease, the lease has ended, or
