@@ -167,7 +167,7 @@ fn main() -> ExitCode {
         && let Some(directory) = &arguments.data_dir
     {
         let layout = Layout { directory: directory.into(), base_port, initial_members };
-        return exit_code(layout.check_ports(node).and_then(|()| layout.write_config(node)));
+        return exit_code(layout.check_ports(node).and_then(|()| layout.write_config(node, "")));
     }
     if arguments.base_port.is_some() {
         return fail(EXIT_USAGE, &"--base-port needs --demo; a single node takes --listen-client and the like");

@@ -118,8 +118,8 @@ write_configs() {
   local known node
   known=$(cat "$local_dir/nodes" 2>/dev/null || echo "$nodes")
   [[ "$known" == "$nodes" ]] || die "the cluster in $local_dir was created with $known nodes: pass --nodes $known, or choose another --dir"
-  echo "$nodes" >"$local_dir/nodes"
   for ((node = 1; node <= nodes; node++)); do write_config $node; done
+  echo "$nodes" >"$local_dir/nodes"
 }
 
 start_all() {

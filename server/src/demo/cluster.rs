@@ -37,6 +37,18 @@ const SETTINGS: [(&str, &str); 6] = [
     ("KV__LOG__FORMAT", "text"),
 ];
 
+/// Not for `./dev up`: its cluster may exist without them, and would then warn at each start.
+const MORE_KEYSPACES: &str = r#"
+[[keyspaces]]
+name = "demo-ap"
+mode = "ap"
+shard_by = "hash:4"
+changes = "new"
+
+[[keyspaces]]
+name = "default"
+"#;
+
 pub struct Cluster {
     pub layout: Layout,
     program: PathBuf,
@@ -62,7 +74,7 @@ impl Cluster {
             layout.check_ports(node).map_err(|error| {
                 anyhow!("{error:#}; stop the other demo or server, or try --base-port {}", base_port + 10)
             })?;
-            layout.write_config(node)?;
+            layout.write_config(node, MORE_KEYSPACES)?;
         }
         let program = env::current_exe().context("cannot find the path of kvd")?;
         Ok(Cluster { layout, program, running: BTreeMap::new(), directory })

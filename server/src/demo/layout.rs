@@ -13,20 +13,11 @@ use std::{
 pub const BASE_PORT_DEFAULT: u16 = 7100;
 
 /// The splits divide the flights of 2013 into eight parts of about the same size.
-const KEYSPACES: &str = r#"
+const KEYSPACE: &str = r#"
 [[keyspaces]]
 name = "demo"
 split_at = ["2013-02-15", "2013-04", "2013-05-15", "2013-07", "2013-08-15", "2013-10", "2013-11-15"]
 columnar = true
-
-[[keyspaces]]
-name = "demo-ap"
-mode = "ap"
-shard_by = "hash:4"
-changes = "new"
-
-[[keyspaces]]
-name = "default"
 "#;
 
 /// A node listens on the sum of the base port, this number and its own.
@@ -78,15 +69,17 @@ impl Layout {
         Ok(())
     }
 
-    pub fn write_config(&self, node: u16) -> Result<()> {
+    /// `more` is appended to the file.
+    pub fn write_config(&self, node: u16, more: &str) -> Result<()> {
         let mut text = "# Rewritten at each start.\n[redis]\ndatabases = [\"demo\", \"demo-ap\"]\n\n".to_owned();
         text.push_str(&format!("[node]\ndata = {}\n", quoted(&self.directory.join(format!("node{node}/data")))?));
         for (key, port) in LISTENERS {
             text.push_str(&format!("{key} = \"{}\"\n", self.address(node, port)));
         }
         if node <= self.initial_members {
-            text.push_str(&format!("id = {node}\n\n{}{KEYSPACES}", self.cluster_section()?));
+            text.push_str(&format!("id = {node}\n\n{}{KEYSPACE}", self.cluster_section()?));
         }
+        text.push_str(more);
         write(&self.config_file(node), &text)
     }
 

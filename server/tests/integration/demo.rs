@@ -139,6 +139,8 @@ fn configurations_for_dev_up_keep_the_cluster_id_and_key() {
         write.args(["--write-local-config", node, "3", "--base-port", &base_port.to_string()]);
         assert!(write.arg("--data-dir").arg(root.path()).status().unwrap().success());
         let file = root.path().join(format!("node{node}.toml"));
+        let listed = fs::read_to_string(&file).unwrap().matches("[[keyspaces]]").count();
+        assert_eq!(listed, usize::from(is_initial_member), "an existing cluster warns about a keyspace that it lacks");
         let printed = kvd().args(["--print-config", "--config"]).arg(file).output().unwrap();
         let config = String::from_utf8(printed.stdout).unwrap();
         assert!(config.contains(&format!("/node{node}/data")), "{config}");
