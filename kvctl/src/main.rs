@@ -24,7 +24,7 @@ use args::{Cli, Command, Globals, TransportArg};
 use clap::{ArgMatches, CommandFactory as _};
 use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
-use std::{ffi::OsString, process::ExitCode, sync::LazyLock, time::Duration};
+use std::{process::ExitCode, sync::LazyLock, time::Duration};
 
 const COMMIT: Option<&str> = option_env!("KVORUM_COMMIT");
 
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     if commands::lock::supervisor::is_requested() {
         return exit::code_of(commands::lock::supervisor::main(), false);
     }
-    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let words = commands::shell::launcher::arguments();
     if let [command, line] = &words[..]
         && command == completion::KEYSPACES
     {

@@ -100,9 +100,13 @@ impl Home {
 
     /// Runs kvctl. As in a shell, leading words such as `KVCTL_TOKEN=t` are variables.
     fn run(&self, line: &str) -> Run {
+        self.run_with_input(line, Stdio::null())
+    }
+
+    fn run_with_input(&self, line: &str, input: Stdio) -> Run {
         let is_variable = |word: &&str| word.starts_with("KVCTL_");
         let mut command = Command::new(program());
-        command.env_clear().env("HOME", self.root.path()).current_dir(self.root.path()).stdin(Stdio::null());
+        command.env_clear().env("HOME", self.root.path()).current_dir(self.root.path()).stdin(input);
         command.envs(line.split(' ').take_while(is_variable).filter_map(|word| word.split_once('=')));
         let output = command.args(line.split(' ').skip_while(is_variable)).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -192,6 +196,38 @@ fn one_bad_certificate_fails_no_call(home: &Home) {
     for line in ["put k v", "get k", "scan", "watch k --initial --count 1", "keyspace list"] {
         home.ok(&format!("{line} --timeout 30s"));
     }
+}
+
+#[test]
+fn shell_passes_its_credentials_on_and_shows_none_to_ps() {
+    let home = Home::with_cluster(1);
+    home.write("password", "hunter2\n");
+    home.ok("auth role add shop");
+    home.ok("auth grant shop read,write -k default");
+    home.ok("auth user add alice --roles shop --new-password-file password");
+    let token = home.ok("auth token create --for alice --ttl 1h").out.trim().to_owned();
+    let shell = |flags: &str, script: &str| {
+        home.write("script", script);
+        home.run_with_input(&format!("{flags} shell --timeout 30s"), File::open(home.path("script")).unwrap().into())
+    };
+    let with_token = format!("--token {token}");
+    for (flags, own_flags, user) in [
+        ("--context admin", "", "admin"),
+        ("--context admin", with_token.as_str(), "alice"),
+        ("--user alice --password-file password", "", "alice"),
+        ("KVCTL_PASSWORD=hunter2 --user alice", "", "alice"),
+        (with_token.as_str(), "", "alice"),
+        (with_token.as_str(), "--context admin", "admin"),
+    ] {
+        let who = shell(flags, &format!("{own_flags} auth whoami -o json")).ok().json();
+        assert_eq!(who["user"], user, "{flags}; {own_flags}");
+    }
+    shell(&with_token, "auth user list").code_is(8);
+
+    // The command stores its own command line.
+    shell("-q", &format!("put line @/proc/self/cmdline {with_token}")).ok();
+    let line = home.ok("get line -o raw").out;
+    assert!(line.starts_with("kvctl") && !line.contains(&token), "{line}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Builds the process for one command of the shell, with the shell's cluster, credentials and flags.
 //!
-//! **Invariant.** The shell's credentials are passed as variables, never on a command line.
+//! **Invariant.** Credentials and typed words are passed as variables, because every user can read a command line.
 
 use crate::{
     args::{self, Globals, is_given},
@@ -8,6 +8,7 @@ use crate::{
     credentials::{self, Source},
 };
 use clap::ArgMatches;
+use serde_json::json;
 use std::{
     env,
     ffi::OsString,
@@ -16,6 +17,22 @@ use std::{
     path::PathBuf,
     process::{Command, Stdio},
 };
+
+/// The only argument of a process whose real arguments are in [`WORDS_VARIABLE`], as a JSON array.
+const FROM_SHELL: &str = "__from-shell";
+const WORDS_VARIABLE: &str = "KVCTL_SHELL_WORDS";
+
+/// The arguments of this process, from its command line or from the shell that started it.
+pub fn arguments() -> Vec<OsString> {
+    let given: Vec<OsString> = env::args_os().skip(1).collect();
+    if given == [FROM_SHELL]
+        && let Ok(text) = env::var(WORDS_VARIABLE)
+        && let Ok(words) = serde_json::from_str::<Vec<String>>(&text)
+    {
+        return words.into_iter().map(OsString::from).collect();
+    }
+    given
+}
 
 #[derive(Clone)]
 pub struct Launcher {
@@ -55,7 +72,7 @@ impl Launcher {
             }
         }
         let mut command = self.process(&words);
-        command.args(words);
+        command.env(WORDS_VARIABLE, json!(words).to_string());
         command
     }
 
@@ -63,14 +80,15 @@ impl Launcher {
     pub fn keyspaces(&self, words: &[String], prefix: &str) -> Vec<String> {
         let line = shlex::try_join(self.flags.iter().chain(words).map(String::as_str)).unwrap_or_default();
         let mut command = self.process(words);
-        command.arg(completion::KEYSPACES).arg(format!("kvctl {line} {prefix}")).stdin(Stdio::null());
+        let request = json!([completion::KEYSPACES, format!("kvctl {line} {prefix}")]);
+        command.env(WORDS_VARIABLE, request.to_string()).stdin(Stdio::null());
         let names = command.output().map(|output| output.stdout).unwrap_or_default();
         String::from_utf8_lossy(&names).lines().map(str::to_owned).collect()
     }
 
     fn process(&self, words: &[String]) -> Command {
         let mut command = Command::new(&self.program);
-        command.arg0("kvctl").env("KVCTL_KEYSPACE", &self.keyspace);
+        command.arg0("kvctl").arg(FROM_SHELL).env("KVCTL_KEYSPACE", &self.keyspace);
         let root = args::definition();
         let line = args::partial::PartialLine::read(&root, words);
         let has_flag = |id: &str| line.flags.iter().any(|(flag, _)| flag.get_id() == id);

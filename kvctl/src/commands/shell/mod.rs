@@ -4,7 +4,7 @@
 
 mod editor;
 mod input;
-mod launcher;
+pub mod launcher;
 
 use crate::{
     args::{Globals, STATEMENT_BYTES_MAX},

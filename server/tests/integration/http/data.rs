@@ -197,6 +197,11 @@ fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     assert_eq!((&typed["rows"], &typed["column_types"][0]), (&json!([["2024-02-01", 0.3]]), &json!("date")));
     two.json("POST", "/v1/keyspaces/hashed/query", json!({ "sql": "select ?", "parameters": 1 }))
         .fails(400, "MALFORMED");
+    assert_eq!(query("describe hashed").json()["rows"], json!([["_key", "text"], ["_value", "json"]]));
+    let body = json!({ "sql": "describe hashed", "star_fields": true });
+    let described = two.json("POST", "/v1/keyspaces/hashed/query", body).json();
+    assert_eq!(described["columns"], json!(["column_name", "column_type"]));
+    assert!(described["rows"].as_array().unwrap().contains(&json!(["odd", "i64"])), "{described}");
     query("select from where").fails(400, "QUERY_INVALID");
 
     assert_eq!(one.get("/v1/nodes").json()["nodes"].as_array().unwrap().len(), 3);
