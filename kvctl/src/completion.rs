@@ -71,7 +71,7 @@ pub async fn print_keyspaces(line: &str) -> anyhow::Result<ExitCode> {
     let mut list = Vec::new();
     for (flag, value) in partial.flags {
         let id = flag.get_id().as_str();
-        if ["endpoints", "timeout"].contains(&id) || CREDENTIAL_FLAGS.contains(&id) {
+        if ["endpoints", "via", "timeout"].contains(&id) || CREDENTIAL_FLAGS.contains(&id) {
             list.push(format!("--{}={value}", flag.get_long().unwrap_or(id)));
         }
     }

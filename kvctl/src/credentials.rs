@@ -60,10 +60,12 @@ pub fn defer(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
 
 impl Source {
     fn new(cli: &Cli, matches: &ArgMatches, contexts: &Contexts) -> Self {
+        let via = cli.globals.via.as_ref();
         Source {
             credentials: without_overridden_variables(cli.globals.credentials.clone(), matches),
-            endpoints: cli.globals.endpoints.clone(),
-            has_default_endpoints: matches.value_source("endpoints") == Some(ValueSource::DefaultValue),
+            endpoints: via.map_or_else(|| cli.globals.endpoints.clone(), |node| vec![node.clone()]),
+            has_default_endpoints: via.is_none()
+                && matches.value_source("endpoints") == Some(ValueSource::DefaultValue),
             context: cli.context_name.clone().or(contexts.current.clone()),
             is_context_given: is_given(matches, "context_name"),
         }
@@ -98,8 +100,8 @@ impl Source {
             None => chosen.credentials = chosen.credentials.or(context.credentials.clone()),
             Some(other) if self.is_context_given => {
                 return Err(Usage(format!(
-                    "{other} is no endpoint of context {name}: leave out --endpoints and KVCTL_ENDPOINTS, or add it \
-                     with `kvctl context set`"
+                    "{other} is no endpoint of context {name}: leave out --via, --endpoints and KVCTL_ENDPOINTS, or \
+                     add it with `kvctl context set`"
                 ))
                 .into());
             }

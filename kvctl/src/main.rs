@@ -22,7 +22,7 @@ mod trace;
 
 use args::{Cli, Command, Globals, TransportArg};
 use clap::{ArgMatches, CommandFactory as _};
-use kvorum_client::{Client, ClientError, Options, Transport};
+use kvorum_client::{Client, ClientError, Options, Routing, Transport};
 use output::Output;
 use std::{process::ExitCode, sync::LazyLock, time::Duration};
 
@@ -158,5 +158,6 @@ fn client_of(globals: &Globals, endpoints: Vec<String>, timeout_default: Duratio
         None => Transport::default(),
     };
     let options = Options { timeout, traceparent, transport, ..Options::default() };
-    Ok(Client::new_secure(endpoints, options, globals.security.clone())?.with_collections())
+    let routing = if globals.via.is_some() { Routing::Endpoints } else { Routing::Auto };
+    Ok(Client::new_secure(endpoints, options, globals.security.clone())?.with_routing(routing).with_collections())
 }

@@ -89,6 +89,9 @@ pub struct Globals {
         default_value = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
     )]
     pub endpoints: Vec<String>,
+    /// Send reads and writes only to this node or load balancer, which forwards them if it must
+    #[arg(long, global = true, value_name = "HOST:PORT")]
+    pub via: Option<String>,
     /// How fresh a read must be: linearizable, session, bounded(500ms), local, one, quorum, all [default: the
     /// keyspace's]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
@@ -372,6 +375,12 @@ pub fn connects(command: &Command) -> bool {
         && !matches!(command, Command::Context(_) | Command::Backup(Backup::Prune(_)))
 }
 
+/// Whether any one node can serve the command.
+fn can_be_forwarded(command: &Command) -> bool {
+    use Command::{Batch, Cas, Del, Get, Incr, Put, Scan, Set, Shell};
+    matches!(command, Shell | Get(_) | Put(_) | Del(_) | Cas(_) | Incr(_) | Set(_) | Scan(_) | Batch(_))
+}
+
 /// Whether a global flag appears anywhere on the command line. Defaults and the environment do not count.
 pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
     // clap records a global flag where it was written: before the command, after it, or after its subcommand.
@@ -394,6 +403,12 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     if let Some(flag) = unused.iter().chain(credentials).find(|flag| is_given(matches, flag) && !is_allowed(flag)) {
         let flag = flag.trim_end_matches("_name").replace('_', "-");
         return Err(format!("`kvctl {name}` has no use for --{flag}: leave it out"));
+    }
+    if cli.globals.via.is_some() && !can_be_forwarded(&cli.command) {
+        return Err(format!("`kvctl {name}` has no use for --via: leave it out, or use --endpoints"));
+    }
+    if cli.globals.via.is_some() && is_given(matches, "endpoints") {
+        return Err("--via replaces --endpoints: keep one".to_owned());
     }
     if cli.globals.verbose && !connects(&cli.command) {
         return Err(format!("`kvctl {name}` has no use for --verbose: leave it out"));
@@ -488,6 +503,8 @@ mod tests {
             "kvctl context use c --cacert f",
             "kvctl export --session f",
             "kvctl scan --transport unary",
+            "kvctl status --via a:1",
+            "kvctl -e b:1 get a --via a:1",
             "kvctl keyspace list -k x",
             "kvctl apply -f c.yaml -k x",
             "kvctl dump -o raw",

@@ -11,6 +11,8 @@ use std::{
 /// Begins a command for the demo's terminal.
 const DEMO_PROMPT: &str = "demo> ";
 
+const NO_MAJORITY: &str = "error: no majority";
+
 /// Cargo runs a test in its crate's directory.
 fn page(path: &str) -> String {
     fs::read_to_string(format!("../docs/{path}")).unwrap()
@@ -54,6 +56,8 @@ fn steps(page: &str) -> Vec<Step> {
 fn masked(output: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for line in output.lines() {
+        // The wording depends on which attempts had ended at the timeout.
+        let line = if line.starts_with("error: ") && line.contains("majority") { NO_MAJORITY } else { line };
         let mut words: Vec<&str> = line.split_whitespace().collect();
         for index in 0..words.len() {
             let word = words[index];
@@ -80,16 +84,17 @@ async fn check_page(path: &str, steps_min: usize) {
     for step in &steps {
         let output = match step.command.strip_prefix(DEMO_PROMPT) {
             Some(command) => demo.command(command).await,
-            None => run_in_shell(&demo, &step.command),
+            None => run_in_shell(&demo, step),
         };
         assert_eq!(masked(&output), masked(&step.output), "{}\n{output}", step.command);
     }
 }
 
-fn run_in_shell(demo: &Demo, command: &str) -> String {
+fn run_in_shell(demo: &Demo, step: &Step) -> String {
+    let command = &step.command;
     let mut script = format!("exec 2>&1\n{command}");
     for node in 1..=3 {
-        script = script.replace(&format!("127.0.0.1:740{node}"), &format!("127.0.0.1:{}", demo.http_port(node)));
+        script = script.replace(&format!("127.0.0.1:710{node}"), &format!("127.0.0.1:{}", demo.base_port + node));
     }
     let path = format!("{}:{}", program::program().parent().unwrap().display(), std::env::var("PATH").unwrap());
     // A consumer that misses a change would wait for ever.
@@ -97,7 +102,8 @@ fn run_in_shell(demo: &Demo, command: &str) -> String {
     shell.args(["60", "bash", "-c", &script]).current_dir(demo.root.path()).env_clear();
     let run = shell.env("PATH", path).env("KVCTL_ENDPOINTS", demo.endpoints().join(",")).output().unwrap();
     let printed = String::from_utf8(run.stdout).unwrap();
-    assert!(run.status.success(), "$ {command}{printed}{}", run.status);
+    let code = if masked(&step.output) == [NO_MAJORITY] { 6 } else { 0 };
+    assert_eq!(run.status.code(), Some(code), "$ {command}{printed}");
     printed
 }
 
