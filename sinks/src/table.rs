@@ -52,6 +52,9 @@ pub trait Table: Send + Sync {
     /// Lets the sink read what events do not carry. Called once, before any delivery.
     fn attach(&self, reader: Arc<dyn RowReader>);
 
+    /// Called before each shard's scan. A table that first meets a run in another call has lost rows.
+    fn start_run<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<(), SinkError>>;
+
     /// Whether the table was replaced or truncated during the run. Call it only after [`crate::Sink::finish_scan`].
     fn has_lost_rows<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<bool, SinkError>>;
 

@@ -309,6 +309,14 @@ impl Consumers {
         self.local_shards(&map, |consumer| consumer.sink.is_some() && delivering(&map, consumer.id).is_some())
     }
 
+    /// Whether the run has yet to scan any of the shard, according to this node's replica.
+    pub fn is_before_scan(&self, id: ConsumerId, run: u64, shard: ShardId) -> bool {
+        let leader = &self.router.leader;
+        let Some(replica) = leader.replicas.get(shard.into()) else { return false };
+        let Some(row) = row_of(&replica, id, run) else { return true };
+        leader.position(&replica, id, &row).scan.is_some_and(|from| from.is_empty())
+    }
+
     fn local_shards(&self, map: &ClusterMap, is_wanted: impl Fn(&ConsumerRow) -> bool) -> Vec<(ConsumerId, ShardId)> {
         let consumers: Vec<&ConsumerRow> = map.consumers.values().filter(|consumer| is_wanted(consumer)).collect();
         let mut shards = Vec::new();

@@ -87,6 +87,10 @@ impl BatchWriter<'_> {
             CurrentRow::Present(image) => TableRow { key, version: image.version, value: Some(image.value) },
         };
         let session = &self.connection.session;
+        if !session.has_transactions() {
+            let refusal = self.connection.upsert(Scope::Transaction, self.source, slice::from_ref(&row)).await?;
+            return Ok(refusal.map_or(Outcome::Done, |refusal| outcome_of(&row, refusal)));
+        }
         session.begin().await.map_err(failure)?;
         if let Some(refusal) = self.write_over_holders(&row).await? {
             session.execute("ROLLBACK").await.map_err(failure)?;

@@ -85,7 +85,7 @@ impl Connection {
         let Statements { table, runs, upsert, .. } = &self.statements;
         let mut result = self.run(scope, upsert, source, rows).await;
         if result.as_ref().is_ok_and(Vec::is_empty) {
-            self.claim(scope, source).await?;
+            self.resume(scope, source).await?;
             result = self.run(scope, upsert, source, rows).await;
         }
         match result {
@@ -122,8 +122,14 @@ impl Connection {
         }
     }
 
+    /// Claims a run that is under way. A table that does not know it lacks what it has delivered so far.
+    async fn resume(&self, scope: Scope, source: &Source) -> Result<Option<String>, SinkError> {
+        self.run(scope, &self.statements.mark_lost, source, &[]).await.map_err(failure)?;
+        self.claim(scope, source).await
+    }
+
     /// Makes the run the table's current one. Returns the key after which its sweep goes on, unless that has ended.
-    async fn claim(&self, scope: Scope, source: &Source) -> Result<Option<String>, SinkError> {
+    pub async fn claim(&self, scope: Scope, source: &Source) -> Result<Option<String>, SinkError> {
         let Statements { name, runs, insert_run, raise_run, select_run, .. } = &self.statements;
         let run = source.run.cast_signed();
         self.run(scope, insert_run, source, &[]).await.map_err(failure)?;
@@ -152,8 +158,7 @@ impl Connection {
     pub async fn delete_older_runs(&self, source: &Source) -> Result<(), SinkError> {
         let Statements { name, sweep, save_sweep, .. } = &self.statements;
         let run = source.run.cast_signed();
-        // The scan of an empty keyspace has sent no batch, so older runs could still write.
-        let mut position = self.claim(Scope::Transaction, source).await?;
+        let mut position = self.resume(Scope::Transaction, source).await?;
         while let Some(after) = position {
             let page: [Parameter<'_>; 2] = [(&run, Type::INT8), (&after, Type::TEXT)];
             position = match self.query(sweep, &page).await?.pop() {
@@ -174,7 +179,7 @@ impl Connection {
 
     pub async fn has_lost_rows(&self, source: &Source) -> Result<bool, SinkError> {
         // The sweep had ended, so the table of runs has lost its row too.
-        if !self.is_swept(source).await? && self.claim(Scope::Transaction, source).await?.as_deref() == Some("") {
+        if !self.is_swept(source).await? && self.resume(Scope::Transaction, source).await?.as_deref() == Some("") {
             return Ok(true);
         }
         let Statements { track_storage, select_lost, .. } = &self.statements;

@@ -25,9 +25,13 @@ fn is_raised(error: &DbError) -> bool {
     matches!(error.routine(), Some("exec_stmt_raise" | "exec_stmt_assert"))
 }
 
-/// Types such as `tsquery` and `ltree` report a bad value as a syntax error. One in a statement has a position.
-fn is_bad_literal(error: &DbError) -> bool {
-    *error.code() == SqlState::SYNTAX_ERROR && error.position().is_none() && error.where_().is_none()
+/// Types such as `tsquery` report a bad value as a syntax error, and some functions as an unsupported feature or an
+/// internal error. An error in a statement has a position.
+fn may_be_bad_value(error: &DbError) -> bool {
+    if error.position().is_some() || error.parsed_severity() != Some(Severity::Error) {
+        return false;
+    }
+    is_among(error, &["0A000", "XX000"]) || (*error.code() == SqlState::SYNTAX_ERROR && error.where_().is_none())
 }
 
 /// Whether the error concerns the server, the login or the statement's text, and so quotes no row.
@@ -55,7 +59,7 @@ impl Refusal {
     /// Fails if no row is at fault.
     pub fn of(error: Error) -> Result<Self, SinkError> {
         let Some(cause) = error.as_db_error() else { return Err(failure(error)) };
-        if is_among(cause, &TEMPORARY) || (is_among(cause, &SETUP) && !is_raised(cause) && !is_bad_literal(cause)) {
+        if is_among(cause, &TEMPORARY) || (is_among(cause, &SETUP) && !is_raised(cause) && !may_be_bad_value(cause)) {
             return Err(failure(error));
         }
         let index = cause.constraint().filter(|_| *cause.code() == SqlState::UNIQUE_VIOLATION).map(str::to_owned);
@@ -76,7 +80,7 @@ fn describe(error: &DbError) -> String {
         "22P02" if message.starts_with("invalid input syntax for type") => message.split(':').next().unwrap_or(""),
         "57014" => "the statement was cancelled, or exceeded the sink's timeout",
         _ if is_about_server(error) || (code.starts_with("23") && error.schema().is_some()) => message,
-        _ if code.starts_with("22") || is_bad_literal(error) => {
+        _ if code.starts_with("22") || (code == "42601" && may_be_bad_value(error)) => {
             "the value does not fit a column, as the server's log shows"
         }
         _ => "the statement failed, as the server's log shows",

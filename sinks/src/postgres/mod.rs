@@ -19,7 +19,7 @@ use bytes::Bytes;
 use connection::Connection;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use session::Session;
+use session::{Scope, Session};
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
@@ -136,6 +136,14 @@ impl Sink for PostgresSink {
 impl Table for PostgresSink {
     fn attach(&self, reader: Arc<dyn RowReader>) {
         self.reader.get_or_init(|| reader);
+    }
+
+    fn start_run<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<(), SinkError>> {
+        Box::pin(async move {
+            let connection = self.connection().await?;
+            let result = connection.claim(Scope::Transaction, source).await.map(drop);
+            self.release(connection, result)
+        })
     }
 
     fn has_lost_rows<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<bool, SinkError>> {

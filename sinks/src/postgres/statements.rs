@@ -76,7 +76,9 @@ pub struct Statements {
     /// Returns a row if the run's sweep has ended.
     pub select_swept: String,
     pub track_storage: String,
-    /// Returns a row if `track_storage` has found the run's rows lost.
+    /// Marks the run's rows lost, if the run has yet to become the table's current one.
+    pub mark_lost: String,
+    /// Returns a row if the run's rows are marked lost.
     pub select_lost: String,
     /// Returns a word for each element of the arrays of keys, values and versions `$1` to `$3`.
     pub compare: String,
@@ -152,6 +154,11 @@ impl Statements {
             select_run: format!("SELECT consumer, run, sweep_after FROM {runs} WHERE table_name = $1"),
             save_sweep: format!("UPDATE {runs} SET sweep_after = $4 WHERE {own} AND run = $3"),
             select_swept: format!("SELECT true FROM {runs} WHERE {own} AND run = $3 AND sweep_after IS NULL"),
+            mark_lost: format!(
+                "INSERT INTO {runs} SELECT {STORAGE_ROW}, $2, $3, 'lost'
+                 WHERE NOT EXISTS (SELECT FROM {runs} WHERE table_name = $1 AND (consumer <> $2 OR run >= $3))
+                 ON CONFLICT (table_name) DO UPDATE SET consumer = $2, run = $3, sweep_after = 'lost'"
+            ),
             select_lost: format!(
                 "SELECT true FROM {runs} WHERE table_name = {STORAGE_ROW} AND run = $3 AND sweep_after = 'lost'"
             ),

@@ -96,6 +96,8 @@ struct Pool {
 
 struct Connection {
     client: Client,
+    /// False behind a pooler in statement mode.
+    has_transactions: bool,
     /// Moves the bytes. Dropping it closes the socket.
     _driver: JoinSet<()>,
 }
@@ -128,7 +130,7 @@ impl Pool {
     ) -> Result<Vec<Row>, BackendError> {
         let taken = timeout(self.timeout, self.take()).await.unwrap_or(Err(PostgresError::NoConnection(self.timeout)));
         let (_permit, connection) = taken.map_err(PostgresError::without_effect)?;
-        let answer = timeout(self.timeout, Box::pin(self.transact(&connection.client, statement, parameters))).await;
+        let answer = timeout(self.timeout, Box::pin(self.transact(&connection, statement, parameters))).await;
         match answer {
             Ok(Ok(rows)) => {
                 self.idle.lock().push(connection);
@@ -142,18 +144,26 @@ impl Pool {
     /// One pipelined transaction. A setting of the session would reach the other clients of a pooler.
     async fn transact(
         &self,
-        client: &Client,
+        connection: &Connection,
         statement: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        // The server gives up first, so that a write which waits for a lock has a known outcome.
-        let begin = format!("BEGIN; SET LOCAL statement_timeout = {}", (self.timeout * 9 / 10).as_millis().max(1));
+        let client = &connection.client;
         let query = client.query_typed(statement, parameters);
+        if !connection.has_transactions {
+            return query.await;
+        }
+        let begin = format!("BEGIN; SET LOCAL {}", self.timeout_setting());
         let (begun, rows, committed) = join3(client.batch_execute(&begin), query, client.batch_execute("COMMIT")).await;
         match rows {
             Ok(rows) => committed.map(|()| rows),
             Err(error) => begun.and(Err(error)),
         }
+    }
+
+    /// The server gives up first, so that a write which waits for a lock has a known outcome.
+    fn timeout_setting(&self) -> String {
+        format!("statement_timeout = {}", (self.timeout * 9 / 10).as_millis().max(1))
     }
 
     async fn take(&self) -> Result<(SemaphorePermit<'_>, Connection), PostgresError> {
@@ -172,12 +182,29 @@ impl Pool {
     }
 
     async fn open(&self) -> Result<Connection, PostgresError> {
+        let mut connection = self.connect().await?;
+        match connection.client.batch_execute("BEGIN").await {
+            // PgBouncer also closes the connection.
+            Err(error) if error.as_db_error().is_some_and(|cause| cause.message().contains("statement pooling")) => {
+                connection = self.connect().await?;
+                connection.has_transactions = false;
+                connection.client.batch_execute(&format!("SET {}", self.timeout_setting())).await?;
+            }
+            begun => {
+                begun?;
+                connection.client.batch_execute("COMMIT").await?;
+            }
+        }
+        Ok(connection)
+    }
+
+    async fn connect(&self) -> Result<Connection, PostgresError> {
         let (client, mut connection) = self.config.connect(self.tls.clone()).await?;
         let mut driver = JoinSet::new();
         // Awaiting the connection would log the notices of triggers. The client's calls report its errors.
         driver
             .spawn(async move { while let Some(Ok(_)) = poll_fn(|context| connection.poll_message(context)).await {} });
-        Ok(Connection { client, _driver: driver })
+        Ok(Connection { client, has_transactions: true, _driver: driver })
     }
 }
 

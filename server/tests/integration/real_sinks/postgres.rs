@@ -101,14 +101,14 @@ impl Postgres {
         self.start().await;
     }
 
-    /// Starts PgBouncer in transaction mode, with one connection to the server. Returns it and its URL.
-    pub async fn pooler(&self) -> (Process, String) {
+    /// Starts PgBouncer in a pool mode, with one connection to the server. Returns it and its URL.
+    pub async fn pooler(&self, mode: &str) -> (Process, String) {
         let home = self.directory.path();
         let port = Ports::free().client;
         let settings = format!(
             "[databases]\npostgres = host=127.0.0.1 port={} user=postgres password={PASSWORD}\n[pgbouncer]\n\
              listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
-             pool_mode = transaction\ndefault_pool_size = 1\n",
+             pool_mode = {mode}\ndefault_pool_size = 1\n",
             self.port
         );
         fs::write(home.join("pool.ini"), settings).unwrap();

@@ -13,7 +13,7 @@ use kvorum_api::{
 };
 use kvorum_client::{
     Failure,
-    cache::{PostgresBackend, PostgresOptions},
+    cache::{Backend as _, PostgresBackend, PostgresOptions},
 };
 use kvorum_sinks::{Delivery, Outcome, PostgresTarget, Secret, Sink, SinkConfig, SinkError, Source, Target};
 use rcgen::{
@@ -270,11 +270,17 @@ async fn only_a_truncated_or_replaced_table_has_lost_its_rows() {
         (3, "ALTER TABLE t ADD size int GENERATED ALWAYS AS (length(value)) STORED", false),
         (4, replace.as_str(), true),
         (5, "TRUNCATE t, kvorum_runs", true),
+        // A released build writes no such row.
+        (6, "DELETE FROM kvorum_runs WHERE table_name = 't/storage'", false),
+        (7, "UPDATE kvorum_runs SET run = 6", true),
     ] {
+        sink.table().unwrap().start_run(&source(run)).await.unwrap();
         deliver(&*sink, run, &[event("a", 1, Some("1"))]).await.unwrap();
         sink.finish_scan(&source(run)).await.unwrap();
         sql.run(change).await;
         deliver(&*sink, run, &[event("b", 2, Some("2"))]).await.unwrap();
+        // A new leader repeats this.
+        sink.finish_scan(&source(run)).await.unwrap();
         assert_eq!(sink.table().unwrap().has_lost_rows(&source(run)).await, Ok(is_lost), "{change}");
         // A node that has not learned of the last reset must not repeat it.
         assert!(sink.table().unwrap().has_lost_rows(&source(run - 1)).await.is_err(), "{change}");
@@ -286,13 +292,14 @@ async fn only_a_truncated_or_replaced_table_has_lost_its_rows() {
 async fn error_of_a_generated_column_quotes_no_value() {
     let postgres = Postgres::create().await;
     let generated = "search tsquery GENERATED ALWAYS AS (to_tsquery('simple', value)) STORED, \
-                     part float8 GENERATED ALWAYS AS (date_part(value, time '1:00')) STORED";
+                     part float8 GENERATED ALWAYS AS (date_part(value, time '1:00')) STORED, \
+                     CHECK (pg_describe_object(length(value), 1, 0) IS NULL)";
     let table = format!("CREATE TABLE t (key text PRIMARY KEY, value text, {generated}, {SINK_COLUMNS})");
     postgres.session().await.run(&table).await;
     let sink = open(postgres.url(), "t");
-    for (value, code, is_rejected) in [("private words", "42601", true), ("year", "0A000", false)] {
+    for (value, code) in [("private words", "42601"), ("year", "0A000"), ("minute", "XX000")] {
         let error = deliver(&*sink, 1, &[event("a", 1, Some(value))]).await.unwrap_err();
-        assert_eq!(matches!(error, SinkError::Rejected(_)), is_rejected, "{error}");
+        assert!(matches!(error, SinkError::Rejected(_)), "{error}");
         assert!(error.to_string().contains(code) && !error.to_string().contains(value), "{error}");
     }
 }
@@ -306,7 +313,7 @@ async fn sink_and_cache_leave_no_setting_in_a_pooled_session() {
     sql.run(&format!("CREATE TABLE t (key text PRIMARY KEY, value text, {synced}, {SINK_COLUMNS})")).await;
     sql.run("CREATE TABLE cached (key text UNIQUE, value text); ALTER USER postgres SET synchronous_commit = off")
         .await;
-    let (_pooler, url) = postgres.pooler().await;
+    let (_pooler, url) = postgres.pooler("transaction").await;
     let sink = open(url.clone(), "t");
     deliver(&*sink, 1, &[event("a", 1, Some("1")), event(b"\xff", 2, Some("2"))]).await.unwrap_err();
     assert_eq!(sql.count("t WHERE synced = 'on'").await, 1);
@@ -315,6 +322,32 @@ async fn sink_and_cache_leave_no_setting_in_a_pooled_session() {
     let _backend = Box::pin(PostgresBackend::connect(&tier, PostgresOptions::new(&url, "cached"))).await.unwrap();
     let changed = "pg_settings WHERE name ~ 'timeout|synchronous_commit' AND setting <> reset_val";
     assert_eq!(Session::open(&url).await.count(changed).await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and PgBouncer: ./dev sinks"]
+async fn sink_and_cache_work_behind_a_pooler_in_statement_mode() {
+    let postgres = Postgres::create().await;
+    let sql = postgres.session().await;
+    sql.run(&format!("CREATE TABLE t (key text PRIMARY KEY, value text UNIQUE, {SINK_COLUMNS})")).await;
+    sql.run("CREATE TABLE cached (key text UNIQUE, value text)").await;
+    let (_pooler, url) = postgres.pooler("statement").await;
+    let settings = format!("[sinks.t]\nkind = \"postgres\"\nurl = \"{url}\"\ntable = \"t\"\n");
+    let cluster = Cluster::start_with(1, |_| settings.clone()).await;
+    let client = connect(&cluster).await;
+    run(&cluster, "keyspace create t --changes new").await;
+    run(&cluster, "consumer create copy -k t --from initial --sink t").await;
+    run(&cluster, "-k t put a 1").await;
+    let expected = rows(&[("a", "1")]);
+    sql.wait_for_contents("t", &expected).await;
+    run(&cluster, "-k t put duplicate 1").await;
+    wait_for_state(&client, "copy", ConsumerState::Retrying, "23505").await;
+
+    let tier = client.keyspace("default");
+    let options = PostgresOptions::new(&url, "cached").timeout(Duration::from_secs(30));
+    let backend = Box::pin(PostgresBackend::connect(&tier, options)).await.unwrap();
+    backend.store(Bytes::from("a"), Bytes::from("1"), None).await.unwrap();
+    assert_eq!(sql.contents("cached").await, expected);
 }
 
 #[tokio::test]

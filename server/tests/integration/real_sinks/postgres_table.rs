@@ -149,6 +149,31 @@ async fn unique_values_survive_a_kill_an_outage_a_split_and_a_new_table() {
     assert_eq!(verify(&cluster, 4).await["differences"], json!({ "outdated": 1 }));
 }
 
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn database_that_does_not_know_the_run_is_filled() {
+    let postgres = Postgres::create().await;
+    let sql = postgres.session().await;
+    let (mut cluster, client) = start(&postgres, 1, "--shard-by hash:2").await;
+    // Neither an empty scan nor a reset looks like a loss.
+    wait_until_delivered(&client, "copy").await;
+    run(&cluster, "consumer reset copy --from initial").await;
+    let current = client.admin().describe_consumer("copy").await.unwrap().run;
+    fill(&client).await;
+    assert_eq!(sql.count(&format!("kvorum_runs WHERE run <> {current} OR sweep_after = 'lost'")).await, 0);
+
+    cluster.node(1).stop().await;
+    sql.run(&format!("DROP TABLE accounts, kvorum_runs; {}", create_table())).await;
+    cluster.node(1).start();
+    cluster.node(1).ready().await;
+    rename(&client, 20, 20).await;
+    sql.wait_for_contents("accounts", &contents(&client, "accounts").await).await;
+    wait_until("the reset", || async {
+        (client.admin().describe_consumer("copy").await.ok()?.run > current).then_some(())
+    })
+    .await;
+}
+
 impl TestReceiver for Postgres {
     fn settings(&self) -> String {
         format!("kind = \"postgres\"\nurl = \"{}\"\ntable = \"orders\"", self.url())

@@ -118,6 +118,11 @@ impl Turn<'_> {
         self.call(self.outlet.sink.finish_scan(source)).await
     }
 
+    pub async fn start_run(self, source: &Source) -> Result<(), SinkError> {
+        let Some(table) = self.outlet.table() else { return Ok(()) };
+        self.call(table.start_run(source)).await
+    }
+
     pub async fn has_lost_rows(self, source: &Source) -> Result<bool, SinkError> {
         let Some(table) = self.outlet.table() else { return Ok(false) };
         self.call(table.has_lost_rows(source)).await

@@ -119,14 +119,29 @@ impl Worker {
         let mut options = FetchOptions::default();
         options.events_max = self.outlet.config.batch_events_max;
         options.lease = self.lease();
+        let id = self.assignment.id;
+        let mut maps = node.watch_map();
         while self.assignment.is_current() {
+            let Some(run) = node.map().consumers.get(&id).map(|row| row.run) else { return };
+            if let Err(error) = self.start_run(run).await {
+                let pause = self.fail(error.to_string());
+                self.assignment.pause(pause).await;
+                continue;
+            }
             options.wait = if self.schedule.is_all_rejected() {
                 BREAKER_CHECK_INTERVAL
             } else {
                 Duration::from_millis(CONSUMER_WAIT_MS_MAX)
             };
-            let fetch = node.consumers().fetch_local(self.assignment.id, self.assignment.shard, options);
-            let batch = match Box::pin(fetch).await {
+            let fetch = node.consumers().fetch_local(id, self.assignment.shard, options);
+            // A fetch that outlasted a reset would scan before the next run is started.
+            let run_ended = async { drop(maps.wait_for(|map| map.has_ended_run(id, run)).await) };
+            let fetched = tokio::select! {
+                biased;
+                () = run_ended => continue,
+                fetched = Box::pin(fetch) => fetched,
+            };
+            let batch = match fetched {
                 Ok(Some(batch)) => batch,
                 Ok(None) => {
                     self.close_breaker_after_replay().await;
@@ -151,6 +166,17 @@ impl Worker {
                 sleep(self.outlet.backoff().next_delay()).await;
             }
         }
+    }
+
+    /// Records the run in the sink's table. It precedes the first fetch, which ends an empty scan without a batch.
+    async fn start_run(&mut self, run: u64) -> Result<(), SinkError> {
+        let Assignment { frontend, id, shard, .. } = &self.assignment;
+        if self.outlet.table().is_some() && frontend.node.consumers().is_before_scan(*id, run, *shard) {
+            self.assignment.source.run = run;
+            self.outlet.turn().await.start_run(&self.assignment.source).await?;
+            self.assignment.clear_problem();
+        }
+        Ok(())
     }
 
     /// Covers an attempt and the pause after it.
