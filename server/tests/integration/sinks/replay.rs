@@ -6,7 +6,7 @@ use super::{
     webhook,
 };
 use crate::{
-    cluster::{FAST_ELECTIONS, wait_until},
+    cluster::{FAST_ELECTIONS, WAIT_TIMEOUT, http_within, wait_until},
     splits::run,
 };
 use kvorum_api::consumer::ConsumerState;
@@ -69,6 +69,13 @@ async fn run_of_rejected_events_passes_and_is_replayed_in_order() {
         (status.state() == ConsumerState::Retrying && status.lag_changes() == 0).then_some(())
     })
     .await;
+    let series = format!("kv_consumer_dead_letters{{consumer=\"mail\"}} {EVENTS}\n");
+    let page = wait_until(&series, || async {
+        let page = http_within(shop.cluster.nodes[0].ports.admin, "/metrics", WAIT_TIMEOUT).unwrap().1;
+        page.contains(&series).then_some(page)
+    })
+    .await;
+    assert!(page.contains("# HELP kv_consumer_dead_letters "));
     receiver.behave(Behaviour::AcceptAll);
     run(&shop.cluster, "consumer replay mail").await.ok();
     let expected: Vec<String> = (0..EVENTS).map(|number| format!("order/{number}")).collect();

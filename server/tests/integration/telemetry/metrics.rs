@@ -7,8 +7,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Exported only with TLS, whose tests check it.
-const CERTIFICATE_EXPIRY: &str = "kv_server_certificate_expiry_timestamp_seconds";
+/// Exported only with TLS or with a sink, whose tests check them.
+const OPTIONAL: [&str; 2] = ["kv_server_certificate_expiry_timestamp_seconds", "kv_consumer_dead_letters"];
 
 #[tokio::test]
 async fn every_metric_has_help_and_rules_and_dashboard_name_only_exported_ones() {
@@ -22,7 +22,7 @@ async fn every_metric_has_help_and_rules_and_dashboard_name_only_exported_ones()
     let named: BTreeSet<_> = words.filter(|word| word.starts_with("kv_")).collect();
     assert!(named.len() > 30, "{named:?}");
     let pages = || cluster.nodes.iter().map(page).collect::<String>();
-    for name in named.into_iter().filter(|name| *name != CERTIFICATE_EXPIRY) {
+    for name in named.into_iter().filter(|name| !OPTIONAL.contains(name)) {
         let has_it = |pages: String| pages.lines().any(|line| line.split([' ', '{']).next() == Some(name));
         wait_until(name, || async { has_it(pages()).then_some(()) }).await;
     }

@@ -162,7 +162,7 @@ impl DeadLetters {
         Box::pin(self.frontend.write_with_retries(&caller, request, Throttling::Wait)).await.map(drop)
     }
 
-    /// Without the timeout, a scan that nobody reads any more would keep its slot while a shard is down.
+    /// Without the timeout, an abandoned scan would keep its slot while a shard is down.
     fn scan_request(&self, timeout: Duration) -> ScanRequest {
         ScanRequest {
             header: RequestHeader { timeout: Some(timeout), ..self.header() },
