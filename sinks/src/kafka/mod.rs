@@ -14,6 +14,7 @@ use crate::{
 use connection::{Connection, Connector, failure};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use rskafka::messenger::RequestError;
 use rskafka::protocol::{
     error::Error as ProtocolError,
     messages::{
@@ -137,7 +138,13 @@ impl KafkaProducer {
             topics: Some(vec![MetadataRequestTopic { name: String_(self.target.topic.clone()) }]),
             allow_auto_topic_creation: Some(Boolean(false)),
         };
-        let response = connection.messenger.request(request).await.map_err(|error| failure(address, &error))?;
+        let mut response = connection.messenger.request(request).await;
+        if matches!(response, Err(RequestError::WriteError(_))) {
+            // Before version 4 the request has no such flag, and naming the topic could create it.
+            let all_topics = MetadataRequest { topics: None, allow_auto_topic_creation: None };
+            response = connection.messenger.request(all_topics).await;
+        }
+        let response = response.map_err(|error| failure(address, &error))?;
         broker.connection = Some(connection);
         Ok(response)
     }
