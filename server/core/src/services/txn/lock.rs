@@ -108,7 +108,7 @@ impl Target {
 }
 
 fn put(key: Bytes, value: &Bytes) -> Operation {
-    Operation::Put { key, value: value.clone(), ttl_ms: None, condition: Condition::Always, return_previous: false }
+    Operation::Put { key, value: value.clone(), ttl_ms: None, condition: Condition::None, return_previous: false }
 }
 
 fn recipe_error(error: RecipeError) -> Error {
