@@ -137,6 +137,8 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     if answer.refusal is not None:
         # If no selected row has an array, the refusal names the value and its place in the query instead.
         has_no_array = "items" in query.mixed_columns and "is not an array" in answer.refusal
+        if "items" in query.mixed_columns and "is not JSON" in answer.refusal:
+            has_no_array = not any(isinstance(row.get("items"), list) for row in table.rows)
         refusable = query.mixed_columns | (query.columns & {documents.ABSENT})
         if not has_no_array and not any(column in answer.refusal for column in refusable):
             raise Mismatch(f"refused without naming a mixed column: {answer.refusal}")
@@ -146,13 +148,14 @@ def judge(query: Query, table: Table, answer: Answer) -> str:
     may_write_element = "scores[" in text and ("VARCHAR" in text or "concat(" in text)
     writes_element = False
     is_rounded = False
+    has_double_price = any(isinstance(row.get("price"), float) for row in table.rows)
     for warning in answer.warnings:
         if may_write_element and "its text has a fraction" in warning:
             writes_element = True
         elif "is rounded to a double" in warning and "9007199254740992.5" in text:
             is_rounded = True
-        elif "reads a decimal as a double" in warning and all(row.get("price") is None for row in table.rows):
-            # `coalesce(price, 0) * 1.5` is then a decimal.
+        elif "reads a decimal as a double" in warning and not has_double_price:
+            # `price * 1.5` is then a decimal.
             continue
         elif not any(f"`{column}`" in warning or f"`o.{column}`" in warning for column in doubtful):
             raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
