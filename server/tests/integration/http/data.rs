@@ -235,24 +235,24 @@ fn ap_keyspaces([one, two, three]: &[Curl; 3]) {
         node.send("POST", &format!("{counter}?increment=2")).is(200);
     }
     one.send("POST", &format!("{counter}?increment=2&ttl=1h")).refuses("ttl");
-    let sum = three.get(&counter);
+    let sum = three.get(&format!("{counter}?level=quorum"));
     assert_eq!(sum.header("etag"), "");
     assert_eq!(sum.text(), "4");
 
     for change in [json!({ "add": "red" }), json!({ "add": "blue" }), json!({ "remove": "red" })] {
         two.json("PATCH", &set, change).is(204);
     }
-    assert_eq!(three.get(&set).json(), json!({ "values": ["blue"] }));
+    assert_eq!(three.get(&format!("{set}?level=quorum")).json(), json!({ "values": ["blue"] }));
 
     one.put(&siblings, "blind").refuses("Kvorum-Context");
     let empty = one.get(&siblings).is(404);
     for (node, value) in [(one, "a"), (two, "b")] {
         node.header("Kvorum-Context", empty.header("kvorum-context")).put(&siblings, value).is(204);
     }
-    let both = three.get(&siblings);
+    let both = three.get(&format!("{siblings}?level=quorum"));
     three.header("Kvorum-Context", both.header("kvorum-context")).put(&siblings, "ab").is(204);
     assert_eq!(both.json()["values"].as_array().unwrap().len(), 2);
-    assert_eq!(one.get(&siblings).json(), json!({ "values": ["ab"] }));
+    assert_eq!(one.get(&format!("{siblings}?level=quorum")).json(), json!({ "values": ["ab"] }));
 }
 
 fn watches([one, two, three]: &[Curl; 3]) {
