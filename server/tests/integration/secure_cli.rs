@@ -201,7 +201,7 @@ fn one_bad_certificate_fails_no_call(home: &Home) {
 #[test]
 fn shell_passes_its_credentials_on_and_shows_none_to_ps() {
     let home = Home::with_cluster(1);
-    home.write("password", "hunter2\n");
+    home.write("password", "correct-horse\n");
     home.ok("auth role add shop");
     home.ok("auth grant shop read,write -k default");
     home.ok("auth user add alice --roles shop --new-password-file password");
@@ -215,7 +215,7 @@ fn shell_passes_its_credentials_on_and_shows_none_to_ps() {
         ("--context admin", "", "admin"),
         ("--context admin", with_token.as_str(), "alice"),
         ("--user alice --password-file password", "", "alice"),
-        ("KVCTL_PASSWORD=hunter2 --user alice", "", "alice"),
+        ("KVCTL_PASSWORD=correct-horse --user alice", "", "alice"),
         (with_token.as_str(), "", "alice"),
         (with_token.as_str(), "--context admin", "admin"),
     ] {

@@ -124,7 +124,7 @@ async fn scripts_describe_and_bash_completion_work() {
 
     let complete = r#"source <("$KVCTL" completions bash)
         while read -r line; do
-            COMP_LINE="kvctl -e $NODES --timeout 30s $line"
+            COMP_LINE="$KVCTL -e $NODES --timeout 30s $line"
             COMP_POINT=${#COMP_LINE} COMP_WORDS=($COMP_LINE)
             COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
             _kvctl "$KVCTL" "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"
