@@ -41,6 +41,8 @@ pub fn run(base_port: u16) -> Result<()> {
             _ = hangup.recv() => {}
             outcome = Box::pin(serve(&mut cluster)) => outcome?,
         }
+        // Ctrl-C and Ctrl-D leave the cursor on the prompt's line.
+        print_on_terminal("\n");
         drop(cluster);
         print("The demo has ended, and its data is removed.\n");
         Ok(())
@@ -48,6 +50,7 @@ pub fn run(base_port: u16) -> Result<()> {
 }
 
 async fn serve(cluster: &mut Cluster) -> Result<()> {
+    print_on_terminal("Starting the nodes and loading the sample...\n");
     cluster.start().await?;
     Box::pin(sample::load(&cluster.layout)).await?;
     print(&introduction(&cluster.layout));
@@ -67,6 +70,7 @@ async fn serve(cluster: &mut Cluster) -> Result<()> {
             ["stop", node] => cluster.stop(node).await,
             ["cut", node] => cluster.cut(node).await,
             ["restore", node] => cluster.restore(node).await,
+            [command @ ("stop" | "cut" | "restore"), ..] => Err(anyhow::anyhow!("name one node, such as {command} 3")),
             _ => Err(anyhow::anyhow!("unknown command. {HELP} Run kvctl in another terminal.")),
         };
         match reply {
@@ -117,6 +121,12 @@ fn read_lines() -> io::Result<mpsc::Receiver<String>> {
         }
     })?;
     Ok(lines)
+}
+
+fn print_on_terminal(text: &str) {
+    if io::stdout().is_terminal() {
+        print(text);
+    }
 }
 
 fn print(text: &str) {

@@ -55,6 +55,7 @@ async fn demo_explains_wrong_commands_and_restores_a_node_that_was_stopped_while
     let mut demo = Demo::start(Stdio::piped()).await;
     for (command, reply) in [
         ("put a 1", "error: unknown command"),
+        ("stop", "error: name one node"),
         ("stop 4", "error: there is no node"),
         ("cut 2", "node 2 is cut off"),
         ("stop 2", "node 2 is stopped"),
