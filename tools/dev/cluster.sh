@@ -251,8 +251,8 @@ what_next() {
 Kvorum is up: $(members | wc -l) nodes, keyspaces $KEYSPACE (CP, 8 shards, columnar) and $KEYSPACE_AP (AP, 4 shards). Try:
 ${again:+
   $again}
-  ./bin/kvctl -k $KEYSPACE put greeting hello
   ./bin/kvctl query "SELECT origin, count(*) FROM $KEYSPACE GROUP BY 1"
+  ./bin/kvctl -k $KEYSPACE put greeting hello
 
 The console is at $scheme://127.0.0.1:$((PORT_HTTP + 1))/console/, and Redis on port $((PORT_REDIS + 1)).
 TEXT
