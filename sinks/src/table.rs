@@ -52,6 +52,9 @@ pub trait Table: Send + Sync {
     /// Lets the sink read what events do not carry. Called once, before any delivery.
     fn attach(&self, reader: Arc<dyn RowReader>);
 
+    /// Tells this table from others, whatever address and login reach it. Nodes store it, so its form must not change.
+    fn identity(&self) -> BoxFuture<'_, Result<String, SinkError>>;
+
     /// Called before each shard's scan. A table that first meets a run in another call has lost rows.
     fn start_run<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<(), SinkError>>;
 

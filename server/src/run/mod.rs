@@ -64,7 +64,7 @@ pub async fn run(
 ) -> Result<(), Fatal> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Fatal::of)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
-    let sinks = Sinks::open(&config.sinks).map_err(Fatal::of)?;
+    let sinks = Sinks::open(&config.sinks, &config.node.data).map_err(Fatal::of)?;
     let directory = DataDirectory::open(&config.node.data).map_err(Fatal::of)?;
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
     let gossip_port = listen::bind_gossip(config.node.listen_peer).await.map_err(Fatal::of)?;

@@ -172,6 +172,20 @@ impl Connection {
         Ok(())
     }
 
+    /// The server's system identifier, which its standbys share, the database's OID and the table's name.
+    pub async fn identity(&self) -> Result<String, SinkError> {
+        let may_read = "SELECT true WHERE has_function_privilege(to_regproc('pg_control_system')::oid, 'EXECUTE')";
+        let is_hidden = self.query(may_read, &[]).await?.is_empty();
+        let server = if is_hidden { "0" } else { "(SELECT system_identifier FROM pg_control_system())" };
+        let select =
+            format!("SELECT concat_ws(' ', {server}, oid) FROM pg_database WHERE datname = current_database()");
+        let Some(row) = self.query(&select, &[]).await?.pop() else {
+            return Err(SinkError::failed("the database is not listed in pg_database"));
+        };
+        let database: String = row.try_get(0).map_err(failure)?;
+        Ok(format!("{database} {}", self.statements.table))
+    }
+
     pub async fn is_swept(&self, source: &Source) -> Result<bool, SinkError> {
         let found = self.run(Scope::Transaction, &self.statements.select_swept, source, &[]).await.map_err(failure)?;
         Ok(!found.is_empty())

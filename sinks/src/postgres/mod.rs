@@ -138,6 +138,14 @@ impl Table for PostgresSink {
         self.reader.get_or_init(|| reader);
     }
 
+    fn identity(&self) -> BoxFuture<'_, Result<String, SinkError>> {
+        Box::pin(async move {
+            let connection = self.connection().await?;
+            let result = connection.identity().await;
+            self.release(connection, result)
+        })
+    }
+
     fn start_run<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<(), SinkError>> {
         Box::pin(async move {
             let connection = self.connection().await?;

@@ -2,7 +2,7 @@
 
 use super::{
     connect, contents,
-    postgres::{Postgres, SINK_COLUMNS},
+    postgres::{PASSWORD, Postgres, SINK_COLUMNS},
     run, wait_until_delivered,
 };
 use crate::{
@@ -15,6 +15,7 @@ use kvorum_client::{
     collections::{Element, Part},
 };
 use serde_json::{Value, json};
+use std::fs;
 
 const TRIGGER: &str = "\
     CREATE OR REPLACE FUNCTION validate() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
@@ -172,6 +173,54 @@ async fn database_that_does_not_know_the_run_is_filled() {
         (client.admin().describe_consumer("copy").await.ok()?.run > current).then_some(())
     })
     .await;
+}
+
+async fn restart_with(cluster: &mut Cluster, id: u64, section: &str) {
+    let configuration = cluster.configuration(section);
+    let node = cluster.node(id);
+    node.stop().await;
+    node.configure(&configuration);
+    node.start();
+    node.ready().await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: ./dev sinks"]
+async fn rolling_restart_fills_another_table() {
+    let postgres = Postgres::create().await;
+    let sql = postgres.session().await;
+    let (mut cluster, client) = start(&postgres, 3, "--shard-by hash:6").await;
+    fill(&client).await;
+    let file = format!("sink-table-{}", client.admin().describe_consumer("copy").await.unwrap().id.0);
+    for node in &cluster.nodes {
+        let path = node.data().join(&file);
+        wait_until("the table's identity", || async { path.exists().then_some(()) }).await;
+    }
+    sql.run("CREATE TABLE corrected (LIKE accounts INCLUDING ALL)").await;
+    sql.run(&format!("CREATE USER other SUPERUSER PASSWORD '{PASSWORD}'")).await;
+    let section = postgres.section("accounts").replace("table = \"accounts\"", "table = \"corrected\"");
+    let reset = "its consumer was reset to fill it";
+    for id in 1..=3 {
+        restart_with(&mut cluster, id, &section).await;
+        let path = cluster.node(id).data().join(&file);
+        wait_until("the switch", || async { fs::read_to_string(&path).ok().filter(|it| it.contains("corrected")) })
+            .await;
+        for key in (id as usize * 20..).take(20) {
+            rename(&client, key, key).await;
+        }
+        wait_until_delivered(&client, "copy").await;
+        assert_eq!(cluster.node(id).log_count(reset), 1);
+    }
+    sql.wait_for_contents("corrected", &contents(&client, "accounts").await).await;
+
+    // Another URL of the same table causes no reset.
+    let current = client.admin().describe_consumer("copy").await.unwrap().run;
+    for id in 1..=3 {
+        restart_with(&mut cluster, id, &section.replace("//postgres:", "//other:")).await;
+    }
+    fill(&client).await;
+    verify(&cluster, 0).await;
+    assert_eq!(client.admin().describe_consumer("copy").await.unwrap().run, current);
 }
 
 impl TestReceiver for Postgres {

@@ -15,6 +15,7 @@ pub(super) mod replay;
 mod scan_end;
 mod schedule;
 mod table;
+mod table_switch;
 mod worker;
 
 use crate::{
@@ -33,6 +34,7 @@ use outlet::Outlet;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -62,10 +64,10 @@ impl Sinks {
     ///
     /// # Errors
     /// A sink has an invalid address, or names a file that cannot be used.
-    pub fn open(configs: &BTreeMap<String, SinkConfig>) -> Result<Self, ConfigError> {
+    pub fn open(configs: &BTreeMap<String, SinkConfig>, data_directory: &Path) -> Result<Self, ConfigError> {
         let mut outlets = BTreeMap::new();
         for (name, config) in configs {
-            let outlet = Outlet::open(name, config)
+            let outlet = Outlet::open(name, config, data_directory)
                 .map_err(|error| ConfigError::invalid(format!("sinks.{name}"), format!("cannot be used: {error}")))?;
             outlets.insert(name.clone(), Arc::new(outlet));
         }
@@ -87,6 +89,7 @@ impl Sinks {
             tasks: JoinSet::new(),
             workers: BTreeMap::new(),
             scan_ends: BTreeMap::new(),
+            table_checks: BTreeSet::new(),
         };
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
@@ -155,6 +158,8 @@ struct Supervisor {
     workers: BTreeMap<(ConsumerId, ShardId), AbortHandle>,
     /// By consumer and run. A finished task stays, so that it is not started again.
     scan_ends: BTreeMap<(ConsumerId, u64), AbortHandle>,
+    /// The consumers for which the check for another table has been started.
+    table_checks: BTreeSet<ConsumerId>,
 }
 
 impl Supervisor {
@@ -174,6 +179,12 @@ impl Supervisor {
             self.workers.insert((id, shard), self.tasks.spawn(worker::run(assignment, self.sinks.outlet_of(row))));
         }
         self.reconcile_scan_ends(map, &assignments);
+        for row in map.consumers.values().filter(|row| row.has_table() && map.has(table_switch::FEATURE)) {
+            let Ok(outlet) = self.sinks.outlet_of(row) else { continue };
+            if self.table_checks.insert(row.id) {
+                self.tasks.spawn(table_switch::check_in_background(self.frontend.clone(), outlet, row.id));
+            }
+        }
     }
 
     /// The leader of a keyspace's first shard tells the sink that a scan has ended.

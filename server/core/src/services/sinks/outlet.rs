@@ -1,12 +1,12 @@
 //! An open sink with the limits on its calls: how many run at once, when and for how long, and what errors show.
 
-use super::schedule::BACKOFF_MIN;
+use super::{schedule::BACKOFF_MIN, table_switch::KnownTables};
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{backoff::Backoff, consumer::Event};
 use kvorum_sinks::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, Source, Table};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
-use std::{panic::AssertUnwindSafe, time::Duration};
+use std::{panic::AssertUnwindSafe, path::Path, time::Duration};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, timeout},
@@ -28,6 +28,7 @@ pub struct Outlet {
     pub name: String,
     pub config: SinkConfig,
     pub dead_letters: Counter,
+    pub(super) known_tables: KnownTables,
     sink: Box<dyn Sink>,
     calls: Semaphore,
     /// The end of the pause that the receiver has asked for.
@@ -43,10 +44,11 @@ pub struct Turn<'a> {
 }
 
 impl Outlet {
-    pub fn open(name: &str, config: &SinkConfig) -> Result<Self, SinkError> {
+    pub fn open(name: &str, config: &SinkConfig, data_directory: &Path) -> Result<Self, SinkError> {
         Ok(Outlet {
             name: name.to_owned(),
             config: config.clone(),
+            known_tables: KnownTables::new(data_directory),
             sink: kvorum_sinks::open(config)?,
             calls: Semaphore::new(CALLS_MAX),
             resume_at: Mutex::new(Instant::now()),
@@ -128,7 +130,7 @@ impl Turn<'_> {
         self.call(table.has_lost_rows(source)).await
     }
 
-    async fn call<T>(&self, call: BoxFuture<'_, Result<T, SinkError>>) -> Result<T, SinkError> {
+    pub(super) async fn call<T>(&self, call: BoxFuture<'_, Result<T, SinkError>>) -> Result<T, SinkError> {
         let Outlet { name, config, failures, .. } = self.outlet;
         let time_limit = config.timeout + GRACE_MAX.min(config.timeout / 4);
         // Client libraries panic on some answers that they do not expect.

@@ -8,7 +8,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::consumer::{Event, Image, Start};
+use kvorum_api::{
+    AdminError,
+    consumer::{ConsumerId, Event, Image, Start},
+};
 use kvorum_consensus::metadata::{ConsumerChange, MetadataCommand};
 use kvorum_sinks::{CurrentRow, RowReader, SinkError, Source};
 use std::{
@@ -40,15 +43,19 @@ pub async fn refill_when_lost(mut assignment: Assignment, outlet: Arc<Outlet>) {
             Ok(true) => {
                 let message = "the table was replaced or truncated: the consumer is reset to fill it";
                 assignment.report(false, message.to_owned());
-                let reset =
-                    MetadataCommand::Consumer(ConsumerChange::Reset { id: assignment.id, start: Start::Initial });
-                if let Err(error) = Box::pin(node.change_metadata(reset, RESET_TIMEOUT)).await {
+                if let Err(error) = reset(&assignment.frontend, assignment.id).await {
                     tracing::warn!(%error, consumer = assignment.source.consumer, "a consumer cannot be reset");
                 }
             }
             Err(error) => assignment.report(false, error.to_string()),
         }
     }
+}
+
+/// Starts a run that writes every key again.
+pub async fn reset(frontend: &Frontend, id: ConsumerId) -> Result<(), AdminError> {
+    let command = MetadataCommand::Consumer(ConsumerChange::Reset { id, start: Start::Initial });
+    Box::pin(frontend.node.change_metadata(command, RESET_TIMEOUT)).await.map(drop)
 }
 
 /// Reads as the node itself.

@@ -5,6 +5,7 @@ use super::{
     dead_letter::{CountLimits, DeadLetter, DeadLetters},
     outlet::Outlet,
     schedule::Schedule,
+    table_switch,
 };
 use crate::frontend::Frontend;
 use kvorum_api::{
@@ -120,6 +121,16 @@ impl Worker {
         options.events_max = self.outlet.config.batch_events_max;
         options.lease = self.lease();
         let id = self.assignment.id;
+        loop {
+            let checked = Box::pin(table_switch::check(&self.assignment.frontend, &self.outlet, id)).await;
+            let Err(why) = checked else { break };
+            if !self.assignment.is_current() {
+                return;
+            }
+            let pause = self.fail(why);
+            self.assignment.pause(pause).await;
+        }
+        self.assignment.clear_problem();
         let mut maps = node.watch_map();
         while self.assignment.is_current() {
             let Some(run) = node.map().consumers.get(&id).map(|row| row.run) else { return };
