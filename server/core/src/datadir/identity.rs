@@ -38,7 +38,11 @@ const HEADER_WITHOUT_MEMBERS: &str = "kvorum identity 1";
 /// Why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    #[error("data directory {}: cannot {operation}: {why}", .directory.display())]
+    #[error(
+        "data directory {}: cannot {operation}: {why}; check its permissions and its disk, or correct --data-dir \
+         (node.data)",
+        .directory.display()
+    )]
     Io { directory: PathBuf, operation: &'static str, why: io::Error },
     #[error("data directory {} is in use by another process: stop that process, or use another directory", .0.display())]
     Locked(PathBuf),
