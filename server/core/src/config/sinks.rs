@@ -215,7 +215,8 @@ impl SinkReader<'_> {
     }
 
     fn required(&mut self, name: &'static str) -> Result<String, ConfigError> {
-        self.text(name).ok_or_else(|| self.invalid(name, "is missing: docs/guide/consumers.md shows what each kind needs"))
+        self.text(name)
+            .ok_or_else(|| self.invalid(name, "is missing: docs/guide/consumers.md shows what each kind needs"))
     }
 
     fn duration(&mut self, name: &'static str, min: Duration) -> Result<Option<Duration>, ConfigError> {
