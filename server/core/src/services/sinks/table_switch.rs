@@ -18,7 +18,7 @@ use std::{
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
 /// The files came with the same feature version as this.
-pub const FEATURE: Feature = Feature::MetadataBatches;
+pub const FEATURE: Feature = Feature::TableSwitches;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
