@@ -19,6 +19,7 @@ pub mod capabilities;
 pub mod collection;
 pub mod consumer;
 pub mod error;
+mod eviction;
 mod expiry;
 #[doc(hidden)]
 pub mod feature;
@@ -44,6 +45,7 @@ mod watch;
 mod write_order;
 
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
+pub use eviction::EvictionPolicy;
 #[doc(hidden)]
 pub use expiry::Expiry;
 #[doc(hidden)]

@@ -8,7 +8,7 @@
 
 use crate::{entry::Entry, record};
 use bytes::Bytes;
-use kvorum_api::{Stamp, Version};
+use kvorum_api::{EvictionPolicy, Stamp, Version};
 
 /// What a row counts besides its key, value, descriptor and pages.
 pub const ROW_OVERHEAD_BYTES: u64 = 64;
@@ -36,9 +36,12 @@ pub struct BoundSettings {
     pub default_ttl_ms: u64,
     /// When they were chosen. Older ones, from a leader with an outdated map, do not replace newer ones.
     pub changed_ms: u64,
+    /// Any other than the default needs the cluster to be at feature version 6.
+    pub eviction: EvictionPolicy,
 }
 
-record!(BoundSettings { bytes_max, default_ttl_ms, changed_ms });
+// The codec of the settings writes the policy.
+record!(BoundSettings { bytes_max, default_ttl_ms, changed_ms } skip { eviction: EvictionPolicy::Safe });
 
 /// What a row counts towards the bound; 0 if there is none.
 #[must_use]
@@ -279,7 +282,7 @@ mod tests {
 
     #[test]
     fn children_divide_the_free_room_also_over_generations() {
-        let bounds = BoundSettings { bytes_max: 1_600, default_ttl_ms: 0, changed_ms: 1 };
+        let bounds = BoundSettings { bytes_max: 1_600, default_ttl_ms: 0, changed_ms: 1, ..Default::default() };
         let parent = Usage { bytes: 1_000, uncounted: None, ..Usage::starting_at(Stamp(1), 2) };
         let mut child = parent.of_child(bounds, true);
         assert_eq!(child.beyond_allowance(1_000), 1_000 - (300 + 100));

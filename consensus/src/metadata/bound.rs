@@ -33,7 +33,12 @@ impl BoundOptions {
 
     /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
     pub(super) fn shard_settings(&self, share: u64) -> BoundSettings {
-        BoundSettings { bytes_max: share, default_ttl_ms: self.ttl_ms(), changed_ms: self.changed_ms }
+        BoundSettings {
+            bytes_max: share,
+            default_ttl_ms: self.ttl_ms(),
+            changed_ms: self.changed_ms,
+            ..Default::default()
+        }
     }
 
     /// These options after a change. `None` keeps a value.

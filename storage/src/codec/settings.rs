@@ -6,19 +6,23 @@
 //! ```
 //!
 //! With history settings other than the default, 64 is added to images, and their three numbers follow. Bounds
-//! add 32 and three more numbers in the same way.
+//! add 32 and three more numbers in the same way, and an eviction policy other than `safe` 16 and its byte.
 //!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
 //! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
 
-use super::{Reader, Writer, field::Field, flag};
+use super::{
+    Reader, Writer,
+    field::{DecodeResult, Field, with},
+    flag,
+};
 use crate::{
     bounds::BoundSettings,
     command::{ChangeImages, Settings},
     error::StorageError,
     history::HistorySettings,
 };
-use kvorum_api::PlacementRange;
+use kvorum_api::{EvictionPolicy, PlacementRange};
 
 /// Size of the short layout.
 const SETTINGS_BYTES: usize = 4 + 1 + 8 + 4;
@@ -29,8 +33,11 @@ const WITH_RANGE: u8 = 0x80;
 /// Set in the images byte when the history settings follow.
 const WITH_HISTORY: u8 = 0x40;
 
-/// Set in the images byte when the bounds come last.
+/// Set in the images byte when the bounds follow.
 const WITH_BOUNDS: u8 = 0x20;
+
+/// Set in the images byte when the eviction policy comes last.
+const WITH_EVICTION: u8 = 0x10;
 
 const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
@@ -45,12 +52,22 @@ fn has_history(settings: &Settings) -> bool {
 }
 
 fn has_bounds(settings: &Settings) -> bool {
-    settings.bounds != BoundSettings::default()
+    BoundSettings::default() != BoundSettings { eviction: EvictionPolicy::Safe, ..settings.bounds }
 }
+
+fn has_eviction(settings: &Settings) -> bool {
+    settings.bounds.eviction != EvictionPolicy::Safe
+}
+
+with!(EvictionPolicy, |writer, it| writer.u8(it.code()), |reader| {
+    let code = reader.u8()?;
+    EvictionPolicy::from_code(code).ok_or_else(|| reader.format_error(format!("eviction policy {code}")))
+});
 
 /// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
-    let optional = 3 * 8 * (usize::from(has_history(settings)) + usize::from(has_bounds(settings)));
+    let optional = 3 * 8 * (usize::from(has_history(settings)) + usize::from(has_bounds(settings)))
+        + usize::from(has_eviction(settings));
     if fits_short_layout(settings) {
         return SETTINGS_BYTES + optional;
     }
@@ -60,7 +77,9 @@ pub(super) fn settings_bytes(settings: &Settings) -> usize {
 
 pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
-    let optional = flag(WITH_HISTORY, has_history(settings)) | flag(WITH_BOUNDS, has_bounds(settings));
+    let optional = flag(WITH_HISTORY, has_history(settings))
+        | flag(WITH_BOUNDS, has_bounds(settings))
+        | flag(WITH_EVICTION, has_eviction(settings));
     writer.u32(settings.feature_version);
     writer.u8(settings.images as u8 | with_range | optional);
     writer.u64(settings.request_window_ms);
@@ -79,6 +98,9 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     if has_bounds(settings) {
         settings.bounds.put(writer);
     }
+    if has_eviction(settings) {
+        settings.bounds.eviction.put(writer);
+    }
 }
 
 /// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` refuses it with a specific
@@ -86,7 +108,7 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
-    let images = match number & !(WITH_RANGE | WITH_HISTORY | WITH_BOUNDS) {
+    let images = match number & !(WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION) {
         1 => ChangeImages::Keys,
         2 => ChangeImages::New,
         3 => ChangeImages::NewAndOld,
@@ -125,6 +147,12 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
             return Err(reader.format_error("the default bounds"));
         }
     }
+    if number & WITH_EVICTION != 0 {
+        settings.bounds.eviction = EvictionPolicy::get(reader)?;
+        if !has_eviction(&settings) {
+            return Err(reader.format_error("the default eviction policy"));
+        }
+    }
     Ok(settings)
 }
 
@@ -149,11 +177,11 @@ pub(super) mod tests {
             bytes_max,
             changed_ms,
         });
-        let bounds = (number(), number(), number()).prop_map(|(bytes_max, default_ttl_ms, changed_ms)| BoundSettings {
-            bytes_max,
-            default_ttl_ms,
-            changed_ms,
-        });
+        let policy = proptest::sample::select(EvictionPolicy::ALL);
+        let bounds =
+            (number(), number(), number(), policy).prop_map(|(bytes_max, default_ttl_ms, changed_ms, eviction)| {
+                BoundSettings { bytes_max, default_ttl_ms, changed_ms, eviction }
+            });
         (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history, bounds).prop_map(
             |(
                 behaviour,
@@ -205,7 +233,9 @@ pub(super) mod tests {
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
             // Most random inputs fail in the first two fields, so also try them after a valid prefix.
-            let images = input.first().copied().unwrap_or_default() & (WITH_RANGE | WITH_HISTORY | WITH_BOUNDS) | 2;
+            let images = input.first().copied().unwrap_or_default()
+                & (WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION)
+                | 2;
             for bytes in [input, &[&[1, 0, 0, 0, 1, images], input].concat()] {
                 if let Ok(settings) = read(bytes) {
                     assert_eq!(record(&settings), bytes);
@@ -292,11 +322,23 @@ pub(super) mod tests {
     #[test]
     fn bounds_golden_bytes() {
         let history = HistorySettings { keep_ms: 7, bytes_max: 8, changed_ms: 9 };
-        let bounds = BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3 };
+        let bounds = BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3, ..Default::default() };
         let settings = Settings { feature_version: 5, history, bounds, ..crate::cp_shard::suite::settings() };
         let bytes = golden("1 u32:5 99 u64:600000 u32:64 u64:7 u64:8 u64:9 u64:1 u64:2 u64:3");
         assert_eq!(record(&settings), bytes);
         assert_eq!(read(&bytes).unwrap(), settings);
+    }
+
+    #[test]
+    fn eviction_policy_golden_bytes() {
+        for (code, name) in (1..).zip(["allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction"]) {
+            let bounds =
+                BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3, eviction: name.parse().unwrap() };
+            let settings = Settings { feature_version: 6, bounds, ..crate::cp_shard::suite::settings() };
+            let bytes = golden(&format!("1 u32:6 51 u64:600000 u32:64 u64:1 u64:2 u64:3 {code}"));
+            assert_eq!(record(&settings), bytes);
+            assert_eq!(read(&bytes).unwrap(), settings);
+        }
     }
 
     #[test]

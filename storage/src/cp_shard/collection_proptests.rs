@@ -190,7 +190,12 @@ impl Run<'_> {
                 }
             }
             Action::Bound(bytes_max) => {
-                let bounds = BoundSettings { bytes_max, default_ttl_ms: bytes_max % 2 * 70, changed_ms: 1 };
+                let bounds = BoundSettings {
+                    bytes_max,
+                    default_ttl_ms: bytes_max % 2 * 70,
+                    changed_ms: 1,
+                    ..Default::default()
+                };
                 self.apply(Command::Configure(Settings { bounds, ..keeping(60_000) }));
             }
             Action::LosePower { is_flushed } => {

@@ -34,7 +34,10 @@ pub(super) const CASES: &[Case] = &[
 const ROW: u64 = ROW_OVERHEAD_BYTES + 2;
 
 fn bounded(bytes_max: u64) -> Settings {
-    Settings { bounds: BoundSettings { bytes_max, default_ttl_ms: 0, changed_ms: 1 }, ..settings() }
+    Settings {
+        bounds: BoundSettings { bytes_max, default_ttl_ms: 0, changed_ms: 1, ..Default::default() },
+        ..settings()
+    }
 }
 
 /// A put with a condition and a time to live.
@@ -59,7 +62,7 @@ fn entry(replica: &TestReplica<'_>, key: &str) -> Entry {
 fn default_time_to_live_is_for_strings(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("old", "1")]);
-    let bounds = BoundSettings { bytes_max: 0, default_ttl_ms: 50, changed_ms: 2 };
+    let bounds = BoundSettings { bytes_max: 0, default_ttl_ms: 50, changed_ms: 2, ..Default::default() };
     // The second is from a leader with an outdated map.
     replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Configure(bounded(1))]);
     assert_eq!(replica.state().usage, None);
@@ -141,7 +144,7 @@ fn lock_keeps_its_flag_through_conditional_writes(fixture: &mut dyn Fixture) {
 }
 
 fn lock_without_a_timeout_is_known_by_its_size(fixture: &mut dyn Fixture) {
-    let bounds = BoundSettings { bytes_max: 1_000, default_ttl_ms: HOUR_MS, changed_ms: 1 };
+    let bounds = BoundSettings { bytes_max: 1_000, default_ttl_ms: HOUR_MS, changed_ms: 1, ..Default::default() };
     let mut replica = TestReplica::with_settings(fixture, Settings { bounds, ..settings() });
     let token = "t".repeat(LOCK_TOKEN_BYTES_MAX);
     let large = "v".repeat(LOCK_TOKEN_BYTES_MAX + 1);

@@ -340,7 +340,8 @@ fn expiry_is_rebuilt_across_a_crash_and_another_split(fixture: &mut dyn Fixture)
 
 fn full_cache_takes_writes_while_it_is_counted(fixture: &mut dyn Fixture) {
     const ROW: u64 = ROW_OVERHEAD_BYTES + 6;
-    let bounded = |rows| BoundSettings { bytes_max: rows * ROW, default_ttl_ms: 0, changed_ms: 1 };
+    let bounded =
+        |rows| BoundSettings { bytes_max: rows * ROW, default_ttl_ms: 0, changed_ms: 1, ..Default::default() };
     let puts = many_puts(HOUR_MS);
     let mut replica =
         TestReplica::with_settings(fixture, Settings { bounds: bounded(puts.len() as u64), ..settings() });
@@ -370,7 +371,8 @@ fn full_cache_stays_near_its_bound_across_a_split(fixture: &mut dyn Fixture) {
     const ROW: u64 = ROW_OVERHEAD_BYTES + 6;
     let puts = many_puts(HOUR_MS);
     let share = puts.len();
-    let bounds = BoundSettings { bytes_max: share as u64 * ROW, default_ttl_ms: 0, changed_ms: 1 };
+    let bounds =
+        BoundSettings { bytes_max: share as u64 * ROW, default_ttl_ms: 0, changed_ms: 1, ..Default::default() };
     let mut replica = TestReplica::with_settings(fixture, Settings { bounds, ..settings() });
     replica.write_ok(puts);
     let [low, high] = split(&mut replica);
