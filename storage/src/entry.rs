@@ -12,6 +12,7 @@
 //! **Invariant.** [`Entry::merge`] is the only place that resolves conflicts.
 
 use crate::{
+    bounds::IMPLIED_TTL_MS,
     codec::{Reader, Writer, field::Field, flag},
     crdt::CrdtState,
     error::StorageError,
@@ -161,6 +162,13 @@ impl Entry {
     #[must_use]
     pub fn is_expired_at(&self, time_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
+    }
+
+    /// The expiry that callers see: `None` if only a bound gave it ([`IMPLIED_TTL_MS`]).
+    #[inline]
+    #[must_use]
+    pub fn own_expires_ms(&self) -> Option<u64> {
+        self.expires_ms.filter(|expires_ms| *expires_ms < IMPLIED_TTL_MS)
     }
 
     /// Where the elements are, if it is a large collection.

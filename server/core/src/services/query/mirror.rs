@@ -288,7 +288,7 @@ fn put(table: &mut Table, key: &[u8], entry: &Entry) {
     if is_lock_row(entry) {
         table.delete(key);
     } else {
-        table.put_as(key, &shown_value(entry), row_kind(entry.collection.as_deref()), entry.expires_ms);
+        table.put_as(key, &shown_value(entry), row_kind(entry.collection.as_deref()), entry.own_expires_ms());
     }
 }
 
