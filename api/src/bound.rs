@@ -8,11 +8,14 @@ use crate::{
 /// The first feature version with bounds and a default time to live.
 pub const FEATURE_VERSION: u32 = crate::Feature::Bounds.version();
 
-/// The default time to live of a keyspace that has only a bound, in milliseconds: 365 days.
+/// The default time to live of a keyspace that has only a bound, before feature version 6: 365 days, in milliseconds.
 pub const TTL_MS_DEFAULT: u64 = 365 * 24 * 3_600 * 1_000;
 
 /// Why a keyspace of mode AP has neither setting.
 pub const NEEDS_CP: &str = "only a keyspace of mode cp can have it, because its replicas must agree on every write";
+
+/// Why a keyspace without a bound has no eviction policy.
+pub const EVICTION_NEEDS_BOUND: &str = "only a keyspace with a bound evicts: set max-bytes too, or leave it out";
 
 /// Why a keyspace with this many shards cannot have this bound, if it cannot. 0 is no bound.
 #[must_use]

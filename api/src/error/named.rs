@@ -32,8 +32,9 @@ impl Refused {
     #[must_use]
     pub fn out_of_memory(shard: ShardId) -> Self {
         let problem = format!(
-            "the write does not fit in the share of shard {shard} of its keyspace's max_bytes, and locks and rows \
-             without an expiry are never evicted: delete some, or raise it with `kvctl keyspace alter --max-bytes`"
+            "the write does not fit in the share of shard {shard} of its keyspace's max_bytes, and its eviction policy \
+             frees too little: delete rows, or use `kvctl keyspace alter` to raise --max-bytes or to change --eviction \
+             (safe keeps locks and queues, volatile-lru and volatile-ttl keep keys without a TTL, allkeys-lru none)"
         );
         Refused::Malformed { field: OUT_OF_MEMORY, problem }
     }

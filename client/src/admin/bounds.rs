@@ -1,10 +1,10 @@
 //! Bounded keyspaces: a limit in bytes with eviction, and a default time to live, through [`Admin`].
 
-use super::keyspace_options::needs_upgrade;
+use super::{keyspace_options::needs_upgrade, keyspace_settings::needs_version_6};
 use crate::{admin::Admin, error::ClientError, kv::write::with_timeout, retry::RetryPolicy};
 use kvorum_api::{
-    ShardId, live,
-    proto::{self, bounds_client::BoundsClient},
+    EvictionPolicy, Feature, ShardId,
+    live::{self as proto, bounds_client::BoundsClient},
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,6 +16,8 @@ pub struct BoundOptions {
     pub max_bytes: Option<u64>,
     /// As [`BoundSettings::default_ttl`].
     pub default_ttl: Option<Duration>,
+    /// As [`BoundSettings::eviction`].
+    pub eviction: Option<EvictionPolicy>,
 }
 
 impl BoundOptions {
@@ -31,10 +33,28 @@ impl BoundOptions {
         BoundOptions { default_ttl: Some(default_ttl), ..self }
     }
 
-    pub(super) fn into_proto(self) -> live::BoundOptions {
+    /// Sets the eviction policy. Any other than the default needs a bound and feature version 6.
+    #[must_use]
+    pub fn eviction(self, eviction: EvictionPolicy) -> Self {
+        BoundOptions { eviction: Some(eviction), ..self }
+    }
+
+    /// These options for a cluster before feature version 6, whose nodes may ignore a policy.
+    pub(super) fn before_version_6(self) -> Result<Self, ClientError> {
+        if self.eviction.unwrap_or_default() != EvictionPolicy::Safe {
+            return Err(needs_version_6("eviction"));
+        }
+        Ok(BoundOptions { eviction: None, ..self })
+    }
+
+    pub(super) fn into_proto(self) -> proto::BoundOptions {
         // Rounded up, because zero would remove it.
         let millis = |time: Duration| u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        live::BoundOptions { max_bytes: self.max_bytes, default_ttl_ms: self.default_ttl.map(millis) }
+        proto::BoundOptions {
+            max_bytes: self.max_bytes,
+            default_ttl_ms: self.default_ttl.map(millis),
+            eviction: self.eviction.map(|policy| policy.to_string()),
+        }
     }
 }
 
@@ -42,15 +62,21 @@ impl BoundOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BoundSettings {
-    /// The size of one copy, beyond which the rows that expire soonest are evicted; 0 is no bound.
+    /// The size of one copy, beyond which rows are evicted; 0 is no bound.
     pub max_bytes: u64,
-    /// For strings that are written without one. Zero means 365 days with a bound, and none without.
+    /// For strings that are written without one. Zero is none; before feature version 6, 365 days with a bound.
     pub default_ttl: Duration,
+    /// Which rows are evicted. Removing the bound resets it.
+    pub eviction: EvictionPolicy,
 }
 
 impl BoundSettings {
     fn read(settings: proto::BoundSettings) -> Self {
-        BoundSettings { max_bytes: settings.max_bytes, default_ttl: Duration::from_millis(settings.default_ttl_ms) }
+        BoundSettings {
+            max_bytes: settings.max_bytes,
+            default_ttl: Duration::from_millis(settings.default_ttl_ms),
+            eviction: settings.eviction.and_then(|name| name.parse().ok()).unwrap_or_default(),
+        }
     }
 
     /// Whether there is a bound or a default time to live.
@@ -59,10 +85,11 @@ impl BoundSettings {
         *self != BoundSettings::default()
     }
 
-    /// The change that gives a keyspace these settings.
+    /// The change that gives a keyspace these settings. It leaves out the default eviction policy.
     #[must_use]
     pub fn to_options(&self) -> BoundOptions {
-        BoundOptions::default().max_bytes(self.max_bytes).default_ttl(self.default_ttl)
+        let options = BoundOptions::default().max_bytes(self.max_bytes).default_ttl(self.default_ttl);
+        if self.eviction == EvictionPolicy::Safe { options } else { options.eviction(self.eviction) }
     }
 }
 
@@ -76,6 +103,10 @@ pub struct BoundDescription {
     pub used_bytes: u64,
     /// The rows that were evicted since the bound was set.
     pub evictions: u64,
+    /// The reads of a key that found it, on the nodes that answered, since each of them started.
+    pub hits: u64,
+    /// Those that did not.
+    pub misses: u64,
     /// The shards that answered.
     pub shards: Vec<ShardBound>,
     /// The shards that did not, and that the other fields leave out.
@@ -111,7 +142,7 @@ impl ShardBound {
 }
 
 impl Admin {
-    /// Changes the bound or the default time to live of a CP keyspace. It returns once every shard has the change.
+    /// Changes the bound, eviction policy or default time to live of a CP keyspace, and waits for every shard.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -125,9 +156,17 @@ impl Admin {
     /// # Errors
     /// As [`Admin::alter_keyspace`]. It is refused in AP, in a keyspace with leases, below 64 KiB for each shard, and
     /// until the cluster's upgrade is finalized.
-    pub async fn configure_bound(&self, keyspace: &str, options: BoundOptions) -> Result<BoundSettings, ClientError> {
-        let live::BoundOptions { max_bytes, default_ttl_ms } = options.into_proto();
-        let request = proto::ConfigureBoundRequest { keyspace: keyspace.to_owned(), max_bytes, default_ttl_ms };
+    pub async fn configure_bound(
+        &self,
+        keyspace: &str,
+        mut options: BoundOptions,
+    ) -> Result<BoundSettings, ClientError> {
+        if options.eviction.is_some() && !Feature::EvictionByUse.is_in(self.feature_version().await?) {
+            options = options.before_version_6()?;
+        }
+        let proto::BoundOptions { max_bytes, default_ttl_ms, eviction } = options.into_proto();
+        let request =
+            proto::ConfigureBoundRequest { keyspace: keyspace.to_owned(), max_bytes, default_ttl_ms, eviction };
         let send = async |channel, budget| {
             BoundsClient::new(channel).configure_bound(with_timeout(request.clone(), budget)).await
         };
@@ -152,6 +191,8 @@ impl Admin {
             settings: BoundSettings::read(reply.settings.unwrap_or_default()),
             used_bytes: reply.used_bytes,
             evictions: reply.evictions,
+            hits: reply.hits,
+            misses: reply.misses,
             shards: reply.shards.into_iter().map(ShardBound::read).collect(),
             unreachable_shards: reply.unreachable_shards.into_iter().map(ShardId).collect(),
         })

@@ -65,7 +65,7 @@ impl KeyspaceSettings {
         KeyspaceSettings { history: Some(history), ..self }
     }
 
-    /// Sets its bound and default time to live.
+    /// Sets its bound, eviction policy and default time to live.
     #[must_use]
     pub fn bound(self, bound: BoundOptions) -> Self {
         KeyspaceSettings { bound: Some(bound), ..self }
@@ -102,6 +102,13 @@ pub(super) enum Change {
     Alter,
 }
 
+pub(super) fn needs_version_6(setting: &str) -> ClientError {
+    let message =
+        format!("{setting} needs feature version 6: upgrade every node, then run `kvctl cluster upgrade finalize`");
+    let failure = Failure::not_sent("UNIMPLEMENTED", message, None);
+    Failure { kind: FailureKind::Request, retry: Retry::Never, ..failure }.into()
+}
+
 impl Admin {
     /// Creates a keyspace with all its settings, or not at all.
     ///
@@ -117,6 +124,7 @@ impl Admin {
             return self.change_keyspace(Change::Create, name, settings).await;
         }
         let KeyspaceSettings { spec, options, placement, history, bound, is_protected } = settings;
+        let bound = bound.map(BoundOptions::before_version_6).transpose()?;
         let created = self.create_keyspace_placed(name, spec, options, placement).await?;
         let further = async {
             if is_protected {
@@ -155,10 +163,7 @@ impl Admin {
             };
         }
         if settings.options.write_order.is_some() && !Feature::WriteOrder.is_in(self.feature_version().await?) {
-            let message = "write_order needs feature version 6: upgrade every node, then run `kvctl cluster upgrade \
-                           finalize`";
-            let failure = Failure::not_sent("UNIMPLEMENTED", message.to_owned(), None);
-            return Err(Failure { kind: FailureKind::Request, retry: Retry::Never, ..failure }.into());
+            return Err(needs_version_6("write_order"));
         }
         let is_placed = settings.placement != PlacementOptions::default() && !settings.has_further_settings();
         let request = settings.into_request(name);
@@ -180,7 +185,7 @@ impl Admin {
     }
 
     /// The cluster's feature version, or 0 from a node of an earlier release.
-    async fn feature_version(&self) -> Result<u32, ClientError> {
+    pub(super) async fn feature_version(&self) -> Result<u32, ClientError> {
         let send = async |channel, budget| {
             let mut admin = AdminClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
             admin.list_nodes(with_timeout(live::ListNodesRequest {}, budget)).await

@@ -53,7 +53,7 @@ pub use keyspace_settings::KeyspaceSettings;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
-pub use kvorum_api::{RowCachePolicy, WriteOrder};
+pub use kvorum_api::{EvictionPolicy, RowCachePolicy, WriteOrder};
 pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
 pub use splits::{Split, SplitOptions};
 

@@ -1,8 +1,11 @@
-//! A keyspace's bound and default time to live.
+//! A keyspace's bound, eviction policy and default time to live.
 
 use super::{ClusterMap, KeyspaceRow, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, Feature, Mode, bound};
-use kvorum_storage::{bounds::BoundSettings, record};
+use kvorum_api::{AdminError, EvictionPolicy, Feature, Mode, bound};
+use kvorum_storage::{
+    bounds::{BoundSettings, IMPLIED_TTL_MS},
+    record,
+};
 
 /// The limit in bytes and the default time to live of a CP keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,9 +17,11 @@ pub struct BoundOptions {
     /// When it or the shares last changed, in Unix milliseconds. It only grows, so that a shard can tell a leader's
     /// outdated map.
     pub changed_ms: u64,
+    /// Any other than the default needs `bytes_max` and feature version 6, and is encoded apart.
+    pub eviction: EvictionPolicy,
 }
 
-record!(BoundOptions { bytes_max, default_ttl_ms, changed_ms });
+record!(BoundOptions { bytes_max, default_ttl_ms, changed_ms } skip { eviction: EvictionPolicy::Safe });
 
 impl BoundOptions {
     /// Whether the keyspace has a bound or a default time to live.
@@ -25,19 +30,24 @@ impl BoundOptions {
         self.bytes_max > 0 || self.default_ttl_ms > 0
     }
 
-    /// The default time to live in force; 0 = none. A bound needs one, since only rows that expire are evicted.
-    #[must_use]
-    pub fn ttl_ms(&self) -> u64 {
-        if self.default_ttl_ms == 0 && self.bytes_max > 0 { bound::TTL_MS_DEFAULT } else { self.default_ttl_ms }
+    /// The default time to live in force; 0 = none. A bound needs one, to make its strings evictable.
+    fn ttl_ms(&self, map: &ClusterMap) -> u64 {
+        if self.default_ttl_ms > 0 || self.bytes_max == 0 {
+            self.default_ttl_ms
+        } else if map.has(Feature::ImpliedExpiry) {
+            IMPLIED_TTL_MS
+        } else {
+            bound::TTL_MS_DEFAULT
+        }
     }
 
     /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
-    pub(super) fn shard_settings(&self, share: u64) -> BoundSettings {
+    pub(super) fn shard_settings(&self, map: &ClusterMap, share: u64) -> BoundSettings {
         BoundSettings {
             bytes_max: share,
-            default_ttl_ms: self.ttl_ms(),
+            default_ttl_ms: self.ttl_ms(map),
             changed_ms: self.changed_ms,
-            ..Default::default()
+            eviction: self.eviction,
         }
     }
 
@@ -47,6 +57,7 @@ impl BoundOptions {
         BoundOptions {
             bytes_max: bytes_max.unwrap_or(self.bytes_max),
             default_ttl_ms: default_ttl_ms.unwrap_or(self.default_ttl_ms),
+            eviction: if bytes_max == Some(0) { EvictionPolicy::Safe } else { self.eviction },
             ..self
         }
     }

@@ -12,7 +12,8 @@
 //!            │                                   the drop state, format 6 the history settings (3 × 8),
 //!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type,
 //!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …,
-//!            │                                   and format 9 (any mode) the layout
+//!            │                                   format 9 (any mode) the layout, format 10 the shares of the history,
+//!            │                                   and format 11 the eviction policy (1)
 //!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
 //!            │ leader zone │ leader mode │ spread by load
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
@@ -53,8 +54,8 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
-    WriteAck,
+    EvictionPolicy, KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId,
+    ShardId, Sharding, WriteAck,
 };
 use kvorum_storage::{
     StorageError,
@@ -72,7 +73,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 10;
+const ROW_FORMAT_MAX: u8 = 11;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -220,6 +221,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.bound.eviction != EvictionPolicy::Safe => 11,
             Row::Keyspace(row) if !row.options.history_shares.is_empty() => 10,
             Row::Keyspace(row) if row.options.layout != LayoutOptions::default() => 9,
             Row::Keyspace(row) if row.options.bound != BoundOptions::default() => 8,
@@ -378,11 +380,14 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 10 {
         row.options.history_shares.put(writer);
     }
+    if format >= 11 {
+        row.options.bound.eviction.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10 | 11) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -413,6 +418,9 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 10 {
         row.options.history_shares = Field::get(reader)?;
+    }
+    if format >= 11 {
+        row.options.bound.eviction = Field::get(reader)?;
     }
     Ok(row)
 }
@@ -1000,7 +1008,8 @@ pub(super) mod tests {
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
 
-        with_bound.options.bound = BoundOptions { bytes_max: 4, default_ttl_ms: 5, changed_ms: 6 };
+        with_bound.options.bound =
+            BoundOptions { bytes_max: 4, default_ttl_ms: 5, changed_ms: 6, ..Default::default() };
         with_bound.options.bound_shares.insert(ShardId(7), 3);
         let tail = kvorum_storage::golden::golden("u32:0 u64:4 u64:5 u64:6 u32:1 u64:7 u64:3");
         let expected = [&[8][..], &row.encode()[1..], &tail[..]].concat();
@@ -1059,7 +1068,9 @@ pub(super) mod tests {
         check(Row::Keyspace(keyspace.clone()), [&[9][..], &format_8[1..], &tail[..]].concat().into());
         keyspace.options.history_shares.insert(ShardId(7), 3);
         let shares = golden("u32:1 u64:7 u64:3");
-        check(Row::Keyspace(keyspace), [&[10][..], &format_8[1..], &tail[..], &shares[..]].concat().into());
+        check(Row::Keyspace(keyspace.clone()), [&[10][..], &format_8[1..], &tail[..], &shares[..]].concat().into());
+        keyspace.options.bound.eviction = EvictionPolicy::NoEviction;
+        check(Row::Keyspace(keyspace), [&[11][..], &format_8[1..], &tail[..], &shares[..], &[4][..]].concat().into());
     }
 
     #[test]

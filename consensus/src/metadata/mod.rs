@@ -45,7 +45,7 @@ pub use scheduler::dry_run::{DryRun, PlannedMove};
 pub(crate) use service::report_operator_result;
 pub use service::{MetadataError, MetadataService};
 
-use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
+use kvorum_api::{EvictionPolicy, GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
 use std::collections::BTreeMap;
 
 /// The keyspace of the metadata.
@@ -90,6 +90,13 @@ pub enum MetadataCommand {
         bytes_max: Option<u64>,
         /// See [`BoundOptions::default_ttl_ms`].
         default_ttl_ms: Option<u64>,
+    },
+    /// Changes the eviction policy of a keyspace that has a bound. Needs feature version 6.
+    ConfigureEviction {
+        /// Its name.
+        name: String,
+        /// See [`BoundOptions::eviction`].
+        policy: EvictionPolicy,
     },
     /// Divides a keyspace's bound among its shards.
     ShareBound {

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 49] = [
+const FIELDS: [&str; 50] = [
     "name",
     "mode",
     "shard_by",
@@ -87,6 +87,7 @@ const FIELDS: [&str; 49] = [
     "dead_letter",
     "leaders",
     "write_order",
+    "eviction",
 ];
 
 /// A request to a metadata replica.
@@ -225,6 +226,7 @@ tagged!(MetadataCommand {
     29 => Consumer { 0: change },
     30 => Leaders { 0: command },
     32 => ShareHistory { keyspace, changed_ms, shares },
+    33 => ConfigureEviction { name, policy },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -757,6 +759,8 @@ mod tests {
         assert_command_bytes(Command::DropIndex { keyspace: "k".into(), field: "f".into() }, "25 text:k text:f");
         let bound = Command::ConfigureBound { name: "k".into(), bytes_max: Some(5), default_ttl_ms: None };
         assert_command_bytes(bound, "26 text:k 1 u64:5 0");
+        let policy = kvorum_api::EvictionPolicy::VolatileLru;
+        assert_command_bytes(Command::ConfigureEviction { name: "k".into(), policy }, "33 text:k 2");
         let shares = Command::ShareBound { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };
         assert_command_bytes(shares, "27 u32:2 u64:3 u32:1 u64:4 u64:5");
         let shares = Command::ShareHistory { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };

@@ -30,6 +30,8 @@ pub enum Topic {
     BoundUsage = 4,
     /// As `BoundUsage`, with history, ages and requests for room. The node answers it, from feature version 6.
     ShareUsage = 5,
+    /// The body is a bounded keyspace. The answer is the node's hits and misses in it. Needs feature version 6.
+    BoundLookups = 8,
 }
 
 type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;

@@ -39,7 +39,7 @@ mod view;
 use cursors::Cursors;
 use futures::{Stream, StreamExt as _};
 use key_counts::KeyCounts;
-use kvorum_api::Mode;
+use kvorum_api::{EvictionPolicy, Feature, Mode};
 use kvorum_server_core::{
     access::Caller,
     connection::Connection,
@@ -50,7 +50,7 @@ use kvorum_server_core::{
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use reply::Code;
-use statistics::Statistics;
+use statistics::{Lookups, Statistics};
 use std::{
     pin::pin,
     sync::{Arc, atomic::AtomicUsize},
@@ -107,6 +107,28 @@ impl Server {
     /// The bound of a database in bytes; 0 if it has none.
     fn max_bytes(&self, db: usize) -> u64 {
         self.frontend.router.table().keyspace(&self.databases[db]).map_or(0, |it| it.row.options.bound.bytes_max)
+    }
+
+    /// Redis's name for what a database does when it is full.
+    fn eviction_policy(&self, db: usize) -> &'static str {
+        let table = self.frontend.router.table();
+        let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.is_bounded());
+        let policy = match keyspace.map(|keyspace| keyspace.row.options.bound.eviction) {
+            None => EvictionPolicy::NoEviction,
+            Some(_) if !table.map.has(Feature::EvictionByUse) => EvictionPolicy::VolatileTtl,
+            // It evicts strings without a time to live, so every other name would promise too much.
+            Some(EvictionPolicy::Safe) => EvictionPolicy::AllKeysLru,
+            Some(policy) => policy,
+        };
+        policy.as_str()
+    }
+
+    fn add_lookups(&self, db: usize, lookups: Lookups) {
+        if lookups.hits + lookups.misses > 0
+            && let Ok(keyspace) = self.frontend.router.table().keyspace(&self.databases[db])
+        {
+            self.statistics.add_lookups(keyspace, lookups);
+        }
     }
 
     fn random(&self) -> u64 {

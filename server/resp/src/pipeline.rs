@@ -167,7 +167,7 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
         entries
     };
     let hits = entries.iter().flatten().count();
-    store.server.statistics.add_lookups(Lookups { hits, misses: entries.len() - hits });
+    store.server.statistics.add_lookups(&keyspace, Lookups { hits, misses: entries.len() - hits });
     let reply = |entry: Option<Entry>| match entry {
         Some(entry) if entry.descriptor().is_some() => Reply::Error(WRONG_TYPE),
         Some(entry) => Reply::Bulk(entry.value),

@@ -25,7 +25,11 @@ pub const OVERFLOW: Error = Error::fixed("increment or decrement would overflow"
 pub const REPLY_TOO_LARGE: Error =
     Error::fixed("the reply would exceed 64 MiB: request fewer keys or elements at a time");
 pub const WRONG_TYPE: Error = Error::coded(Code::WrongType, "Operation against a key holding the wrong kind of value");
-const OUT_OF_MEMORY: Error = Error::coded(Code::Oom, "command not allowed when used memory > 'maxmemory'.");
+const OUT_OF_MEMORY: Error = Error::coded(
+    Code::Oom,
+    "command not allowed when used memory > 'maxmemory'. Use `kvctl keyspace alter` to raise --max-bytes or to change \
+     --eviction: safe keeps locks and queues, volatile-lru and volatile-ttl keep keys without a TTL, allkeys-lru none",
+);
 
 pub type Result<T = Reply> = std::result::Result<T, Error>;
 

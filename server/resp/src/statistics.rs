@@ -1,5 +1,6 @@
 //! The counters of the port that `INFO` reports.
 
+use kvorum_server_core::frontend::router::Keyspace;
 use parking_lot::Mutex;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -52,7 +53,10 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    pub fn add_lookups(&self, lookups: Lookups) {
+    pub fn add_lookups(&self, keyspace: &Keyspace, lookups: Lookups) {
+        if keyspace.is_bounded() {
+            keyspace.stats.add_lookups(lookups.hits, lookups.misses);
+        }
         self.hits.add(lookups.hits);
         self.misses.add(lookups.misses);
     }

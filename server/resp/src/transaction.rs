@@ -94,7 +94,7 @@ impl Transaction<'_> {
             return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
         };
         if let Ok(Some(evaluation)) = &mut output {
-            self.store.server.statistics.add_lookups(evaluation.lookups);
+            self.store.server.add_lookups(evaluation.db, evaluation.lookups);
             if !evaluation.publications.is_empty() {
                 let publications = std::mem::take(&mut evaluation.publications);
                 pubsub::send(self.store, publications, &mut evaluation.replies).await;
@@ -246,7 +246,7 @@ impl Transaction<'_> {
         let server = &self.store.server;
         let mut view = View::new(self.db, server.databases.len(), self.store.now_ms(), stored);
         if commands.iter().any(|command| command.spec.name == "config|get") {
-            view.bounds = (0..view.databases).map(|db| server.max_bytes(db)).collect();
+            view.bounds = (0..view.databases).map(|db| (server.max_bytes(db), server.eviction_policy(db))).collect();
         }
         view.seed = server.random();
         view.add_pages(pages.fetched.clone());

@@ -132,6 +132,7 @@ impl Server {
             id: identity.node,
         };
         let frontend = Frontend::new(&config, parts);
+        bounds::serve_lookups(&frontend);
         let gossip = gossip(&config, &startup, &frontend, gossip_port).await;
         let mut tasks = JoinSet::new();
         tasks.spawn(routes.clone().maintain(identity.node, frontend.node.liveness().clone()));

@@ -23,7 +23,7 @@ fn settings(name: &str, max_bytes: u64) -> live::ChangeKeyspaceRequest {
         options: Some(live::KeyspaceOptions { row_cache: Some("off".to_owned()), ..Default::default() }),
         placement: Some(live::PlacementOptions { split: Some("manual".to_owned()), ..Default::default() }),
         history: Some(live::HistoryOptions { keep_ms: Some(60_000), bytes_max: None }),
-        bound: Some(live::BoundOptions { max_bytes: Some(max_bytes), default_ttl_ms: Some(3_600_000) }),
+        bound: Some(live::BoundOptions { max_bytes: Some(max_bytes), default_ttl_ms: Some(3_600_000), eviction: None }),
         protect: Some(true),
     }
 }
@@ -112,4 +112,21 @@ async fn settings_are_applied_in_steps_before_feature_version_6() {
     assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (3_600_000, 1 << 20));
     assert_eq!(created.protected, Some(true));
     assert_all_settings_or_none(&cluster).await;
+    Box::pin(assert_bounds_are_as_released(&cluster)).await;
+}
+
+async fn assert_bounds_are_as_released(cluster: &Cluster) {
+    let create = ["keyspace", "create", "lru", "--timeout", "60s", "--max-bytes", "1MiB", "--eviction"];
+    let refused = kvctl(cluster, &[&create[..], &["allkeys-lru"]].concat()).await;
+    assert!(refused.err.contains("feature version 6"), "{refused:?}");
+    let mut with_policy = settings("lru", 1 << 20);
+    with_policy.bound.as_mut().unwrap().eviction = Some("allkeys-lru".to_owned());
+    let node = &cluster.nodes[0];
+    let refused = refusal(KeyspacesClient::new(node.channel()).create(request(cluster, with_policy)).await);
+    assert_eq!(refused.effect(), "none");
+
+    kvctl(cluster, &[&create[..], &["safe"]].concat()).await.ok();
+    node.kv().put(request(cluster, put_in("lru", "k", "v"))).await.unwrap();
+    let found = node.kv().get(request(cluster, get_from("lru", "k"))).await.unwrap().into_inner();
+    assert!(found.entry.unwrap().expires_ms.is_some());
 }

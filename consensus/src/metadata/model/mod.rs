@@ -489,6 +489,6 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(share(Limit::History)),
-        bounds: keyspace.options.bound.shard_settings(share(Limit::Bound)),
+        bounds: keyspace.options.bound.shard_settings(map, share(Limit::Bound)),
     }
 }

@@ -1,11 +1,11 @@
-//! Plans a change of a keyspace's bound and default time to live.
+//! Plans a change of a keyspace's bound, eviction policy and default time to live.
 
-use super::{PlanBuilder, consumer::check_no_table};
+use super::{PlanBuilder, consumer::check_no_table, keyspace_spec::invalid};
 use crate::{
     demand::Limit,
     metadata::{Row, check_bound, shares::SharedLimit},
 };
-use kvorum_api::AdminError;
+use kvorum_api::{AdminError, EvictionPolicy, Feature, bound::EVICTION_NEEDS_BOUND};
 
 impl PlanBuilder<'_> {
     pub(super) fn configure_bound(
@@ -31,6 +31,28 @@ impl PlanBuilder<'_> {
         row.options.bound = bound;
         row.options.bound.changed_ms = now_ms.max(before.changed_ms + 1);
         row.options.bound_shares = shares;
+        self.put(Row::Keyspace(row));
+        Ok(())
+    }
+
+    pub(super) fn configure_eviction(
+        &mut self,
+        name: &str,
+        policy: EvictionPolicy,
+        now_ms: u64,
+    ) -> Result<(), AdminError> {
+        self.map.require(Feature::EvictionByUse).map_err(|it| it.invalid("eviction"))?;
+        let mut row = self.existing(name)?.clone();
+        self.keyspace = Some(row.id);
+        let bound = &mut row.options.bound;
+        if bound.eviction == policy {
+            return Ok(());
+        }
+        if bound.bytes_max == 0 {
+            return Err(invalid("eviction", EVICTION_NEEDS_BOUND));
+        }
+        bound.eviction = policy;
+        bound.changed_ms = now_ms.max(bound.changed_ms + 1);
         self.put(Row::Keyspace(row));
         Ok(())
     }

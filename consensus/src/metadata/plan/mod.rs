@@ -86,6 +86,7 @@ pub fn plan(
         MetadataCommand::ConfigureBound { name, bytes_max, default_ttl_ms } => {
             builder.configure_bound(name, *bytes_max, *default_ttl_ms, now_ms)?;
         }
+        MetadataCommand::ConfigureEviction { name, policy } => builder.configure_eviction(name, *policy, now_ms)?,
         MetadataCommand::ShareBound { keyspace, changed_ms, shares } => {
             builder.share(Limit::Bound, *keyspace, *changed_ms, shares, now_ms)?;
         }

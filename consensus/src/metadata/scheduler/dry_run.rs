@@ -77,6 +77,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
+        | MetadataCommand::ConfigureEviction { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::CreateIndex { .. }

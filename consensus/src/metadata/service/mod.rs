@@ -538,6 +538,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::Drop(_)
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
+        | MetadataCommand::ConfigureEviction { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::RecordBackup(_)

@@ -84,6 +84,9 @@ pub struct KeyspaceBackup {
     pub max_bytes: u64,
     #[serde(default)]
     pub default_ttl_ms: u64,
+    /// The name of its eviction policy, unless that is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub eviction: Option<String>,
     /// The definitions of its indexes. A restore builds them again.
     #[serde(default)]
     pub indexes: Vec<IndexBackup>,

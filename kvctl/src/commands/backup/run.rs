@@ -380,6 +380,7 @@ impl Run {
             let own = consumers.iter().filter(|consumer| consumer.spec.keyspace == keyspace.name);
             keyspace.consumers = own.map(ConsumerBackup::of).collect();
             keyspace.max_bytes = bound.max_bytes;
+            keyspace.eviction = bound.to_options().eviction.map(|policy| policy.to_string());
             keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
             if let Some(options) = options.get(&keyspace.name) {
                 keyspace.is_ordered_by_clock = options.write_order == Some(WriteOrder::Clock);

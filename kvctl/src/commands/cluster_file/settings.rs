@@ -38,9 +38,9 @@ pub fn is_of_history(name: &str) -> bool {
     matches!(name, "history" | "history-bytes-max")
 }
 
-/// Whether the setting is the bound or the default time to live, which have a request of their own too.
+/// Whether the setting is one of the bound's, which have a request of their own too.
 pub fn is_of_bound(name: &str) -> bool {
-    matches!(name, "max-bytes" | "default-ttl")
+    matches!(name, "max-bytes" | "eviction" | "default-ttl")
 }
 
 pub fn has_own_request(name: &str) -> bool {
@@ -173,6 +173,7 @@ impl Settings {
             ("history", json!(history::keep_text(*history))),
             ("history-bytes-max", json!(size_text(history::bytes_limit(*history)))),
             ("max-bytes", json!(max_bytes.as_deref().unwrap_or("off"))),
+            ("eviction", json!(bound.eviction.unwrap_or_default().as_str())),
             ("default-ttl", json!(bound::ttl_text(*bound))),
             ("protect", json!(protect.unwrap_or(false))),
         ]
@@ -192,6 +193,7 @@ impl Settings {
             "leader-zone" => self.placement.leader_zone.is_some(),
             "leaders" => self.placement.leaders.is_some(),
             "write-order" => self.options.write_order == Some(WriteOrder::Clock),
+            "eviction" => bound::has_policy(self.bound),
             "schema" => self.options.columnar == Some(true),
             "shards" => false,
             _ => true,

@@ -1,19 +1,23 @@
-//! The flags and the output for a keyspace's bound and default time to live.
+//! The flags and the output for a keyspace's bound, eviction policy and default time to live.
 
 use super::history::time_or_off;
 use crate::{args::parse, output::non_zero, output::table::table};
 use clap::Args;
-use kvorum_api::{Mode, bound, text};
+use kvorum_api::{EvictionPolicy, Mode, bound, text};
 use kvorum_client::admin::{BoundDescription, BoundOptions};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 #[derive(Debug, Default, Args)]
 pub struct BoundFlags {
-    /// Make it a cache of this size, which evicts the rows that expire soonest (cp): 64MiB, off [default: off]
+    /// Make it a cache of this size, which evicts rows when it is full (cp): 64MiB, off [default: off]
     #[arg(long, value_name = "SIZE|off", value_parser = max_bytes)]
     max_bytes: Option<u64>,
-    /// The time to live of strings that are written without one (cp): 1h, off [default: off; 365d with --max-bytes]
+    /// What --max-bytes evicts: safe (the least used rows, but no lock or queue), or as in Redis allkeys-lru,
+    /// volatile-lru, volatile-ttl or noeviction [default: safe]
+    #[arg(long, value_name = "POLICY", value_parser = eviction)]
+    eviction: Option<EvictionPolicy>,
+    /// The time to live of strings that are written without one (cp): 1h, off [default: off]
     #[arg(long, value_name = "TIME|off", value_parser = default_ttl)]
     default_ttl: Option<Duration>,
 }
@@ -23,12 +27,22 @@ impl BoundFlags {
         let mut options = BoundOptions::default();
         options.max_bytes = self.max_bytes;
         options.default_ttl = self.default_ttl;
+        options.eviction = self.eviction;
         options
     }
 }
 
 fn max_bytes(text: &str) -> Result<u64, String> {
     if text == "off" { Ok(0) } else { parse::size(text).map_err(|error| format!("{error}, or off")) }
+}
+
+fn eviction(name: &str) -> Result<EvictionPolicy, &'static str> {
+    name.parse().map_err(|_unknown| "use safe, allkeys-lru, volatile-lru, volatile-ttl or noeviction")
+}
+
+/// Whether it sets another eviction policy than the default.
+pub fn has_policy(options: BoundOptions) -> bool {
+    options.eviction.unwrap_or_default() != EvictionPolicy::Safe
 }
 
 fn default_ttl(text: &str) -> Result<Duration, String> {
@@ -46,6 +60,8 @@ fn default_ttl(text: &str) -> Result<Duration, String> {
 pub fn flag_in_use(options: BoundOptions) -> Option<&'static str> {
     if options.max_bytes.unwrap_or(0) > 0 {
         Some("--max-bytes")
+    } else if has_policy(options) {
+        Some("--eviction")
     } else if options.default_ttl.unwrap_or_default().is_zero() {
         None
     } else {
@@ -59,6 +75,9 @@ pub fn check(options: BoundOptions, mode: &str, shards: usize) -> Result<(), Str
         && mode == Mode::Ap.as_str()
     {
         return Err(format!("{flag}: {}", bound::NEEDS_CP));
+    }
+    if has_policy(options) && options.max_bytes == Some(0) {
+        return Err(format!("--eviction: {}", bound::EVICTION_NEEDS_BOUND));
     }
     match bound::size_problem(options.max_bytes.unwrap_or(0), shards) {
         Some(problem) => Err(format!("--max-bytes: {problem}")),
@@ -77,15 +96,20 @@ pub fn settings_text(options: BoundOptions) -> String {
     match options.max_bytes.unwrap_or(0) {
         0 => format!(", no bound, default TTL {}", time_or_off(ttl)),
         bytes => {
-            let ttl = if ttl.is_zero() { Duration::from_millis(bound::TTL_MS_DEFAULT) } else { ttl };
-            format!(", at most {}, default TTL {}", parse::bytes(bytes), time_or_off(ttl))
+            let eviction = options.eviction.unwrap_or_default();
+            format!(", at most {}, default TTL {}, eviction {eviction}", parse::bytes(bytes), time_or_off(ttl))
         }
     }
 }
 
 pub fn settings_json(options: BoundOptions) -> Value {
     let ttl_ms = options.default_ttl.unwrap_or_default().as_millis() as u64;
-    json!({ "max_bytes": non_zero(options.max_bytes.unwrap_or(0)), "default_ttl_ms": non_zero(ttl_ms) })
+    let max_bytes = options.max_bytes.unwrap_or(0);
+    let mut document = json!({ "max_bytes": non_zero(max_bytes), "default_ttl_ms": non_zero(ttl_ms) });
+    if max_bytes > 0 {
+        document["eviction"] = json!(options.eviction.unwrap_or_default().as_str());
+    }
+    document
 }
 
 /// Null if the keyspace has neither setting.
@@ -107,6 +131,8 @@ pub fn description_json(description: &BoundDescription) -> Value {
         }
         document["used_bytes"] = json!(description.used_bytes);
         document["evictions"] = json!(description.evictions);
+        document["hits"] = json!(description.hits);
+        document["misses"] = json!(description.misses);
         document["shards"] = json!(shards);
         document["unreachable_shards"] = description.unreachable_shards.iter().map(|shard| shard.0).collect();
     }
@@ -118,6 +144,10 @@ pub fn usage_text(description: &BoundDescription) -> String {
     let used = parse::bytes(description.used_bytes);
     let limit = parse::bytes(description.settings.max_bytes);
     let mut lines = format!("bound: {used} of {limit} used, {} evicted", description.evictions);
+    let reads = description.hits + description.misses;
+    if reads > 0 {
+        lines += &format!(", hit ratio {:.1} %", 100.0 * description.hits as f64 / reads as f64);
+    }
     if description.shards.iter().any(|shard| shard.is_counting) {
         lines += "; still counting the existing rows";
     }

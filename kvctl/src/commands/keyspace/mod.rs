@@ -178,7 +178,11 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     if changes_bound {
         let keyspace = find(&admin, name).await?;
         let mode = keyspace.wish.unwrap_or_default().mode;
-        bound::check(bound, &mode, keyspace.shards.len()).map_err(Usage)?;
+        let mut after = bound;
+        if bound::has_policy(bound) && bound.max_bytes.is_none() && admin.bound_settings(name).await?.max_bytes == 0 {
+            after.max_bytes = Some(0);
+        }
+        bound::check(after, &mode, keyspace.shards.len()).map_err(Usage)?;
         require_version_5(&admin, bound::flag_in_use(bound).unwrap_or("--max-bytes")).await?;
     }
     // Protection is set first and lifted last, so that a failure in between leaves the keyspace protected.

@@ -54,7 +54,7 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceS
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
              --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region, \
-             --write-order, --leader-zone or --leaders";
+             --eviction, --write-order, --leader-zone or --leaders";
         return Err(format!("nothing to alter: pass {flag_names}. The mode and --shard-by cannot be changed"));
     }
     Ok(flags)

@@ -10,7 +10,7 @@ use super::{
     dispatch::{Mutations, Write, WriteCall},
     request,
     router::ShardRoute,
-    telemetry::{RequestGroup, within},
+    telemetry::{RequestGroup, counts_lookups, within},
 };
 use crate::{
     access::{Authorizer, Caller},
@@ -338,6 +338,7 @@ impl Frame<'_> {
         let ShardBatch { replicator, requests, calls, .. } = gets;
         let resolved = self.resolved.clone();
         let account = self.frontend.account(self.authorizer.caller).clone();
+        let is_counted = counts_lookups(self.authorizer.caller, &resolved.keyspace);
         let future = async move {
             let count = requests.len();
             let value_size = &resolved.keyspace.stats.value_size;
@@ -355,6 +356,10 @@ impl Frame<'_> {
             };
             if succeeded > 0 {
                 value_size.record(succeeded, bytes);
+            }
+            if is_counted {
+                let hits = hit_count(&read);
+                resolved.keyspace.stats.add_lookups(hits, succeeded - hits);
             }
             let charge = match account.settle(reserved, count, bytes) {
                 Ok(charge) => charge,
@@ -375,6 +380,13 @@ impl Frame<'_> {
         };
         let future = within(&origin.resolved.trace, Box::pin(future));
         Work { origin, calls, future }
+    }
+}
+
+fn hit_count(read: &MultiGetResult) -> usize {
+    match read {
+        MultiGetResult::SharedReceipt { entries, .. } => entries.iter().flatten().count(),
+        MultiGetResult::PerKey(results) => results.iter().flatten().filter(|read| read.entry.is_some()).count(),
     }
 }
 

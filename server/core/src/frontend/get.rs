@@ -8,7 +8,7 @@ use super::{
     convert::{from_proto, response, routing, to_proto, validate},
     dispatch::RoutedGet,
     forward::can_forward_read,
-    telemetry::within,
+    telemetry::{counts_lookups, within},
 };
 use crate::{
     access::Caller,
@@ -143,6 +143,10 @@ impl Frontend {
         };
         let reply = reply.and_then(|reply| {
             self.settle_values(caller, &resolved, reserved, 1, reply_bytes(&reply))?;
+            if counts_lookups(caller, &resolved.keyspace) {
+                let hits = usize::from(is_hit(&reply));
+                resolved.keyspace.stats.add_lookups(hits, 1 - hits);
+            }
             Ok(reply)
         });
         match observation.end(reply)? {
@@ -186,6 +190,13 @@ impl Frontend {
 
 fn entry_bytes(entry: &Entry) -> usize {
     entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
+}
+
+fn is_hit(reply: &Reply<proto::GetReply>) -> bool {
+    match reply {
+        Reply::Unary(reply) => reply.entry.is_some(),
+        Reply::Framed(outcome) => matches!(outcome, Outcome::Found { entry: Some(_), .. }),
+    }
 }
 
 fn reply_bytes(reply: &Reply<proto::GetReply>) -> usize {

@@ -6,7 +6,10 @@
 use super::router::RoutingTable;
 use crate::{memory::SizeEstimate, observability::metrics::Op};
 use kvorum_api::ShardId;
-use kvorum_storage::engine::{Engine, ReadSource};
+use kvorum_storage::{
+    engine::{Engine, ReadSource},
+    record,
+};
 use std::{
     collections::BTreeMap,
     fmt::Write as _,
@@ -45,7 +48,18 @@ pub struct KeyspaceStats {
     pub value_size: SizeEstimate,
     /// What a transaction with a scan returns for each of its reads.
     pub range_size: SizeEstimate,
+    hits: AtomicU64,
+    misses: AtomicU64,
 }
+
+/// The reads of a key that found it, and that did not, while its keyspace had a bound.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lookups {
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+}
+
+record!(Lookups { hits, misses });
 
 #[derive(Debug, Default)]
 struct KindStats {
@@ -71,6 +85,16 @@ impl KeyspaceStats {
             stats.buckets[bucket].fetch_add(count, Relaxed);
             stats.sum_us.fetch_add(us * count, Relaxed);
         }
+    }
+
+    /// Counts a client's reads of a bounded keyspace. The reads that prepare a write do not count.
+    pub fn add_lookups(&self, hits: usize, misses: usize) {
+        self.hits.fetch_add(hits as u64, Relaxed);
+        self.misses.fetch_add(misses as u64, Relaxed);
+    }
+
+    pub(crate) fn lookups(&self) -> Lookups {
+        Lookups { hits: self.hits.load(Relaxed), misses: self.misses.load(Relaxed) }
     }
 
     /// All requests since the node started.
@@ -113,6 +137,7 @@ impl Family {
 pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardId, u64>, now_ms: u64) -> String {
     let mut requests = Family::new("kv_keyspace_requests_total", "counter");
     let mut seconds = Family::new("kv_keyspace_request_seconds", "histogram");
+    let mut lookups = Family::new("kv_keyspace_lookups_total", "counter");
     let mut stored = Family::new("kv_keyspace_stored_bytes", "gauge");
     let mut cache_reads = Family::new("kv_storage_row_cache_reads_total", "counter");
     let mut backup_time = Family::new("kv_backup_last_success_timestamp_seconds", "gauge");
@@ -130,6 +155,11 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
                 seconds.add_histogram(&labels, stats);
             }
         }
+        if keyspace.is_bounded() {
+            let Lookups { hits, misses } = keyspace.stats.lookups();
+            lookups.add("", format_args!("{label},result=\"hit\""), hits);
+            lookups.add("", format_args!("{label},result=\"miss\""), misses);
+        }
         let held = keyspace.shards().iter().filter_map(|route| sizes.get(&route.row.shard).copied());
         if let Some(bytes) = held.reduce(u64::saturating_add) {
             stored.add("", &label, bytes);
@@ -144,5 +174,5 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
             }
         }
     }
-    [requests, seconds, stored, cache_reads, backup_time, backup_age].map(|family| family.text).join("\n")
+    [requests, seconds, lookups, stored, cache_reads, backup_time, backup_age].map(|family| family.text).join("\n")
 }

@@ -105,6 +105,13 @@ impl ShardRoute {
 }
 
 impl Keyspace {
+    /// Whether it has `max_bytes`.
+    #[inline]
+    #[must_use]
+    pub fn is_bounded(&self) -> bool {
+        self.row.options.bound.bytes_max > 0
+    }
+
     /// Every shard, in placement order.
     #[must_use]
     pub fn shards(&self) -> &[Arc<ShardRoute>] {

@@ -206,6 +206,12 @@ impl Sampler {
     }
 }
 
+/// Whether a caller's gets count towards the hit ratio here. The node that forwards a get counts it.
+#[inline]
+pub(super) fn counts_lookups(caller: &Caller, keyspace: &Keyspace) -> bool {
+    keyspace.is_bounded() && !is_node(caller)
+}
+
 fn is_node(caller: &Caller) -> bool {
     matches!(caller.credential, Credential::Node(_))
 }

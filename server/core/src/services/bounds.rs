@@ -6,10 +6,21 @@
 //!   request  │ 1 │ count (4) │ keyspace (4) …
 //!   answer   │ 1 │ count (4) │ (shard │ index │ changed ms │ share │ used │ evictions (8 each) │ counting (1)) …
 //! ```
+//!
+//! Hits and misses are counted where clients connect, so [`Topic::BoundLookups`] asks every node:
+//!
+//! ```text
+//!   request  │ 1 │ keyspace (4)
+//!   answer   │ 1 │ hits (8) │ misses (8)
+//! ```
 
 use super::index::ask_holders;
-use crate::frontend::{Frontend, keyspace_stats::Family};
-use kvorum_api::{KeyspaceId, ShardId, proto};
+use crate::frontend::{
+    Frontend,
+    keyspace_stats::{Family, Lookups},
+};
+use futures::future::{join, join_all};
+use kvorum_api::{EvictionPolicy, Feature, KeyspaceId, ShardId, live as proto};
 use kvorum_consensus::{
     Node,
     metadata::KeyspaceRow,
@@ -65,9 +76,49 @@ pub async fn cluster_usage(frontend: &Frontend, keyspaces: &BTreeSet<KeyspaceId>
     furthest
 }
 
+/// Starts to answer other nodes' requests for hits and misses.
+pub fn serve_lookups(frontend: &Arc<Frontend>) {
+    let weak = Arc::downgrade(frontend);
+    frontend.node.server_calls().serve(Topic::BoundLookups, move |request| {
+        let keyspace: Option<KeyspaceId> = field::decode("lookups request", request, FORMAT).ok();
+        let lookups = weak.upgrade().zip(keyspace).map(|(frontend, keyspace)| local_lookups(&frontend, keyspace));
+        field::encode(FORMAT, &lookups.unwrap_or_default())
+    });
+}
+
+fn local_lookups(frontend: &Frontend, keyspace: KeyspaceId) -> Lookups {
+    let table = frontend.router.table();
+    table.keyspaces().find(|it| it.row.id == keyspace).map(|it| it.stats.lookups()).unwrap_or_default()
+}
+
+/// The sum over the nodes that answer within `timeout`; before feature version 6, only this node's.
+async fn cluster_lookups(frontend: &Frontend, keyspace: KeyspaceId, timeout: Duration) -> Lookups {
+    let node = &frontend.node;
+    let map = node.map();
+    let mut sum = local_lookups(frontend, keyspace);
+    if !map.has(Feature::EvictionByUse) {
+        return sum;
+    }
+    let request = field::encode(FORMAT, &keyspace);
+    let mut calls = Vec::new();
+    for other in map.nodes.keys() {
+        if *other != frontend.id && !node.liveness().is_lost(*other) {
+            calls.push(node.server_calls().call(*other, Topic::BoundLookups, &request, timeout));
+        }
+    }
+    for answer in join_all(calls).await.into_iter().flatten() {
+        let lookups: Lookups = field::decode("lookups", answer, FORMAT).unwrap_or_default();
+        sum.hits += lookups.hits;
+        sum.misses += lookups.misses;
+    }
+    sum
+}
+
 #[must_use]
 pub fn settings(row: &KeyspaceRow) -> proto::BoundSettings {
-    proto::BoundSettings { max_bytes: row.options.bound.bytes_max, default_ttl_ms: row.options.bound.default_ttl_ms }
+    let bound = row.options.bound;
+    let eviction = if bound.eviction == EvictionPolicy::Safe { None } else { Some(bound.eviction.to_string()) };
+    proto::BoundSettings { max_bytes: bound.bytes_max, default_ttl_ms: bound.default_ttl_ms, eviction }
 }
 
 /// The keyspace's settings and, if it has a bound, what its shards hold.
@@ -76,7 +127,11 @@ pub async fn describe(frontend: &Frontend, row: &KeyspaceRow, timeout: Duration)
     if row.options.bound.bytes_max == 0 {
         return description;
     }
-    let usages = cluster_usage(frontend, &BTreeSet::from([row.id]), timeout).await;
+    let keyspaces = BTreeSet::from([row.id]);
+    let answers = join(cluster_usage(frontend, &keyspaces, timeout), cluster_lookups(frontend, row.id, timeout));
+    let (usages, lookups) = Box::pin(answers).await;
+    description.hits = lookups.hits;
+    description.misses = lookups.misses;
     let map = frontend.node.map();
     for shard in map.shards_of(row.id) {
         let Some(usage) = usages.get(&shard.shard) else {
@@ -138,5 +193,6 @@ mod tests {
         let usage = ShardUsage { applied_index: 2, changed_ms: 3, share: 4, used: 5, evictions: 6, is_counting: true };
         let answer = Usages::from([(ShardId(1), usage)]);
         assert_eq!(field::encode(FORMAT, &answer), golden("1 u32:1 u64:1 u64:2 u64:3 u64:4 u64:5 u64:6 1"));
+        assert_eq!(field::encode(FORMAT, &Lookups { hits: 2, misses: 3 }), golden("1 u64:2 u64:3"));
     }
 }

@@ -1,9 +1,6 @@
 //! `INFO`, with the fields that monitoring tools read.
 
-use super::{
-    keyword,
-    server::{REDIS_VERSION, eviction_policy},
-};
+use super::{keyword, server::REDIS_VERSION};
 use crate::{
     Server,
     client::Client,
@@ -13,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::proto::BoundDescription;
+use kvorum_api::live::BoundDescription;
 use kvorum_server_core::{access::Need, os::process, services::bounds};
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
@@ -31,7 +28,7 @@ pub async fn info(client: &mut Client, args: &[Bytes]) -> Result {
     let mut sections = Vec::new();
     for name in SECTIONS {
         if wants_all || wanted.contains(&name.to_lowercase()) {
-            sections.push(format!("# {name}\n{}", section(&client.store, name, bound.as_ref()).await?));
+            sections.push(format!("# {name}\n{}", section(&client.store, client.db, name, bound.as_ref()).await?));
         }
     }
     Ok(Reply::Verbatim(sections.join("\n").replace('\n', "\r\n")))
@@ -49,7 +46,7 @@ async fn bound_of(store: &Store, db: usize) -> Result<Option<BoundDescription>> 
     Ok(Some(bounds::describe(frontend, &keyspace.row, USAGE_TIMEOUT).await))
 }
 
-async fn section(store: &Store, name: &str, bound: Option<&BoundDescription>) -> Result<String> {
+async fn section(store: &Store, db: usize, name: &str, bound: Option<&BoundDescription>) -> Result<String> {
     let server = &*store.server;
     Ok(match name {
         "Server" => identity(server),
@@ -59,9 +56,9 @@ async fn section(store: &Store, name: &str, bound: Option<&BoundDescription>) ->
             server.blocking.count(),
             server.broker.registry.subscriber_count(),
         ),
-        "Memory" => memory(bound),
+        "Memory" => memory(bound, server.eviction_policy(db)),
         "Persistence" => "loading:0\nrdb_bgsave_in_progress:0\naof_enabled:1\naof_rewrite_in_progress:0\n".to_owned(),
-        "Stats" => statistics(server, bound.map_or(0, |bound| bound.evictions)),
+        "Stats" => statistics(server, bound),
         "Replication" => "role:master\nconnected_slaves:0\n".to_owned(),
         "CPU" => {
             let times = process::cpu_times();
@@ -86,26 +83,28 @@ fn identity(server: &Server) -> String {
 }
 
 /// With a bound, `used_memory` is what counts towards it. Otherwise it is the memory of the whole process.
-fn memory(bound: Option<&BoundDescription>) -> String {
+fn memory(bound: Option<&BoundDescription>, policy: &str) -> String {
     let resident = process::resident_bytes();
     let used = bound.map_or(resident, |bound| bound.used_bytes);
-    let max_bytes = bound.and_then(|bound| bound.settings).map_or(0, |settings| settings.max_bytes);
+    let settings = bound.and_then(|bound| bound.settings.as_ref());
+    let max_bytes = settings.map_or(0, |settings| settings.max_bytes);
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1_u32 << 20);
     let mut text = format!(
         "used_memory:{used}\nused_memory_human:{:.2}M\nused_memory_rss:{resident}\nmaxmemory:{max_bytes}\n\
-         maxmemory_human:{:.2}M\nmaxmemory_policy:{}\n",
+         maxmemory_human:{:.2}M\nmaxmemory_policy:{policy}\n",
         mebibytes(used),
         mebibytes(max_bytes),
-        eviction_policy(max_bytes),
     );
     if let Some(bound) = bound {
         let uncounted = bound.unreachable_shards.len() + bound.shards.iter().filter(|shard| shard.counting).count();
-        text += &format!("uncounted_shards:{uncounted}\n");
+        let eviction = settings.and_then(|settings| settings.eviction.as_deref()).unwrap_or("safe");
+        text += &format!("uncounted_shards:{uncounted}\nkvorum_eviction:{eviction}\n");
     }
     text
 }
 
-fn statistics(server: &Server, evictions: u64) -> String {
+/// With a bound, the evictions, hits and misses are those of the keyspace, on all nodes and in all protocols.
+fn statistics(server: &Server, bound: Option<&BoundDescription>) -> String {
     let statistics = &server.statistics;
     let registry = &server.broker.registry;
     let fields = [
@@ -114,9 +113,9 @@ fn statistics(server: &Server, evictions: u64) -> String {
         ("instantaneous_ops_per_sec", statistics.commands_per_second(server.started)),
         ("total_net_input_bytes", statistics.input_bytes.get()),
         ("total_net_output_bytes", statistics.output_bytes.get()),
-        ("evicted_keys", evictions),
-        ("keyspace_hits", statistics.hits.get()),
-        ("keyspace_misses", statistics.misses.get()),
+        ("evicted_keys", bound.map_or(0, |bound| bound.evictions)),
+        ("keyspace_hits", bound.map_or_else(|| statistics.hits.get(), |bound| bound.hits)),
+        ("keyspace_misses", bound.map_or_else(|| statistics.misses.get(), |bound| bound.misses)),
         ("pubsub_channels", registry.name_count(Kind::Channel) as u64),
         ("pubsub_patterns", registry.name_count(Kind::Pattern) as u64),
         ("pubsubshard_channels", registry.name_count(Kind::Shard) as u64),

@@ -41,16 +41,11 @@ pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
     Ok(if numbers.len() == 2 { Reply::Integer(others) } else { on_disk })
 }
 
-/// Redis's name for what a database with this bound does when it is full.
-pub fn eviction_policy(max_bytes: u64) -> &'static str {
-    if max_bytes == 0 { "noeviction" } else { "volatile-ttl" }
-}
-
 /// The memory settings are those of the selected database.
 pub fn config_get(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let databases = view.databases.to_string();
     let bulk_bytes = VALUE_BYTES_CEILING.to_string();
-    let max_bytes = view.max_bytes();
+    let (max_bytes, policy) = view.bound();
     let maxmemory = max_bytes.to_string();
     let settings = [
         ("appendfsync", "always"),
@@ -58,7 +53,7 @@ pub fn config_get(view: &mut View<'_>, args: &[Bytes]) -> Result {
         ("cluster-enabled", "no"),
         ("databases", databases.as_str()),
         ("maxmemory", maxmemory.as_str()),
-        ("maxmemory-policy", eviction_policy(max_bytes)),
+        ("maxmemory-policy", policy),
         ("notify-keyspace-events", ""),
         ("proto-max-bulk-len", bulk_bytes.as_str()),
         ("save", ""),

@@ -70,8 +70,8 @@ pub struct View<'a> {
     pub now_ms: i64,
     /// The state of [`View::random`].
     pub seed: u64,
-    /// The `max_bytes` of each database, if a command needs it.
-    pub bounds: Vec<u64>,
+    /// The `max_bytes` and the eviction policy of each database, if a command needs them.
+    pub bounds: Vec<(u64, &'static str)>,
     /// The size of the running command's longest argument, if it may become an element of a collection.
     pub argument_bytes: usize,
     /// The keys whose stored state was used.
@@ -144,9 +144,9 @@ impl<'a> View<'a> {
         self.pages.extend(pages);
     }
 
-    /// The bound of the selected database in bytes; 0 if it has none.
-    pub fn max_bytes(&self) -> u64 {
-        self.bounds.get(self.db).copied().unwrap_or(0)
+    /// The bound of the selected database in bytes, which is 0 if it has none, and its eviction policy.
+    pub fn bound(&self) -> (u64, &'static str) {
+        self.bounds.get(self.db).copied().unwrap_or((0, "noeviction"))
     }
 
     pub fn random(&mut self) -> u64 {

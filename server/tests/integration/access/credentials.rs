@@ -97,7 +97,7 @@ async fn policy_that_names_a_released_call_also_covers_its_replacements() {
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
     let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
     let drop = proto::DropWithRequest { name: SHOP.to_owned(), ..Default::default() };
-    let bound = Some(live::BoundOptions { max_bytes: Some(1 << 20), default_ttl_ms: None });
+    let bound = Some(live::BoundOptions { max_bytes: Some(1 << 20), ..Default::default() });
     let alter = live::ChangeKeyspaceRequest { name: SHOP.to_owned(), bound, ..Default::default() };
     let dropped = secured.call::<()>(&owner, "Keyspaces/Drop", drop).await;
     let bounded = secured.call::<()>(&owner, "Keyspaces/Alter", alter.clone()).await;

@@ -12,8 +12,10 @@ async fn bound_is_set_described_and_removed() {
     curl.json("POST", BOUND, r#"{"max_bytes": 1000}"#).fails(400, "INVALID");
     curl.json("POST", BOUND, r#"{"default_ttl_ms": 18446744073709551615}"#).fails(400, "INVALID");
     curl.json("POST", BOUND, r#"{"max_bytes": "64MiB"}"#).is(400);
+    curl.json("POST", BOUND, r#"{"eviction": "allkeys-lru"}"#).fails(400, "INVALID");
+    curl.json("POST", BOUND, r#"{"max_bytes": 65536, "eviction": "random"}"#).fails(400, "INVALID");
     curl.get("/v1/keyspaces/nowhere/bound").is(404);
-    let settings = json!({ "max_bytes": 65_536, "default_ttl_ms": 3_600_000 });
+    let settings = json!({ "max_bytes": 65_536, "default_ttl_ms": 3_600_000, "eviction": "volatile-ttl" });
     assert_eq!(curl.json("POST", &format!("{BOUND}?timeout=30s"), &settings).json(), settings);
     assert_eq!(curl.get("/v1/bounds").json()["keyspaces"]["default"], settings);
 
@@ -26,6 +28,7 @@ async fn bound_is_set_described_and_removed() {
     curl.put(&format!("{KEYS}/large"), &"v".repeat(70_000)).fails(507, "OUT_OF_MEMORY");
     let description = curl.get(BOUND).json();
     assert_eq!(description["evictions"], 1);
+    assert_eq!(description["misses"], 1);
     assert!((60_000..=65_536).contains(&description["used_bytes"].as_u64().unwrap()), "{description}");
 
     curl.json("POST", &format!("{BOUND}?timeout=30s"), r#"{"max_bytes": 0, "default_ttl_ms": 0}"#).is(200);

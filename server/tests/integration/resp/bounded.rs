@@ -33,31 +33,31 @@ const EXTEND: &str = "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredi
 /// A fixed-window rate limiter.
 const HIT: &str = "if\tredis.call('incr',KEYS[1])==1\tthen\tredis.call('expire',KEYS[1],600)\tend\treturn\t1";
 
-async fn start(nodes: u64) -> Cluster {
+pub(super) async fn start(nodes: u64) -> Cluster {
     Cluster::start_with(nodes, |_| format!("{FAST_ELECTIONS}{CONFIGURATION}")).await
 }
 
-async fn run(cluster: &Cluster, line: &str) -> Run {
+pub(super) async fn run(cluster: &Cluster, line: &str) -> Run {
     kvctl(cluster, &line.split(' ').chain(["--timeout", "30s"]).collect::<Vec<_>>()).await
 }
 
-fn connect(cluster: &Cluster) -> Client {
+pub(super) fn connect(cluster: &Cluster) -> Client {
     Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap()
 }
 
-async fn described(cluster: &Cluster, keyspace: &str) -> Value {
+pub(super) async fn described(cluster: &Cluster, keyspace: &str) -> Value {
     run(cluster, &format!("keyspace describe {keyspace} -o json")).await.ok().json()["bound"].clone()
 }
 
 /// The sum of a metric's series on one node.
-fn metric(node: &Kvd, name: &str) -> u64 {
+pub(super) fn metric(node: &Kvd, name: &str) -> u64 {
     // One attempt has only a few seconds.
     let (_, page) = (0..5).find_map(|_| http(node.ports.admin, "/metrics")).unwrap();
     let series = page.lines().filter(|line| line.split([' ', '{']).next() == Some(name));
     series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
 
-fn info(redis: &mut Redis, field: &str) -> String {
+pub(super) fn info(redis: &mut Redis, field: &str) -> String {
     let text = redis.call("INFO memory stats");
     text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().to_owned()
 }
@@ -88,7 +88,7 @@ async fn put_all(client: &Client, keyspace: &str, prefix: &str, numbers: Range<u
 }
 
 /// Sets values of 1 KiB. A write that a change of leaders leaves in doubt is repeated.
-fn set_all(redis: &mut Redis, prefix: &str, numbers: Range<u64>) {
+pub(super) fn set_all(redis: &mut Redis, prefix: &str, numbers: Range<u64>) {
     let value = "v".repeat(KIB as usize);
     let commands: Vec<String> = numbers.map(|number| format!("SET {prefix}{number} {value}")).collect();
     for commands in commands.chunks(50) {
@@ -157,9 +157,10 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
         redis.wait_for("EXISTS hits", ":1");
         redis.wait_for("LINDEX jobs 0", "$5 first");
         redis.wait_for("STRLEN c499", ":1024");
-        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-ttl");
+        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $11 allkeys-lru");
         assert_eq!(info(&mut redis, "maxmemory"), "262144");
-        assert_eq!(info(&mut redis, "maxmemory_policy"), "volatile-ttl");
+        assert_eq!(info(&mut redis, "maxmemory_policy"), "allkeys-lru");
+        assert_eq!(info(&mut redis, "kvorum_eviction"), "safe");
         assert_eq!(info(&mut redis, "evicted_keys"), evictions.to_string());
         assert_eq!(info(&mut redis, "used_memory"), metric(node, "kv_keyspace_used_bytes").to_string());
     }
@@ -217,7 +218,7 @@ async fn write_is_refused_in_every_protocol_when_nothing_can_be_evicted() {
     // The writes of one pipeline share a log entry, and only the one that does not fit fails.
     redis.expect("DEL h0", ":1");
     let replies = redis.pipeline(&["SET a 1", &format!("SET large {large}"), "HSET b f 1", "SET c 1", "EXISTS a b c"]);
-    assert!(replies[1].starts_with("-OOM"), "{replies:?}");
+    assert!(replies[1].starts_with("-OOM") && replies[1].contains("allkeys-lru"), "{replies:?}");
     assert_eq!([&replies[0], &replies[2], &replies[3], &replies[4]], ["+OK", ":1", "+OK", ":3"]);
 
     redis.expect("DEL h1 h2 h3 h4 h5 h6 h7 h8 h9", ":9");
@@ -231,7 +232,7 @@ async fn write_is_refused_in_every_protocol_when_nothing_can_be_evicted() {
 async fn strings_get_the_default_time_to_live(cluster: &Cluster) {
     let node = &cluster.nodes[0];
     let mut redis = Redis::connect(node, 1);
-    assert!(integer(&mut redis, "TTL large") > 364 * 86_400);
+    redis.expect("TTL large", ":-1");
     run(cluster, "keyspace alter cache --max-bytes off --default-ttl 1h").await.ok();
     redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $1 0 $16 maxmemory-policy $10 noeviction");
     let client = connect(cluster);

@@ -5,6 +5,7 @@ mod backups;
 mod bad_input;
 mod blocking;
 mod bounded;
+mod cache_settings;
 mod celery_site;
 mod clients;
 mod collection_commands;

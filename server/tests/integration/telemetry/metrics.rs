@@ -17,6 +17,7 @@ async fn every_metric_has_help_and_rules_and_dashboard_name_only_exported_ones()
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
     kvctl(&cluster, &["keyspace", "alter", "default", "--changes", "new"]).await.ok();
     kvctl(&cluster, &["consumer", "create", "mailer", "-k", "default"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "cache", "--max-bytes", "1MiB"]).await.ok();
     let text = dashboard_queries().join(" ") + include_str!("../../../../deploy/monitoring/alerts.yml");
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let named: BTreeSet<_> = words.filter(|word| word.starts_with("kv_")).collect();

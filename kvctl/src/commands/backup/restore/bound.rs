@@ -7,7 +7,7 @@ use crate::{commands::backup::manifest::KeyspaceBackup, exit::print_stderr};
 use anyhow::Context as _;
 use kvorum_client::{
     FailureKind,
-    admin::{Admin, BoundDescription, BoundOptions},
+    admin::{Admin, BoundDescription, BoundOptions, EvictionPolicy},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -25,15 +25,22 @@ pub async fn restore(admin: &Admin, keyspaces: &[(&KeyspaceBackup, &str)]) -> an
             continue;
         }
         let default_ttl = Duration::from_millis(backup.default_ttl_ms);
-        let options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
+        let mut options = BoundOptions::default().max_bytes(backup.max_bytes).default_ttl(default_ttl);
+        // A bound is never set without its policy: another one could evict rows that must stay.
+        if let Some(policy) = &backup.eviction {
+            let unknown = || format!("keyspace {name} has the eviction policy {policy:?}: restore with a newer kvctl");
+            options = options.eviction(policy.parse::<EvictionPolicy>().with_context(unknown)?);
+        }
         match admin.configure_bound(name, options).await {
             Ok(_) if backup.max_bytes == 0 => {}
             Ok(_) => bounded.push(name),
             Err(error) if is_refusal(&error) || error.failure().is_some_and(|it| it.kind == FailureKind::Denied) => {
                 print_stderr(&format!(
-                    "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms, and has not now: set them \
-                     with `kvctl keyspace alter` ({error})",
-                    backup.max_bytes, backup.default_ttl_ms
+                    "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms with --eviction {}, and has \
+                     not now: set them with `kvctl keyspace alter` ({error})",
+                    backup.max_bytes,
+                    backup.default_ttl_ms,
+                    options.eviction.unwrap_or_default()
                 ));
             }
             Err(error) => return Err(error).context(format!("cannot set the bound of keyspace {name}")),

@@ -71,6 +71,9 @@ impl Keyspace<'_> {
             "write-ack" if has_interval && !self.is("write-ack", &["quorum", "all"]) => {
                 "with an interval, a write could be in the memory of only one node or zone: use quorum or all"
             }
+            "eviction" if bound::has_policy(self.wanted.bound) && self.is("max-bytes", &["off"]) => {
+                kvorum_api::bound::EVICTION_NEEDS_BOUND
+            }
             "write-order" if !is_ap || !self.is("merge", &["lww"]) => {
                 "only an ap keyspace that merges by lww has one: leave it out"
             }
@@ -94,6 +97,7 @@ impl Keyspace<'_> {
             "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => Some(Feature::Layout),
             "leaders" if !self.is(setting, &["spread"]) => Some(Feature::Layout),
             "region" if self.wanted.placement.regions.is_some() => Some(Feature::Layout),
+            "eviction" if bound::has_policy(self.wanted.bound) => Some(Feature::EvictionByUse),
             "write-order" => Some(Feature::WriteOrder),
             _ => None,
         }

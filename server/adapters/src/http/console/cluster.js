@@ -117,7 +117,12 @@ function keyspaceTable(state) {
 
 export const keyspaceSources = (keyspace) =>
   keyspace
-    ? { backups: ["backups"], events: ["events", { keyspace, limit: 20 }], kept: [`${keyspacePath(keyspace)}/history`] }
+    ? {
+        backups: ["backups"],
+        events: ["events", { keyspace, limit: 20 }],
+        kept: [`${keyspacePath(keyspace)}/history`],
+        bound: [`${keyspacePath(keyspace)}/bound`],
+      }
     : {};
 
 function historyText({ keep_ms }, kept) {
@@ -127,7 +132,17 @@ function historyText({ keep_ms }, kept) {
   return `${setting}: ${size(kept.bytes)}, back to ${time(kept.oldest_ms)}${cut}`;
 }
 
-export function keyspaces(state, { name, backups, events, kept }) {
+function cacheFacts({ settings, used_bytes, evictions, hits, misses }) {
+  const reads = hits + misses;
+  return facts([
+    ["Used", `${size(used_bytes)} of ${size(settings.max_bytes)}`],
+    ["Eviction policy", settings.eviction ?? "safe"],
+    ["Evicted rows", count(evictions)],
+    ["Hit ratio", reads > 0 ? `${((100 * hits) / reads).toFixed(1)} % of ${count(reads)} reads` : "no reads yet"],
+  ]);
+}
+
+export function keyspaces(state, { name, backups, events, kept, bound }) {
   const limited = !state.sample && needsMonitor("health, sizes, and the leaders that this node does not know");
   if (!name) return [limited, card(plural(state.keyspaces.length, "keyspace"), keyspaceTable(state))];
   const keyspace = merged(state).find((it) => it.name === name);
@@ -161,6 +176,7 @@ export function keyspaces(state, { name, backups, events, kept }) {
   return [
     limited,
     card("Settings", stack(settings, links)),
+    bound?.settings?.max_bytes > 0 && card("Cache", cacheFacts(bound)),
     card("Shards", table("Shards", columns.filter(Boolean), shards)),
     recent,
   ];

@@ -1,12 +1,12 @@
 //! The admin API for bounded keyspaces: their settings, and what their shards hold.
 
-use super::AdminCall;
+use super::{AdminCall, keyspace_spec::parse_name};
 use crate::{
     error::{Error, Reason},
     frontend::{Cost, Deadline, Frontend},
     services::{bounds, snapshot::moment::refresh_map},
 };
-use kvorum_api::{AdminError, Retry, ShardId, proto, text};
+use kvorum_api::{AdminError, EvictionPolicy, Retry, ShardId, live as proto, text};
 use kvorum_consensus::metadata::{BoundOptions, ClusterMap, KeyspaceRow, MetadataCommand, check_bound};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -19,18 +19,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns once every shard has the settings, so that they hold for every later write.
 pub async fn configure(call: &AdminCall, request: proto::ConfigureBoundRequest) -> Result<proto::BoundSettings, Error> {
     call.authorize(&request, &request.keyspace).await?;
-    let proto::ConfigureBoundRequest { keyspace: name, max_bytes, default_ttl_ms } = request;
+    let proto::ConfigureBoundRequest { keyspace: name, max_bytes, default_ttl_ms, eviction } = request;
+    let commands = commands(&name, &proto::BoundOptions { max_bytes, default_ttl_ms, eviction })?;
     let frontend = call.frontend();
     let deadline = call.deadline();
     refresh_map(frontend, deadline.time_left()).await;
     let keyspace = frontend.keyspace(&name).await?;
     let after = keyspace.row.options.bound.with(max_bytes, default_ttl_ms);
     Box::pin(check(frontend, &keyspace.row, after, deadline)).await?;
-    let command = MetadataCommand::ConfigureBound { name: name.clone(), bytes_max: max_bytes, default_ttl_ms };
-    let (_, table) = call.change(command).await?;
+    Box::pin(call.change_all(commands)).await?;
+    let table = frontend.refresh_routes();
     let row = &table.keyspace(&name)?.row;
     Box::pin(wait_for_shards(frontend, &table.map, row, deadline)).await?;
     Ok(bounds::settings(row))
+}
+
+/// The commands that make a change. They are applied together, so that a new bound never evicts by the old policy.
+pub(super) fn commands(name: &str, options: &proto::BoundOptions) -> Result<Vec<MetadataCommand>, AdminError> {
+    let mut commands = vec![MetadataCommand::ConfigureBound {
+        name: name.to_owned(),
+        bytes_max: options.max_bytes,
+        default_ttl_ms: options.default_ttl_ms,
+    }];
+    let eviction = options.eviction.as_deref().unwrap_or_default();
+    let valid = "safe, allkeys-lru, volatile-lru, volatile-ttl or noeviction";
+    if let Some(policy) = parse_name("eviction", eviction, |it| it.parse::<EvictionPolicy>().ok(), valid)? {
+        commands.push(MetadataCommand::ConfigureEviction { name: name.to_owned(), policy });
+    }
+    Ok(commands)
 }
 
 /// Refuses new settings that the keyspace cannot have.

@@ -50,14 +50,14 @@ pub async fn alter(
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
     let spec = authorized_spec(call, &request, "Splits/AlterPlaced").await?;
-    if let Some(bound) = request.bound {
+    if let Some(bound) = &request.bound {
         refresh_map(call.frontend(), call.deadline().time_left()).await;
         let row = &call.frontend().keyspace(&request.name).await?.row;
         let after = row.options.bound.with(bound.max_bytes, bound.default_ttl_ms);
         Box::pin(bounds::check(call.frontend(), row, after, call.deadline())).await?;
     }
     // An empty command is refused, which is right only if the request has nothing else.
-    if spec == KeyspaceSpec::default() && !further_commands(&request).is_empty() {
+    if spec == KeyspaceSpec::default() && !further_commands(&request)?.is_empty() {
         call.frontend().keyspace(&request.name).await?;
         return change(call, None, &request).await;
     }
@@ -74,7 +74,7 @@ async fn authorized_spec(
     if request.placement.is_some() {
         call.caller.include_call(placing_call);
     }
-    for (name, _) in further_commands(request) {
+    for (name, _) in further_commands(request)? {
         call.caller.include_call(name);
     }
     call.authorize(request, &request.name).await?;
@@ -84,16 +84,19 @@ async fn authorized_spec(
 }
 
 /// The settings that have metadata commands of their own, each with the deprecated call that changes it alone.
-fn further_commands(request: &proto::ChangeKeyspaceRequest) -> Vec<(&'static str, MetadataCommand)> {
+fn further_commands(
+    request: &proto::ChangeKeyspaceRequest,
+) -> Result<Vec<(&'static str, MetadataCommand)>, AdminError> {
     let name = || request.name.clone();
     let mut commands = Vec::new();
     if let Some(proto::HistoryOptions { keep_ms, bytes_max }) = request.history {
         let command = MetadataCommand::ConfigureHistory { name: name(), keep_ms, bytes_max };
         commands.push(("History/ConfigureHistory", command));
     }
-    if let Some(proto::BoundOptions { max_bytes, default_ttl_ms }) = request.bound {
-        let command = MetadataCommand::ConfigureBound { name: name(), bytes_max: max_bytes, default_ttl_ms };
-        commands.push(("Bounds/ConfigureBound", command));
+    if let Some(bound) = &request.bound {
+        for command in bounds::commands(&request.name, bound)? {
+            commands.push(("Bounds/ConfigureBound", command));
+        }
     }
     if let Some(is_protected) = request.protect {
         // If they are applied one by one, a failure in between leaves the keyspace protected.
@@ -101,7 +104,7 @@ fn further_commands(request: &proto::ChangeKeyspaceRequest) -> Vec<(&'static str
         let command = MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected });
         commands.insert(position, ("Drops/Protect", command));
     }
-    commands
+    Ok(commands)
 }
 
 /// Applies `first` and the request's further settings, and waits until the shards have those.
@@ -110,7 +113,7 @@ async fn change(
     first: Option<MetadataCommand>,
     request: &proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let further = further_commands(request);
+    let further = further_commands(request)?;
     if further.is_empty()
         && let Some(command) = first
     {
