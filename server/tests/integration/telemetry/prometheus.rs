@@ -65,6 +65,7 @@ async fn dashboard_has_data_and_a_killed_node_fires_its_alert() {
     let client = connect(&cluster).await;
     load(&client, "first").await;
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
+    kvctl(&cluster, &["keyspace", "alter", "default", "--max-bytes", "64MiB"]).await.ok();
     let loading = async {
         for number in 0.. {
             load(&client, &format!("k{number}")).await;
