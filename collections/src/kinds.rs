@@ -5,7 +5,7 @@
 
 use crate::{Collection, Element, Error, Kind, Pages, Result, edit::Write, page::Key, store::Store};
 use bytes::Bytes;
-use std::ops::{Bound, Range};
+use std::ops::{Bound, Range, RangeBounds};
 
 /// Defines a kind's type, with the methods that all kinds have. `$item` turns an element into what reads return.
 macro_rules! kind {
@@ -184,9 +184,21 @@ impl SortedSet {
         self.ranks_between(pages, start, end)
     }
 
-    /// The ranks of the members within the bounds, if all scores are equal. The range is never inverted.
+    /// The ranks of the members within the bounds. The range is never inverted.
+    ///
+    /// If the scores differ, the members may be in any order. It then reads them all, and returns the first run of
+    /// members that are within the bounds.
     pub fn ranks_by_member(&self, pages: &mut dyn Pages, min: Bound<&[u8]>, max: Bound<&[u8]>) -> Result<Range<u64>> {
         let Some(first) = self.0.range(pages, 0..1)?.pop() else { return Ok(0..0) };
+        let last = self.0.range(pages, self.len() - 1..self.len())?;
+        let is_bounded = min != Bound::Unbounded || max != Bound::Unbounded;
+        if is_bounded && last.iter().any(|last| last.score != first.score) {
+            let all = self.0.range(pages, 0..self.len())?;
+            let is_within = |element: &Element| RangeBounds::<[u8]>::contains(&(min, max), &element.name[..]);
+            let start = all.iter().position(is_within).unwrap_or(all.len());
+            let count = all[start..].iter().take_while(|element| is_within(element)).count();
+            return Ok(start as u64..(start + count) as u64);
+        }
         let after = |member: &[u8]| [member, &[0]].concat();
         let start = match min {
             Bound::Included(member) => Some(member.to_vec()),

@@ -309,9 +309,10 @@ fn scan_returns_what_is_present_throughout() {
 
 #[test]
 fn member_bounds_select_ranks() {
-    for count in [0, 10, 300] {
+    for (count, score_step) in [(0, 0.0), (10, 0.0), (300, 0.0), (10, 1.0), (300, 1.0)] {
         let names: Vec<Bytes> = (0..count).map(|number| text(format!("{:03}", number * 2))).collect();
-        let entries: Vec<(Bytes, f64)> = names.iter().map(|name| (name.clone(), 1.5)).collect();
+        let scores = (0..300u32).map(|rank| 1.5 + f64::from(rank / 2) * score_step);
+        let entries: Vec<(Bytes, f64)> = names.iter().cloned().zip(scores).collect();
         let mut set = with!(Collection::new(Kind::SortedSet).with_sizes(TINY), SortedSet, set => set);
         set.insert(&mut NoPages, &entries).unwrap();
         let limits: [&[u8]; 6] = [b"", b"004", b"005", b"01", b"400", b"z"];

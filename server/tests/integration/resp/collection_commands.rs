@@ -104,3 +104,15 @@ fn scans_return_what_stays(redis: &mut Redis, members: &BTreeSet<String>) {
         assert_eq!(&seen, members, "{scan}");
     }
 }
+
+#[tokio::test]
+async fn range_by_name_stays_within_its_bounds_when_scores_differ() {
+    let cluster = super::start(1).await;
+    let mut redis = super::Redis::connect(&cluster.nodes[0], 0);
+    redis.expect("ZADD names 1 a 2 z 3 c 4 d 5 b", ":5");
+    redis.expect("ZRANGEBYLEX names [c [d", "*2 $1 c $1 d");
+    redis.expect("ZREVRANGEBYLEX names [d [c LIMIT 0 1", "*1 $1 d");
+    redis.expect("ZLEXCOUNT names (d +", ":1");
+    redis.expect("ZREMRANGEBYLEX names (d +", ":1");
+    redis.expect("ZRANGEBYLEX names - +", "*4 $1 a $1 c $1 d $1 b");
+}
