@@ -1,6 +1,5 @@
 """Measures lookups, the cost of an index and a group-by without the mirror, and prints a Markdown table. Linux only.
 
-    pip install duckdb
     ./dev bench build
     python3 benches/lookups.py bin --rows 10000000
 

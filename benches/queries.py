@@ -24,8 +24,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import duckdb
-
 SQL = "select carrier, count(*), avg(dep_delay) from flights group by carrier"
 KEY = "{time_hour}/{carrier}{flight}/{origin}"
 SHARDS, NODES = 8, 3
@@ -38,6 +36,7 @@ class Cluster:
     binaries: Path
     endpoints: str
     admin_ports: list[int]
+    redis_ports: list[int]
     pids: list[int]
 
     def kvctl(self, *arguments: str) -> str:
@@ -108,13 +107,15 @@ def free_ports(count: int) -> list[int]:
 
 
 @contextlib.contextmanager
-def start_cluster(binaries: Path) -> Iterator[Cluster]:
-    ports = free_ports(3 * NODES)
-    clients, peers, admins = ports[0::3], ports[1::3], ports[2::3]
+def start_cluster(binaries: Path, relay: Callable[[int], int] = lambda port: port) -> Iterator[Cluster]:
+    """`relay` gives the port at which the other nodes reach a peer port."""
+    ports = free_ports(4 * NODES)
+    clients, peers, admins, redis = ports[0::4], ports[1::4], ports[2::4], ports[3::4]
+    relays = [relay(port) for port in peers]
     with tempfile.TemporaryDirectory(prefix="kvquery-") as root, contextlib.ExitStack() as stack:
         subprocess.run([binaries / "kvd", "--new-cluster-key", f"{root}/key"], check=True)
         shared = f'[log]\nfilter = "error"\n[cluster]\nid = "{"ab" * 16}"\nkey_file = "{root}/key"\n' + "".join(
-            f'[[cluster.nodes]]\nid = {n + 1}\nclient = "127.0.0.1:{clients[n]}"\npeer = "127.0.0.1:{peers[n]}"\n'
+            f'[[cluster.nodes]]\nid = {n + 1}\nclient = "127.0.0.1:{clients[n]}"\npeer = "127.0.0.1:{relays[n]}"\n'
             for n in range(NODES)
         )
         pids = []
@@ -122,13 +123,14 @@ def start_cluster(binaries: Path) -> Iterator[Cluster]:
             config = Path(root, f"{n}.toml")
             config.write_text(
                 f'[node]\nid = {n + 1}\ndata = "{root}/{n}"\nlisten_client = "127.0.0.1:{clients[n]}"\n'
+                f'listen_redis = "127.0.0.1:{redis[n]}"\n'
                 f'listen_peer = "127.0.0.1:{peers[n]}"\nlisten_admin = "127.0.0.1:{admins[n]}"\n{shared}'
             )
             process = stack.enter_context(subprocess.Popen([binaries / "kvd", "--config", config]))
             stack.callback(process.kill)
             pids.append(process.pid)
         wait_until(lambda: all(page(port, "/readyz") for port in admins))
-        yield Cluster(binaries, ",".join(f"127.0.0.1:{port}" for port in clients), admins, pids)
+        yield Cluster(binaries, ",".join(f"127.0.0.1:{port}" for port in clients), admins, redis, pids)
 
 
 def row(what: str, target: str, result: str) -> None:
@@ -146,6 +148,8 @@ def in_turn(rounds: int, *sides: Callable[[], float]) -> list[list[float]]:
 
 
 def measure_queries(cluster: Cluster, file: Path, copies: int, rounds: int) -> None:
+    import duckdb  # Here, so that the scripts that share the cluster do not need it.
+
     database = duckdb.connect()
     database.execute("create table flights as select * from read_csv(?, nullstr='NA', sample_size=-1)", [str(file)])
     expected = {carrier: (count, mean) for carrier, count, mean in database.execute(SQL).fetchall()}
