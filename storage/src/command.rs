@@ -119,6 +119,14 @@ impl Command {
         let part = if let Command::Txn(command) = self { command.part() } else { None };
         part.into_iter().flat_map(|part| &part.steps).map(|(_, step)| step)
     }
+
+    /// The bytes that its splices expand to.
+    #[must_use]
+    pub fn expanded_bytes(&self) -> usize {
+        self.steps()
+            .map(|step| if let Step::SpliceCollection(splice) = step { splice.expanded_bytes() } else { 0 })
+            .sum()
+    }
 }
 
 impl From<TxnCommand> for Command {

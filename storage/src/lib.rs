@@ -48,6 +48,7 @@ pub mod mutate;
 pub mod pages;
 pub mod planted;
 pub mod runtime;
+pub mod splice;
 pub mod split;
 pub mod txn;
 

@@ -221,8 +221,11 @@ fn choose<T>(items: &[T], random: u64) -> Option<&T> {
 fn data_key(step: &Step) -> Option<&Bytes> {
     match step {
         Step::Write(Table::Data, operation) => Some(operation.key()),
-        Step::Get(Key(Table::Data, key)) | Step::Check(Key(Table::Data, key), _) => Some(key),
+        Step::Get(Key(Table::Data, key))
+        | Step::Head(Key(Table::Data, key))
+        | Step::Check(Key(Table::Data, key), _) => Some(key),
         Step::PutCollection(put) => Some(&put.key),
+        Step::SpliceCollection(splice) => Some(&splice.key),
         Step::ReadPages(read) => Some(&read.key),
         _ => None,
     }

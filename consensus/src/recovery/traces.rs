@@ -70,6 +70,7 @@ impl Trace {
             match step {
                 Step::Write(Table::Data, operation) => self.add_key(operation.key()),
                 Step::PutCollection(put) => self.add_key(&put.key),
+                Step::SpliceCollection(splice) => self.add_key(&splice.key),
                 _ => {}
             }
         }

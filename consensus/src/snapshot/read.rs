@@ -124,9 +124,15 @@ pub(super) async fn transact(
     keyspaces.dedup();
     check_id(router, id, &keyspaces)?;
     let only_reads = |action: &Action| match action {
-        Action::Get(_) | Action::Check(..) | Action::Scan(..) | Action::CheckRange(_) | Action::ReadPages(_) => true,
+        Action::Get(_)
+        | Action::Head(_)
+        | Action::Check(..)
+        | Action::Scan(..)
+        | Action::CheckRange(_)
+        | Action::ReadPages(_) => true,
         Action::Write(..)
         | Action::PutCollection(_)
+        | Action::SpliceCollection(_)
         | Action::Watch(_)
         | Action::CheckWatch(..)
         | Action::BreakWatches(_) => false,

@@ -663,7 +663,9 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
         }
         Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
         Step::PutCollection(put) => put.condition != Condition::Always,
+        Step::SpliceCollection(_) => true,
         Step::Get(_)
+        | Step::Head(_)
         | Step::ReadPages(_)
         | Step::DeleteVersion(..)
         | Step::Scan(..)

@@ -49,6 +49,7 @@ use kvorum_storage::{
     command::Previous,
     cp_shard::Row,
     pages::StoredPage,
+    splice::CollectionSplice,
     txn::{Pending, TxnCommand, TxnOutcome},
 };
 use plan::Plan;
@@ -68,6 +69,8 @@ pub enum Action {
     /// A put can attach its key to a lease of its keyspace.
     Write(Operation, Option<LeaseId>),
     Get(Bytes),
+    /// A get without the value and the descriptor. Needs [`Feature::ValuelessReads`].
+    Head(Bytes),
     Check(Bytes, Condition),
     /// The first rows of a range in key order; a limit of 0 returns all. Only in a read-only transaction.
     Scan(PlacementRange, u32),
@@ -79,6 +82,8 @@ pub enum Action {
     CheckWatch(Bytes, Version),
     /// Fails the key's watchers as a write would. The transaction must also delete the key, which locks it.
     BreakWatches(Bytes),
+    /// Stands for a `PutCollection`. Needs [`Feature::Splices`].
+    SpliceCollection(CollectionSplice),
     /// Writes a collection's row and edits its pages. It and the next need the feature version of collections.
     PutCollection(CollectionPut),
     /// Only in a read-only transaction. It waits for no lock, since a page never changes.

@@ -87,6 +87,10 @@ impl<'a> Shards<'a> {
         };
         Ok(match action {
             Action::Get(key) => single(key, &Step::Get),
+            Action::Head(key) => {
+                self.map.require(Feature::ValuelessReads).map_err(|it| it.malformed("cluster"))?;
+                single(key, &Step::Head)
+            }
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
             Action::Watch(key) => {
                 let (shard, key) = self.place(key);
@@ -131,6 +135,13 @@ impl<'a> Shards<'a> {
             Action::PutCollection(put) => {
                 let (shard, Key(_, key)) = self.place(&put.key);
                 vec![(shard, Step::PutCollection(Arc::new(CollectionPut { key, ..put.clone() })))]
+            }
+            Action::SpliceCollection(splice) => {
+                self.map.require(Feature::Splices).map_err(|it| it.malformed("cluster"))?;
+                let (shard, Key(_, key)) = self.place(&splice.key);
+                let mut placed = splice.clone();
+                placed.key = key;
+                vec![(shard, Step::SpliceCollection(Arc::new(placed)))]
             }
             Action::ReadPages(read) => {
                 let (shard, Key(_, key)) = self.place(&read.key);
@@ -261,6 +272,7 @@ fn last_writes(actions: &[(KeyspaceId, Action)]) -> BTreeMap<(KeyspaceId, Bytes)
         let (key, lease) = match action {
             Action::Write(operation, lease) => (operation.key(), *lease),
             Action::PutCollection(put) => (&put.key, None),
+            Action::SpliceCollection(splice) => (&splice.key, None),
             _ => continue,
         };
         let key = (*keyspace, key.clone());
@@ -293,7 +305,14 @@ fn check_collections_supported(map: &ClusterMap, request: &Request) -> Result<()
 fn check_shape(request: &Request) -> Result<(), Refused> {
     let has = |wanted: fn(&Action) -> bool| request.actions.iter().any(|(_, action)| wanted(action));
     let writes = has(|action| {
-        matches!(action, Action::Write(..) | Action::PutCollection(_) | Action::Watch(_) | Action::BreakWatches(_))
+        matches!(
+            action,
+            Action::Write(..)
+                | Action::PutCollection(_)
+                | Action::SpliceCollection(_)
+                | Action::Watch(_)
+                | Action::BreakWatches(_)
+        )
     });
     let (field, problem) = match request.id {
         _ if request.actions.is_empty() => ("operations", "is empty: a transaction has at least one"),
@@ -350,6 +369,7 @@ impl Layout<'_> {
         match action {
             Some((keyspace, Action::Write(operation, _))) => self.0[keyspace].place(operation.key()).0,
             Some((keyspace, Action::PutCollection(put))) => self.0[keyspace].place(&put.key).0,
+            Some((keyspace, Action::SpliceCollection(splice))) => self.0[keyspace].place(&splice.key).0,
             _ => ShardId(0),
         }
     }

@@ -7,11 +7,11 @@ use super::{
     reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     statistics::Lookups,
     store::Commit,
-    view::{self, Content, Entries, Fetched, Item, Key, View},
+    view::{self, Content, Entries, Fetched, Item, Key, PageMap, View},
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Version,
+    Expiry, Feature, Version,
     collection::{Descriptor, Kind},
     frame::{Condition, Entry},
 };
@@ -19,6 +19,7 @@ use kvorum_server_core::{
     frontend::KeyRange,
     services::txn::{CollectionWrite, Step},
 };
+use kvorum_storage::splice::SpliceBase;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What commands do, given the state that was fetched.
@@ -36,6 +37,8 @@ pub struct Evaluation {
     tested: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Item>>,
     discarded: BTreeSet<Key>,
+    /// The stored pages that were read, if it writes.
+    pages: PageMap,
 }
 
 /// The replies to the commands that have run so far.
@@ -116,6 +119,20 @@ fn collection_write(
     Some(CollectionWrite { element_bytes: item.element_bytes, is_shrinking, ..write })
 }
 
+/// The row that a write replaces, with the replaced pages that were read.
+fn splice_base(old: &Entry, write: &CollectionWrite, fetched: &PageMap) -> Option<SpliceBase> {
+    let descriptor = old.descriptor()?;
+    let mut pages = Vec::new();
+    if let Some(paging) = &descriptor.paging {
+        for id in &write.edits.removed {
+            if let Some(page) = fetched.get(&(paging.generation, *id)) {
+                pages.push((*id, page.clone()));
+            }
+        }
+    }
+    Some(SpliceBase { value: old.value.clone(), descriptor, pages })
+}
+
 impl Replies {
     /// Adds the reply to the command that has just run. Its error fails all commands.
     pub fn add(&mut self, view: &mut View<'_>, command: &Command, reply: Reply) -> Result<()> {
@@ -137,10 +154,23 @@ impl Replies {
 
 impl Evaluation {
     pub fn new(view: View<'_>, replies: Replies) -> Evaluation {
-        let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, .. } = view;
+        let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, pages, .. } = view;
+        let pages = if writes.is_empty() { PageMap::new() } else { pages };
         let replies = replies.replies;
         let tracked = BTreeSet::new();
-        Evaluation { replies, db, reads, tracked, publications, lookups, collection_kind, tested, writes, discarded }
+        Evaluation {
+            replies,
+            db,
+            reads,
+            tracked,
+            publications,
+            lookups,
+            collection_kind,
+            tested,
+            writes,
+            discarded,
+            pages,
+        }
     }
 
     /// A watch is a read, and a test that an absent key stays so.
@@ -184,7 +214,10 @@ impl Evaluation {
                     }
                 }
                 Some(item) => {
-                    if let Some(write) = collection_write(name, item, old, condition.clone(), server) {
+                    if let Some(mut write) = collection_write(name, item, old, condition.clone(), server) {
+                        if server.frontend.node.map().has(Feature::Splices) {
+                            write.base = old.and_then(|old| splice_base(old, &write, &self.pages));
+                        }
                         commit.collections.push((*db, write));
                         continue;
                     }

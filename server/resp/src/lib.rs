@@ -23,6 +23,7 @@ mod evaluation;
 mod glob;
 mod group_commit;
 mod key_counts;
+mod large_reads;
 mod many_keys;
 mod pages;
 mod parse;

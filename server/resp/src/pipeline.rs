@@ -7,6 +7,7 @@
 //! **Invariant.** A run starts only after the one before it has been answered.
 
 use super::{
+    large_reads::heads_with_gets,
     parse,
     reply::{Code, Error, NOT_AN_INTEGER, Output, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
@@ -244,9 +245,11 @@ async fn write_ap(
         }
     }
     let level = level_of_deletes(keyspace);
-    let found = match store.read_each(db, &keys, level).await {
+    let found = match heads_with_gets(store, db, &keys, level).await {
         // A full replica refuses read repair but takes deletes, and the count must not stop them.
-        Err(error) if error.code == Code::TryAgain && level.is_some() => store.read_each(db, &keys, None).await?,
+        Err(error) if error.code == Code::TryAgain && level.is_some() => {
+            heads_with_gets(store, db, &keys, None).await?
+        }
         found => found?,
     };
     let mut results = store.write_each(keyspace, &operations).await;

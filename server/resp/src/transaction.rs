@@ -6,6 +6,7 @@
 use super::{
     commands::Command,
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
+    large_reads::{fetch_apart, fetch_together},
     pages::PageReads,
     pubsub,
     reply::{Code, Error, Result},
@@ -176,16 +177,16 @@ impl Transaction<'_> {
                 // A snapshot would wait for the reservation, under which a large read gets its pages first.
                 is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
                 stored = if keys.len() > 1 && is_snapshot && level.is_some() {
-                    fetch_together(self.store, keys).await?
+                    fetch_together(self.store, self.commands, keys).await?
                 } else {
-                    fetch_each(self.store, keys, level).await?
+                    fetch_apart(self.store, self.commands, keys, level).await?
                 };
             } else if is_snapshot || evaluation.has_writes() || self.has_watched_change(&stored) {
                 return Ok((evaluation, Fetched { entries: stored, ..Fetched::default() }));
             } else {
                 // The snapshot would wait for the reservation.
                 optimistic::release(&self.call(), reservation).await;
-                stored = fetch_together(self.store, stored.into_keys().collect()).await?;
+                stored = fetch_together(self.store, self.commands, stored.into_keys().collect()).await?;
                 is_snapshot = true;
             }
         }
@@ -317,11 +318,6 @@ impl Transaction<'_> {
             name => name.to_uppercase(),
         }
     }
-}
-
-async fn fetch_together(store: &mut Store, keys: BTreeSet<Key>) -> Result<Entries> {
-    let entries = store.read_together(keys.iter().cloned().collect()).await?;
-    Ok(keys.into_iter().zip(entries).collect())
 }
 
 pub async fn fetch_each(store: &mut Store, keys: BTreeSet<Key>, level: Option<ReadLevel>) -> Result<Entries> {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   put           key │ value │ descriptor │ added: (id │ page) … │ removed: id … │ ttl_ms? │ condition
+//!   splice        key │ version │ ttl_ms? │ generation │ ids │ (literal │ start │ length) … │ checksum
 //!   read          key │ generation │ ids │ bytes max
 //!   page change   generation │ added ids │ removed ids
 //!
@@ -16,6 +17,7 @@ use super::{
 use crate::{
     pages::{CollectionPut, GarbageMark, PageChange, PageCounts, PageRead, StoredPage},
     record,
+    splice::{CollectionSplice, delta::Piece},
 };
 use bytes::Bytes;
 use kvorum_api::collection::{Descriptor, PageEdits, PageId};
@@ -30,6 +32,8 @@ with!(Descriptor, |writer, it| writer.bytes(&it.encode()), |reader| {
 
 record!(PageEdits { added, removed });
 record!(CollectionPut { key, value, descriptor, edits, ttl_ms, condition });
+record!(CollectionSplice { key, version, ttl_ms, generation, base_pages, pieces, checksum });
+record!(Piece { literal, start, length });
 record!(PageRead { key, generation, ids, bytes_max });
 record!(StoredPage { key, generation, id, bytes });
 record!(PageCounts { pages, marks });
@@ -193,6 +197,51 @@ mod tests {
         check_field(&result, "u32:6 0 2 u32:0 u32:2 0 1 text:p");
         check_field(&vec![Cause::WrongType, Cause::OutOfMemory], "u32:2 9 10");
         assert_eq!(encode_outcomes(&[Outcome::OutOfMemory]), golden("1 u32:1 9"));
+    }
+
+    /// It copies the old value, the descriptor and the page, which fixes the layout of a base and a target.
+    fn splice() -> CollectionSplice {
+        let piece = |words: &str, start, length| Piece { literal: golden(words), start, length };
+        CollectionSplice {
+            key: "k".into(),
+            version: Version::default(),
+            ttl_ms: Some(6),
+            generation: 2,
+            base_pages: vec![5],
+            pieces: vec![
+                piece("u32:1", 0, 1),
+                piece("u32:28", 1, 28),
+                piece("u32:1 u64:4 u32:1", 29, 1),
+                piece("u32:1 u64:5", 0, 0),
+            ],
+            checksum: xxhash_rust::xxh3::xxh3_64(&golden(&format!("text:v {DESCRIPTOR} {EDITS}"))),
+        }
+    }
+
+    fn expand(splice: &CollectionSplice) -> Option<CollectionPut> {
+        splice.expand(Some(&typed_entry()), |_| Ok(vec![Some("p".into())])).unwrap()
+    }
+
+    #[test]
+    fn splice_and_head_have_golden_bytes() {
+        let put = CollectionPut { condition: Condition::Absent, ..expand(&splice()).unwrap() };
+        assert_eq!(Step::PutCollection(Arc::new(put)), steps()[0]);
+        let pieces = vec![Piece { literal: "n".into(), start: 7, length: 8 }];
+        let step = Step::SpliceCollection(Arc::new(CollectionSplice { pieces, checksum: 9, ..splice() }));
+        check_field(&step, &format!("13 text:k {VERSION} 1 u64:6 u64:2 u32:1 u64:5 u32:1 text:n u32:7 u32:8 u64:9"));
+        check_field(&Step::Head(Key(Table::Data, "k".into())), "14 0 text:k");
+    }
+
+    #[test]
+    fn fuzz_splice_is_rejected_or_gives_its_contents() {
+        let valid = encode_row(&splice());
+        bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
+            for bytes in raw_and_mutated(&valid, input) {
+                let Ok(read) = field::decode::<CollectionSplice, _>("splice", bytes.clone(), 1) else { continue };
+                assert_eq!(encode_row(&read), bytes);
+                assert!(expand(&read).is_none_or(|put| put.descriptor == descriptor() && put.edits == edits()));
+            }
+        });
     }
 
     #[test]

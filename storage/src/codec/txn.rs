@@ -12,6 +12,7 @@
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
 //!             8 attach │ key │ lease    9 ensure │ key    10 remove │ key
 //!             11 put collection │ see `pages`    12 read pages │ see `pages`
+//!             13 splice collection │ see `pages`    14 head │ key
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
 //!             9 sealed │ see `split`    10 split refused │ refusal    11 keeps only keys
@@ -190,6 +191,8 @@ tagged!(Step {
     10 => Remove { 0: key },
     11 => PutCollection { 0: put },
     12 => ReadPages { 0: read },
+    13 => SpliceCollection { 0: splice },
+    14 => Head { 0: key },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },

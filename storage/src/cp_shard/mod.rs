@@ -81,6 +81,7 @@ use crate::{
     error::StorageError,
     keys::{self, MetaKind, pages::Generation},
     pages::PageRead,
+    splice::CollectionSplice,
     split::{Sealed, SplitCommand},
     txn::{
         Step, Table, Target, TxnCommand,
@@ -112,6 +113,8 @@ use tokio::sync::watch;
 
 /// The most operations that are applied inline on an async runtime thread.
 const INLINE_OPERATIONS_MAX: usize = 64;
+/// The most bytes that splices expand to in an inline apply.
+const INLINE_EXPANDED_BYTES_MAX: usize = 64 << 10;
 
 /// A view and the state read from it.
 type Pinned = (Arc<dyn View>, ShardState);
@@ -279,6 +282,15 @@ impl CpShard {
             let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
             matches!(found, Ok(CachedRead::Known(row)) if !row.as_ref().is_some_and(expires_next))
         };
+        let mut expanded_bytes = 0;
+        let mut expands_inline = |splice: &CollectionSplice| {
+            expanded_bytes += splice.expanded_bytes();
+            let generation = Generation { keyspace: self.spec.keyspace, key: &splice.key, number: splice.generation };
+            let mut pages = splice.base_pages.iter().map(|id| generation.page_key(*id));
+            expanded_bytes <= INLINE_EXPANDED_BYTES_MAX
+                && (state.history.is_none() || splice.generation == 0)
+                && pages.all(|page| self.engine.get_buffered(ColumnFamily::Locks, &page).is_some())
+        };
         let is_known = |request: &Option<RequestId>| request.is_none_or(|request| dedup.is_cached(request.client));
         entries.iter().all(|entry| match &entry.payload {
             LogPayload::Blank | LogPayload::Membership(_) => true,
@@ -299,6 +311,7 @@ impl CpShard {
                     other => other.part().iter().flat_map(|part| &part.steps).all(|(_, step)| {
                         matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key))
                             && !matches!(step, Step::PutCollection(put) if reads_pages(&put.edits))
+                            && !matches!(step, Step::SpliceCollection(splice) if !expands_inline(splice))
                     }),
                 },
                 Command::Backup(command) => matches!(**command, BackupCommand::Barrier),

@@ -24,6 +24,7 @@ use crate::{
     cp_shard::Row,
     history::{HistoryGrant, HistoryRefusal},
     pages::{CollectionPut, PageRead},
+    splice::CollectionSplice,
     split::{Sealed, SplitRefusal},
 };
 use bytes::Bytes;
@@ -94,6 +95,8 @@ impl Span {
 pub enum Step {
     Write(Table, Operation),
     Get(Key),
+    /// Returns the entry with an empty value and no descriptor. Needs feature version 6.
+    Head(Key),
     Check(Key, Condition),
     /// Gives the row a new version; fails if it is absent.
     Touch(Key),
@@ -111,6 +114,8 @@ pub enum Step {
     Remove(Key),
     /// Writes a collection's row and edits its pages. Needs feature version 5.
     PutCollection(Arc<CollectionPut>),
+    /// Stands for a `PutCollection`. Needs feature version 6.
+    SpliceCollection(Arc<CollectionSplice>),
     /// Returns stored pages, and takes no lock. A repeated outcome lacks them. Needs feature version 5.
     ReadPages(PageRead),
 }
@@ -131,7 +136,7 @@ impl Step {
     pub(crate) fn target(&self) -> Target<'_> {
         match self {
             Step::Write(table, operation) => Target::Row { table: *table, key: operation.key(), is_write: true },
-            Step::Get(Key(table, key)) | Step::Check(Key(table, key), _) => {
+            Step::Get(Key(table, key)) | Step::Head(Key(table, key)) | Step::Check(Key(table, key), _) => {
                 Target::Row { table: *table, key, is_write: false }
             }
             Step::Touch(Key(table, key))
@@ -140,6 +145,7 @@ impl Step {
             | Step::DeleteVersion(Key(table, key), _)
             | Step::Attach(Key(table, key), _) => Target::Row { table: *table, key, is_write: true },
             Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),
+            Step::SpliceCollection(splice) => Target::Row { table: Table::Data, key: &splice.key, is_write: true },
             Step::PutCollection(put) => Target::Row { table: Table::Data, key: &put.key, is_write: true },
             Step::ReadPages(read) => Target::Pages(&read.key),
         }

@@ -390,7 +390,9 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Txn(_) => command.steps().any(|step| {
             matches!(
                 step,
-                Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }) | Step::PutCollection(_)
+                Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. })
+                    | Step::PutCollection(_)
+                    | Step::SpliceCollection(_)
             )
         }),
     }

@@ -101,8 +101,9 @@ impl ProposalQueue {
     /// through the handle. Retries join only at a leader: a deposed one must redirect them.
     pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes, is_leader: bool) -> ReplyHandle {
         let (handle, responders) = reply_channel(commands.len());
-        let weighed = commands.into_iter().map(|command| (COMMAND_BYTES + encoded_command_bytes(&command), command));
-        let weighed: Vec<_> = weighed.collect();
+        // Splices count as expanded, which bounds the memory that applying one entry takes.
+        let weigh = |command: &Command| COMMAND_BYTES + encoded_command_bytes(command) + command.expanded_bytes();
+        let weighed: Vec<_> = commands.into_iter().map(|command| (weigh(&command), command)).collect();
         let mut is_full = false;
         let mut state = self.state.lock();
         for ((weight, command), responder) in weighed.into_iter().zip(responders) {

@@ -91,7 +91,7 @@ pub struct View<'a> {
     pub lookups: Lookups,
     stored: Cow<'a, Entries>,
     listings: BTreeMap<Key, Listing>,
-    pages: PageMap,
+    pub pages: PageMap,
     /// Collections as they are stored.
     opened: BTreeMap<Key, Item>,
     savepoints: Vec<Savepoint>,

@@ -17,6 +17,39 @@ async fn large_transactions_are_atomic_up_to_their_limits() {
     limits(&mut Redis::connect(node, 0));
 }
 
+#[tokio::test]
+async fn commands_of_many_large_values_work_and_stay_atomic() {
+    let cluster = start(1).await;
+    let node = &cluster.nodes[0];
+    let value = "v".repeat(1_000_000);
+    // Together the values exceed a reply.
+    for db in [1, 2] {
+        let mut redis = Redis::connect(node, db);
+        for number in 0..70 {
+            redis.expect(&format!("SET page:{number} {value} EXAT 4102444800"), "+OK");
+        }
+        redis.expect(&with_keys("EXISTS", 71, ""), ":70");
+        redis.expect("EXPIRETIME page:0", ":4102444");
+    }
+    Redis::connect(node, 2).expect(&with_keys("DEL", 71, ""), ":70");
+
+    let mut redis = Redis::connect(node, 1);
+    redis.expect("MSET a 0 z 0", "+OK");
+    let mut reader = Redis::connect(node, 1);
+    let reply = std::thread::scope(|scope| {
+        let read = scope.spawn(|| reader.call(&with_keys("MGET a z", 30, "")));
+        let mut number = 0;
+        while !read.is_finished() {
+            number += 1;
+            redis.expect(&format!("MSET a {number} z {number}"), "+OK");
+        }
+        read.join().unwrap()
+    });
+    let values = strings(&reply);
+    assert!(values[0] == values[1] && values[2..] == [value.as_str(); 30], "{reply:.300}");
+    assert_eq!(redis.exec(&for_each_key("UNLINK", 70, "")), format!("*70{}", " :1".repeat(70)));
+}
+
 /// A command with `count` keys, each followed by `suffix`.
 fn with_keys(name: &str, count: usize, suffix: &str) -> String {
     let mut command = name.to_owned();
@@ -67,7 +100,7 @@ fn limits(redis: &mut Redis) {
     let reply = redis.call(&with_keys("MSET", KEYS_MAX + 1, " x"));
     assert!(reply.starts_with("-ERR") && reply.contains("txn_operations_max is 100000"), "{reply}");
 
-    // More than a transaction can read: `MGET` runs in parts, and a delete reads no value.
+    // More than a transaction can read: `MGET` reads in parts, and a delete reads no value.
     let value = format!(" {}", "v".repeat(12_000));
     let reply = redis.exec(&for_each_key("SET", 1_500, &value));
     assert!(reply.starts_with("-ERR") && reply.contains("txn_bytes_max"), "{reply:.300}");

@@ -23,6 +23,7 @@ mod libraries;
 mod pubsub;
 pub mod readers;
 mod scripts;
+mod splices;
 mod tracking;
 mod valkey;
 

@@ -75,6 +75,7 @@ pub fn commands_growth_max(commands: &[Command]) -> u64 {
     let step_bytes = |step: &Step| match step {
         Step::Write(_, operation) => operation_bytes(operation),
         Step::PutCollection(put) => put.bytes(),
+        Step::SpliceCollection(splice) => splice.expanded_bytes(),
         Step::Ensure(Key(_, key)) => key.len(),
         _ => 0,
     };

@@ -144,7 +144,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Whether the batch should be written before the next entry is applied.
     pub(super) fn is_full(&self) -> bool {
-        self.undo.is_batch_full()
+        self.undo.is_batch_full() || self.overlay.is_full()
     }
 
     /// Applies one entry. One outcome per command.

@@ -17,6 +17,8 @@ use kvorum_api::LogPosition;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
+const BATCH_BYTES_MAX: usize = 32 << 20;
+
 /// The engine as it will be once the batch is written.
 pub(crate) struct BatchOverlay<'a> {
     engine: &'a dyn Engine,
@@ -61,6 +63,11 @@ impl<'a> BatchOverlay<'a> {
             Some(pending) => Some(pending.cloned()),
             None => self.engine.get_buffered(column, key),
         }
+    }
+
+    /// Whether the batch should take no further entry. Small entries can fill it, because splices expand.
+    pub(crate) fn is_full(&self) -> bool {
+        self.batch.bytes() >= BATCH_BYTES_MAX
     }
 
     /// Whether the batch so far edits a key.

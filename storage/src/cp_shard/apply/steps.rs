@@ -16,6 +16,7 @@ use crate::{
     keys::{self, MetaKind, pages::Generation},
     pages::{CollectionPut, PageRead, merge_edits},
     planted,
+    splice::{CollectionSplice, PART_BYTES_MAX},
     txn::{
         Cause, Failure, Key, Span, Step, StepResult, Table, Target, Verdict, fingerprint, lease::LeaseId,
         table::Intent, watch::is_marker,
@@ -105,6 +106,8 @@ struct Evaluator<'a, Source> {
     /// The user's stored rows that steps have named, even if expired, and the bytes of their values.
     stored_rows: usize,
     stored_bytes: usize,
+    /// What splices have expanded to.
+    expanded_bytes: usize,
 }
 
 /// The engine's key of a row.
@@ -143,6 +146,7 @@ pub(crate) fn evaluate_steps(
         bytes_read: 0,
         stored_rows: 0,
         stored_bytes: 0,
+        expanded_bytes: 0,
     };
     let mut results = Vec::new();
     for (at, step) in steps {
@@ -166,9 +170,17 @@ impl<Source: RowSource> Evaluator<'_, Source> {
     fn step(&mut self, step: &Step, result: &mut StepResult) -> Result<(), Stop> {
         match step {
             Step::Write(table, operation) => self.write(*table, operation, result)?,
-            Step::PutCollection(put) => self.put_collection(put)?,
+            Step::PutCollection(put) => {
+                let found = self.find(&Key(Table::Data, put.key.clone()))?;
+                self.put_collection(put, found)?;
+            }
+            Step::SpliceCollection(splice) => self.splice_collection(splice)?,
             Step::ReadPages(read) => result.pages = self.source.pages(self.spec, read)?,
             Step::Get(key) => result.found = previous(self.find(key)?.as_ref()),
+            Step::Head(key) => {
+                let head = self.find(key)?.map(|entry| Entry { value: Some(Bytes::new()), collection: None, ..entry });
+                result.found = previous(head.as_ref());
+            }
             Step::Check(key, condition) => {
                 let found = self.find(key)?;
                 require(condition, found.as_ref()).map_err(|_| failure(key, Cause::Condition, found.as_ref()))?;
@@ -255,9 +267,21 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         Ok(())
     }
 
-    fn put_collection(&mut self, put: &CollectionPut) -> Result<(), Stop> {
-        let key = Key(Table::Data, put.key.clone());
+    fn splice_collection(&mut self, splice: &CollectionSplice) -> Result<(), Stop> {
+        self.expanded_bytes += splice.expanded_bytes();
+        if self.expanded_bytes > PART_BYTES_MAX {
+            return Err(Stop::Failed(Cause::TooManyBytes, Previous::NotRequested));
+        }
+        let key = Key(Table::Data, splice.key.clone());
         let found = self.find(&key)?;
+        match splice.expand(found.as_ref(), |read| self.source.pages(self.spec, read))? {
+            Some(put) => self.put_collection(&put, found),
+            None => Err(failure(&key, Cause::Condition, found.as_ref())),
+        }
+    }
+
+    fn put_collection(&mut self, put: &CollectionPut, found: Option<Entry>) -> Result<(), Stop> {
+        let key = Key(Table::Data, put.key.clone());
         if require(&put.condition, found.as_ref()).is_err() || !self.edits_fit(put, &key, found.as_ref())? {
             return Err(failure(&key, Cause::Condition, found.as_ref()));
         }

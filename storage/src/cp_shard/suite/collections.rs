@@ -20,6 +20,7 @@ use crate::{
     history::{FloorCause, HistoryRefusal, HistorySettings, Moment},
     keys::{self, pages::Generation},
     pages::{CollectionPut, PageCounts, PageRead, StoredPage},
+    splice::{CollectionSplice, SpliceBase, delta::Piece},
     txn::{Cause, Commit, Key, Step, Table, TxnCommand, TxnOutcome, Verdict},
 };
 use bytes::Bytes;
@@ -34,6 +35,7 @@ pub(super) const CASES: &[Case] = &[
     ("every_removal_of_a_root_is_swept", every_removal_of_a_root_is_swept),
     ("sweep_is_bounded_and_continues_after_a_restart", sweep_is_bounded_and_continues_after_a_restart),
     ("edits_of_a_row_that_is_gone_are_refused", edits_of_a_row_that_is_gone_are_refused),
+    ("splice_expands_only_against_its_base", splice_expands_only_against_its_base),
     ("string_operations_refuse_a_collection", string_operations_refuse_a_collection),
     ("intent_keeps_its_pages_and_blocks_no_page_read", intent_keeps_its_pages_and_blocks_no_page_read),
     ("moment_has_a_whole_collection_or_is_refused", moment_has_a_whole_collection_or_is_refused),
@@ -220,6 +222,43 @@ fn edits_of_a_row_that_is_gone_are_refused(fixture: &mut dyn Fixture) {
         assert_eq!(commit(&mut replica, steps).unwrap_err().cause, Cause::Condition);
     }
     assert_eq!(audit(&replica.shard), PageCounts { pages: 1, marks: 0 });
+}
+
+fn splice_expands_only_against_its_base(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let ids: Vec<PageId> = (1..=100).collect();
+    let old = paged("k", 5, &[], &ids[..99]);
+    put_ok(&mut replica, old.clone());
+    let condition = Condition::Version(stored_rows(&replica.shard)[0].entry.version);
+    let edits = Arc::new(PageEdits { added: vec![(100, page(1))], removed: vec![1] });
+    let new = CollectionPut { condition, edits, ..paged("k", 5, &ids[..99], &ids[1..]) };
+    let descriptor = Descriptor::clone(&old.descriptor);
+    let base = SpliceBase { value: old.value.clone(), descriptor, pages: vec![(1, page(1))] };
+    let valid = CollectionSplice::of(&new, &base).unwrap();
+    let splice = |splice: CollectionSplice| Step::SpliceCollection(Arc::new(splice));
+    let copies = |count, length| {
+        let pieces = vec![Piece { literal: Bytes::new(), start: 0, length }; count];
+        vec![splice(CollectionSplice { pieces, ..valid.clone() })]
+    };
+    for steps in [
+        vec![splice(CollectionSplice { key: bytes("absent"), ..valid.clone() })],
+        vec![splice(CollectionSplice { base_pages: vec![2], ..valid.clone() })],
+        vec![splice(CollectionSplice { base_pages: vec![200], ..valid.clone() })],
+        vec![Step::Touch(Key(Table::Data, bytes("k"))), splice(valid.clone())],
+        copies(1, 10_000),
+        copies(10_000, 500),
+    ] {
+        assert_eq!(commit(&mut replica, steps).unwrap_err().cause, Cause::Condition);
+    }
+    assert_eq!(commit(&mut replica, copies(100, u32::MAX)).unwrap_err().cause, Cause::TooManyBytes);
+    replica.engine.flush().unwrap();
+    commit(&mut replica, vec![splice(valid.clone())]).unwrap();
+    assert_eq!(commit(&mut replica, vec![splice(valid)]).unwrap_err().cause, Cause::Condition);
+    replica.lose_power();
+    replica.replay(2);
+    assert_eq!(stored_rows(&replica.shard)[0].entry.collection, Some(new.descriptor));
+    assert_eq!(replica.shard.read_pages(&read_of("k", 5, &[1, 100])).unwrap(), [None, Some(page(1))]);
+    assert_eq!(audit(&replica.shard), PageCounts { pages: 99, marks: 0 });
 }
 
 fn string_operations_refuse_a_collection(fixture: &mut dyn Fixture) {

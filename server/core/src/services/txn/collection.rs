@@ -11,7 +11,11 @@ use kvorum_api::{
     frame::{Condition, Operation},
 };
 use kvorum_collections::Stored;
-use kvorum_consensus::{metadata::KeyspaceRow, txn::CollectionPut};
+use kvorum_consensus::{
+    metadata::KeyspaceRow,
+    txn::{Action, CollectionPut},
+};
+use kvorum_storage::splice::{CollectionSplice, SpliceBase};
 use std::sync::Arc;
 
 /// A put of a collection's row, with the edits of its pages.
@@ -25,6 +29,8 @@ pub struct CollectionWrite {
     pub element_bytes: usize,
     /// Whether it frees room, so that a full quota does not refuse it.
     pub is_shrinking: bool,
+    /// The version that its condition names. With it, the write may be logged as a splice.
+    pub base: Option<SpliceBase>,
 }
 
 impl CollectionWrite {
@@ -37,17 +43,18 @@ impl CollectionWrite {
             edits: Arc::new(edits),
             element_bytes: 0,
             is_shrinking: false,
+            base: None,
         }
     }
 
-    /// Its size in a log entry.
+    /// Its size in a log entry, if it is logged whole.
     pub(super) fn bytes(&self) -> usize {
         operation_bytes(&self.operation) + self.descriptor.encoded_bytes() + self.edits.bytes()
     }
 
     /// The keyspace's limit on values applies to each element, not to the row that holds several.
-    pub(super) fn validate(self, keyspace: &KeyspaceRow) -> Result<CollectionPut, Refused> {
-        let CollectionWrite { mut operation, descriptor, edits, element_bytes, .. } = self;
+    pub(super) fn validate(self, keyspace: &KeyspaceRow) -> Result<Action, Refused> {
+        let CollectionWrite { mut operation, descriptor, edits, element_bytes, base, .. } = self;
         if element_bytes > keyspace.limits.value_bytes_max {
             return Err(Refused::OverLimit {
                 field: "element",
@@ -63,7 +70,11 @@ impl CollectionWrite {
         }
         match validate::unplaced(operation, keyspace)? {
             kvorum_storage::Operation::Put { key, ttl_ms, condition, .. } => {
-                Ok(CollectionPut { key, value: row, descriptor, edits, ttl_ms, condition })
+                let put = CollectionPut { key, value: row, descriptor, edits, ttl_ms, condition };
+                match base.and_then(|base| CollectionSplice::of(&put, &base)) {
+                    Some(splice) => Ok(Action::SpliceCollection(splice)),
+                    None => Ok(Action::PutCollection(put)),
+                }
             }
             _ => Err(malformed("operations", "has a write of a collection that is no put")),
         }

@@ -53,6 +53,8 @@ pub enum Step {
         lease: Option<u64>,
     },
     Get(Bytes),
+    /// As [`Action::Head`].
+    Head(Bytes),
     Check {
         key: Bytes,
         condition: Condition,
@@ -92,6 +94,7 @@ impl Step {
             Step::PutCollection(write) => write.bytes(),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
             Step::Get(key)
+            | Step::Head(key)
             | Step::Check { key, .. }
             | Step::Watch(key)
             | Step::BreakWatches(key)
@@ -141,6 +144,7 @@ impl TxnOperation {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
             Step::PutCollection(write) => Need::read(&self.keyspace, write.operation.key()),
             Step::Get(key)
+            | Step::Head(key)
             | Step::Check { key, .. }
             | Step::Watch(key)
             | Step::BreakWatches(key)
@@ -246,8 +250,9 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
     *bytes += step.data_bytes();
     let action = match step {
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
-        Step::PutCollection(write) => Action::PutCollection(write.validate(keyspace)?),
+        Step::PutCollection(write) => write.validate(keyspace)?,
         Step::Get(wanted) => Action::Get(key(wanted)?),
+        Step::Head(wanted) => Action::Head(key(wanted)?),
         Step::Check { key: wanted, condition } => Action::Check(key(wanted)?, validate::condition(condition, limits)?),
         Step::Watch(wanted) => Action::Watch(key(wanted)?),
         Step::BreakWatches(wanted) => Action::BreakWatches(key(wanted)?),
@@ -284,7 +289,9 @@ pub(super) fn key_of(action: &Action) -> Bytes {
     match action {
         Action::Write(operation, _) => operation.key().clone(),
         Action::PutCollection(put) => put.key.clone(),
+        Action::SpliceCollection(splice) => splice.key.clone(),
         Action::Get(key)
+        | Action::Head(key)
         | Action::ReadPages(PageRead { key, .. })
         | Action::Check(key, _)
         | Action::Watch(key)
