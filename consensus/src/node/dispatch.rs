@@ -59,7 +59,10 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         MessageKind::Heartbeats => return handle_heartbeats(node, &request).await,
         MessageKind::TermCheck => check_terms(node, request.envelope.payload.clone()).map_err(refused),
         MessageKind::Transaction => node.transactions.handle(request.envelope.payload.clone()).await.map_err(refused),
-        MessageKind::Server => node.server_calls.handle(request.envelope.payload.clone()).map_err(refused),
+        MessageKind::Server => match node.server_calls.handle(request.envelope.payload.clone()) {
+            Ok(answer) => Ok(answer.await),
+            Err(why) => Err(refused(why)),
+        },
         MessageKind::Load => Box::pin(node.load.handle(request.envelope.payload.clone())).await.map_err(refused),
         MessageKind::Consumer => {
             Box::pin(node.consumers.handle(request.envelope.payload.clone())).await.map_err(refused)

@@ -11,6 +11,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _, ready};
 use kvorum_api::{Feature, NodeId, ReplicaId, limits::transfer_time};
 use kvorum_storage::journal::NODE_GROUP;
 use parking_lot::RwLock;
@@ -32,9 +33,15 @@ pub enum Topic {
     ShareUsage = 5,
     /// The body is a bounded keyspace. The answer is the node's hits and misses in it. Needs feature version 6.
     BoundLookups = 8,
+    /// The body is Redis commands for their shard's leader. A node without a Redis port answers with no bytes. From
+    /// feature version 6.
+    RedisBatch = 7,
 }
 
-type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
+/// A larger batch travels with snapshots, so that those which wait for a commit cannot hold up Raft's messages.
+const DATA_LANE_BATCH_BYTES_MAX: usize = 16 << 10;
+
+type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// Sends and answers the requests of one node.
 pub struct ServerCalls {
@@ -50,6 +57,15 @@ impl ServerCalls {
 
     /// Answers the requests of a topic from now on. `handler` must not block.
     pub fn serve(&self, topic: Topic, handler: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) {
+        self.serve_async(topic, move |body| ready(handler(body)).boxed());
+    }
+
+    /// As [`ServerCalls::serve`], for answers that take time. The future is dropped if the connection breaks.
+    pub fn serve_async(
+        &self,
+        topic: Topic,
+        handler: impl Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
+    ) {
         self.handlers.write().insert(topic as u8, Box::new(handler));
     }
 
@@ -62,9 +78,10 @@ impl ServerCalls {
         if let Some(why) = self.context.peers.send_block_reason(MessageKind::Server) {
             return Err(CallError::Unreachable(why));
         }
+        let is_bulk = topic == Topic::RedisBatch && body.len() > DATA_LANE_BATCH_BYTES_MAX;
         let request = Outgoing {
             to,
-            lane: Lane::Data,
+            lane: if is_bulk { Lane::Bulk } else { Lane::Data },
             group: NODE_GROUP,
             from_replica: ReplicaId(0),
             to_replica: ReplicaId(0),
@@ -78,10 +95,12 @@ impl ServerCalls {
         response.map_err(|_| CallError::Timeout(wait_max))?
     }
 
-    pub(super) fn handle(&self, mut payload: Bytes) -> Result<Bytes, &'static str> {
+    pub(super) fn handle(&self, mut payload: Bytes) -> Result<BoxFuture<'static, Bytes>, &'static str> {
         let handlers = self.handlers.read();
         match payload.first().and_then(|topic| handlers.get(topic)) {
             Some(handler) => Ok(handler(payload.split_off(1))),
+            // A refusal would leave the sender in doubt.
+            None if payload.starts_with(&[Topic::RedisBatch as u8]) => Ok(ready(Bytes::new()).boxed()),
             None => Err("this node does not serve the request's topic"),
         }
     }

@@ -115,6 +115,15 @@ impl LeaderRouter {
         }
     }
 
+    pub(crate) fn live_leader(&self, row: &ShardRow) -> Option<NodeId> {
+        let leader = match self.replicas.get(row.shard.into()) {
+            Some(replica) => replica.node_of(replica.group()?.core.known_leader().1?)?,
+            None => self.guess_leader(row),
+        };
+        let is_member = row.replicas.iter().any(|replica| replica.node == leader);
+        if is_member && !self.replicas.context.liveness.is_lost(leader) { Some(leader) } else { None }
+    }
+
     fn guess_leader(&self, row: &ShardRow) -> NodeId {
         let last_node = || self.last_nodes.lock().get(&row.shard).copied();
         let local = || self.replicas.get(row.shard.into());

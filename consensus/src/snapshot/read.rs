@@ -134,6 +134,7 @@ pub(super) async fn transact(
         | Action::PutCollection(_)
         | Action::SpliceCollection(_)
         | Action::Watch(_)
+        | Action::Note(_)
         | Action::CheckWatch(..)
         | Action::BreakWatches(_) => false,
     };

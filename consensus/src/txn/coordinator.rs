@@ -662,6 +662,7 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
             *condition != Condition::Always
         }
         Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
+        Step::Note(_) => true,
         Step::PutCollection(put) => put.condition != Condition::Always,
         Step::SpliceCollection(_) => true,
         Step::Get(_)

@@ -25,14 +25,14 @@ pub(crate) mod wire;
 pub use keyspace_drop::{DropOutcome, DropRequest};
 pub use kvorum_storage::pages::{CollectionPut, PageRead};
 pub use kvorum_storage::txn::{
-    Cause, Failure, PendingState, TxnId,
+    Cause, Failure, Note, PendingState, TxnId,
     lease::{Lease, LeaseId},
 };
 pub use leases::{LeaseInfo, Leases, LockHolder};
 
 use crate::{
     context::NodeContext,
-    metadata::MetadataService,
+    metadata::{MetadataService, ShardRow},
     replicas::ReplicaRegistry,
     replicator::{RequestContext, WriteResult},
     worker::StepResult,
@@ -41,7 +41,8 @@ use bytes::Bytes;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
+    AdminError, Effect, Feature, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version,
+    WriteError,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
@@ -88,6 +89,8 @@ pub enum Action {
     PutCollection(CollectionPut),
     /// Only in a read-only transaction. It waits for no lock, since a page never changes.
     ReadPages(PageRead),
+    /// A transaction that has one, and spans shards, ends in [`TxnError::Conflict`].
+    Note(Arc<Note>),
 }
 
 /// What a scan has seen.
@@ -217,6 +220,17 @@ impl Transactions {
         &self.coordinator.router
     }
 
+    /// The node that probably leads a CP shard. `None` if it is lost, or the replica here is hibernated or knows none.
+    #[must_use]
+    pub fn leader_of(&self, row: &ShardRow) -> Option<NodeId> {
+        self.router().leaders.live_leader(row)
+    }
+
+    /// Corrects [`Transactions::leader_of`] for a shard without a replica here.
+    pub fn note_leader(&self, shard: ShardId, node: NodeId) {
+        self.router().leaders.note_answer(shard, node);
+    }
+
     /// Runs a transaction. A failed condition is an outcome, not an error.
     ///
     /// # Errors
@@ -227,6 +241,9 @@ impl Transactions {
             loop {
                 let map = self.router().map();
                 let plan = Plan::of_request(&map, &request).map_err(|refused| run.fail(refused))?;
+                if plan.parts.len() > 1 && plan.parts.values().any(|part| part.notes().next().is_some()) {
+                    return Err(run.fail(TxnError::Conflict));
+                }
                 yield_if_large(request.actions.len()).await;
                 if let Some(outcome) = run.execute(plan.parts).await? {
                     return plan.layout.reply(&request.actions, outcome, self.router().context.hlc.now_advertised());

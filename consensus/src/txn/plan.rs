@@ -13,7 +13,7 @@ use kvorum_storage::{
     command::Previous,
     cp_shard::Row,
     pages::{CollectionPut, PageRead},
-    txn::{Cause, Failure, Key, Span, Step, Table, fingerprint, watch},
+    txn::{Cause, Failure, Key, Note, Span, Step, Table, fingerprint, watch},
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -146,6 +146,10 @@ impl<'a> Shards<'a> {
             Action::ReadPages(read) => {
                 let (shard, Key(_, key)) = self.place(&read.key);
                 vec![(shard, Step::ReadPages(PageRead { key, ..read.clone() }))]
+            }
+            Action::Note(note) => {
+                self.map.require(Feature::ForwardedCommands).map_err(|it| it.malformed("cluster"))?;
+                single(&note.key, &|key| Step::Note(Arc::new(Note { key: key.1, ..Note::clone(note) })))
             }
             Action::Scan(range, limit) => {
                 self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()
@@ -309,6 +313,7 @@ fn check_shape(request: &Request) -> Result<(), Refused> {
             action,
             Action::Write(..)
                 | Action::PutCollection(_)
+                | Action::Note(_)
                 | Action::SpliceCollection(_)
                 | Action::Watch(_)
                 | Action::BreakWatches(_)

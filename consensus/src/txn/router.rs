@@ -170,6 +170,7 @@ fn value_bytes(step: &Step) -> usize {
     match step {
         Step::Write(_, kvorum_storage::Operation::Put { value, .. }) => value.len(),
         Step::PutCollection(put) => put.bytes(),
+        Step::Note(note) => note.body.len(),
         Step::SpliceCollection(splice) => splice.expanded_bytes(),
         _ => 0,
     }

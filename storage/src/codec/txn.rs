@@ -13,9 +13,10 @@
 //!             8 attach │ key │ lease    9 ensure │ key    10 remove │ key
 //!             11 put collection │ see `pages`    12 read pages │ see `pages`
 //!             13 splice collection │ see `pages`    14 head │ key
+//!             15 note │ placement key │ request │ body
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
-//!             9 sealed │ see `split`    10 split refused │ refusal    11 keeps only keys
+//!             9 sealed │ see `split`    10 split refused │ refusal    11 keeps only keys    12 noted │ body
 //!   verdict   0 │ count │ (number │ previous │ flags │ integer? │ rows │ pages?) …   1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
@@ -40,7 +41,7 @@ use crate::{
     split::SplitCommand,
     tagged,
     txn::{
-        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Key, Part, Pending, PendingState, Span, Step,
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Key, Note, Part, Pending, PendingState, Span, Step,
         StepResult, Table, TxnCommand, TxnId, TxnOutcome,
         table::{CommitRecord, Intent, PreparedPart},
     },
@@ -86,6 +87,20 @@ impl Field for Footprint {
             return Err(reader.format_error("locks out of order"));
         }
         Ok(footprint)
+    }
+}
+
+impl Field for Note {
+    fn put(&self, writer: &mut Writer) {
+        writer.bytes(&self.key);
+        put_request(writer, Some(&self.request));
+        writer.bytes(&self.body);
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        let key = reader.bytes()?;
+        let Some(request) = request(reader)? else { return Err(reader.format_error("a note without a request id")) };
+        Ok(Note { key, request, body: reader.bytes()? })
     }
 }
 
@@ -193,6 +208,7 @@ tagged!(Step {
     12 => ReadPages { 0: read },
     13 => SpliceCollection { 0: splice },
     14 => Head { 0: key },
+    15 => Note { 0: note },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },
@@ -218,6 +234,7 @@ tagged!(TxnOutcome {
     9 => Sealed { 0: sealed },
     10 => SplitRefused { 0: refusal },
     11 => KeepsOnlyKeys {},
+    12 => Noted { 0: body },
 });
 tagged!(PendingState {
     1 => Reserved {},
@@ -366,6 +383,11 @@ mod tests {
         assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");
         assert_eq!(hex(encode_row(&Step::Ensure(Key(Table::Leases, "w".into())))), "0109010000000177");
         assert_eq!(hex(encode_row(&Step::Remove(Key(Table::Data, "k".into())))), "010a00000000016b");
+        let request = crate::RequestId { client: 1, sequence: 2, first_sent: Stamp(3), lowest_unanswered: 4 };
+        let note = Step::Note(Note { key: "k".into(), request, body: "b".into() }.into());
+        assert_eq!(hex(encode_row(&note)), format!("010f000000016b01{:032}{:016}{:016}{:016}0000000162", 1, 2, 3, 4));
+        assert_eq!(decode_row::<Step>("step", encode_row(&note)).unwrap(), note);
+        assert_eq!(hex(encode_row(&TxnOutcome::Noted("b".into()))), "010c0000000162");
         assert_eq!(hex(encode_row(&Cause::TooManyStoredBytes)), "0108");
         assert_eq!(hex(encode_row(&BackupCommand::Barrier)), "0108");
         assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");

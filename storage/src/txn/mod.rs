@@ -118,6 +118,21 @@ pub enum Step {
     SpliceCollection(Arc<CollectionSplice>),
     /// Returns stored pages, and takes no lock. A repeated outcome lacks them. Needs feature version 5.
     ReadPages(PageRead),
+    /// Only in a commit within one shard. Needs feature version 6.
+    Note(Arc<Note>),
+}
+
+/// Bytes that a commit stores under a request id besides its own, so that it can serve the requests of several senders.
+///
+/// If the id has a note already, the commit fails and returns that as the value that the step found. If the id has
+/// expired, it fails and returns nothing. A sender in doubt therefore commits an empty note: it either learns the first
+/// one, or makes sure that there will be none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Note {
+    /// Selects the shard. Its row is neither read nor locked.
+    pub key: Bytes,
+    pub request: RequestId,
+    pub body: Bytes,
 }
 
 /// What a step reads or writes.
@@ -128,7 +143,7 @@ pub(crate) enum Target<'a> {
         is_write: bool,
     },
     Span(&'a Span),
-    /// The pages under a placement key. They never change, so they need no lock.
+    /// The pages or notes under a placement key. They never change, so they need no lock.
     Pages(&'a Bytes),
 }
 
@@ -148,6 +163,7 @@ impl Step {
             Step::SpliceCollection(splice) => Target::Row { table: Table::Data, key: &splice.key, is_write: true },
             Step::PutCollection(put) => Target::Row { table: Table::Data, key: &put.key, is_write: true },
             Step::ReadPages(read) => Target::Pages(&read.key),
+            Step::Note(note) => Target::Pages(&note.key),
         }
     }
 
@@ -192,7 +208,12 @@ pub struct Part {
 impl Part {
     #[must_use]
     pub fn writes(&self) -> bool {
-        self.steps.iter().any(|(_, step)| step.is_write())
+        self.steps.iter().any(|(_, step)| step.is_write() || matches!(step, Step::Note(_)))
+    }
+
+    /// Its notes, each with the number of its operation.
+    pub fn notes(&self) -> impl Iterator<Item = (u32, &Note)> {
+        self.steps.iter().filter_map(|(at, step)| if let Step::Note(note) = step { Some((*at, &**note)) } else { None })
     }
 }
 
@@ -415,4 +436,6 @@ pub enum TxnOutcome {
     SplitRefused(SplitRefusal),
     /// A consumer cannot be opened until the shard's changes have values. Nothing happened.
     KeepsOnlyKeys,
+    /// The body of a [`Note`], as it is stored under its request id.
+    Noted(Bytes),
 }

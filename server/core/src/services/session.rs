@@ -28,7 +28,7 @@ pub struct RequestIds(Mutex<Vec<RequestId>>);
 
 impl RequestIds {
     /// Fails if this node does not know the time, with which it dates the id.
-    fn take(&self, frontend: &Frontend) -> Result<RequestId, Error> {
+    pub fn take(&self, frontend: &Frontend) -> Result<RequestId, Error> {
         frontend.check_time()?;
         let idle = self.0.lock().pop();
         let (client, sequence) = match idle {
@@ -36,6 +36,11 @@ impl RequestIds {
             None => (SmallRng::from_os_rng().random(), 1),
         };
         Ok(RequestId { client, sequence, first_sent: frontend.node.stamp(), lowest_unanswered: sequence })
+    }
+
+    /// Takes back an id whose outcome is no longer needed.
+    pub fn give_back(&self, id: RequestId) {
+        self.0.lock().push(id);
     }
 }
 
@@ -117,7 +122,7 @@ impl Session {
             request.id = Some(id);
         }
         let reply = self.frontend.write_with_retries(caller, request, Throttling::Fail).await;
-        self.ids.0.lock().push(id);
+        self.ids.give_back(id);
         let reply = reply?;
         if reply.receipt.as_ref().is_some_and(|receipt| receipt.node != self.frontend.id.0) {
             self.remote_shards.insert(shard);

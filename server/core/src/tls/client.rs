@@ -71,7 +71,7 @@ pub struct ClientCertificate {
     /// Unix milliseconds.
     pub expires_ms: u64,
     /// From when it should have been renewed, in Unix seconds.
-    pub(super) overdue_from_s: i64,
+    pub(crate) overdue_from_s: i64,
 }
 
 impl ClientCertificate {

@@ -219,6 +219,8 @@ impl<Source: RowSource> Evaluator<'_, Source> {
                     intent.lease = *lease;
                 }
             }
+            // The commit checks and stores it.
+            Step::Note(_) => {}
             Step::Scan(span, limit) => result.rows = self.scan(span, *limit as usize)?,
             Step::CheckSpan(span, expected) => {
                 let mut sum = 0u128;

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 use kvorum_api::{ShardId, Stamp, Version};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Applies one command to the batch of `context`.
 pub(super) fn apply(
@@ -198,6 +198,9 @@ impl TxnApply<'_, '_> {
 
     fn commit(&mut self, commit: &Commit) -> Result<FinalOutcome, StorageError> {
         let Commit { id, request, part, participants, after, others } = commit;
+        if let Some(failure) = self.check_notes(part)? {
+            return Ok(FinalOutcome { id: *id, version: None, repeated: false, verdict: Err(failure) });
+        }
         let Evaluation { verdict, intents, .. } = self.evaluate(part)?;
         let mut verdict = match (verdict, others) {
             (Ok(own), Ok(others)) => Ok([own, others.clone()].concat()),
@@ -215,6 +218,16 @@ impl TxnApply<'_, '_> {
         let author = Author { request, principal: part.principal.as_deref(), transaction: Some(*id) };
         self.write(&intents, version, author)?;
         bounds::evict(self.context, self.proposal, room.evicted, self.images);
+        for (_, note) in part.notes() {
+            let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
+            dedup.record_outcome(
+                overlay,
+                state,
+                &note.request,
+                &note.key,
+                &TxnOutcome::Noted(note.body.clone()).into(),
+            );
+        }
         if !participants.is_empty() {
             let record = CommitRecord { version, participants: participants.clone() };
             if !planted!("decision-not-durable") {
@@ -223,6 +236,26 @@ impl TxnApply<'_, '_> {
             self.context.txns.write().commits.insert(*id, record);
         }
         Ok(FinalOutcome { id: *id, version: Some(version), repeated: false, verdict })
+    }
+
+    /// The failure of the first note whose request id is used or has expired.
+    fn check_notes(&mut self, part: &Part) -> Result<Option<Failure>, StorageError> {
+        let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
+        let mut clients = BTreeSet::new();
+        for (at, note) in part.notes() {
+            let mut found = Previous::NotRequested;
+            // A second note of one client could repeat the first, or raise the watermark above it.
+            if clients.insert(note.request.client) {
+                let Some(known) = dedup.admit(overlay, state, &note.request)? else { continue };
+                if let Outcome::Txn(known) = known
+                    && let TxnOutcome::Noted(body) = *known
+                {
+                    found = Previous::Found(Entry::plain(Version::default(), Some(body), None));
+                }
+            }
+            return Ok(Some(Failure { at, cause: Cause::Condition, found }));
+        }
+        Ok(None)
     }
 
     fn abort(&mut self, id: TxnId) -> TxnOutcome {

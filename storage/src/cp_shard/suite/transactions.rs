@@ -10,8 +10,8 @@ use crate::{
     cp_shard::{Row, ScanRange},
     entry::Entry,
     txn::{
-        Cause, Commit, FinalOutcome, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
-        fingerprint, watch::marker,
+        Cause, Commit, FinalOutcome, Footprint, Hold, Key, Note, Part, Span, Step, Table, TxnCommand, TxnId,
+        TxnOutcome, fingerprint, watch::marker,
     },
 };
 use kvorum_api::{Actor, Expiry, PlacementRange, ShardId, Stamp, Version};
@@ -21,6 +21,7 @@ pub(super) const CASES: &[Case] = &[
     ("range_lock_blocks_phantoms", range_lock_blocks_phantoms),
     ("commit_and_abort_exclude_each_other", commit_and_abort_exclude_each_other),
     ("repeated_commit_returns_the_first_outcome", repeated_commit_returns_the_first_outcome),
+    ("first_note_of_a_request_id_excludes_all_others", first_note_of_a_request_id_excludes_all_others),
     ("frozen_shard_only_finishes_transactions", frozen_shard_only_finishes_transactions),
     ("locked_entry_does_not_expire", locked_entry_does_not_expire),
     ("only_a_time_to_live_starts_again_at_the_commit", only_a_time_to_live_starts_again_at_the_commit),
@@ -69,6 +70,33 @@ fn commit(replica: &mut TestReplica<'_>, id: TxnId, request: RequestId, part: Pa
 fn finished(outcome: TxnOutcome) -> FinalOutcome {
     let TxnOutcome::Finished(finished) = outcome else { panic!("{outcome:?}") };
     finished
+}
+
+fn first_note_of_a_request_id_excludes_all_others(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let first_sent = Stamp::from_ms(replica.time_ms);
+    let request = |client, sequence| RequestId { client, sequence, first_sent, lowest_unanswered: sequence };
+    let note = |client, sequence, body: &str| {
+        Step::Note(Note { key: bytes("k"), request: request(client, sequence), body: bytes(body) }.into())
+    };
+    let is_absent = || Step::Check(Key(Table::Data, bytes("k")), Condition::Absent);
+    let mut count = 0;
+    // The number of the step that failed, and the value that it found.
+    let mut failure_of = |steps| {
+        count += 1;
+        let id = id(&replica, count);
+        let failure = finished(commit(&mut replica, id, request(9, count), part(steps))).verdict.err()?;
+        Some((failure.at, if let Previous::Found(entry) = failure.found { entry.value } else { None }))
+    };
+    assert_eq!(failure_of(vec![note(1, 1, "")]), None);
+    assert_eq!(failure_of(vec![write(put("k", "late")), note(2, 1, "b"), note(1, 1, "a")]), Some((2, Some(bytes("")))));
+    assert_eq!(failure_of(vec![is_absent(), write(put("k", "v")), note(2, 1, "b"), note(1, 2, "c")]), None);
+    assert_eq!(failure_of(vec![note(2, 1, "")]), Some((0, Some(bytes("b")))));
+    assert_eq!(failure_of(vec![note(1, 1, "below the watermark")]), Some((0, None)));
+    assert_eq!(failure_of(vec![note(3, 1, "d"), note(3, 1, "d")]), Some((1, None)));
+    // A commit that fails stores no note.
+    assert_eq!(failure_of(vec![is_absent(), note(3, 1, "d")]), Some((0, Some(bytes("v")))));
+    assert_eq!(failure_of(vec![note(3, 1, "")]), None);
 }
 
 fn large_part_locks_its_keys_and_keeps_a_bounded_outcome(fixture: &mut dyn Fixture) {

@@ -89,7 +89,7 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
         // Only the Redis protocol has them.
         Step::Watch(_) | Step::BreakWatches(_) | Step::CheckWatch { .. } => None,
         // No request has one.
-        Step::PutCollection(_) | Step::Head(_) => None,
+        Step::PutCollection(_) | Step::Note(_) | Step::Head(_) => None,
         Step::Get(key) => Some(Kind::Get(proto::TxnGet { key })),
         Step::Check { key, condition } => {
             Some(Kind::Check(proto::TxnCheck { key, condition: to_proto::condition(condition) }))

@@ -20,9 +20,9 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     metadata::{ClusterMap, KeyspaceRow},
-    txn::{Action, LeaseId, PageRead, RangeCheck},
+    txn::{Action, LeaseId, Note, PageRead, RangeCheck},
 };
-use std::{iter, slice};
+use std::{iter, slice, sync::Arc};
 
 const SPLIT: &str = "split the transaction";
 
@@ -77,6 +77,8 @@ pub enum Step {
     },
     BreakWatches(Bytes),
     PutCollection(Box<CollectionWrite>),
+    /// Only a node makes one: its request id is bound to no user.
+    Note(Arc<Note>),
 }
 
 impl Step {
@@ -92,6 +94,7 @@ impl Step {
         match self {
             Step::Write { operation, .. } => operation_bytes(operation),
             Step::PutCollection(write) => write.bytes(),
+            Step::Note(note) => note.key.len() + note.body.len(),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
             Step::Get(key)
             | Step::Head(key)
@@ -134,6 +137,7 @@ impl TxnOperation {
                 Intent::Data(Need { action: Permission::Write, ..self.need_to_read() })
             }
             Step::PutCollection(write) => Intent::Write { keyspace, operations: slice::from_ref(&write.operation) },
+            Step::Note(_) => Intent::WriteSome(keyspace),
             _ => Intent::Data(self.need_to_read()),
         };
         iter::once(first).chain(second)
@@ -143,6 +147,7 @@ impl TxnOperation {
         match &self.step {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
             Step::PutCollection(write) => Need::read(&self.keyspace, write.operation.key()),
+            Step::Note(note) => Need::read(&self.keyspace, &note.key),
             Step::Get(key)
             | Step::Head(key)
             | Step::Check { key, .. }
@@ -204,7 +209,8 @@ pub fn check_count_in(map: &ClusterMap, count: usize) -> Result<(), Refused> {
 pub(super) fn check_size(map: &ClusterMap, operations: &[TxnOperation]) -> Result<(), Refused> {
     let steps = || operations.iter().map(|operation| &operation.step);
     // Each of these comes with another operation on its key, and the key counts once.
-    let count = steps().filter(|step| !matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_))).count();
+    let count =
+        steps().filter(|step| !matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_) | Step::Note(_))).count();
     check_count_in(map, count)?;
     if count <= TXN_OPERATIONS_MAX {
         return Ok(());
@@ -254,6 +260,7 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
         Step::Get(wanted) => Action::Get(key(wanted)?),
         Step::Head(wanted) => Action::Head(key(wanted)?),
         Step::Check { key: wanted, condition } => Action::Check(key(wanted)?, validate::condition(condition, limits)?),
+        Step::Note(note) => Action::Note(note),
         Step::Watch(wanted) => Action::Watch(key(wanted)?),
         Step::BreakWatches(wanted) => Action::BreakWatches(key(wanted)?),
         Step::CheckWatch { key: wanted, marker } => Action::CheckWatch(key(wanted)?, marker),
@@ -297,6 +304,6 @@ pub(super) fn key_of(action: &Action) -> Bytes {
         | Action::Watch(key)
         | Action::BreakWatches(key)
         | Action::CheckWatch(key, _) => key.clone(),
-        Action::Scan(..) | Action::CheckRange(_) => Bytes::new(),
+        Action::Scan(..) | Action::CheckRange(_) | Action::Note(_) => Bytes::new(),
     }
 }
