@@ -3,48 +3,41 @@
 //! Lua's strings are bytes, and need not be UTF-8, so no JSON library for Rust can read or write them.
 
 use crate::{
-    limits::{Abort, Limits},
+    library::{DEPTH_MAX, Error, Invocation, Output, Result},
+    limits::Limits,
     numbers,
 };
 use mlua::{Lua, Table, Value};
 
-const DEPTH_MAX: usize = 1_000;
 /// An array may have holes if it is at most this long, or at least half full.
 const SPARSE_LENGTH_MAX: usize = 10;
 
-pub enum Error {
-    /// The script can catch it.
-    Invalid(String),
-    Aborted(mlua::Error),
+pub fn encode(call: &Invocation<'_>) -> Result<Vec<Value>> {
+    require_one_argument(call)?;
+    let mut encoder = Encoder { output: Output::new(call.limits) };
+    encoder.value(&call.arguments[0], 0)?;
+    encoder.output.into_results(call.lua)
 }
 
-impl From<mlua::Error> for Error {
-    fn from(error: mlua::Error) -> Self {
-        Error::Aborted(error)
-    }
-}
-
-type Result<T> = std::result::Result<T, Error>;
-
-pub fn encode(lua: &Lua, value: &Value, limits: &Limits) -> Result<Value> {
-    let mut encoder = Encoder { limits, output: Vec::new() };
-    encoder.value(value, 0)?;
-    Ok(Value::String(lua.create_string(encoder.output)?))
-}
-
-pub fn decode(lua: &Lua, text: &[u8], limits: &Limits) -> Result<Value> {
-    let mut decoder = Decoder { lua, limits, text, at: 0, token_start: 0 };
+pub fn decode(call: &Invocation<'_>) -> Result<Vec<Value>> {
+    require_one_argument(call)?;
+    let text = call.string(1)?;
+    let text = text.as_bytes();
+    let mut decoder = Decoder { lua: call.lua, limits: call.limits, text: &text, at: 0, token_start: 0 };
     let first = decoder.token()?;
     let value = decoder.value(first, 0)?;
     match decoder.token()? {
-        Token::End => Ok(value),
+        Token::End => Ok(vec![value]),
         other => Err(decoder.expected("the end", &other)),
     }
 }
 
+fn require_one_argument(call: &Invocation<'_>) -> Result<()> {
+    if call.arguments.len() == 1 { Ok(()) } else { Err(call.bad_argument(1, "expected 1 argument")) }
+}
+
 struct Encoder<'a> {
-    limits: &'a Limits,
-    output: Vec<u8>,
+    output: Output<'a>,
 }
 
 fn cannot_serialise(value: &Value, why: &str) -> Error {
@@ -56,22 +49,13 @@ fn cannot_serialise(value: &Value, why: &str) -> Error {
 }
 
 impl Encoder<'_> {
-    fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        if self.output.len() + bytes.len() > self.limits.memory_bytes_max {
-            return Err(self.limits.abort(Abort::Memory).into());
-        }
-        self.output.extend_from_slice(bytes);
-        Ok(())
-    }
-
     fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
-        self.limits.check()?;
         match value {
-            Value::Nil | Value::LightUserData(_) => self.write(b"null"),
-            Value::Boolean(true) => self.write(b"true"),
-            Value::Boolean(false) => self.write(b"false"),
-            Value::Integer(number) => self.write(numbers::json(*number as f64).as_bytes()),
-            Value::Number(number) if number.is_finite() => self.write(numbers::json(*number).as_bytes()),
+            Value::Nil | Value::LightUserData(_) => self.output.write(b"null"),
+            Value::Boolean(true) => self.output.write(b"true"),
+            Value::Boolean(false) => self.output.write(b"false"),
+            Value::Integer(number) => self.output.write(numbers::text(*number as f64).as_bytes()),
+            Value::Number(number) if number.is_finite() => self.output.write(numbers::text(*number).as_bytes()),
             Value::Number(_) => Err(cannot_serialise(value, "must not be NaN or Inf")),
             Value::String(text) => self.string(&text.as_bytes()),
             Value::Table(_) if depth == DEPTH_MAX => {
@@ -87,47 +71,46 @@ impl Encoder<'_> {
 
     fn array(&mut self, table: &Table, length: usize, depth: usize) -> Result<()> {
         for index in 1..=length {
-            self.write(if index == 1 { b"[" } else { b"," })?;
+            self.output.write(if index == 1 { b"[" } else { b"," })?;
             self.value(&table.raw_get(index)?, depth)?;
         }
-        self.write(b"]")
+        self.output.write(b"]")
     }
 
     fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
-        self.write(b"{")?;
+        self.output.write(b"{")?;
         for (index, pair) in table.pairs::<Value, Value>().enumerate() {
             let (key, value) = pair?;
             if index > 0 {
-                self.write(b",")?;
+                self.output.write(b",")?;
             }
             match &key {
                 Value::String(name) => self.string(&name.as_bytes())?,
                 Value::Integer(_) | Value::Number(_) => {
-                    self.write(b"\"")?;
+                    self.output.write(b"\"")?;
                     self.value(&key, depth)?;
-                    self.write(b"\"")?;
+                    self.output.write(b"\"")?;
                 }
                 _ => return Err(cannot_serialise(&key, "table key must be a number or string")),
             }
-            self.write(b":")?;
+            self.output.write(b":")?;
             self.value(&value, depth)?;
         }
-        self.write(b"}")
+        self.output.write(b"}")
     }
 
     fn string(&mut self, mut text: &[u8]) -> Result<()> {
-        self.write(b"\"")?;
+        self.output.write(b"\"")?;
         while let Some(at) = text.iter().position(|byte| matches!(byte, 0..32 | b'"' | b'\\' | b'/' | 127)) {
-            self.limits.check()?;
-            self.write(&text[..at])?;
+            self.output.write(&text[..at])?;
             match ESCAPES.iter().find(|(_, byte)| *byte == text[at]) {
-                Some((letter, _)) => self.write(&[b'\\', *letter])?,
-                None => self.write(format!("\\u{:04x}", text[at]).as_bytes())?,
+                Some((letter, _)) => self.output.write(&[b'\\', *letter])?,
+                None => self.output.write(format!("\\u{:04x}", text[at]).as_bytes())?,
             }
             text = &text[at + 1..];
         }
-        self.write(text)?;
-        self.write(b"\"")
+        self.output.write(text)?;
+        self.output.write(b"\"")
     }
 }
 

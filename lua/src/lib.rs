@@ -5,11 +5,15 @@
 //!
 //! **Invariant.** A script reaches nothing but its host, and leaves nothing that a later script can read.
 
+mod escapes;
 mod json;
+mod library;
 mod limits;
+mod msgpack;
 mod numbers;
 mod sandbox;
 mod script;
+mod structs;
 mod value;
 
 pub use limits::Abort;
@@ -17,5 +21,5 @@ pub use sandbox::{Call, Host, LogLevel, Outcome, Sandbox};
 pub use script::{CompileError, Digest, SOURCE_BYTES_MAX, Script, digest};
 pub use value::{ARGUMENT_BYTES_MAX, REPLY_BYTES_MAX, REPLY_DEPTH_MAX, Value};
 
-/// Enough for the deepest recursion that the parser, the interpreter and `cjson` allow, also without optimization.
+/// Enough for the deepest recursion of the parser, the interpreter and the libraries, also without optimization.
 pub const STACK_BYTES: usize = 32 << 20;

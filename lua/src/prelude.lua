@@ -83,17 +83,89 @@ keep_only(string, "byte char find format gmatch gsub len lower match rep reverse
 keep_only(table, "concat getn insert maxn remove sort unpack")
 keep_only(os, "clock")
 
-for _, name in ipairs({ "find", "gmatch", "gsub", "match" }) do
-    local search = string[name]
-    string[name] = function(text, pattern, ...)
-        if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
-            error("the lengths of a string and its pattern have a product above 2^30: search a part of it", 2)
-        end
-        return search(text, pattern, ...)
+local luau = { find = string.find, gmatch = string.gmatch, gsub = string.gsub, match = string.match, sub = string.sub }
+
+local function check_search(text, pattern)
+    if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
+        error("the lengths of a string and its pattern have a product above 2^30: search a part of it", 3)
     end
 end
+
+-- Luau takes a position as 32 bits, and finds nothing from one beyond the end.
+local function position_in(text, position)
+    if type(position) == "number" and type(text) == "string" and position > #text then
+        return #text + 1
+    end
+    return position
+end
+
+-- Luau has a class `%g`, where Lua 5.1 sees the letter.
+local PLAIN_LETTERS = { ["%g"] = "g", ["%G"] = "G" }
+
+local function luau_pattern(pattern)
+    if type(pattern) == "string" and luau.find(pattern, "%", 1, true) and luau.find(pattern, "%%[gG]") then
+        return (luau.gsub(pattern, "%%.", PLAIN_LETTERS))
+    end
+    return pattern
+end
+
+-- In a replacement, Luau allows only a digit or `%` after `%`. Lua 5.1 takes any other character as it is.
+local function unescaped(character)
+    if character == "" then
+        return "\0"
+    elseif character ~= "%" and not tonumber(character) then
+        return character
+    end
+    return nil
+end
+
+function string.find(text, pattern, start, is_plain)
+    check_search(text, pattern)
+    return luau.find(text, is_plain and pattern or luau_pattern(pattern), position_in(text, start), is_plain)
+end
+
+function string.match(text, pattern, start)
+    check_search(text, pattern)
+    return luau.match(text, luau_pattern(pattern), position_in(text, start))
+end
+
+function string.gmatch(text, pattern)
+    check_search(text, pattern)
+    return luau.gmatch(text, luau_pattern(pattern))
+end
+
+function string.gsub(text, pattern, replacement, count)
+    check_search(text, pattern)
+    if type(replacement) == "string" and luau.find(replacement, "%", 1, true) then
+        replacement = luau.gsub(replacement, "%%(.?)", unescaped)
+    end
+    return luau.gsub(text, luau_pattern(pattern), replacement, count)
+end
+
+function string.sub(text, first, last)
+    return luau.sub(text, position_in(text, first), position_in(text, last))
+end
+
 string.gfind = string.gmatch
 math.mod = math.fmod
+
+function table.foreach(items, visit)
+    for key, value in pairs(items) do
+        local result = visit(key, value)
+        if result ~= nil then
+            return result
+        end
+    end
+end
+
+function table.foreachi(list, visit)
+    for index = 1, #list do
+        local result = visit(index, list[index])
+        if result ~= nil then
+            return result
+        end
+    end
+end
 
 -- Only a comparison that is written in Lua can be interrupted.
 local sort = table.sort
@@ -162,23 +234,27 @@ function bit.tohex(value, width)
     return string.sub(text, 9 - math.min(math.abs(digits), 8))
 end
 
--- cjson --------------------------------------------------------------------------------------------------------------
+-- cjson, cmsgpack and struct -----------------------------------------------------------------------------------------
 
-local cjson = { null = native.null }
-
-for _, name in ipairs({ "encode", "decode" }) do
-    local convert = native[name]
-    cjson[name] = function(...)
-        if select("#", ...) ~= 1 then
-            error("bad argument #1 to '" .. name .. "' (expected 1 argument)", 2)
-        end
-        local result, problem = convert(...)
-        if problem then
-            error(problem, 2)
-        end
-        return result
+local function results_unless(problem, ...)
+    if problem then
+        error(problem, 3)
     end
+    return ...
 end
+
+local function native_library(functions)
+    local library = {}
+    for name, call in pairs(functions) do
+        library[name] = function(...)
+            return results_unless(call(...))
+        end
+    end
+    return library
+end
+
+local cjson = native_library(native.cjson)
+cjson.null = native.null
 
 -- redis --------------------------------------------------------------------------------------------------------------
 
@@ -294,8 +370,6 @@ function redis.debug() end
 -- Globals ------------------------------------------------------------------------------------------------------------
 
 local REFUSED = freeze({
-    cmsgpack = "use cjson",
-    struct = "use string.byte and string.char",
     coroutine = "use plain functions",
     load = "send the code as a script",
     loadstring = "send the code as a script",
@@ -329,11 +403,13 @@ local allowed = {
     xpcall = script_xpcall,
     bit = freeze(bit),
     cjson = freeze(cjson),
+    cmsgpack = freeze(native_library(native.cmsgpack)),
     math = freeze(math),
     os = freeze(os),
     redis = freeze(redis),
     server = redis,
     string = freeze(string),
+    struct = freeze(native_library(native.struct)),
     table = freeze(table),
 }
 freeze(getmetatable(""))

@@ -2,9 +2,12 @@
 
 use crate::{
     json,
+    library::{self, Invocation, LibraryFunction},
     limits::{self, Abort, Limits},
+    msgpack,
     script::{Digest, Script, digest},
-    value::{self, ReplyReader, Value},
+    structs,
+    value::{self, ReplyReader, Tags, Value},
 };
 use bytes::Bytes;
 use mlua::{
@@ -23,6 +26,20 @@ const IDLE_BYTES_MAX: usize = 4 << 20;
 /// What one run may log; the rest is dropped.
 const LOG_MESSAGES_MAX: usize = 16;
 const LOG_MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+const LIBRARIES: [(&str, &[(&str, LibraryFunction)]); 3] = [
+    ("cjson", &[("encode", json::encode), ("decode", json::decode)]),
+    (
+        "cmsgpack",
+        &[
+            ("pack", msgpack::pack),
+            ("unpack", msgpack::unpack),
+            ("unpack_one", msgpack::unpack_one),
+            ("unpack_limit", msgpack::unpack_limit),
+        ],
+    ),
+    ("struct", &[("pack", structs::pack), ("unpack", structs::unpack), ("size", structs::size)]),
+];
 
 /// What a script can reach.
 pub trait Host {
@@ -97,6 +114,7 @@ struct State {
     /// What the prelude returns.
     runner: Function,
     loaded: BTreeMap<Digest, Function>,
+    tags: Tags,
     log: Log,
     lua: Lua,
 }
@@ -110,7 +128,7 @@ impl State {
         let prelude = lua.load(include_str!("prelude.lua")).set_compiler(Compiler::new().set_debug_level(0));
         let runner = prelude.set_name("=prelude").call(native_functions(&lua, limits, &log)?)?;
         limits::enforce(&lua, limits.clone())?;
-        Ok(State { runner, loaded: BTreeMap::new(), log, lua })
+        Ok(State { runner, loaded: BTreeMap::new(), tags: Tags::new(&lua)?, log, lua })
     }
 
     fn run(&mut self, call: &Call<'_>, host: &mut dyn Host, limits: &Limits) -> mlua::Result<Outcome> {
@@ -128,7 +146,7 @@ impl State {
         })?;
         match result {
             LuaValue::String(text) if !has_returned => Ok(Outcome::Raised(text.to_string_lossy())),
-            value => ReplyReader::new(limits, is_resp3).read(value, 0).map(Outcome::Returned),
+            value => ReplyReader::new(limits, &self.tags, is_resp3).read(value, 0).map(Outcome::Returned),
         }
     }
 
@@ -143,11 +161,7 @@ impl State {
     }
 
     fn strings(&self, strings: &[Bytes]) -> mlua::Result<Table> {
-        let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
-        for (index, string) in strings.iter().enumerate() {
-            table.raw_seti(index + 1, self.lua.create_string(string)?)?;
-        }
-        Ok(table)
+        self.lua.create_sequence_from(strings.iter().map(LuaString::wrap))
     }
 }
 
@@ -162,8 +176,7 @@ fn command(host: &mut dyn Host, values: &MultiValue, limits: &Limits) -> mlua::R
     host.call(args).ok_or_else(|| limits.abort(Abort::Stopped))
 }
 
-/// What the prelude cannot write in Lua. These functions return an error that the script may catch as their second
-/// result, and raise one only to abort the run.
+/// What the prelude cannot write in Lua. These functions raise an error only to abort the run.
 fn native_functions(lua: &Lua, limits: &Rc<Limits>, log: &Log) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.raw_set("null", LuaValue::NULL)?;
@@ -175,19 +188,17 @@ fn native_functions(lua: &Lua, limits: &Rc<Limits>, log: &Log) -> mlua::Result<T
     let sha1hex = |lua: &Lua, text: LuaString| lua.create_string(digest(&text.as_bytes()));
     native.raw_set("sha1hex", lua.create_function(sha1hex)?)?;
 
-    let shared = limits.clone();
-    let encode = move |lua: &Lua, value: LuaValue| json_results(json::encode(lua, &value, &shared));
-    native.raw_set("encode", lua.create_function(encode)?)?;
-
-    let shared = limits.clone();
-    let decode = move |lua: &Lua, value: LuaValue| {
-        let kind = value.type_name();
-        match lua.coerce_string(value)? {
-            Some(text) => json_results(json::decode(lua, &text.as_bytes(), &shared)),
-            None => Ok((LuaValue::Nil, Some(format!("bad argument #1 to 'decode' (string expected, got {kind})")))),
+    for (library_name, functions) in LIBRARIES {
+        let library = lua.create_table()?;
+        for &(name, function) in functions {
+            let shared = limits.clone();
+            let call = move |lua: &Lua, arguments| {
+                with_problem(function(&Invocation { lua, limits: &shared, name, arguments }))
+            };
+            library.raw_set(name, lua.create_function(call)?)?;
         }
-    };
-    native.raw_set("decode", lua.create_function(decode)?)?;
+        native.raw_set(library_name, library)?;
+    }
 
     let log = log.clone();
     let add_message = move |_: &Lua, (level, text): (f64, LuaString)| {
@@ -207,10 +218,11 @@ fn native_functions(lua: &Lua, limits: &Rc<Limits>, log: &Log) -> mlua::Result<T
     Ok(native)
 }
 
-fn json_results(result: Result<LuaValue, json::Error>) -> mlua::Result<(LuaValue, Option<String>)> {
+/// Puts an error that the script may catch before the results, for the prelude to raise.
+fn with_problem(result: library::Result<Vec<LuaValue>>) -> mlua::Result<(Option<String>, MultiValue)> {
     match result {
-        Ok(value) => Ok((value, None)),
-        Err(json::Error::Invalid(problem)) => Ok((LuaValue::Nil, Some(problem))),
-        Err(json::Error::Aborted(error)) => Err(error),
+        Ok(values) => Ok((None, MultiValue::from_vec(values))),
+        Err(library::Error::Invalid(problem)) => Ok((Some(problem), MultiValue::new())),
+        Err(library::Error::Aborted(error)) => Err(error),
     }
 }

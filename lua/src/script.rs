@@ -2,6 +2,7 @@
 //!
 //! **Invariant.** Bytecode comes only from the compiler: whatever a client sends is parsed as text.
 
+use crate::escapes;
 use mlua::chunk::Compiler;
 use ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
@@ -54,7 +55,7 @@ impl Script {
         }
         // Optimized code calls built-in functions directly, past the guards of the prelude. A comment such as
         // `--!optimize 2` would set the level, unless a statement precedes it.
-        match Compiler::new().set_optimization_level(0).compile([b"do end ", body].concat()) {
+        match Compiler::new().set_optimization_level(0).compile(escapes::as_in_lua_51(&[b"do end ", body].concat())) {
             Ok(bytecode) => Ok(Script { is_read_only, digest: digest(source), bytecode }),
             Err(error) => {
                 let problem = match error {

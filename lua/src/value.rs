@@ -111,16 +111,42 @@ pub fn to_lua(lua: &Lua, value: Value, is_resp3: bool) -> Result<LuaValue> {
     }
 }
 
+/// The fields by which a table names its type. They are kept, because creating a string costs more than a lookup.
+pub struct Tags {
+    err: LuaString,
+    ok: LuaString,
+    double: LuaString,
+    big_number: LuaString,
+    verbatim_string: LuaString,
+    map: LuaString,
+    set: LuaString,
+}
+
+impl Tags {
+    pub fn new(lua: &Lua) -> Result<Self> {
+        Ok(Tags {
+            err: lua.create_string("err")?,
+            ok: lua.create_string("ok")?,
+            double: lua.create_string("double")?,
+            big_number: lua.create_string("big_number")?,
+            verbatim_string: lua.create_string("verbatim_string")?,
+            map: lua.create_string("map")?,
+            set: lua.create_string("set")?,
+        })
+    }
+}
+
 /// Converts what a script returns.
 pub struct ReplyReader<'a> {
     limits: &'a Limits,
+    tags: &'a Tags,
     is_resp3: bool,
     bytes: usize,
 }
 
 impl<'a> ReplyReader<'a> {
-    pub fn new(limits: &'a Limits, is_resp3: bool) -> Self {
-        ReplyReader { limits, is_resp3, bytes: 0 }
+    pub fn new(limits: &'a Limits, tags: &'a Tags, is_resp3: bool) -> Self {
+        ReplyReader { limits, tags, is_resp3, bytes: 0 }
     }
 
     pub fn read(&mut self, value: LuaValue, depth: usize) -> Result<Value> {
@@ -153,21 +179,21 @@ impl<'a> ReplyReader<'a> {
 
     /// The value of a table that names its type in a field.
     fn tagged(&mut self, table: &Table, depth: usize) -> Result<Option<Value>> {
-        if let LuaValue::String(text) = table.raw_get("err")? {
+        if let LuaValue::String(text) = table.raw_get(&self.tags.err)? {
             return Ok(Some(Value::Error(self.text(&text)?)));
         }
-        if let LuaValue::String(text) = table.raw_get("ok")? {
+        if let LuaValue::String(text) = table.raw_get(&self.tags.ok)? {
             return Ok(Some(Value::Status(self.text(&text)?)));
         }
-        match table.raw_get("double")? {
+        match table.raw_get(&self.tags.double)? {
             LuaValue::Integer(number) => return Ok(Some(Value::Double(number.to_string()))),
             LuaValue::Number(number) => return Ok(Some(Value::Double(numbers::double(number)))),
             _ => {}
         }
-        if let LuaValue::String(text) = table.raw_get("big_number")? {
+        if let LuaValue::String(text) = table.raw_get(&self.tags.big_number)? {
             return Ok(Some(Value::BigNumber(self.text(&text)?)));
         }
-        if let LuaValue::Table(fields) = table.raw_get("verbatim_string")?
+        if let LuaValue::Table(fields) = table.raw_get(&self.tags.verbatim_string)?
             && let LuaValue::String(name) = fields.raw_get("format")?
             && let LuaValue::String(text) = fields.raw_get("string")?
         {
@@ -178,7 +204,7 @@ impl<'a> ReplyReader<'a> {
             return Ok(Some(Value::Verbatim { format, text: self.bytes(&text)? }));
         }
         let mut items = Vec::new();
-        if let LuaValue::Table(map) = table.raw_get("map")? {
+        if let LuaValue::Table(map) = table.raw_get(&self.tags.map)? {
             map.for_each(|key: LuaValue, value: LuaValue| {
                 items.push(self.read(key, depth)?);
                 items.push(self.read(value, depth)?);
@@ -186,7 +212,7 @@ impl<'a> ReplyReader<'a> {
             })?;
             return Ok(Some(Value::Map(items)));
         }
-        if let LuaValue::Table(set) = table.raw_get("set")? {
+        if let LuaValue::Table(set) = table.raw_get(&self.tags.set)? {
             set.for_each(|member: LuaValue, _: LuaValue| {
                 items.push(self.read(member, depth)?);
                 Ok(())

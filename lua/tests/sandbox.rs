@@ -160,12 +160,56 @@ fn json_and_bit_give_the_results_of_redis() {
 }
 
 #[test]
+fn strings_and_numbers_are_those_of_lua_51() {
+    with_sandbox(|lua| {
+        lua.returns(
+            "return {tostring(19.99 * 100), 0.1 + 0.2 .. '', table.concat({1/3, 1e14, -1/0}, ' '), \
+             ('%s'):format(2^53)}",
+            "[1999 0.3 0.33333333333333 1e+14 -inf 9.007199254741e+15]",
+        );
+        lua.returns("return {('a.b'):gsub('(%.)', '%-%1%%1')}", "[a-.%1b 1]");
+        lua.returns("return {('ag'):match('%g'), ('abc'):sub(2, 2^40), ('abc'):find('', 9)}", "[g bc 4 3]");
+        lua.returns(r#"--[=[ ]] ' ]=] return {'\x41"\u', "\\x\"\z", [[\x']]} -- '"#, r#"[x41"u \x"z \x']"#);
+    });
+}
+
+#[test]
+fn packed_values_round_trip() {
+    with_sandbox(|lua| {
+        let numbers = "for power = -70, 70 do for _, n in ipairs({2^power, 2^power - 1, -2^power, -2^power - 1}) do \
+                       assert(cmsgpack.unpack(cmsgpack.pack(n)) == n, n) end end";
+        lua.returns(numbers, "Null");
+        lua.returns(r"return cmsgpack.pack({1, {a = true}}, -33, {}) == '\146\1\129\161a\195\208\223\144'", "1");
+        lua.returns("return {cmsgpack.unpack_limit(cmsgpack.pack(1, 'a', {2}, 3), 2, 1)}", "[5 a [2]]");
+        lua.returns("return {struct.unpack('>hBc0s', struct.pack('>hBc0s', -2, 2, 'ab', 'c'))}", "[-2 ab c 8]");
+    });
+}
+
+#[test]
+fn packing_is_bounded() {
+    with_sandbox(|lua| {
+        for marker in [219, 221, 223] {
+            lua.raises(&format!(r"cmsgpack.unpack(('\{marker}\255\255\255\255'):rep(900))"), "Missing bytes in input.");
+        }
+        lua.raises(r"cmsgpack.unpack(('\145'):rep(1e6))", "at most 1000 tables");
+        lua.raises(r"cmsgpack.unpack(('\144'):rep(1e6))", "at most 8000 values");
+        lua.raises("struct.unpack(('c'):rep(1e6), ('a'):rep(1e6))", "at most 8000 values");
+        lua.raises("struct.unpack('c2000000000', 'a', 2^70)", "data string too short");
+        lua.returns("local t = {} t[1] = t return #cmsgpack.pack(t)", "17");
+        let cycles = "local t = {} for i = 1, 50 do t[i] = t end";
+        lua.aborts(&format!("{cycles} redis.call('stop-soon') cmsgpack.pack(t)"), Abort::Stopped);
+        lua.aborts(&format!("{cycles} t[1] = ('a'):rep(2^20) cmsgpack.pack(t)"), Abort::Memory);
+        assert_eq!(lua.run(r"pcall(cmsgpack.unpack, '\221\1\0\0\0' .. ('\144'):rep(1e6))"), Err(Abort::Memory));
+    });
+}
+
+#[test]
 fn script_reaches_nothing_shared() {
     with_sandbox(|lua| {
         for name in ["require", "getfenv", "setfenv", "debug", "io", "print", "newproxy", "collectgarbage", "buffer"] {
             lua.raises(&format!("return {name}"), "nonexistent global variable");
         }
-        for name in ["cmsgpack", "struct", "loadstring", "coroutine"] {
+        for name in ["loadstring", "coroutine"] {
             lua.raises(&format!("return {name}"), &format!("does not support {name}"));
         }
         for change in ["x = 1", "rawset(_G, 'x', 1)", "redis.call = nil", "setmetatable(math, {})"] {

@@ -70,6 +70,51 @@ const SCRIPTS: &str = r#"
     return {bit.tobit(2^32 + 5), bit.tobit(2.5), bit.bnot(0), bit.band(-1, 255, 15), bit.bor('1', 2), bit.bxor(5, -1)}
     return {bit.lshift(1, 31), bit.lshift(1, 33), bit.rshift(-1, 28), bit.arshift(-256, 4), bit.rol(1, 33)}
     return {bit.ror(1, 1), bit.bswap(0x12345678), bit.tohex(255), bit.tohex(255, -4), bit.tohex(-1, 20)}
+    return {tostring(19.99 * 100), 0.1 + 0.2 .. '', 1e14 .. '', 1e14 - 1 .. '', 2^63 .. '', 1e-5 .. '', -1/0 .. ''}
+    return {table.concat({1/3, 1e100}, 2/3), string.len(1/3), ('%s %q'):format(1/3, 1e15), redis.sha1hex(1/3)}
+    return {tostring(-tonumber('0')), tostring(tonumber('nan')), tostring(5e-324), tostring(99999999999999.5)}
+    return {('x'):gsub('x', 1/3), ('x'):gsub('x', {x = 1/3}), ('x'):gsub('x', function() return 1/3 end)}
+    return {('a.b'):gsub('(%.)', '%-%1%%1%0%a'), #('a'):gsub('a', 'b%'), ('abc'):gsub('%w*', '%1-'), ('ab'):gsub('', 1)}
+    return {('ag%g'):match('%g+'), ('a%g'):match('%%g'), ('a%g'):find('%g', 1, true), ('a\0'):find('%z')}
+    return {('abc'):sub(2, 2^40), ('abc'):sub(2^40), ('abc'):sub(-2^40, 1.9), ('a'):match('()', 9), ('a'):find('', 9)}
+    return {('a(b)c'):match('%b()'), ('a bc'):match('%f[%w]%w%w'), ('a'):rep(-1), ('a'):rep(2, ','), ('a'):byte(-9, 9)}
+    return ('%06d %i %x %X %o %e %g %.17g %-4s| %.2s %c %%'):format('12', 2^53, -1, 2^40, 8, 1.5, 1e20, 0.1, 1, 123, 65)
+    return {tonumber('0x1F'), tonumber(' 1e2 '), tonumber('z', 36), not tonumber('1a'), not tonumber(''), '0x10' + 0}
+    return {-5 % 3, 5 % -3, 5.5 % 2 .. '', math.fmod(-5, 3), math.pow(2, 3), math.log10(10), math.ldexp(1, 4), 3., .5e1}
+    return {'\x41\u00e9\u{41}\z  \-\.\065', "\\x'\"\x", [[\x']], [=[]]\u]=]} -- '
+    -- it's¶--[[ " ]] local continue, export, type = '\x', 1, 2 return {continue, export, type}
+    return {table.foreach({a = 1}, function(k, v) return k .. v end), table.foreachi({5}, math.max)}
+    error(1/3)
+    local s = '' for p = -70, 70 do s = s .. cmsgpack.pack(2^p, 2^p - 1, -2^p, -2^p - 1) end return redis.sha1hex(s)
+    local s = '' for p = 0, 16 do s = s .. cmsgpack.pack(('a'):rep(2^p), ('a'):rep(2^p - 1)) end return redis.sha1hex(s)
+    return {cmsgpack.pack(nil, true, false, 0.1, 1/0, type, cjson.null, {}, {a = {}}, {[2] = 1}, {[0] = 1}):byte(1, -1)}
+    local t = {} for i = 1, 65536 do t[i] = i end t = cmsgpack.pack(t) return {redis.sha1hex(t), #cmsgpack.unpack(t)}
+    local t = {} for i = 1, 16 do t['k' .. i] = i end t = cmsgpack.pack(t) return {cmsgpack.unpack(t).k9, t:byte(1, 3)}
+    local t = {} t[1] = t return {cmsgpack.pack(t):byte(1, -1)}
+    return cjson.encode({cmsgpack.unpack(cmsgpack.pack(-1, -200, -2^40, 2^40, 0.5, 0.1, ('a'):rep(40), {a = {false}}))})
+    return {cjson.encode(cmsgpack.unpack('\147\1\192\3')), cmsgpack.unpack('\207' .. ('\255'):rep(8)) .. ''}
+    return {{cmsgpack.unpack('')}, {cmsgpack.unpack_one('\1\2')}, {cmsgpack.unpack_one('\1\2', 1)}, cmsgpack.unpack(1)}
+    local f, s = cmsgpack.unpack_limit, '\1\2\3' return {{f(s, 2)}, {f(s, 9, 1)}, {f(s, 0)}, {f(s, 0, 1)}, {f(s, 1, 3)}}
+    cmsgpack.pack()
+    cmsgpack.unpack()
+    cmsgpack.unpack('\221\127\255\255\255')
+    cmsgpack.unpack('\196\1a')
+    cmsgpack.unpack_one('\1', 2)
+    cmsgpack.unpack_one('\1', -1)
+    return {pcall(cmsgpack.unpack, '\129\192\1')}
+    return {struct.pack('bB>hH<i3I>lLxfd c2c0s', -1, 257, -2, 3, -4, 5.9, -6, 2^63, 2, 0.1, 'abc', 'd', 1):byte(1, -1)}
+    return {struct.unpack('>!4bi<hdBc0sxI2', struct.pack('>!4bi<hdBc0sxI2', -1, -2, -3, 4, 2, 'ab', 'c', 65535))}
+    return {struct.size('!bdc3h'), struct.size('bi16T'), struct.size('!bi3'), struct.unpack('b', 'abc', 3)}
+    struct.pack('y')
+    struct.pack('i33', 1)
+    struct.pack('!3')
+    struct.pack('i', 'x')
+    struct.unpack('i', 'abc')
+    struct.unpack('s', 'abc')
+    struct.unpack('c0', 'abc')
+    struct.unpack('b', 'abc', 0)
+    struct.size('s')
+    return {bit.band(1700000000123, 0xfff), bit.tobit(-2^31 - 1), redis.call('echo', 1700000000123 * 0x1000 + 1)}
     #!lua¶return 1
     #!lua flags=no-writes¶return redis.call('set', 'a', 1)
     #!lua flags=bad¶return 1
