@@ -31,6 +31,8 @@ pub enum Topic {
     BoundUsage = 4,
     /// As `BoundUsage`, with history, ages and requests for room. The node answers it, from feature version 6.
     ShareUsage = 5,
+    /// The body pushes, finds or pulls Redis scripts, from feature version 6.
+    RedisScripts = 6,
     /// The body is a bounded keyspace. The answer is the node's hits and misses in it. Needs feature version 6.
     BoundLookups = 8,
     /// The body is Redis commands for their shard's leader. A node without a Redis port answers with no bytes. From

@@ -159,7 +159,7 @@ pub async fn serve(
         feeds,
         inboxes: Default::default(),
         broker,
-        scripts: scripts::Scripts::new(&context.config, context.frontend.memory.limit()),
+        scripts: scripts::Scripts::serve(&context.config, &context.frontend, &mut background),
         queues: group_commit::Queues::default(),
         contention: contention::Contention::default(),
         blocking,

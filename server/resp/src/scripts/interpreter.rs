@@ -5,7 +5,13 @@
 //!
 //! **Invariant.** A script that raises an error leaves no write in the view. It cannot catch a limit or an outage.
 
-use super::{ScriptCommand, Source, cache::Cache, count_failure, declared_keys, large_runs::LargeRuns};
+use super::{
+    ScriptCommand, Source,
+    cache::{Cache, NO_SCRIPT, parse_digest},
+    count_failure, declared_keys,
+    large_runs::LargeRuns,
+    wire::Class,
+};
 use crate::{
     commands::{self, Access, Command, Flag, Handler, check_pattern, keyword},
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
@@ -27,7 +33,6 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Also what a run ends in that its supervisor has left, where no client sees it.
 pub const KILLED: Error = Error::fixed("Script killed by user with SCRIPT KILL.");
-const NO_SCRIPT: Error = Error::coded(Code::NoScript, "No matching script.");
 const NOT_ALLOWED: Error = Error::fixed("This Redis command is not allowed from script");
 
 /// From a run to its supervisor.
@@ -101,10 +106,10 @@ impl Interpreter {
         let args = &command.args;
         let Handler::Script(script_command) = command.spec.handler else { return self.run_command(view, command) };
         match script_command {
-            ScriptCommand::Load => Ok(self.load(&args[2]).map(|(name, _)| Reply::Bulk(name.to_vec().into())).into()),
-            ScriptCommand::Exists => {
-                Ok(Reply::Array(args[2..].iter().map(|name| self.find(name).is_ok().into()).collect()))
+            ScriptCommand::Load => {
+                Ok(self.load(&args[2], Class::Loaded).map(|(name, _)| Reply::Bulk(name.to_vec().into())).into())
             }
+            ScriptCommand::Exists => Ok(Reply::Array(args[2..].iter().map(|name| self.exists(name).into()).collect())),
             ScriptCommand::Flush => Ok(self.flush(args).into()),
             ScriptCommand::Eval(source, access) => self.eval(sandbox, view, args, source, access),
         }
@@ -114,27 +119,25 @@ impl Interpreter {
         if self.job.stop.load(Ordering::Relaxed) { Err(KILLED) } else { Ok(()) }
     }
 
-    fn load(&self, source: &[u8]) -> Result<(Digest, Arc<Script>)> {
+    fn load(&self, source: &[u8], class: Class) -> Result<(Digest, Arc<Script>)> {
         let name = digest(source);
-        if let Some(script) = self.job.cache.get(self.job.user, name) {
-            return Ok((name, script));
-        }
-        let script = Arc::new(Script::compile(source).map_err(|error| Error::new(error.0))?);
-        self.job.cache.insert(self.job.user, name, script.clone());
-        Ok((name, script))
+        Ok((name, self.job.cache.compiled((self.job.user, name), class, Some(source))?))
     }
 
     fn find(&self, name: &[u8]) -> Result<Arc<Script>> {
-        let mut name = Digest::try_from(name).map_err(|_| NO_SCRIPT)?;
-        name.make_ascii_lowercase();
-        self.job.cache.get(self.job.user, name).ok_or(NO_SCRIPT)
+        let name = parse_digest(name).ok_or(NO_SCRIPT)?;
+        self.job.cache.compiled((self.job.user, name), Class::Loaded, None)
+    }
+
+    fn exists(&self, name: &[u8]) -> bool {
+        parse_digest(name).is_some_and(|name| self.job.cache.class_of(self.job.user, name).is_some())
     }
 
     fn flush(&self, args: &[Bytes]) -> Result {
         if args.len() > 3 || args.get(2).is_some_and(|mode| !matches!(keyword(mode).as_str(), "sync" | "async")) {
             return Err(Error::fixed("SCRIPT FLUSH only support SYNC|ASYNC option"));
         }
-        self.job.cache.flush(self.job.user);
+        self.job.cache.flush(self.job.user)?;
         Ok(OK)
     }
 
@@ -145,7 +148,7 @@ impl Interpreter {
             return Err(NO_SCRIPT);
         }
         let keys = declared_keys(args)?;
-        let script = if is_by_digest { self.find(&args[1])? } else { self.load(&args[1])?.1 };
+        let script = if is_by_digest { self.find(&args[1])? } else { self.load(&args[1], Class::Evaluated)?.1 };
         Ok((script, keys))
     }
 

@@ -4,6 +4,8 @@
 //!   connection's task:  group commit, by the first key ────▶ transaction ─▶ supervisor ─▶ reads
 //!                                                                             │    ▲ fetches
 //!   thread of the pool:                                       cache ◀──── interpreter ─▶ sandbox, commands
+//!                                                               ▲
+//!   background task:                                       replication ◀─▶ other nodes
 //! ```
 //!
 //! **Invariant.** A script never ends in `TRYAGAIN` or `UNKNOWN`. Libraries take any such reply for a server without
@@ -14,7 +16,9 @@ mod interpreter;
 mod large_runs;
 mod pool;
 mod reads;
+mod replication;
 mod supervisor;
+mod wire;
 
 pub use supervisor::read_and_evaluate;
 
@@ -26,17 +30,20 @@ use super::{
 use bytes::Bytes;
 use cache::Cache;
 use kvorum_api::Permission;
-use kvorum_server_core::{access::Need, config::Config, memory::MemoryLimit};
+use kvorum_server_core::{access::Need, config::Config, frontend::Frontend};
 use large_runs::LargeRuns;
 use pool::Pool;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use replication::Replication;
 use std::{sync::Arc, time::Duration};
 use supervisor::SlowRuns;
+use tokio::task::JoinSet;
 
 /// What the scripts of a node share.
 pub struct Scripts {
     is_enabled: bool,
     time_max: Duration,
-    cache: Arc<Cache>,
+    replication: Replication,
     pool: Pool,
     large_runs: Option<Arc<LargeRuns>>,
     slow_runs: SlowRuns,
@@ -45,13 +52,19 @@ pub struct Scripts {
 }
 
 impl Scripts {
-    pub fn new(config: &Config, limit: Option<&Arc<MemoryLimit>>) -> Self {
+    /// Starts the replication of scripts in `background`.
+    pub fn serve(config: &Config, frontend: &Arc<Frontend>, background: &mut JoinSet<()>) -> Self {
+        let cache = Arc::new(Cache::new(SmallRng::from_os_rng().random()));
+        let replication = Replication { frontend: frontend.clone(), cache };
+        if config.redis_scripts {
+            background.spawn(replication.clone().run());
+        }
         let bytes_max = config.redis_script_memory_max as usize;
-        let large_runs = limit.and_then(|limit| LargeRuns::new(limit, bytes_max));
+        let large_runs = frontend.memory.limit().and_then(|limit| LargeRuns::new(limit, bytes_max));
         Scripts {
             is_enabled: config.redis_scripts,
             time_max: config.redis_script_time_max,
-            cache: Arc::default(),
+            replication,
             pool: Pool::new(large_runs.as_ref().map_or(bytes_max, |runs| runs.small_bytes_max)),
             large_runs,
             slow_runs: SlowRuns::default(),

@@ -107,6 +107,8 @@ pub async fn read_and_evaluate(
         let store = &*transaction.store;
         store.server.frontend.admit(&store.caller.authorizer()?, [], Cost::RateOnly)?;
     }
+    let user = transaction.store.caller.authorizer()?.id_space();
+    let changes = transaction.store.server.scripts.replication.prepare(user, transaction.commands).await;
     yield_if_large(transaction.commands.len()).await;
     let mut reads = Reads::default();
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
@@ -127,6 +129,7 @@ pub async fn read_and_evaluate(
                 is_valid = reads.confirm(transaction.store).await?;
             }
             if is_valid {
+                transaction.store.server.scripts.replication.publish(&changes).await;
                 return Ok((result?, reads.fetched));
             }
         }
@@ -182,7 +185,7 @@ async fn run(
         user,
         seed: server.random(),
         fetched: Fetched { pages: pages.fetched.clone(), ..reads.fetched.clone() },
-        cache: scripts.cache.clone(),
+        cache: scripts.replication.cache.clone(),
         large_runs: scripts.large_runs.clone(),
         has_started: has_started.clone(),
         stop: stop.0.clone(),

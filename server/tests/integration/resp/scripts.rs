@@ -2,7 +2,7 @@
 
 use super::{DATABASES, Redis, metric, strings, tcp};
 use crate::cluster::{
-    Cluster,
+    Cluster, Kvd,
     certificates::{Identity, TestCa},
     wait_until,
 };
@@ -233,6 +233,54 @@ fn scripts_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64) {
     let earlier = integer(&eval(&mut observer, both, "1 twice")) - 1;
     let acknowledged = counts.len() as u64;
     assert!((acknowledged..=acknowledged + unknown.load(Ordering::Relaxed)).contains(&earlier), "{earlier} {counts:?}");
+}
+
+#[tokio::test]
+async fn all_nodes_know_a_script_across_restarts_and_a_join() {
+    const SIZE: &str = "kv_server_redis_script_cache_bytes";
+    async fn wait_for_scripts(node: &Kvd) {
+        wait_until("the copy of the scripts", async || (metric(node, SIZE) > 0).then_some(())).await;
+    }
+
+    let mut cluster = Cluster::start_with(3, |_| "[limits]\nrequest_timeout_default = \"30s\"".to_owned()).await;
+    let mut first = Redis::connect(&cluster.nodes[0], 0);
+    let mut second = Redis::connect(&cluster.nodes[1], 0);
+    cluster.node(3).kill();
+    // The returning node has to learn of this flush too.
+    first.expect("SCRIPT FLUSH", "+OK");
+    let loaded = first.call("SCRIPT LOAD return(7)").replace("$40 ", "");
+    let own_digest = "return(redis.sha1hex(ARGV[1]))";
+    let evaluated = eval(&mut first, own_digest, &format!("0 {own_digest}")).replace("$40 ", "");
+    let exists = format!("SCRIPT EXISTS {loaded} {evaluated}");
+    second.expect(&exists, "*2 :1 :1");
+    cluster.node(3).start();
+    cluster.node(3).ready().await;
+    wait_for_scripts(cluster.node(3)).await;
+    for id in [1, 2] {
+        cluster.node(id).kill();
+        cluster.node(id).start();
+        cluster.node(id).ready().await;
+        wait_for_scripts(cluster.node(id)).await;
+    }
+    cluster.join().await;
+    wait_for_scripts(&cluster.nodes[3]).await;
+    let mut clients: Vec<Redis> = cluster.nodes.iter().map(|node| Redis::connect(node, 0)).collect();
+    for redis in &mut clients {
+        redis.expect(&format!("EVALSHA {loaded} 0"), ":7");
+        redis.expect(&format!("EVALSHA {evaluated} 0 return(7)"), &format!("$40 {loaded}"));
+    }
+
+    let padding = "x".repeat(200_000);
+    for number in 0..30 {
+        expect(&mut clients[0], &format!("return {number}, '{padding}'"), "0", &format!(":{number}"));
+    }
+    assert!(cluster.nodes.iter().all(|node| metric(node, SIZE) < 5 << 20));
+    clients[0].expect(&exists, "*2 :1 :1");
+
+    clients[3].expect("SCRIPT FLUSH", "+OK");
+    for redis in &mut clients {
+        redis.wait_for(&exists, "*2 :0 :0");
+    }
 }
 
 #[tokio::test]
